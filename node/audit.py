@@ -12,7 +12,7 @@ import msgspec
 
 from kessai_wire.control_pb2 import AuditReply
 from node.engine import AuditUnavailable, StorageDown
-from node.ledger.commands import RESULT_TYPES, Command, decode_batch
+from node.ledger.commands import WITHOUT_RECORD, Command, decode_batch
 from node.replication.log import Entry
 from node.storage import (
     AuditFailed,
@@ -155,7 +155,7 @@ def unapplied_command_lines(entry: Entry) -> Iterator[str]:
     if not entry.payload:
         return
     for command in decode_batch(entry.payload).commands:
-        if command.type not in RESULT_TYPES:  # the caller lists the pending payment instead
+        if command.type not in WITHOUT_RECORD:  # for a result, the caller lists its payment
             yield possible_command_line(command, entry.index)
 
 

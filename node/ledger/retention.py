@@ -121,18 +121,19 @@ class Removal:
             for item in outbox
             for key in (item.payment_key, item.command.key)
         }
-        self._forward = self._read_forward_rows()
+        self._forward = self._read_forward_rows(periods)
         self._changes: dict[Table, dict[str, bytes]] = {table: {} for table in Table}
         self._claims = tables.read_texts(
             storage, Table.CLAIM, [key for key in map(_claim_of, self._records.values()) if key]
         )
 
-    def _read_forward_rows(self) -> dict[str, Forward]:
+    def _read_forward_rows(self, periods: Collection[Period]) -> dict[str, Forward]:
         """Read the rows of table FORWARD that deleting these records and closings can change."""
         keys = set()
-        for closing in self._closings.values():
-            keys.add(forward.period_key(_period_closed_by(closing)))
-            keys.add(forward.closings_key(closing.terminal, closing.total.service))
+        # The records' periods are known without their closings, which saves PostgreSQL a retry.
+        for period in {*periods, *map(_period_closed_by, self._closings.values())}:
+            keys.add(forward.period_key(period))
+            keys.add(forward.closings_key(*period[:2]))
         for record in self._records.values():
             if record.service in KEEPS_ACCOUNT:
                 account = tables.account_key(record.service, record.card_token)

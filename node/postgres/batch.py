@@ -7,20 +7,28 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
-from node.ledger.admission import Answer, Refusal, admit
+from node.ledger.admission import Answer, Refusal, RefusalKind, admit
 from node.ledger.apply import apply_payload
 from node.ledger.commands import Batch, Command, Receipt, Type, encode_batch, newest_format
 from node.ledger.contracts import RegistryView
 from node.ledger.horizon import read_horizon
 from node.ledger.prechecks import build_admission
 from node.ledger.registry import keys_for
+from node.ledger.retention import apply_order
 from node.ledger.tables import LedgerStorage, Table, WorkingSet
 from node.ledger.windows import read_schedule
 from node.postgres.rows import Footprint, TransactionRows
 
 Read = Callable[[LedgerStorage, int], object]
 """A function of the ledger and the timestamp. It runs several times, so it must be pure."""
+
+_MAY_NOT_DELETE: Final = Refusal(
+    RefusalKind.NOT_ALLOWED,
+    "",
+    "retention needs GRANT DELETE ON kessai.payments, kessai.ledger for the nodes' role",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +39,11 @@ class Work:
     reads: Sequence[Read] = ()
     site: str = ""
     services: Sequence[str] = ()
+
+    @property
+    def archive_orders(self) -> list[Command]:
+        """The ARCHIVE commands."""
+        return [each for each in self.commands if each.type == Type.ARCHIVE]
 
     def predict_footprint(self) -> Footprint:
         """Return the row keys and lock mode that this batch will probably need.
@@ -44,6 +57,8 @@ class Work:
         read_horizon(empty)
         empty.get(Table.REGISTRY, keys_for(control))
         WorkingSet(empty, Batch(newest_format(), 0, tuple(self.commands)), 0)
+        for order in self.archive_orders:
+            apply_order(empty, order, 0, 0)
         self._dry_run_reads(empty, 0)
         return footprint
 
@@ -54,9 +69,15 @@ class Work:
         index: int,
         stamp_ms: int,
         log_format: int,
+        *,
+        may_delete: bool = True,
     ) -> list[Receipt | Refusal]:
         """Check and apply a batch's commands, and return a receipt or refusal for each."""
         answers = self._defer_dependent_refusals(self._admit(rows, registry, stamp_ms, log_format))
+        if not may_delete:  # the server's error would fail the whole batch
+            for position, command in enumerate(self.commands):
+                if command.type == Type.ARCHIVE:
+                    answers[position] = _MAY_NOT_DELETE
         pairs = zip(self.commands, answers, strict=True)
         admitted = tuple(command for command, answer in pairs if answer is None)
         payload = encode_batch(stamp_ms, admitted, log_format) if admitted else b""

@@ -10,6 +10,7 @@ import msgspec
 
 from node.ledger import tables
 from node.ledger.audit import UNSUMMED
+from node.ledger.forward import decode_forward
 from node.ledger.tables import Table, mask_key
 from node.postgres.errors import DataDamaged
 from node.postgres.payments import is_payment, to_payment
@@ -23,6 +24,7 @@ _DECODERS: Final[dict[Table, Callable[[bytes], object]]] = {
     Table.TOTAL: tables.decode_terminal_totals,
     Table.CLOSING: tables.decode_closing,
     Table.CLAIM: tables.decode_text,
+    Table.FORWARD: decode_forward,
     **UNSUMMED,
 }
 

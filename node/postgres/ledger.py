@@ -43,7 +43,7 @@ from node.postgres.durability import parse_standbys
 from node.postgres.errors import DatabaseError, DataDamaged
 from node.postgres.metrics import DatabaseMetrics
 from node.postgres.numbering import MAX_INDEX
-from node.postgres.outboxes import OutboxFinder
+from node.postgres.scans import TableScanner
 from node.postgres.writer import Transaction, Writer
 from node.settings import Postgres, Settings
 from node.stages import BatchTiming
@@ -84,7 +84,7 @@ class PostgresLedger:
         self.admission: AdmissionQueue[Any] = AdmissionQueue(
             settings.limits, self.committer.is_backlogged
         )
-        self.outbox_finder = OutboxFinder(database.timeout_ms)
+        self.table_scanner = TableScanner(database.timeout_ms)
         self.metrics = DatabaseMetrics(self.status)
         self._stages = telemetry.stages
         self._latency_histogram = telemetry.metrics.latency_bucket_counts
@@ -113,8 +113,12 @@ class PostgresLedger:
         return seen.rows.get(table, storable)
 
     async def read_range(self, table: Table, after: str, end: str, limit: int) -> dict[str, bytes]:
-        """Refuse, because this engine cannot delete rows."""
-        raise StorageDown("this engine has no retention")
+        """Return the first `limit` rows with keys between `after` and `end`."""
+        dsn = self._writer.primary_dsn
+        try:
+            return await self.table_scanner.read_range(dsn, table, after, end, limit)
+        except DatabaseError as problem:
+            raise StorageDown(str(problem)) from problem
 
     async def find_open_outboxes(self) -> list[str]:
         """List the terminals with unanswered acquirer messages."""
@@ -129,7 +133,7 @@ class PostgresLedger:
         # Without acquirers, the next sweep is a minute away.
         dsn, sweeps_often = self._writer.primary_dsn, bool(self._settings.acquirers)
         try:
-            return await self.outbox_finder.find(dsn, table, stays_connected=sweeps_often)
+            return await self.table_scanner.find(dsn, table, stays_connected=sweeps_often)
         except DatabaseError as problem:
             raise StorageDown(str(problem)) from problem
 

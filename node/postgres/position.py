@@ -11,7 +11,7 @@ class Position(ServerSettings, frozen=True):
     """The result of the statement `read_position`. `index` is 0 if none was drawn.
 
     `connected` has the name of each replication connection, and `may_skip` says whether the role
-    may advance the sequence.
+    may advance the sequence. `may_delete` says whether it may delete ledger rows.
     """
 
     index: int
@@ -23,6 +23,7 @@ class Position(ServerSettings, frozen=True):
     incarnation: str = ""
     encoded_marker: str = ""
     may_skip: bool = False
+    may_delete: bool = False
 
     @property
     def marker(self) -> Marker:

@@ -63,7 +63,7 @@ class PostgresNode:
             runtime.watch_revocations(etcd)
             runtime.start_event_log(etcd)
         runtime.spawn(engine.committer.run())
-        runtime.cleanup.callback(engine.outbox_finder.close)
+        runtime.cleanup.callback(engine.table_scanner.close)
         runtime.spawn(self._acquirers.run())  # without any, it reports what a removed one has left
         await self._start_servers()
         runtime.report_changes(engine.admission, self._log_event)

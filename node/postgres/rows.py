@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from node.ledger.tables import Table, terminal_of
+from node.ledger.tables import DELETED, Table, terminal_of
 from node.postgres.locks import GUARDS
 
 
@@ -39,14 +39,19 @@ class TransactionRows:
         """Return fetched or changed rows, and note missing keys for the retry to lock and fetch."""
         self._extend_footprint(table, keys)
         layers = (self.fetched[table], self.changed.get(table))
-        return {key: rows[key] for rows in layers if rows for key in keys if key in rows}
+        found = {key: rows[key] for rows in layers if rows for key in keys if key in rows}
+        for key, value in self.changed.get(table, {}).items():
+            if value == DELETED:
+                found.pop(key, None)
+        return found
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
         """Buffer changed ledger rows, and note the locks that the transaction needs for them."""
         if table not in GUARDS:
             self._require_exclusive()
         elif table in (Table.CLOSING, Table.DECISION):  # new rows, with keys unknown in advance
-            self._extend_footprint(Table.TOTAL, [terminal_of(key) for key, _ in rows])
+            if not self._footprint.exclusive:
+                self._extend_footprint(Table.TOTAL, [terminal_of(key) for key, _ in rows])
         else:
             self._extend_footprint(table, [key for key, _ in rows])
         self.changed[table].update(rows)

@@ -45,7 +45,8 @@ SELECT json_build_object(
     ),
     'incarnation', {incarnation},
     'encoded_marker', {marker},
-    'may_skip', has_sequence_privilege('batch_index', 'UPDATE')
+    'may_skip', has_sequence_privilege('batch_index', 'UPDATE'),
+    'may_delete', has_table_privilege('payments', 'DELETE') AND has_table_privilege('ledger', 'DELETE')
 ) FROM writer WHERE node >= '';
 
 -- It never lowers the sequence, which an operator may have advanced further.
@@ -96,6 +97,12 @@ INSERT INTO ledger (tab, key, value)
 SELECT tab.key, changed.key, decode(changed.value, 'hex')
 FROM json_each($1) tab, json_each_text(tab.value) changed
 ON CONFLICT (tab, key) DO UPDATE SET value = excluded.value;
+
+PREPARE delete_payments (json) AS
+DELETE FROM payments WHERE key = ANY (ARRAY(SELECT json_array_elements_text($1)));
+
+PREPARE delete_rows (text, json) AS
+DELETE FROM ledger WHERE tab = $1 AND key = ANY (ARRAY(SELECT json_array_elements_text($2)));
 
 PREPARE advance (text, bigint, bigint, integer) AS
 INSERT INTO writer (node, batch_index, stamp_ms, log_format_max) VALUES ($1, $2, $3, $4)

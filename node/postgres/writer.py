@@ -22,7 +22,7 @@ from psycopg.conninfo import make_conninfo
 from coordinator.runtime.clocks import steady_ms, wall_ms
 from node.ledger.admission import Refusal
 from node.ledger.commands import Receipt, newest_format
-from node.ledger.tables import Table
+from node.ledger.tables import DELETED, Table
 from node.postgres import alarms, numbering, schema
 from node.postgres.batch import Work
 from node.postgres.binding import HighWaterMark, LedgerBinding
@@ -258,11 +258,20 @@ class Writer:
             try:
                 with identify_damaged_rows(rows.fetched):
                     registry = self._registry.view(rows)
-                    answers = work.run(rows, registry, position.index, stamp_ms, meta.log_format)
+                    answers = work.run(
+                        rows,
+                        registry,
+                        position.index,
+                        stamp_ms,
+                        meta.log_format,
+                        may_delete=position.may_delete,
+                    )
             except RowsMissing:
                 continue
             if rows.is_complete:
                 return Transaction(answers, rows, meta, position, stamp_ms)
+            # An order has now found its other rows, without having held up any other node for it.
+            footprint.exclusive |= bool(work.archive_orders)
 
     def _lock_statements(self, footprint: Footprint) -> Iterator[bytes]:
         """Yield the SQL statements that take a transaction's advisory locks, in order."""
@@ -396,11 +405,20 @@ def _write_statements(session: Session, rows: TransactionRows) -> Iterator[bytes
     updated: list[Payment] = []
     others: dict[Table, dict[str, str]] = {}
     for table, changed in rows.changed.items():
+        deleted_payments: list[str] = []
+        deleted_others: list[str] = []
         for key, value in changed.items():
-            if is_payment(table, key):
+            if value == DELETED:
+                (deleted_payments if is_payment(table, key) else deleted_others).append(key)
+            elif is_payment(table, key):
                 (updated if key in rows.fetched[table] else inserted).append(to_payment(key, value))
             else:
                 others.setdefault(table, {})[key] = value.hex()
+        if deleted_payments:
+            yield b"EXECUTE delete_payments(%b)" % session.literal(deleted_payments)
+        if deleted_others:
+            arguments = session.literal(table.value), session.literal(deleted_others)
+            yield b"EXECUTE delete_rows(%b, %b)" % arguments
     for statement, argument in zip(_WRITES, (inserted, updated, others), strict=True):
         if argument:
             yield b"EXECUTE %b(%b)" % (statement, session.literal(argument))

@@ -10,7 +10,7 @@ import errno
 import mmap
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -33,6 +33,9 @@ _LOCK_PAGE: Final = 2**30 // PAGE_BYTES + 1
 
 PLAIN_VFS: Final = "unix"
 """For a database whose checksums may be outdated, because an earlier release wrote to it."""
+
+ReadPage = Callable[[int], bytes]
+"""Returns the page with this number, counted from 1; fewer bytes if it does not exist."""
 
 _MISMATCHES: Final = (
     "SELECT group_concat(rowid - 1) FROM carray(?) WHERE NOT verify_checksum(value)"
@@ -95,23 +98,26 @@ class PageReader:
         ends = range(PAGE_BYTES, size + 1, PAGE_BYTES)
         return [self._buffer[end - PAGE_BYTES : end] for end in ends]
 
+    def read_page(self, number: int) -> bytes:
+        """Read one page, as a `ReadPage`. Raises `OSError`."""
+        return b"".join(self.read(number - 1, 1))
+
     def close(self) -> None:
         """Close the file."""
         self._buffer.close()
         os.close(self._descriptor)
 
 
-def select_used_pages(reader: PageReader, numbers: set[int]) -> set[int]:
+def select_used_pages(read_page: ReadPage, numbers: set[int]) -> set[int]:
     """Return the page `numbers` that are in use according to the file's header and freelist.
 
     The answer can be wrong during a checkpoint. Raises `OSError`.
     """
-    (header,) = reader.read(0, 1)
-    page_count, trunk = struct.unpack_from(">II", header, 28)
+    page_count, trunk = struct.unpack_from(">II", read_page(1).ljust(PAGE_BYTES, b"\0"), 28)
     used = {number for number in numbers if number <= page_count and number != _LOCK_PAGE}
     visited = set()
-    while used and trunk and trunk not in visited and (found := reader.read(trunk - 1, 1)):
+    while used and trunk and trunk not in visited and len(page := read_page(trunk)) == PAGE_BYTES:
         visited.add(trunk)
-        trunk, count, *leaves = struct.unpack(f">{PAGE_BYTES // 4}I", found[0])
+        trunk, count, *leaves = struct.unpack(f">{PAGE_BYTES // 4}I", page)
         used.difference_update(leaves[:count])
     return used

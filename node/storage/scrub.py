@@ -28,7 +28,7 @@ from node.storage.log_table import entry_at, log_after, verify_chain
 from node.storage.pages import PAGE_BYTES, ZERO_PAGE, PageReader, find_mismatches, select_used_pages
 from node.storage.schema import WAL_BYTES_KEPT, check_pages, connect, read_meta, read_transaction
 from node.storage.views import FlushHold
-from node.storage.wal import frame_counts
+from node.storage.wal import WriteAheadLog, frame_counts
 
 SCAN_BYTES_S: Final = 8 * 1024 * 1024
 """The default I/O budget of the page scan."""
@@ -56,6 +56,8 @@ _LONG_CHECK_ATTEMPTS: Final = 3
 _CACHE_KIB: Final = 65_536
 _REREADS: Final = 3
 _REREAD_PAUSE_S: Final = 0.02
+_ZEROED_PAGES: Final = 100_000
+"""How many pages of zeros are collected before they are checked. Retention frees millions."""
 
 Throttle = Callable[[float, float], None]
 """Called after each chunk with the minimum pause in seconds and the allowed CPU share."""
@@ -134,9 +136,8 @@ class PageScanner(Scanner):
         """Verify the write-ahead log, then the checksum of every database page."""
         self._check_wal(connection)
         if self._database.has_checksums:
-            scan_pages(
-                connection, self._database.page_reader, partial(self._after_chunk, connection)
-            )
+            pace = partial(self._after_chunk, connection)
+            scan_pages(connection, self._database.page_reader, pace, wal=self._database.wal)
 
     def _after_chunk(self, connection: apsw.Connection, page_count: int) -> None:
         """Sleep to limit the scan's read rate, then verify the write-ahead log if that is due."""
@@ -204,11 +205,13 @@ def scan_pages(
     pace: Callable[[int], None] = lambda page_count: None,
     *,
     superseded: Container[int] = (),
+    wal: WriteAheadLog | None = None,
 ) -> None:
     """Verify every page of the file, in use or free. Raises `StoreDamaged`, `OSError`.
 
     `pace` is called with the number of pages after each read. The pages whose numbers are in
-    `superseded` are skipped. A page of zeros is damaged only if the database uses it.
+    `superseded` are skipped. A page of zeros is damaged only if the database uses it. A running
+    store passes its `wal`, where the newest freelist may be.
     """
     first = 0
     zeroed: set[int] = set()
@@ -222,20 +225,30 @@ def scan_pages(
                 suspects &= set(find_mismatches(connection, reader.read(first)))
         if suspects:
             raise StoreDamaged(f"the checksum of page {first + min(suspects) + 1} does not match")
-        zeroed.update(number for number, page in enumerate(chunk, first + 1) if page == ZERO_PAGE)
+        for number, page in enumerate(chunk, first + 1):
+            if page == ZERO_PAGE and number not in superseded:
+                zeroed.add(number)
         first += len(chunk)
         pace(len(chunk))
-    if zeroed := {number for number in zeroed if number not in superseded}:
-        _check_zeroed_pages(connection, reader, zeroed, pace)
+        if len(zeroed) >= _ZEROED_PAGES:
+            _check_zeroed_pages(connection, reader, wal, zeroed, pace)
+            zeroed = set()
+    if zeroed:
+        _check_zeroed_pages(connection, reader, wal, zeroed, pace)
 
 
 def _check_zeroed_pages(
-    connection: apsw.Connection, reader: PageReader, numbers: set[int], pace: Callable[[int], None]
+    connection: apsw.Connection,
+    reader: PageReader,
+    wal: WriteAheadLog | None,
+    numbers: set[int],
+    pace: Callable[[int], None],
 ) -> None:
     """Raise `StoreDamaged` if the database uses one of these pages, and it still has only zeros."""
     for _ in range(_REREADS):
-        used = select_used_pages(reader, numbers)
-        if not (numbers := {each for each in used if reader.read(each - 1, 1) == [ZERO_PAGE]}):
+        read_page = wal.overlay(connection, reader.read_page) if wal else reader.read_page
+        used = select_used_pages(read_page, numbers)
+        if not (numbers := {each for each in used if read_page(each) == ZERO_PAGE}):
             return
         time.sleep(_REREAD_PAUSE_S)
     # The file is inconsistent during a checkpoint, so only a read through SQLite is proof.

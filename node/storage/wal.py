@@ -14,7 +14,7 @@ from typing import Final
 import apsw
 
 from node.storage.errors import StoreDamaged
-from node.storage.pages import PAGE_BYTES, find_mismatches
+from node.storage.pages import PAGE_BYTES, ReadPage, find_mismatches
 
 _HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
@@ -93,9 +93,28 @@ class WriteAheadLog:
 
         A checkpoint would overwrite them. No other thread may write meanwhile.
         """
-        frames = range(frame_counts(connection)[0])
-        headers = (self._read_at_frame(frame, _FRAME_HEADER_BYTES) for frame in frames)
-        return {int.from_bytes(header[_PAGE_NUMBER], "big") for header in headers}
+        return set(map(self._page_number, range(frame_counts(connection)[0])))
+
+    def overlay(self, connection: apsw.Connection, read_file: ReadPage) -> ReadPage:
+        """Return a reader of pages that prefers the frames that have not been checkpointed.
+
+        A checkpoint that a reader holds back leaves the file itself inconsistent. The result may be
+        wrong if another checkpoint follows.
+        """
+        committed, copied = frame_counts(connection)
+        frames = {self._page_number(frame): frame for frame in range(copied, committed)}
+
+        def read_page(number: int) -> bytes:
+            """Read the newest version of a page."""
+            if number not in frames:
+                return read_file(number)
+            return self._read_at_frame(frames[number], _FRAME_BYTES)[_FRAME_HEADER_BYTES:]
+
+        return read_page
+
+    def _page_number(self, frame: int) -> int:
+        """Return the number of the page that a frame holds."""
+        return int.from_bytes(self._read_at_frame(frame, _FRAME_HEADER_BYTES)[_PAGE_NUMBER], "big")
 
     def _read_header(self) -> bytes:
         """Read the header bytes of SQLite's write-ahead log file."""

@@ -8,22 +8,32 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
+from coordinator.records import PROBE_KEY
 from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.connections import dial
+from kessai_wire.control_pb2 import RangeRequest
+from kessai_wire.control_pb2_grpc import ControlStub
+from kessai_wire.settlement_pb2 import InquireRequest
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.engine import Overloaded, StorageDown
 from node.ledger import registry, windows
 from node.ledger.admission import RefusalKind
 from node.ledger.commands import Service, ServiceTotal, State, Type, newest_format
-from node.ledger.tables import Table
+from node.ledger.horizon import read_horizon
+from node.ledger.retention import Order, decode_order, order_command
+from node.ledger.retention_plan import LAST_KEY
+from node.ledger.tables import MemoryStorage, Table
 from node.postgres import snapshot
 from node.postgres.clock import LedgerClock
 from node.postgres.writer import Writer
 from node.settings import Limits
 from tests.node.api import fake_server
+from tests.node.archiving import plan_orders, raise_horizon
 from tests.node.driver.alone import leading
 from tests.node.engine_faults import EmbeddedNode, EmbeddedReplicas, PostgresNode, PostgresReplicas
 from tests.node.ledger.days import day
 from tests.node.ledger.harness import START_MS, LedgerHarness, approved, declined
+from tests.node.ledger.retained_days import plan_for, retained_days
 from tests.node.postgres.nodes import serving
 from tests.waiting import until
 
@@ -159,20 +169,77 @@ async def test_audit_and_export_both_include_a_settled_sale(engine, command):
     assert engine.status().log_format == newest_format()
 
 
+async def test_an_archived_payment_is_gone_but_is_never_settled_again_or_denied(start, command):
+    sale, unclosed = command(CREDIT, Type.SALE), command(CREDIT, Type.SALE, terminal="T2")
+    async with start() as engine:
+        for each in (sale, command(0, Type.CLOSE), unclosed):
+            approved(await engine.submit(each))
+        before = await engine.audit(0)
+        await raise_horizon(engine)
+        receipts = [await engine.submit(each) for each in await plan_orders(engine)]
+        assert sum(each.balance_minor for each in receipts) == 2
+    async with start() as engine, fake_server.served(engine) as address, dial(address) as channel:
+        retry = await engine.submit(sale)
+        assert (retry.kind, retry.in_doubt) == (RefusalKind.ARCHIVED, True)
+        assert (await engine.submit(unclosed)).replayed
+        inquire = SettlementStub(channel).Inquire
+        refused = await fake_server.refused(inquire(InquireRequest(idempotency_key=sale.key)))
+        assert refused.reason == "ARCHIVED"
+        for key in (PROBE_KEY, "T1.99991231.000001.0200"):
+            assert not (await inquire(InquireRequest(idempotency_key=key))).found
+        left = await ControlStub(channel).Range(RangeRequest(table="record", end=LAST_KEY))
+        assert list(left.rows) == [unclosed.key]
+        after = await engine.audit(0)
+        assert (after.problem, after.records, after.totals_json) == ("", 1, before.totals_json)
+
+
+async def test_read_range_returns_the_first_rows_strictly_between_two_keys(engine, command):
+    sales = [command(CREDIT, Type.SALE, terminal=name) for name in ("A", "B", "a", "z")]
+    order = windows.schedule_command(windows.Windows(1))  # PostgreSQL has it in another table
+    for each in (*sales, order):
+        approved(await engine.submit(each))
+    keys = sorted(each.key for each in (*sales, order))
+    everything = await engine.read_range(Table.RECORD, "", LAST_KEY, 9)
+    assert everything == await engine.read_rows(Table.RECORD, keys)
+    assert list(await engine.read_range(Table.RECORD, keys[0], LAST_KEY, 3)) == keys[1:4]
+    assert list(await engine.read_range(Table.RECORD, "'\\%s", keys[2], 9)) == keys[:2]
+    assert await engine.read_range(Table.CLOSING, "", LAST_KEY, 9) == {}
+
+
+def plain_day(embedded):
+    return day(2, 300)
+
+
+def days_with_retention(embedded):
+    """Yield random batches, with orders that are planned from the engine's own rows."""
+    for number, (stamp_ms, batch) in enumerate(retained_days(1, 200)):
+        commands = [c for c in batch if c.type != Type.ARCHIVE or decode_order(c.memo).days]
+        if number % 4 == 0:
+            with embedded._store._open_rows() as rows:
+                ledger = MemoryStorage(rows)
+            steps, _ = plan_for(ledger, read_horizon(ledger), stamp_ms)
+            commands += [order_command(Order(groups=step.groups)) for step in steps]
+        yield stamp_ms, commands
+    assert read_horizon(ledger).removed > 20
+
+
+@pytest.mark.parametrize(
+    "batches", [plain_day, pytest.param(days_with_retention, marks=pytest.mark.soak)]
+)
 async def test_both_engines_give_the_same_receipts_and_digest_for_the_same_batches(
-    tmp_path, database, monkeypatch
+    tmp_path, database, monkeypatch, batches
 ):
     now_ms, index, check = START_MS, 0, Writer._check_position
     monkeypatch.setattr(Writer, "_check_position", lambda *a: replace(check(*a), index=index))
     monkeypatch.setattr(LedgerClock, "limit", lambda *_: now_ms)
     async with leading(tmp_path, eviction_ms=600_000) as embedded, serving(database) as postgres:
         monkeypatch.setattr(embedded.batcher.stamps, "next", lambda: now_ms)
-        for stamp_ms, commands in day(2, 300):
+        for stamp_ms, commands in batches(embedded):
             now_ms, index = stamp_ms, embedded.status().last_index + 1
             expected = await asyncio.gather(*map(embedded.submit, commands))
             assert await asyncio.gather(*map(postgres.submit, commands)) == expected
         report = await embedded.audit(0)
-    assert report.records > 100
+    assert report.records > 20
     assert snapshot.audit(database).ledger_digest == report.ledger_digest
 
 

@@ -59,6 +59,7 @@ async def served(
     *,
     stream_requests: int = 1024,
     address: str = "127.0.0.1:0",
+    test_retention: bool = False,
 ) -> AsyncIterator[str]:
     """Serve every service of a node over `engine`; yields the address."""
     settlement = SettlementService(
@@ -68,7 +69,7 @@ async def served(
     readers = (
         sales.build_handler(None, (), None),
         held.build_handler(None, None),
-        retention.build_handler(engine, allows_test_retention=False),
+        retention.build_handler(engine, allows_test_retention=test_retention),
         BackupHandler(None, engine.status, None, 1).handler(),
     )
     server = build_server(

@@ -12,11 +12,19 @@ from typing import cast
 
 import pytest
 
-from node.audit import EXPORT_LINES, export, export_since
+from node.audit import EXPORT_LINES, export, export_since, unapplied_command_lines
 from node.engine import AuditUnavailable, StorageDown
+from node.ledger.commands import encode_batch
+from node.ledger.retention import Order, order_command
 from node.replication.interface import Write
+from node.replication.log import Entry
 from node.storage import Storage
 from tests.node.storage.parts import acquired_sale, log, opened, settle
+
+
+def test_an_unapplied_archive_order_is_not_a_possible_payment():
+    entry = Entry(1, 1, encode_batch(1, (order_command(Order(35)),)), b"")
+    assert list(unapplied_command_lines(entry)) == []
 
 
 async def test_export_since_an_index_lists_unapplied_entries_as_possible_payments(

@@ -25,6 +25,7 @@ from tests.node.ledger.harness import LedgerHarness, approved
 from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
 from tests.node.storage.parts import sale
 from tests.node.storage.restoring import restore_disks
+from tests.node.storage.test_deletion import ledger_whose_newest_rows_are_old
 
 
 def replicas(root):
@@ -167,6 +168,16 @@ async def test_merchants_and_window_history_survive_import_and_dump(empty_databa
     move.dump_ledger(empty_database, CLUSTER, tmp_path / "dump")
     restore_disks(tmp_path / "dump", [tmp_path / "restored"])
     assert digest_of(tmp_path / "restored") == expected
+
+
+def test_the_horizon_and_the_forward_rows_survive_import_and_dump(empty_database, tmp_path):
+    ledger = ledger_whose_newest_rows_are_old(tmp_path / "a1")
+    ledger.store.close()
+    assert list(ledger.storage.scan(Table.FORWARD))
+    move.import_ledger(*replicas(tmp_path), empty_database, CLUSTER)
+    move.dump_ledger(empty_database, CLUSTER, tmp_path / "dump")
+    restore_disks(tmp_path / "dump", [tmp_path / "restored"])
+    assert digest_of(tmp_path / "restored") == digest(ledger.storage).hex()
 
 
 def test_import_keeps_the_source_disks_if_a_node_runs_or_the_digest_differs(

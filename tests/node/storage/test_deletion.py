@@ -17,7 +17,7 @@ from node.ledger.horizon import read_horizon
 from node.ledger.retention_plan import LAST_KEY
 from node.ledger.tables import Table
 from node.replication.log import GENESIS_HASH, Entry, chain_hash
-from node.storage import ledger_tables, recovery, snapshot_copy
+from node.storage import ledger_tables, recovery, scrub, snapshot, snapshot_copy
 from node.storage.audit_job import AuditJob
 from node.storage.comparison import open_ledger
 from node.storage.database import Database
@@ -294,6 +294,28 @@ def test_rowid_ranges_skip_the_gaps():
         connection.executemany("INSERT INTO ledger (rowid) VALUES (?)", rowids)
         ranges = list(ledger_tables.rowid_ranges(connection, 2))
     assert ranges == [(0, 10**9), (10**9, 10**12), (10**12, 10**15)]
+
+
+def test_the_page_scan_accepts_freed_pages_while_a_reader_holds_a_checkpoint_back(
+    stopped, monkeypatch
+):
+    monkeypatch.setattr(scrub, "verify_database", verify := Mock())
+    database = Database(stopped / "disk")
+    writer = database.connection
+    try:
+        writer.execute("PRAGMA secure_delete = on; CREATE TABLE filler (value)").fetchall()
+        writer.executemany("INSERT INTO filler VALUES (randomblob(3000))", [()] * 40)
+        writer.wal_checkpoint()
+        writer.execute("DELETE FROM filler WHERE rowid <= 20")
+        with closing(snapshot.freeze(database.file, None)):
+            writer.execute("DELETE FROM filler WHERE rowid <= 30")
+            writer.wal_checkpoint()  # copies the first zeroed pages, but not the freelist
+            scrub.scan_pages(writer, database.page_reader, wal=database.wal)
+            verify.assert_not_called()
+            scrub.scan_pages(writer, database.page_reader)
+            verify.assert_called_once()
+    finally:
+        database.close(tidy=False)
 
 
 def test_the_file_stops_growing_and_keeps_no_deleted_card_token(tmp_path):
