@@ -95,6 +95,7 @@ def test_events_follow_prints_each_event_once_across_an_outage(monkeypatch):
 def test_lab_clean_removes_leftovers_and_keeps_a_run_in_progress(tmp_path, monkeypatch):
     """`kessai lab clean` removes a dead run's processes and data, but not a live run's data."""
     monkeypatch.setattr("deploy.cli.lab.RUNS", tmp_path)
+    monkeypatch.setattr("deploy.cli.lab.AGED_LEDGERS", tmp_path / "aged-ledgers")
     killed, active = Folder(tmp_path / "killed"), Folder(tmp_path / "active")
     for folder in (killed, active):
         folder.write(folder.root / "topology.json", b"{}")
