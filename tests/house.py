@@ -34,6 +34,7 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "apsw": (
         "deploy.acquirer.reconcile",
+        "deploy.backup.scratch",
         "deploy.merchants.notices.outbox",
         "loadtest.load.replay",
         "loadtest.runs.aged_ledger",

@@ -17,6 +17,7 @@ from tests.compatibility.command_line import kessai
 
 # These print a file, serve pages or run another program.
 WITHOUT_JSON = {
+    "backup archive export",
     "compose",
     "console",
     "docker",

@@ -2,7 +2,8 @@
 
 `service` copies from a cluster (`source`) into a `repository`, which is a layout of objects in a
 `target`. `retention` deletes old objects; `restore` and `verify` read them, and `install` starts a
-cluster from the result, as far as `restore_rules` allows.
+cluster from the result, as far as `restore_rules` allows. `archiver` moves the ledger's old
+records to the `archive` in the same target (docs/retention.md).
 """
 
 from deploy.clusters import ClusterError

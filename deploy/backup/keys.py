@@ -8,6 +8,7 @@ import os
 import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from coordinator.runtime.atomic_files import (
     PRIVATE,
@@ -16,6 +17,9 @@ from coordinator.runtime.atomic_files import (
 from deploy.backup import BackupError
 from deploy.inputs.files import read_text
 from deploy.inputs.values import InputError, clean, quote
+
+if TYPE_CHECKING:
+    from pyrage.x25519 import Identity
 
 
 def generate(path: Path) -> str:
@@ -67,14 +71,21 @@ class Encryptor:
 
         return bytes(pyrage.encrypt(gzip.compress(content, 1), self._keys))
 
+    def with_temporary_key(self) -> tuple[Encryptor, Decryptor]:
+        """Add a recipient whose key exists only in memory, to verify what was just stored."""
+        from pyrage import x25519
+
+        identity = x25519.Identity.generate()
+        return Encryptor([*self.recipients, str(identity.to_public())]), Decryptor((), identity)
+
 
 class Decryptor:
     """The private keys in age identity files. Raises `InputError`, which never quotes a key."""
 
-    def __init__(self, files: Iterable[Path]) -> None:
+    def __init__(self, files: Iterable[Path], *identities: Identity) -> None:
         from pyrage import IdentityError, x25519
 
-        self._keys = []
+        self._keys = list(identities)
         for file in files:
             for number, line in list(_key_lines(file)) or [(1, "")]:
                 try:

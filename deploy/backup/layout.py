@@ -146,13 +146,32 @@ class Manifest(msgspec.Struct, frozen=True):
     verified: bool = False
 
 
+class Catalogue(msgspec.Struct, frozen=True):
+    """The least number of records in the archive's objects of each date, and the ledger's state.
+
+    Dates before `horizon` may have been deleted. `removed` counts the deleted records, and `kept`
+    the old ones that stay, by reason. An operator has accepted that `missing` records from before
+    `incomplete_before` are not here. `has_backup` is false for a ledger in PostgreSQL.
+    """
+
+    format: int
+    cluster_id: str
+    records: dict[int, int] = {}
+    horizon: int = 0
+    removed: int = 0
+    kept: dict[str, int] = {}
+    missing: int = 0
+    incomplete_before: int = 0
+    has_backup: bool = False
+
+
 class _Envelope(msgspec.Struct, frozen=True):
     crc32: int
     record: msgspec.Raw
 
 
-def encode_record(record: Head | Manifest) -> bytes:
-    """Encode a backup's head record or snapshot manifest as JSON with a checksum.
+def encode_record(record: Head | Manifest | Catalogue) -> bytes:
+    """Encode a head record, snapshot manifest or archive catalogue as JSON with a checksum.
 
     Records are not encrypted, because the service has to read them.
     """
@@ -161,7 +180,7 @@ def encode_record(record: Head | Manifest) -> bytes:
 
 
 def decode_record(content: bytes, kind: type[T]) -> T:
-    """Decodes a backup's head record or snapshot manifest. Raises `ValueError`."""
+    """Decodes the result of `encode_record`. Raises `ValueError`."""
     envelope = msgspec.json.decode(content, type=_Envelope)
     if zlib.crc32(envelope.record) != envelope.crc32:
         raise ValueError("checksum mismatch")

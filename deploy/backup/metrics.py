@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, start_http_server
 
 from coordinator.runtime.addresses import split_address
@@ -30,10 +32,41 @@ class BackupMetrics:
             registry=registry,
         )
 
-    def serve(self, address: str) -> None:
-        """Serves HTTP at `host:port` in daemon threads. Raises `BackupError`."""
-        try:
-            host, port = split_address(address)
-            start_http_server(port, host, self.registry)
-        except (OSError, ValueError, OverflowError) as problem:
-            raise BackupError(f"cannot serve metrics at {address}: {problem}") from problem
+
+class ArchiveMetrics:
+    """The progress of retention. They exist only in a service that archives."""
+
+    def __init__(self) -> None:
+        self.registry = registry = CollectorRegistry()
+        self.last_pass = Gauge(
+            "kessai_retention_last_pass_timestamp_seconds",
+            "When all that retention allows had last been archived and deleted.",
+            registry=registry,
+        )
+        self.deleted = Counter(
+            "kessai_retention_deleted_records",
+            "Archived records that the ledger deleted at this service's request.",
+            registry=registry,
+        )
+        self._kept = Gauge(
+            "kessai_retention_kept_records",
+            "Records from before the horizon that stay in the ledger.",
+            ["reason"],
+            registry=registry,
+        )
+        self.errors = Counter("kessai_retention_errors", "Failed passes.", registry=registry)
+
+    def set_kept(self, counts: Mapping[str, int]) -> None:
+        """Replace the counts of the old records that stay."""
+        self._kept.clear()
+        for reason, count in counts.items():
+            self._kept.labels(reason).set(count)
+
+
+def serve_metrics(address: str, registry: CollectorRegistry) -> None:
+    """Serves HTTP at `host:port` in daemon threads. Raises `BackupError`."""
+    try:
+        host, port = split_address(address)
+        start_http_server(port, host, registry)
+    except (OSError, ValueError, OverflowError) as problem:
+        raise BackupError(f"cannot serve metrics at {address}: {problem}") from problem

@@ -37,7 +37,7 @@ class Repository:
 
     def label(self) -> Label:
         """Reads the file with the backup's format version; raises if it is unsupported."""
-        with self._reading(layout.LABEL) as content:
+        with self.reading(layout.LABEL) as content:
             label = msgspec.json.decode(content, type=Label)
         if label.format != layout.FORMAT:
             raise BackupError(
@@ -56,7 +56,7 @@ class Repository:
 
     def head(self, timeline: Timeline) -> Head:
         """Reads the record of how far a timeline's log was uploaded."""
-        with self._reading(timeline.head) as content:
+        with self.reading(timeline.head) as content:
             return layout.decode_record(content, Head)
 
     def put_head(self, timeline: Timeline, head: Head) -> None:
@@ -78,7 +78,7 @@ class Repository:
 
     def read_segment(self, segment: Segment, keys: Decryptor) -> list[Entry]:
         """Downloads and decrypts a log segment's entries, and verifies their hash chain."""
-        with self._reading(segment.path) as content:
+        with self.reading(segment.path) as content:
             entries = decode_entries(keys.decrypt(content))
             if (entries[0].index + 1, entries[-1].index) != (segment.first, segment.last):
                 raise ValueError(f"it holds entries {entries[0].index + 1} to {entries[-1].index}")
@@ -100,7 +100,7 @@ class Repository:
 
     def manifest(self, snapshot: Snapshot) -> Manifest:
         """Reads a snapshot's manifest."""
-        with self._reading(snapshot.manifest) as content:
+        with self.reading(snapshot.manifest) as content:
             return layout.decode_record(content, Manifest)
 
     def complete_ms(self, snapshot: Snapshot) -> int:
@@ -124,7 +124,7 @@ class Repository:
     def check_parts(self, snapshot: Snapshot) -> None:
         """Compares the SHA-256 of each snapshot part with the manifest's. Needs no key."""
         for number, digest in enumerate(self.manifest(snapshot).parts):
-            with self._reading(snapshot.part(number)) as content:
+            with self.reading(snapshot.part(number)) as content:
                 _check_digest(content, digest)
 
     def has_all_parts(self, snapshot: Snapshot) -> bool:
@@ -166,7 +166,7 @@ class Repository:
 
     def read_part(self, snapshot: Snapshot, number: int, digest: str, keys: Decryptor) -> bytes:
         """Downloads a snapshot part, checks its SHA-256 and decrypts it."""
-        with self._reading(snapshot.part(number)) as content:
+        with self.reading(snapshot.part(number)) as content:
             _check_digest(content, digest)
             return keys.decrypt(content)
 
@@ -195,7 +195,7 @@ class Repository:
 
     def read_revocations(self, name: str, keys: Decryptor) -> dict[str, datetime]:
         """Downloads and decrypts a certificate revocation list from the backup."""
-        with self._reading(name) as content:
+        with self.reading(name) as content:
             return msgspec.json.decode(keys.decrypt(content), type=dict[str, datetime])
 
     def restores(self) -> dict[str, int]:
@@ -219,7 +219,7 @@ class Repository:
         return False
 
     @contextmanager
-    def _reading(self, name: str) -> Iterator[bytes]:
+    def reading(self, name: str) -> Iterator[bytes]:
         """Downloads a backup file for a `with` block; raises if it is missing or unparsable."""
         content = self.target.get(name)
         if content is None:

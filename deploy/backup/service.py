@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.backup import BackupError, retention
+from deploy.backup.archiver import Archiver
 from deploy.backup.keys import Encryptor
 from deploy.backup.layout import Head, Snapshot, Timeline
 from deploy.backup.metrics import BackupMetrics
@@ -43,7 +44,8 @@ class Schedule(NamedTuple):
 class BackupService:
     """Backs up the cluster at `endpoints`. Snapshots run in a thread, beside the log uploads.
 
-    Each snapshot is verified in `scratch`, by default the state directory.
+    Each snapshot is verified in `scratch`, by default the state directory. An `archiver` runs in
+    another thread, but only while the target accepts this cluster's log.
     """
 
     def __init__(
@@ -55,8 +57,13 @@ class BackupService:
         schedule: Schedule,
         log: Log,
         scratch: Path | None = None,
+        archiver: Archiver | None = None,
     ) -> None:
         self.metrics = BackupMetrics()
+        self._archiver = archiver
+        self._is_shipping = False
+        if archiver:
+            self.metrics.registry.register(archiver.metrics.registry)
         self._endpoints = endpoints
         self._repository = repository
         self._keys = keys
@@ -74,7 +81,7 @@ class BackupService:
         """Whether the last log upload reached a leader. Without one, the nodes may be behind."""
 
     def run_once(self) -> Head:
-        """Uploads a new snapshot and the log, and applies retention. Raises `BackupError`."""
+        """Uploads a new snapshot and the log, prunes, and archives. Raises `BackupError`."""
         try:
             with self._connect() as source:
                 timeline, head = self._ship(source)
@@ -86,17 +93,25 @@ class BackupService:
                 self._prune()  # the target may be full
             raise
         self._prune()
+        if self._archiver:
+            self._archiver.run_once()
         return head
 
     def run(self, stop: threading.Event | None = None) -> None:
         """Runs until `stop` is set or `cancel` is called. Failures are logged and retried."""
         stop = self._stop = stop or self._stop
         job: Future[None] | None = None
-        with ThreadPoolExecutor(1, "backup") as background:
+        with ThreadPoolExecutor(2, "backup") as background:
             try:
+                archiving = self._archiver and background.submit(
+                    self._archiver.run, lambda: self._is_shipping
+                )
                 while not stop.is_set():
                     next_at = time.monotonic() + self._schedule.interval_s
                     shipped = self._ship_log()
+                    self._is_shipping = shipped is not None
+                    if archiving and archiving.done():
+                        archiving.result()
                     if job is None or job.done():
                         if job is not None:
                             job.result()  # an unexpected error must stop the service
@@ -108,6 +123,8 @@ class BackupService:
     def cancel(self) -> None:
         """Stops the backup service from another thread. A storage call in progress completes."""
         self._stop.set()
+        if self._archiver:
+            self._archiver.cancel()
         for source in self._sources.copy():
             source.close()
 

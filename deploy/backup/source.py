@@ -1,4 +1,4 @@
-"""Chooses the nodes to back up from, and reads their log and snapshots."""
+"""Chooses the nodes to back up from, and reads their log, snapshots and old rows."""
 
 from __future__ import annotations
 
@@ -14,12 +14,16 @@ import msgspec
 from deploy.backup import BackupError
 from deploy.backup.layout import Head
 from deploy.backup.repository import decode_entries
-from deploy.clusters.node_client import OPTIONS
+from deploy.clusters.node_client import OPTIONS, WRITER
 from deploy.topology import Endpoint
 from kessai_wire import control_pb2 as pb
 from kessai_wire.control_pb2_grpc import ControlStub
 from kessai_wire.keepalive import keepalive_options
+from node.ledger.horizon import HORIZON_KEY, Horizon, decode_horizon
 from node.ledger.references import FAILOVER_GAP
+from node.ledger.retention import Order
+from node.ledger.retention_plan import LAST_KEY
+from node.ledger.tables import Table
 from node.replication.log import Entry
 
 PART_BYTES: Final = 16 * 1024 * 1024
@@ -27,6 +31,7 @@ PART_BYTES: Final = 16 * 1024 * 1024
 _STATUS_TIMEOUT_S: Final = 3.0
 _REPORT_TIMEOUT_S: Final = 1.0
 _LOG_TIMEOUT_S: Final = 20.0
+_RETENTION_TIMEOUT_S: Final = 10.0
 _OPTIONS: Final = (
     *OPTIONS,
     # A snapshot has no deadline, so pings have to detect a node that hangs.
@@ -101,6 +106,10 @@ class ClusterSource:
         Raises `NodeError`.
         """
         statuses = self._statuses()
+        if writers := {n: s for n, s in statuses.items() if s.role == WRITER and s.serving}:
+            self.nodes, self.leader = list(writers), next(iter(writers.values()))  # on PostgreSQL
+            self.lineage = lineage_of(self.leader)
+            return
         newest = max(statuses.values(), key=lambda s: (len(s.given_up), s.configuration_revision))
         self.lineage, members = lineage_of(newest), {*newest.in_sync, *newest.standby_in_sync}
         usable = {
@@ -182,10 +191,37 @@ class ClusterSource:
                 raise ValueError(f"its ledger is at entry {header.index}, before {min_index}")
         return header, self._parts(node, chunks, header.snapshot_bytes)
 
+    def read_horizon(self) -> Horizon:
+        """Read the ledger's horizon from the leader. Raises `NodeError`."""
+        rows = self.read_range(Table.HORIZON, "", LAST_KEY, self._leader_name())
+        return decode_horizon(rows[HORIZON_KEY]) if rows else Horizon()
+
+    def read_range(self, table: Table, after: str, end: str, node: str = "") -> dict[str, bytes]:
+        """Read the first rows between two keys, by default from a follower. Raises `NodeError`."""
+        node = node or self.nodes[0]
+        request = pb.RangeRequest(table=table, after=after, end=end)
+        with self._translating_errors(node):
+            return dict(self._stubs[node].Range(request, timeout=_RETENTION_TIMEOUT_S).rows)
+
+    def retain(self, order: Order) -> pb.RetainReply:
+        """Have the leader commit an order. Raises `NodeError`, or `BackupError` if it refuses."""
+        node, request = self._leader_name(), pb.RetainRequest(order=msgspec.json.encode(order))
+        with self._translating_errors(node):
+            reply: pb.RetainReply = self._stubs[node].Retain(request, timeout=_RETENTION_TIMEOUT_S)
+        if reply.refused:
+            raise BackupError(f"{node} refused: {reply.refused}")
+        return reply
+
     def close(self) -> None:
         """Closes the backup service's gRPC connections to the nodes."""
         for channel in self._channels.values():
             channel.close()
+
+    def _leader_name(self) -> str:
+        """Return the name of the leader that `discover` found. Raises `NodeError`."""
+        if self.leader is None or self.leader.node not in self._stubs:
+            raise NodeError("reached no leader")
+        return self.leader.node
 
     def _verify_log(self, node: str, chunk: pb.BackupChunk, after: Head | None) -> LogBatch:
         """Decodes a node's log chunk, and checks that its hash chain continues from `after`."""

@@ -10,6 +10,8 @@ from typing import Final
 import msgspec
 
 from deploy.backup import ObjectDamaged
+from deploy.backup.archive import Archive
+from deploy.backup.archive_reader import ArchiveReader
 from deploy.backup.keys import Decryptor
 from deploy.backup.layout import Segment, Snapshot
 from deploy.backup.repository import Repository
@@ -19,7 +21,10 @@ _ATTEMPTS: Final = 3
 
 
 class Verification(msgspec.Struct):
-    """What was read, the ledger that resulted, and the time up to which it is complete."""
+    """What was read, the ledger that resulted, and the time up to which it is complete.
+
+    `archived` counts the different records in the archive, if one was read.
+    """
 
     snapshots: int = 0
     segments: int = 0
@@ -28,6 +33,7 @@ class Verification(msgspec.Struct):
     records: int = 0
     until_ms: int = 0
     problems: list[str] = []
+    archived: int | None = None
 
 
 class Verifier:
@@ -41,8 +47,26 @@ class Verifier:
         self._report = report
         self._reader = BackupReader(repository, keys, self._add_problem, report)
         self._result = Verification()
+        self._removed = 0
+        """The records that the restored ledger has deleted."""
 
-    def run(self, number: int | None, folder: Path) -> Verification:
+    def run(self, number: int | None, folder: Path, *, with_archive: bool = True) -> Verification:
+        """Checks the backup and the archive. Raises `BackupError` if there is nothing to check."""
+        archive = Archive(self._repository)
+        has_only_archive = with_archive and not self._repository.timelines() and archive.exists()
+        if not has_only_archive or archive.catalogue().has_backup:
+            self._check_backup(number, folder)
+        if with_archive and (self._removed or archive.exists()):
+            self._report("reading every object of the archive")
+            try:
+                self._result.archived = ArchiveReader(archive).verify(
+                    self._keys, folder, self._removed, self._add_problem
+                )
+            except ObjectDamaged as problem:
+                self._add_problem(problem)
+        return self._result
+
+    def _check_backup(self, number: int | None, folder: Path) -> Verification:
         """Checks the backup for damage. Raises `BackupError` if there is nothing to restore."""
         for _ in range(_ATTEMPTS - 1):
             oldest = self._oldest_objects()
@@ -83,6 +107,7 @@ class Verifier:
         with reader.reporting(), reader.rebuild([newest], None, folder) as image:
             self._report("auditing the ledger")
             report = image.audit()
+            self._removed = image.horizon().removed
             result.index, result.records = report.index, report.records
             result.until_ms = max(result.until_ms, image.meta.prune_stamp_ms)
             if report.problem:

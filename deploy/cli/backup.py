@@ -18,13 +18,17 @@ from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.structured_log import StructuredLog
 from coordinator.tls.connections import CERTIFICATE, Role
 from deploy.backup import keys
+from deploy.backup.archiver import Archiver
 from deploy.backup.listing import TimelineSummary, summarise
+from deploy.backup.metrics import serve_metrics
+from deploy.backup.repository import Repository
 from deploy.backup.restore import format_time
 from deploy.backup.service import BackupService, Schedule
 from deploy.backup.threads import DaemonCall
 from deploy.backup.verify import Verifier
 from deploy.cli import backup_options as options
 from deploy.cli import extras, params
+from deploy.cli.backup_archive import archive
 from deploy.cli.backup_restore import restore
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, topology_or_default
@@ -65,7 +69,7 @@ def _warn(message: str) -> None:
     click.echo(f"Warning: {message}", err=True)
 
 
-@click.group(commands=[restore], context_settings={"show_default": True})
+@click.group(commands=[restore, archive], context_settings={"show_default": True})
 def backup() -> None:
     """Back up a cluster continuously, and restore it.
 
@@ -115,6 +119,14 @@ def keygen(file: Path, as_json: bool) -> None:
 )
 @click.option("--once", is_flag=True, help="Upload one snapshot and the log, then exit.")
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over HTTP.")
+@click.option("--no-archive", is_flag=True, help="Leave [retention] to another target's service.")
+@click.option(
+    "--accept-missing",
+    type=params.Integer(min=0),
+    default=0,
+    metavar="RECORDS",
+    help="Continue retention although the archive has lost this many records.",
+)
 @options.scratch_option
 @options.credentials_option
 @json_option
@@ -130,31 +142,33 @@ def run(
     instance_credentials: bool,
     as_json: bool,
     scratch: Path | None = None,
+    no_archive: bool = False,
+    accept_missing: int = 0,
 ) -> None:
     """Upload snapshots and the log until stopped.
 
     Everything is verified before it counts as backed up. Failures are logged to standard error and
-    retried.
+    retried. With [retention] in the topology, it also archives old records and has them deleted.
+    On PostgreSQL, it does only that.
     """
     with cli_errors():
         repository = options.open_repository(to, instance_credentials)
         log = _print_event if once else StructuredLog("backup", topology.cluster).write
         schedule, encryptor = Schedule(interval, snapshot_every, keep), keys.Encryptor(recipients)
-        service = BackupService(
-            topology.cluster, _endpoints(topology), repository, encryptor, schedule, log, scratch
+        shared, archiver = (topology.cluster, _endpoints(topology), repository, encryptor), None
+        if topology.retention and not no_archive:
+            archiver = Archiver(*shared, topology.retention, log, scratch, accept_missing)
+        service = (
+            archiver
+            if topology.postgres
+            else BackupService(*shared, schedule, log, scratch, archiver)
         )
+        if service is None:
+            raise click.UsageError("--no-archive leaves nothing to do on PostgreSQL")
         if metrics is not None:
-            service.metrics.serve(metrics)
+            serve_metrics(metrics, service.metrics.registry)
         if once:
-            head = _call_until_signal(service.run_once, service)
-            until_ms = summarise(repository, repository.timelines()[-1]).until_ms or head.at_ms
-            result = {"index": head.index, "until_ms": until_ms, "has_leader": service.has_leader}
-            print_result(
-                as_json,
-                {"target": repository.url, **result},
-                f"backed up {topology.cluster} to {repository.url}, up to entry {head.index} "
-                f"({format_time(until_ms)})",
-            )
+            _run_once(service, topology.cluster, repository, as_json)
             return
         if keep < snapshot_every:
             log("warning", "--keep is below --snapshot-every: usually only one snapshot is kept")
@@ -163,7 +177,10 @@ def run(
 
         def serve() -> None:
             """Runs the backup service until it is stopped."""
-            log("started", f"backing up to {repository.url}")
+            log(
+                "started",
+                f"{'archiving' if topology.postgres else 'backing up'} to {repository.url}",
+            )
             service.run()
 
         def report_stop() -> int:
@@ -177,8 +194,33 @@ def run(
     report_stop()
 
 
+def _run_once(
+    service: BackupService | Archiver, cluster: str, repository: Repository, as_json: bool
+) -> None:
+    """Runs one backup or, on PostgreSQL, one pass of the archiver, and prints its result."""
+    if isinstance(service, Archiver):
+        horizon = _call_until_signal(service.run_once, service)
+        print_result(
+            as_json,
+            {"target": repository.url, "horizon": horizon.date, "removed": horizon.removed},
+            f"archived {cluster} to {repository.url}, up to the horizon {horizon.date}",
+        )
+        return
+    head = _call_until_signal(service.run_once, service)
+    until_ms = summarise(repository, repository.timelines()[-1]).until_ms or head.at_ms
+    result = {"index": head.index, "until_ms": until_ms, "has_leader": service.has_leader}
+    print_result(
+        as_json,
+        {"target": repository.url, **result},
+        f"backed up {cluster} to {repository.url}, up to entry {head.index} "
+        f"({format_time(until_ms)})",
+    )
+
+
 def _call_until_signal(
-    work: Callable[[], T], service: BackupService, on_abandon: Callable[[], int] = lambda: 1
+    work: Callable[[], T],
+    service: BackupService | Archiver,
+    on_abandon: Callable[[], int] = lambda: 1,
 ) -> T:
     """Runs a backup task in a thread, and cancels the backup service on a stop signal.
 
@@ -254,6 +296,7 @@ def _describe_timeline(timeline: TimelineSummary) -> Iterator[str]:
 @options.identity_option
 @options.timeline_option
 @click.option("--max-age", type=params.Duration(), help="Also fail if the backup is this old.")
+@click.option("--no-archive", is_flag=True, help="Do not read the archive of old records.")
 @options.scratch_option
 @options.credentials_option
 @json_option
@@ -265,21 +308,28 @@ def verify(
     scratch: Path | None,
     instance_credentials: bool,
     as_json: bool,
+    no_archive: bool = False,
 ) -> None:
-    """Check every object and snapshot, then audit the ledger."""
+    """Check every object, snapshot and archive; audit the ledger."""
     started_ms = wall_ms()
     with options.scratch_folder(scratch) as folder:
         repository = options.open_repository(target, instance_credentials)
         decryptor = options.read_identities(identities)
-        found = Verifier(repository, decryptor, progress_printer(as_json)).run(timeline, folder)
+        verifier = Verifier(repository, decryptor, progress_printer(as_json))
+        found = verifier.run(timeline, folder, with_archive=not no_archive)
     until = format_time(found.until_ms)
     if max_age is not None and found.until_ms < started_ms - max_age * 1000:
         found.problems.append(f"the backup ends at {until}, more than {max_age:g} s ago")
     if max_age is not None and found.until_ms > wall_ms() + max_age * 1000:
         found.problems.append(f"the backup ends in the future, at {until}: check the clocks")
-    lines = [f"FAILED: {problem}" for problem in found.problems] or [
+    lines = [
         f"OK: restores {found.records:,} records up to {until} (snapshots: {found.snapshots}, "
         f"log segments: {found.segments:,}, revocations: {found.revocations:,})"
     ]
+    if not found.snapshots:
+        lines = ["This target holds no backup."]
+    if found.archived is not None:
+        lines.append(f"OK: the archive holds {found.archived:,} records")
+    lines = [f"FAILED: {problem}" for problem in found.problems] or lines
     print_result(as_json, {"ok": not found.problems, **msgspec.structs.asdict(found)}, *lines)
     raise SystemExit(1 if found.problems else 0)

@@ -28,6 +28,8 @@ def require_support(context: click.Context, topology: Topology) -> None:
     if topology.postgres is None:
         return
     words = context.command_path.removeprefix(context.find_root().command_path).split()
+    if words == ["backup", "run"] and topology.retention:
+        return  # it only archives
     for command in (" ".join(words[:length]) for length in (2, 1)):
         if advice := ALTERNATIVES.get(command):
             patronictl = "kessai patronictl" if topology.patroni else "patronictl"

@@ -96,7 +96,7 @@ def _print_status(cluster: ClusterStatus, windows: Sequence[Window]) -> None:
     console.print(view.headline(cluster, windows), soft_wrap=True)
     for table in view.tables(cluster):
         console.print(table)
-    for line in (*view.etcd_versions(cluster), *view.reasons(cluster)):
+    for line in (*view.etcd_versions(cluster), *view.horizon(cluster), *view.reasons(cluster)):
         console.print(line, style="dim", soft_wrap=True)
     raised = alarms(cluster)
     for alarm in raised:

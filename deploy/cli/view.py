@@ -356,6 +356,15 @@ def reasons(cluster: ClusterStatus) -> Iterator[str]:
             yield f"{name}  {strip_disk_ids(each.reason)}"
 
 
+def horizon(cluster: ClusterStatus) -> Iterator[str]:
+    """Yields a line with the ledger's horizon, if retention has set one."""
+    if cluster.leader and (date := cluster.leader.horizon):
+        yield tr(
+            f"horizon {date}  earlier business dates are archived",
+            f"保持開始日 {date}  これより前の営業日はアーカイブ済み",
+        )
+
+
 def etcd_versions(cluster: ClusterStatus) -> Iterator[str]:
     """Yields a line for each version that etcd members run, with its open security advisories."""
     for version in sorted(set(cluster.etcd_versions.values())):
@@ -405,6 +414,7 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
             for each in alarms(cluster)
         ],
         "health": health(cluster, open_windows),
+        "horizon": leader.horizon if leader else None,
         "pause": cluster.pause,
         "open_windows": [{"id": each.id, "end_ms": each.end_ms} for each in open_windows],
     }

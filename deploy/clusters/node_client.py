@@ -143,6 +143,9 @@ class NodeStatus:
     recent_relayed: int = 0
     ledger_bytes: int = 0
     log_bytes: int = 0
+    horizon: int = 0
+    noted_date: int = 0
+    retained_dates: int = 0
 
     @property
     def replica(self) -> str:
@@ -234,7 +237,6 @@ OPTIONS: Final = (
     # Ledgers and totals grow with the load: gRPC's own limit of 4 MiB would cut evidence short.
     ("grpc.max_receive_message_length", -1),
 )
-
 
 _ROWS_PER_CALL: Final = 256
 """Keeps each read short, because the node also serves payments."""

@@ -305,6 +305,16 @@ tests:
         eval_time: 3m
         exp_samples: *firing
 
+  - name: KessaiRetentionFailing
+    interval: 1m
+    input_series:
+      - {series: 'kessai_retention_errors_total{cluster="firing"}', values: 0+0.1x45}
+      - {series: 'kessai_retention_errors_total{cluster="quiet"}', values: 0 2x44}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiRetentionFailing", alertstate="firing"})
+        eval_time: 45m
+        exp_samples: *firing
+
   - name: KessaiTargetDown
     interval: 1m
     input_series:

@@ -237,12 +237,19 @@ groups:
         annotations:
           summary: 'The backup of {{ $labels.cluster }} fails repeatedly'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/backup.md#alerts'
+      # A pass is tried every 10 minutes. The alarm `retention-stalled` needs no running service.
+      - alert: KessaiRetentionFailing
+        expr: increase(kessai_retention_errors_total[1h]) > 3.5
+        labels: {severity: warning}
+        annotations:
+          summary: 'The old records of {{ $labels.cluster }} cannot be archived or deleted'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/backup.md#retention-is-behind'
 
   - name: kessai-monitoring
     interval: 15s
     rules:
       - alert: KessaiTargetDown
-        expr: up{job=~".*kessai-(node|etcd|backup|exporter)"} == 0
+        expr: up{job=~".*kessai-(node|etcd|backup|archiver|exporter)"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:

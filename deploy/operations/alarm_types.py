@@ -99,6 +99,9 @@ ALARM_TYPES: Final = {
     ),
     "settings-invalid": AlarmType("warning", "wrong-place", "{} の設定ファイルが不正"),
     "backup-stale": AlarmType("warning", "backup", "バックアップが停滞", advisory=True),
+    "retention-stalled": AlarmType(
+        "warning", "backup", "古い取引のアーカイブが停滞", advisory=True
+    ),
     "acquirer-down": AlarmType(
         "critical", "acquirer-down", "接続先 {} が不通、該当の決済を拒否", advisory=True
     ),

@@ -1,6 +1,6 @@
 """The alarms of an installation.
 
-They cover the caller's own files, disk space, stray nodes, unfinished changes and the backup.
+They cover the caller's files, disk space, stray nodes, unfinished changes, backups and retention.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from deploy.inputs.values import InputError, parse_duration
 from deploy.operations.acquirer_alarms import acquirer_differences
 from deploy.operations.alarm_types import Alarm
 from deploy.topology import HostService, Topology
+from node.ledger.commands import RETENTION_FORMAT
+from node.ledger.horizon import add_days
 
 DISK_LOW_FRACTION: Final = 0.05
 """As in the Prometheus rule KessaiDiskAlmostFull."""
@@ -84,7 +86,7 @@ def _reference_node(cluster: ClusterStatus) -> NodeStatus | None:
 
 
 def host_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield alarms for low disk space, rejected peers, bad config files and overdue backups."""
+    """Yield alarms for low disk space, rejected peers, bad config files backups and retention."""
     nodes = {name: each for name, each in cluster.statuses.items() if each}
     for name, node in nodes.items():
         if is_disk_low(cluster.topology, node) and not node.disk_full:
@@ -99,6 +101,7 @@ def host_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             text = f"{name} could not restart with its settings file: {node.settings_error}"
             yield Alarm("settings-invalid", text, name)
     yield from _backup_alarms(cluster, list(nodes.values()))
+    yield from _retention_alarms(cluster)
 
 
 def is_disk_low(topology: Topology, node: NodeStatus) -> bool:
@@ -122,7 +125,7 @@ def _backup_alarms(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[
         for service in host.services
         if service.command[:2] == ("backup", "run")
     ]
-    if not services or not nodes:
+    if not services or not nodes or cluster.topology.postgres:
         return
     if complete_ms := max(node.backup_complete_ms for node in nodes):
         age_s = (cluster.at_ms - complete_ms) / 1000
@@ -134,6 +137,26 @@ def _backup_alarms(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[
         text = f"no backup has been reported since the nodes started, {age_s / 60:.0f} minutes ago"
     if age_s > BACKUP_STALE_S + min(map(_upload_interval_s, services)):
         yield Alarm("backup-stale", f"{text}: see `kessai logs {services[0].name}`")
+
+
+def _retention_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Yield a "retention-stalled" alarm if `[retention]` is set, and is over a date behind."""
+    retention, leader = cluster.topology.retention, cluster.leader
+    if retention is None or leader is None:
+        return
+    if leader.log_format < RETENTION_FORMAT:
+        cause = "it needs `kessai upgrade finish`"
+    elif not leader.noted_date:
+        cause = "no backup service has started it"
+    elif leader.noted_date < add_days(retention.calendar.date_at(cluster.at_ms), -1):
+        cause = f"no backup service has worked on it since {leader.noted_date}"
+    elif not leader.horizon:
+        cause = "the backup service has not archived anything yet"
+    elif leader.retained_dates > retention.days + 2:  # the current date, and one being archived
+        cause = f"the ledger holds {leader.retained_dates - 1:,} past dates, not {retention.days}"
+    else:
+        return
+    yield Alarm("retention-stalled", f"retention is behind: {cause}")
 
 
 def _upload_interval_s(service: HostService) -> float:

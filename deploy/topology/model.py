@@ -21,6 +21,7 @@ from deploy.topology.acquirers import AcquiredService, Acquirer
 from deploy.topology.hosts import Host
 from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
 from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls, is_host_name
+from node.ledger.horizon import DAYS_MAX, Calendar
 from node.settings import Gateway, Limits, Peer, Rebuild, Settings, Timings
 from node.settings import Postgres as PostgresSettings
 
@@ -102,6 +103,24 @@ class Operators(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     network_failures: bool = True
 
 
+class Retention(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How many business dates the ledger keeps, and how fast older records are deleted.
+
+    `test_calendar` has the three fields of a compressed `Calendar`.
+    """
+
+    OMIT_IF_DEFAULT: ClassVar = ("records_per_s", "test_calendar")
+
+    days: Annotated[int, msgspec.Meta(ge=1, le=DAYS_MAX)]
+    records_per_s: Annotated[int, msgspec.Meta(ge=1)] = 1500
+    test_calendar: tuple[int, ...] = ()
+
+    @property
+    def calendar(self) -> Calendar:
+        """The calendar that maps the ledger's time to business dates."""
+        return Calendar(*self.test_calendar)
+
+
 class EtcdMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One etcd member, with its failure domain (`place`) and addresses. See `Node` for `paths`."""
 
@@ -152,6 +171,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "rebuild",
         "acquirers",
         "without_acquirer",
+        "retention",
     )
 
     cluster: Name
@@ -174,6 +194,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rebuild: Rebuild = Rebuild()
     acquirers: tuple[Acquirer, ...] = ()
     without_acquirer: tuple[AcquiredService, ...] = ()
+    retention: Retention | None = None
 
     @property
     def real_acquirers(self) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from deploy.topology import acquirers
 from deploy.topology.model import Coordinator, EtcdMember, Node, Topology, listen_host
 from deploy.topology.values import is_host_name
 from node.ledger.commands import Service
+from node.ledger.horizon import DAYS_MIN
 
 NAMESPACES: Final = ipaddress.ip_network("198.18.0.0/15")
 """The benchmarking range (RFC 2544), used for hosts in network namespaces."""
@@ -50,6 +51,7 @@ def broken(topology: Topology) -> Iterator[str]:
     yield from postgres(topology) if topology.postgres else _copies_min_errors(topology)
     yield from _acquirer_port_errors(topology)
     yield from _timing_errors(topology)
+    yield from _retention_errors(topology)
     if topology.postgres and topology.rebuild.automatic:
         yield "rebuild.automatic: expected false with [postgres], whose nodes store no ledger"
 
@@ -299,6 +301,21 @@ def postgres(topology: Topology) -> Iterator[str]:
             yield f"{label}: {problem}"
         if taken.setdefault(address, label) != label:
             yield f"{label}: {address} is already used for {taken[address]}"
+
+
+def _retention_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message per setting of `[retention]` that is invalid, or is only for tests."""
+    if (retention := topology.retention) is None:
+        return
+    if not topology.limits.test_retention:
+        if retention.days < DAYS_MIN:
+            yield f"retention.days: expected at least {DAYS_MIN}, not {retention.days}"
+        if retention.test_calendar:
+            yield "retention.test_calendar: needs `[limits] test_retention = true`"
+    try:
+        retention.calendar.date_at(retention.calendar.start_ms)
+    except (TypeError, ValueError, ArithmeticError):
+        yield "retention.test_calendar: expected [YYYYMMDD, its start in Unix ms, ms per date]"
 
 
 def _timing_errors(topology: Topology) -> Iterator[str]:

@@ -7,25 +7,30 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import uvloop
+from msgspec.structs import replace
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.backup import keys
 from deploy.backup.listing import TimelineSummary, summarise
 from deploy.backup.repository import Repository
+from deploy.backup.source import ClusterSource
 from deploy.backup.target import DirectoryTarget
 from deploy.environment import child_environment
 from deploy.hosts.archive import topology_toml
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
-from loadtest.bench.rounds import Case, Mode, Ready, interleave, measure
+from deploy.topology import Retention, Topology
+from loadtest.bench.rounds import Case, Measurement, Mode, Ready, interleave, measure
 from loadtest.runs.memory import peak_memory_mib
+from loadtest.runs.preload import OLD_DATE
 from loadtest.stress.closed_loop import BenchError
+from node.ledger.horizon import Calendar
 
 NO_BACKUP: Final = "no backup"
 _MODES: Final = {
@@ -58,6 +63,22 @@ class BackupResult(msgspec.Struct):
     commands: dict[str, Usage]
     throughput: dict[str, list[float]]
     repeated: list[str]
+
+
+class DeletionResult(msgspec.Struct):
+    """Each round's measurement without and with deletion, and its records deleted per second."""
+
+    without: list[Measurement] = []
+    deleting: list[Measurement] = []
+    deleted_per_s: list[float] = []
+    repeated: list[str] = []
+
+
+def with_retention(topology: Topology) -> Topology:
+    """Set a retention that ends just after the preloaded records, and spares the load's date."""
+    days = (wall_ms() - Calendar().start_of(OLD_DATE)) // Calendar().day_ms - 2
+    retention = topology.retention or Retention(days)
+    return replace(topology, retention=replace(retention, days=days))
 
 
 class BackupBenchmark:
@@ -95,6 +116,47 @@ class BackupBenchmark:
         sizes = snapshot.size_bytes, snapshot.stored_bytes
         return BackupResult(records, *sizes, node_peak_mib, commands, throughput, self._repeated)
 
+    def run_deletion(self, records: int, rounds: int, seconds: float) -> DeletionResult:
+        """Measure payments beside a backup service that deletes old records, and one that does not.
+
+        The cluster must have been preloaded with `records` sales, `with_retention`.
+        """
+        result = DeletionResult(repeated=self._repeated)
+        self._measure("warm-up", min(seconds, 3.0))
+        for number, order in interleave([False, True], rounds):
+            self._log(f"round {number} of {rounds}")
+            for deletes in order:
+                with self._backing_up(*(() if deletes else ("--no-archive",))):
+                    if deletes:
+                        self._measure_deleting(records, seconds, result)
+                    else:
+                        result.without.append(self._measure("without deletion", seconds))
+        return result
+
+    def _measure_deleting(self, records: int, seconds: float, result: DeletionResult) -> None:
+        """Wait until deletion runs, and measure. Raises `BenchError` unless it ran throughout."""
+        too_few = f"the old records ran out: use more --records than {records:,}"
+        if (waiting := self._count_deleted()) >= records:
+            raise BenchError(too_few)
+        if not self._cluster.wait(
+            lambda: self._count_deleted() > waiting, _CATCH_UP_TIMEOUT_S, 0.2
+        ):
+            raise BenchError(f"the backup service deletes nothing: {self._stderr_tail()}")
+        before, started = self._count_deleted(), time.perf_counter()
+        result.deleting.append(self._measure("deleting", seconds))
+        after = self._count_deleted()
+        result.deleted_per_s.append((after - before) / (time.perf_counter() - started))
+        if after >= records:
+            raise BenchError(too_few)
+        if after == before or "retention:" in self._stderr_tail():
+            raise BenchError(f"deletion stopped during a measurement: {self._stderr_tail()}")
+
+    def _count_deleted(self) -> int:
+        """Return the number of records that the ledger has deleted."""
+        with closing(ClusterSource(self._cluster.topology.control_endpoints)) as source:
+            source.discover()
+            return source.read_horizon().removed
+
     def _measure_throughput(self, rounds: int, seconds: float) -> dict[str, list[float]]:
         """Measure requests/s with and without a running backup, in interleaved rounds."""
         rates: dict[str, list[float]] = {mode: [] for mode in _MODES}
@@ -108,14 +170,18 @@ class BackupBenchmark:
         return rates
 
     def _measure_rate(self, mode: str, seconds: float) -> float:
-        """Run load for `seconds` and return requests/s, retrying a few times on `BenchError`.
+        """Run load for `seconds` and return requests/s."""
+        return self._measure(mode, seconds).rate
+
+    def _measure(self, mode: str, seconds: float) -> Measurement:
+        """Run load for `seconds`, retrying a few times on `BenchError`.
 
         A leader change is the usual cause of such an error.
         """
         while True:
             server = self._ready()
             try:
-                return uvloop.run(measure(server, _CASE, seconds)).rate
+                return uvloop.run(measure(server, _CASE, seconds))
             except BenchError as problem:
                 if len(self._repeated) == _MAX_REPEATS:
                     raise

@@ -76,7 +76,8 @@ def cluster_target(
             cluster.start()
             if payments and not topology.postgres:
                 cluster.stop()
-                ledger.fill([root / "data" / node.name / DISK for node in topology.nodes], payments)
+                disks = [root / "data" / node.name / DISK for node in topology.nodes]
+                ledger.fill(disks, payments, archivable=topology.retention is not None)
                 cluster.start()
             yield lambda: _await_ready(cluster)
 

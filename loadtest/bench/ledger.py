@@ -13,8 +13,8 @@ from loadtest.runs import preload
 from node.storage.database import DATABASE
 
 
-def fill(disks: Sequence[Path], payments: int) -> None:
+def fill(disks: Sequence[Path], payments: int, *, archivable: bool = False) -> None:
     """Write a ledger of `payments` generated sales (at least one) to stopped nodes' disks."""
     with TemporaryDirectory(dir=disks[0].parent) as folder:
-        preload.create(Path(folder, DATABASE), payments)
+        preload.create(Path(folder, DATABASE), payments, archivable=archivable)
         preload.copy_to(disks, Path(folder, DATABASE))

@@ -9,13 +9,20 @@ from statistics import median
 from typing import Final
 
 import click
+from msgspec.structs import replace
 
 from deploy.cli import extras, params
 from deploy.cli.backup_options import scratch_folder
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import TopologyFile
 from deploy.topology import Topology
-from loadtest.bench.backup import NO_BACKUP, BackupBenchmark, BackupResult
+from loadtest.bench.backup import (
+    NO_BACKUP,
+    BackupBenchmark,
+    BackupResult,
+    DeletionResult,
+    with_retention,
+)
 from loadtest.bench.clusters import cluster_target
 from loadtest.cli.machine_check import require_free_machine
 
@@ -42,6 +49,11 @@ _BYTES_PER_RECORD: Final = 350
 )
 @click.option("--verify", is_flag=True, help="Also time `backup verify`.")
 @click.option(
+    "--deletion",
+    is_flag=True,
+    help="Instead, measure payments while retention deletes a ledger of the largest size.",
+)
+@click.option(
     "--topology", "-t", type=TopologyFile(), default="one-site-3node", help="The cluster to start."
 )
 @json_option
@@ -52,6 +64,7 @@ def bench_backup(
     verify: bool,
     topology: Topology,
     as_json: bool,
+    deletion: bool = False,
 ) -> None:
     """Measure the time, memory and throughput cost of backups.
 
@@ -63,7 +76,10 @@ def bench_backup(
     require_free_machine()
     log, results = partial(click.echo, err=True), list[BackupResult]()
     needed = max(sizes) * _BYTES_PER_RECORD * (len(topology.nodes) + 2)
-    for size in sizes:
+    if deletion and not rounds:
+        raise click.UsageError("--deletion needs at least one of --rounds")
+    topology = with_retention(topology) if deletion else replace(topology, retention=None)
+    for size in [max(sizes)] if deletion else sizes:
         if results:  # a failure at this size must not lose the last one's results
             log("\n".join(_describe(results[-1])))
         with scratch_folder(None) as folder:
@@ -72,10 +88,30 @@ def bench_backup(
             log(f"building a ledger of {size:,} records")
             with cluster_target("backup", topology, log, size).start() as ready:
                 benchmark = BackupBenchmark(ready, folder, log)
+                if deletion:
+                    result = benchmark.run_deletion(size, rounds, seconds)
+                    print_result(as_json, {"deletion": result}, *_describe_deletion(result))
+                    return
                 results.append(
                     benchmark.run(size, 0 if results else rounds, seconds, verify=verify)
                 )
     print_result(as_json, {"ledgers": results}, *(line for r in results for line in _describe(r)))
+
+
+def _describe_deletion(result: DeletionResult) -> Iterator[str]:
+    """Yield the text report of the benchmark of deletion."""
+    for label, metric in (("requests/s", "rate"), ("p99 ms", "p99_ms")):
+        without, deleting = (
+            [getattr(each, metric) for each in side] for side in (result.without, result.deleting)
+        )
+        ratios = [a / b for a, b in zip(deleting, without, strict=True)]
+        yield (
+            f"{label:12}{median(without):8,.1f} without, {median(deleting):8,.1f} while deleting  "
+            f"ratio {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        )
+    rates = result.deleted_per_s
+    yield f"deleted/s   {median(rates):8,.0f} ({min(rates):,.0f} to {max(rates):,.0f})"
+    yield from (f"repeated {each}" for each in result.repeated)
 
 
 def _describe(result: BackupResult) -> Iterator[str]:

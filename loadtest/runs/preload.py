@@ -5,6 +5,7 @@ The real ledger rules produce the rows, which are then written directly to the d
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
@@ -22,28 +23,35 @@ from node.storage.database import DATABASE, Database
 from node.storage.schema import LEDGER_INDEX, TABLE_NUMBER, Meta, Tally, row_crc
 from node.storage.transaction_plan import TransactionPlan
 
+OLD_DATE: Final = 20231115
+"""The business date on which the generated entries are stamped."""
+
 _BATCH: Final = 250
 _EPOCH: Final = 1  # no cluster's leader has a lower one
 _STAMP_MS: Final = 1_700_000_000_000
 _CACHE_KIB: Final = 262_144
 
 
-def log(payments: int) -> Iterator[Entry]:
-    """Yield generated log entries with `payments` card sales, to preload a ledger."""
-    chain = GENESIS_HASH
-    for index, first in enumerate(range(0, payments, _BATCH), 1):
-        sales = tuple(map(sale, range(first, min(first + _BATCH, payments))))
-        payload = encode_batch(_STAMP_MS + index, sales)
+def log(payments: int, *, archivable: bool = False) -> Iterator[Entry]:
+    """Yield generated log entries with `payments` card sales, to preload a ledger.
+
+    If `archivable`, they are of `OLD_DATE`, and every terminal then closes.
+    """
+    chain, date = GENESIS_HASH, OLD_DATE if archivable else BUSINESS_DATE
+    closes = map(_close, range(min(payments, PRELOADED_TERMINALS) if archivable else 0))
+    commands = itertools.chain((sale(number, date) for number in range(payments)), closes)
+    for index, batch in enumerate(iter(lambda: tuple(itertools.islice(commands, _BATCH)), ()), 1):
+        payload = encode_batch(_STAMP_MS + index, batch)
         chain = chain_hash(chain, index, _EPOCH, payload)
         yield Entry(index, _EPOCH, payload, chain)
 
 
-def sale(number: int) -> Command:
+def sale(number: int, date: int = BUSINESS_DATE) -> Command:
     """Build the command for the sale with this number in the preloaded ledger."""
     before, place = divmod(number, PRELOADED_TERMINALS)
     terminal, stan = preloaded_terminal(place), before + 1
     return Command(
-        key=idempotency_key(terminal, BUSINESS_DATE, stan, Type.SALE),
+        key=idempotency_key(terminal, date, stan, Type.SALE),
         fingerprint=number.to_bytes(16, "big"),
         merchant="BENCH-0001",
         terminal=terminal,
@@ -52,11 +60,18 @@ def sale(number: int) -> Command:
         type=Type.SALE,
         amount_minor=1200,
         currency="JPY",
-        business_date=BUSINESS_DATE,
+        business_date=date,
         stan=stan,
         card_token="bench-card-4f6a9b",
         card_last4="4242",
     )
+
+
+def _close(number: int) -> Command:
+    """Build the daily close of the terminal with this number, on `OLD_DATE`."""
+    first = sale(number, OLD_DATE)
+    key = idempotency_key(first.terminal, OLD_DATE, first.stan, Type.CLOSE)
+    return msgspec.structs.replace(first, key=key, type=Type.CLOSE, service=0, amount_minor=0)
 
 
 def copy_to(disks: Sequence[Path], file: Path) -> None:
@@ -82,7 +97,7 @@ def copy_to(disks: Sequence[Path], file: Path) -> None:
         database.close(tidy=True)
 
 
-def create(file: Path, payments: int) -> None:
+def create(file: Path, payments: int, *, archivable: bool = False) -> None:
     """Create a SQLite ledger of `payments` generated sales (at least one), for `copy_to`."""
     schema.create(file, disk_id="")
     rows = _Rows(file)
@@ -91,7 +106,7 @@ def create(file: Path, payments: int) -> None:
         connection.execute(statement).fetchall()
     with connection:
         connection.execute("DROP INDEX ledger_key").fetchall()
-        for entry in log(payments):
+        for entry in log(payments, archivable=archivable):
             apply_payload(rows, entry.index, entry.payload)
         for table in Table:
             if in_memory := list(rows.scan(table)):

@@ -11,7 +11,7 @@ from kessai_wire import control_pb2 as pb
 from node.api.control import SERVICE, unary_handler
 from node.engine import Engine, Unsupported
 from node.ledger.admission import Refusal
-from node.ledger.horizon import DAYS_MIN, Calendar
+from node.ledger.horizon import DAYS_MIN, Calendar, Horizon
 from node.ledger.retention import Order, decode_order, order_command
 from node.ledger.tables import Table
 
@@ -54,6 +54,12 @@ def build_handler(engine: Engine, allows_test_retention: bool) -> grpc.GenericRp
         "Retain": unary_handler(pb.RetainRequest, retain),
     }
     return grpc.method_handlers_generic_handler(SERVICE, methods)
+
+
+def add_horizon(status: pb.NodeStatus, horizon: Horizon) -> None:
+    """Add the progress of retention to a node's status."""
+    status.horizon, status.retained_dates = horizon.date, horizon.retained_dates
+    status.noted_date = max(horizon.seen, default=0)
 
 
 def _refuse_outside_tests(order: Order) -> str:

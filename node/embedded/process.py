@@ -32,6 +32,7 @@ from node.embedded.status import add_damage
 from node.embedded.wiring import Environment, Wiring
 from node.health.processor import HostProcessor
 from node.ledger.commands import newest_format
+from node.ledger.horizon import Horizon
 from node.metrics import DiskMetrics
 from node.rebuild.files import save_identity
 from node.rebuild.policy import READY, DiskIdentity
@@ -76,6 +77,7 @@ class Node:
         self._recovered = recovered
         self._disk_id = recovered.meta.disk_id
         self._servers: tuple[grpc.aio.Server, ...] = ()
+        self._horizon = Horizon()
         self._damage = ""
         self._damage_found = asyncio.Event()
 
@@ -296,6 +298,7 @@ class Node:
         self._traffic.add_to(status)
         status.links.extend(self._peers.statuses())
         status.backup_complete_ms = self._backup.complete_ms
+        retention.add_horizon(status, self._horizon)
         status.rejected_peers.extend(
             RejectedPeer(node=peer.node, reason=reason)
             for peer, reason in self._listener.rejected.current().items()
@@ -316,10 +319,11 @@ class Node:
             self._publish(READY if not isinstance(role, Halted) else f"halted: {role.reason}")
 
     async def _measure_space(self) -> None:
-        """Periodically measure the store's disk space, which bounds the retained log (M6)."""
+        """Periodically measure the store's disk space (M6), and read its horizon for the status."""
         while True:
             with contextlib.suppress(StoreClosed, StoreFailed):
                 await asyncio.to_thread(self._store.measure_space)
+                self._horizon = await asyncio.to_thread(self._store.horizon)
             await asyncio.sleep(_SPACE_INTERVAL_S)
 
     def _publish(self, health: str) -> None:

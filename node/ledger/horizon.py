@@ -82,6 +82,13 @@ class Horizon(msgspec.Struct, frozen=True, array_like=True):
             return self.seen[-1 - days]
         return add_days(self.seen[0], len(self.seen) - 1 - days) if self.seen else 0
 
+    @property
+    def retained_dates(self) -> int:
+        """The dates since the horizon, counted as by `highest_for`; 0 without a horizon."""
+        if not self.date or not self.seen:
+            return 0
+        return len(self.seen) + max((_parse(self.seen[0]) - _parse(self.date)).days, 0)
+
     def advance(self, days: int, wanted: int, calendar: Calendar, stamp_ms: int) -> Horizon:
         """Note the current date, and raise the horizon towards `wanted` as far as `days` allows."""
         today = calendar.date_at(stamp_ms)

@@ -19,6 +19,7 @@ from kessai_wire.control_pb2 import (
     NodeStatus,
     WindowsReply,
 )
+from node.api.retention import add_horizon
 from node.api.shedding import AdmissionQueue
 from node.command_queue import Answer
 from node.engine import (
@@ -266,6 +267,7 @@ class PostgresLedger:
         status.schema_version = last.meta.schema_version
         status.commit_index = status.applied_index = last.index
         status.last_index = status.prune_index = last.index
+        add_horizon(status, read_horizon(last.rows))
         status.index_used = max(last.index, last.position.highest_index) / MAX_INDEX
         if status.serving:
             _, standbys = parse_standbys(last.position.synchronous_standby_names)

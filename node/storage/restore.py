@@ -22,6 +22,7 @@ from coordinator.runtime.atomic_files import (
 )
 from node.ledger.apply import apply_payload
 from node.ledger.commands import PayloadError, decode_batch
+from node.ledger.horizon import Horizon, read_horizon
 from node.ledger.references import RESTORE_GAP, SERIAL_LIMIT, restore_index
 from node.replication.log import Entry, chain_hash
 from node.storage import hard_state, ledger_tables, log_table, pages, schema, snapshot
@@ -94,6 +95,11 @@ class LedgerImage:
                 return audit_changes(view, Progress())
             except AuditFailed as problem:
                 raise StoreRefused(self.file, str(problem)) from problem
+
+    def horizon(self) -> Horizon:
+        """Returns the business date before which records may have been deleted."""
+        with as_store_refused(self.file, "cannot be read"):
+            return read_horizon(self._rows)
 
     def fork(self, highest_index: int = 0, age_ms: int = 0) -> None:
         """Give the restored ledger a new cluster id and a higher log index, and close its file.

@@ -191,3 +191,12 @@ def test_backup_benchmark_measures_backup_verify_restore_and_throughput(checkout
     assert list(result["commands"]) == ["backup", "verify", "restore"]
     assert [len(rates) for rates in result["throughput"].values()] == [1, 1, 1]
     assert list((checkout.root / ".kessai/runs").iterdir()) == []
+
+
+def test_deletion_benchmark_measures_while_records_are_deleted(checkout):
+    checkout.shell(
+        "./kessai bench backup --deletion --records 12000 --rounds 1 --seconds 1 --json > out"
+    )
+    result = json.loads((checkout.root / "out").read_text())["deletion"]
+    assert len(result["without"]) == len(result["deleting"]) == 1
+    assert result["deleted_per_s"][0] > 0

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from deploy.backup.metrics import BackupMetrics
+from deploy.backup.metrics import ArchiveMetrics, BackupMetrics
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.monitoring import config, exporter
@@ -44,6 +44,7 @@ def real_metrics():
         DiskMetrics("/"),
         DatabaseMetrics(NodeStatus),
         BackupMetrics().registry,
+        ArchiveMetrics().registry,
         exporter.AlarmCollector(lambda: ClusterStatus(ONE, HEALTHY)),
     )
     return {
