@@ -1,4 +1,7 @@
-"""The assumptions file: failure rates, repair times, maintenance and operator response."""
+"""The assumptions file: failure rates, repair times, maintenance and operator response.
+
+It also holds the targets and prices by which a review judges its designs.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +11,18 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from deploy.inputs import files, schema
-from deploy.inputs.values import InputError, did_you_mean, quote
+from deploy.inputs.values import InputError, did_you_mean, parse_amount, quote
 
 DEFAULTS: Final = Path(__file__).with_name("assumptions.toml")
 YEAR_S: Final = 365.25 * 86_400
 
 _Mean = Annotated[float, msgspec.Meta(ge=1, le=YEAR_S)]
 _Pause = Annotated[float, msgspec.Meta(ge=0, le=3600)]
+_Limit = Annotated[float, msgspec.Meta(ge=0)]
+_Yen = Annotated[int, msgspec.Meta(ge=0, extra={"parse": parse_amount})]
+_Percent = Annotated[
+    float, msgspec.Meta(ge=50, le=100, extra={"parse": lambda text: text.rstrip(" %％")})
+]
 
 
 class _AssumptionTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -86,6 +94,26 @@ class _Silent(_AssumptionTable, frozen=True):
     site_s: _Pause
 
 
+class Targets(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What a centre requires of a design. None means no requirement."""
+
+    rto_s: _Limit | None = None
+    rpo_s: _Limit | None = None
+    availability_percent: _Percent | None = None
+    p99_ms: _Limit | None = None
+    overlapping_failures: bool = True
+
+
+class Prices(_AssumptionTable, frozen=True):
+    """Yearly prices in yen. None means unknown."""
+
+    server: _Yen | None = None
+    switch: _Yen | None = None
+    site: _Yen | None = None
+    link: _Yen | None = None
+    witness: _Yen | None = None
+
+
 class Input(msgspec.Struct, frozen=True):
     """One number that the model uses. `source` says where a measured one comes from."""
 
@@ -117,9 +145,15 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     planned_stop: _Outage
     silent: _Silent
     failover: _Failover
+    targets: Targets = Targets()
+    prices: Prices = Prices()
 
 
-TABLES: Final = tuple(name for name in _File.__struct_fields__ if name != "topology")
+KEYS: Final = _File.__struct_fields__
+TABLES: Final = tuple(name for name in KEYS if name not in ("topology", "targets", "prices"))
+"""The inputs of the yearly model."""
+
+_OVERRIDABLE: Final = (*TABLES, "prices")
 
 
 class Assumptions(_File, frozen=True):
@@ -183,8 +217,9 @@ class Assumptions(_File, frozen=True):
         """
         changed, sources = {}, dict(self.sources)
         for name, given in tables.items():
-            if name not in TABLES:
-                hint = did_you_mean(name, TABLES) or f"; valid keys: {', '.join(TABLES)}"
+            if name not in _OVERRIDABLE:
+                valid = f"; valid keys: {', '.join(_OVERRIDABLE)}"
+                hint = did_you_mean(name, _OVERRIDABLE) or valid
                 raise InputError(f"{prefix.rstrip('.')}: unknown key {quote(name)}{hint}")
             current = getattr(self, name)
             kept = msgspec.structs.asdict(current) | {"measured": ""}

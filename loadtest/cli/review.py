@@ -87,7 +87,7 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
 @click.option(
     "--quick/--full",
     default=None,
-    help="One run of 14 failures, or three runs of 16 (the default).",
+    help="One run of each scenario, or three (the default).",
 )
 @click.option(
     "--crashes-only/--all-failures",
@@ -122,7 +122,8 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
 @click.option(
     "--assumptions",
     type=click.Path(path_type=Path),
-    help="Failure rates and repair times, as for `kessai availability`.",
+    help="Your targets, prices, failure rates and repair times; see "
+    "`kessai availability --template`.",
 )
 @click.option(
     "--out",
@@ -188,6 +189,8 @@ def _check_selection(plan: Plan, write: bool) -> None:
     """Raise `ReviewError` if `--scenario` matches nothing, or is combined with `--write`."""
     if write and plan.chosen_scenarios and not plan.has_acquirers:
         raise ReviewError("--write publishes the worst case, so it needs --scenario all")
+    if write and plan.earlier_procedure:
+        raise ReviewError("--write cannot publish an earlier release's review; use a new --out")
     if not any(plan.missing([])):
         design = plan.topologies[plan.design]
         reasons = (f"{s.name}: {s.unsupported(design)}" for s in plan.scenarios(plan.design))
@@ -236,12 +239,12 @@ def _report(
     as_json: bool,
 ) -> None:
     """Write the review's HTML and JSON, and print its tables."""
-    from loadtest.review import modelled, page, tables  # they need the `review` extra
+    from loadtest.review import markdown, modelled, page  # they need the `review` extra
 
     for warning in unused_overrides(modelled.subjects(results), assumed):
         click.echo(f"warning: {warning}", err=True)
-    estimates = page.write(results, assumed, store.folder)
-    lines = tables.as_markdown(results, estimates)
+    estimates, decision = page.write(results, assumed, store.folder)
+    lines = markdown.whole(results, estimates, decision)
     html, document = store.folder / page.PAGE, store.folder / page.DOCUMENT
     if show and as_json:
         click.echo(document.read_bytes())
@@ -250,25 +253,25 @@ def _report(
     if write and (results.missing or results.check_failed):
         click.echo(f"{DOCS} was not updated: the review is incomplete or failed", err=True)
     elif write and results.has_acquirers:
-        table, notes = tables.acquirers_as_markdown(results), tables.notes_as_markdown(results)
-        _publish_acquirers(table, notes, store.plan)
+        details = [*markdown.acquirers(results), *markdown.conditions(results)]
+        _publish_acquirers(markdown.acquirer_headline(results), details, store.plan)
     elif write:
-        _publish(tables.headline(results, estimates), lines, html, store.plan)
+        _publish(markdown.headline(results, estimates), lines, html, store.plan)
     click.echo(f"Open the review: {html} (data: {document})", err=as_json)
 
 
-def _publish_acquirers(table: Sequence[str], notes: Sequence[str], plan: Plan) -> None:
+def _publish_acquirers(headline: Sequence[str], lines: Sequence[str], plan: Plan) -> None:
     """Update the results with acquirers in this checkout's docs, and leave the other results."""
-    ACQUIRER_TABLE.update(DOCS, ["", *table, *notes, "```sh", f"./{plan.command()}", "```", ""])
-    ACQUIRER_TABLE.update(README, ["", *table])
+    ACQUIRER_TABLE.update(DOCS, ["", *lines, "```sh", f"./{plan.command()}", "```", ""])
+    ACQUIRER_TABLE.update(README, ["", *headline])
     click.echo(f"Updated {README} and {DOCS}", err=True)
 
 
 def _publish(headline: Sequence[str], lines: Sequence[str], html: Path, plan: Plan) -> None:
     """Updates this checkout's docs and the measurements that `kessai availability` uses."""
-    save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1680")
-    picture = f"![The top of the review page]({DOCS.stem}.png)"
-    TABLES.update(DOCS, ["", picture, "", *lines, "```sh", f"./{plan.command()}", "```", ""])
-    TABLES.update(README, ["", *headline])
+    save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1240")
+    picture = f"![The first page of the review]({DOCS.parent.name}/{DOCS.stem}.png)"
+    TABLES.update(DOCS, ["", *lines, "```sh", f"./{plan.command()}", "```", ""])
+    TABLES.update(README, ["", *headline, picture, ""])
     update_measurements(SHIPPED, load_measurements(html.parent))
     click.echo(f"Updated {README}, {DOCS} and {SHIPPED}", err=True)

@@ -47,7 +47,7 @@ _IDENTIFYING_KEYS: Final = {
     "drill": {"method", "steps", "title", "title_ja"},
     "windows": {"window"},
     "topology": {"cluster", "sites"},
-    "assumptions": {*assumptions.TABLES, "topology"},
+    "assumptions": set(assumptions.KEYS),
     "mix": {"payment"},
     "merchants": {"merchant"},
     "notices": {"smtp", "webhooks"},

@@ -30,6 +30,7 @@ from deploy.topology import WITH_ACQUIRERS, Topology, TopologyError, fit_default
 from deploy.topology import find as find_topology
 from loadtest.client.services import OFFERED
 from loadtest.drills.alert_steps import check_alert_steps
+from loadtest.drills.etcd_leader import NoteEtcdLeader  # noqa: F401 (registers the step)
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.load_control import DEFAULT_MIN_RATE, HEADROOM
 from loadtest.drills.memory import PeakMemory  # noqa: F401 (registers the step)

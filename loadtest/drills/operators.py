@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coordinator.configuration import SwitchRefused, switch_refusal
+from coordinator.configuration import SwitchRefused, majority, switch_refusal
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.monitor.settings import Mode
 from deploy.clusters import ClusterError, cluster_status
@@ -42,6 +42,18 @@ _RESYNC_TIMEOUT_S: Final = 15.0
 """How long to wait for a reinitialised node to get in sync before starting on the next."""
 
 
+class OperatorPolicy(enum.StrEnum):
+    """What the operator does when payments have stopped.
+
+    `RUNBOOK` fails over only where failover is manual. `FAIL_OVER` does so on any topology whose
+    standby can serve alone, and powers off an active site that cannot be fenced.
+    """
+
+    RUNBOOK = "runbook"
+    FAIL_OVER = "fail-over"
+    WAIT = "wait"
+
+
 class RecoveryPath(enum.StrEnum):
     """How service can be restored after an outage. The values are log messages."""
 
@@ -50,9 +62,12 @@ class RecoveryPath(enum.StrEnum):
     REPAIR = "the standby does not cover network failures, so waiting for the repair"
     DATABASE = "waiting for the database to fail over"
     MANUAL = "a manual failover is required"
+    WAIT = "the operator chooses to wait for the repair"
 
 
-def recovery_path(topology: Topology, done: Sequence[Fault]) -> RecoveryPath:
+def recovery_path(
+    topology: Topology, done: Sequence[Fault], policy: OperatorPolicy = OperatorPolicy.RUNBOOK
+) -> RecoveryPath:
     """Return which kind of recovery to expect: automatic, manual failover, or only by repair.
 
     PostgreSQL and single-site clusters each have a kind of their own.
@@ -61,7 +76,10 @@ def recovery_path(topology: Topology, done: Sequence[Fault]) -> RecoveryPath:
         return RecoveryPath.DATABASE
     if len(topology.sites) < 2:
         return RecoveryPath.ONE_SITE
-    if topology.coordinators and topology.switching.mode is Mode.AUTOMATIC:
+    if policy is OperatorPolicy.WAIT:
+        return RecoveryPath.WAIT
+    is_automatic = topology.coordinators and topology.switching.mode is Mode.AUTOMATIC
+    if is_automatic and policy is OperatorPolicy.RUNBOOK:
         return RecoveryPath.AUTOMATIC
     of_network = bool(done) and all(fault.needs & NETWORK for fault in done)
     if of_network and not topology.operators.network_failures:
@@ -92,15 +110,27 @@ class ScriptedOperator:
         self._note = partial(log.note, NOTE_PREFIX)
         self._keep = keep / "given-up"
         self._allow_data_loss = allow_data_loss
+        self._policy = OperatorPolicy.RUNBOOK
+        self._powered_off: list[str] = []
 
-    def act(self, within_s: float, done: Sequence[Fault]) -> None:
-        """Act as the operator: if payments have stopped, fail over where the runbooks say so.
+    def act(
+        self,
+        within_s: float,
+        done: Sequence[Fault],
+        policy: OperatorPolicy = OperatorPolicy.RUNBOOK,
+    ) -> None:
+        """Act as the operator: if payments have stopped, fail over where `policy` says so.
 
-        Raises `ClusterError`, or the cluster's own error if a process cannot be restarted.
+        It first restarts the nodes that the previous call powered off. Raises `ClusterError`, or
+        the cluster's own error if a process cannot be restarted.
         """
+        self._policy = policy
+        if self._powered_off:
+            self._cluster.start(self._powered_off)
+            self._powered_off = []
         began_ms = self._cluster.now_ms()
         if not self._makes_progress(began_ms + within_s * 1000):
-            way = recovery_path(self._topology, done)
+            way = recovery_path(self._topology, done, policy)
             self._note(f"payments have stopped; {way}")
             if way is RecoveryPath.MANUAL:
                 self._fail_over(began_ms + self._topology.operators.decide_s * 1000)
@@ -134,6 +164,9 @@ class ScriptedOperator:
             self._note("payments resumed before the manual failover")
             return
         to = self._find_standby_site()
+        if self._policy is OperatorPolicy.FAIL_OVER and not self._can_serve_alone(to):
+            self._note(f"site {to} cannot keep copies_min copies alone, so waiting for the repair")
+            return
         try:
             loss = self.needs_forced_failover(to)
             if loss and not self._allow_data_loss:
@@ -145,6 +178,11 @@ class ScriptedOperator:
             self._note(self.promote(to) if loss else self.switch(to))
         except (SwitchRefused, EtcdRequestError, ControlError) as problem:
             self._note(f"the standby cannot take over: {problem}")
+
+    def _can_serve_alone(self, site: str) -> bool:
+        """Whether enough of a site's nodes respond to commit payments without the other site."""
+        count = sum(bool(each and each.site == site) for each in self._observer.statuses().values())
+        return majority(count) >= self._topology.copies_min
 
     def needs_forced_failover(self, to: str) -> bool:
         """Whether promoting site `to` needs a forced failover. Reads etcd, which can fail."""
@@ -162,6 +200,8 @@ class ScriptedOperator:
 
         def confirmed(question: str, site: str) -> bool:
             """Answer yes to a prompt about the new site, or about a site whose nodes are down."""
+            if site != to and self._policy is OperatorPolicy.FAIL_OVER:
+                self._power_off(site)
             return site == to or self.is_off(site)
 
         promotion = Promotion(
@@ -171,6 +211,14 @@ class ScriptedOperator:
         leader = site_switch.await_leader_in(self._topology, to, site_switch.WAIT_S, None)
         loss_text = lost.words() if lost else "unknown, because the old site is unreachable"
         return f"{leader.node} promoted in site {to}; data loss: {loss_text}"
+
+    def _power_off(self, site: str) -> None:
+        """Kill the site's nodes that are still running, such as those that hang."""
+        running = self._cluster.running()
+        if names := [node.name for node in self._topology.site(site).nodes if node.name in running]:
+            self._note(f"powering off {', '.join(names)}")
+            self._cluster.kill(names)
+            self._powered_off = names
 
     def is_off(self, site: str) -> bool:
         """Whether all of the site's nodes have stopped."""

@@ -21,7 +21,7 @@ from loadtest.drills.alert_watch import AlertWatch
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.old_drill_files import alarm_contains
-from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
+from loadtest.drills.operators import CutoverRehearsal, OperatorPolicy, ScriptedOperator
 from loadtest.drills.targets import resolve_site
 from loadtest.evidence.events import (
     CapacityMeasured,
@@ -129,14 +129,16 @@ class Operators(Step, frozen=True, tag="operators"):
     """Follow the runbooks as an on-call operator would.
 
     If payments do not resume in `within_s` and failover is manual, promote the standby. Then
-    reinitialise any node whose data was discarded by a forced failover.
+    reinitialise any node whose data was discarded by a forced failover. With the `policy`
+    "fail-over", also promote it where automatic failover did not; with "wait", never.
     """
 
     within_s: float = 6.0
+    policy: OperatorPolicy = OperatorPolicy.RUNBOOK
 
     def __call__(self, context: StepContext) -> None:
         """Let the scripted operator take any recovery action that the faults require."""
-        context.operators.act(self.within_s, context.nemesis.done)
+        context.operators.act(self.within_s, context.nemesis.done, self.policy)
 
 
 class AwaitInSync(Step, frozen=True, tag="whole"):

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from statistics import fmean
 from typing import Final, TypeVar
 
 import msgspec
 
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
+from loadtest.drills.etcd_leader import ETCD_LEADER_NOTE
 from loadtest.drills.load_control import TOO_BUSY
 from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import summarise_events
@@ -23,6 +25,7 @@ from loadtest.evidence.downtime import (
 from loadtest.evidence.events import (
     AnyEvent,
     Injected,
+    Noted,
     Observed,
     OperatorCommand,
     ServicesProbed,
@@ -34,6 +37,7 @@ from loadtest.evidence.metrics import (
     measure,
     payments_of,
 )
+from loadtest.evidence.payments import Payment
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
 from loadtest.review.scenarios import CAPACITY, STEADY, STEADY_STATE_S, Scenario
@@ -41,6 +45,7 @@ from loadtest.runs.machine_load import MAX_IDLE_SHARE
 
 _FORCED: Final = "--allow-data-loss"
 _ORDINARY_MS: Final = 2_000.0
+_RECOVERED_MS: Final = 1_000.0  # every scenario holds its fault this long after a recovery
 _IN_FLIGHT_MS: Final = 200.0  # a payment scheduled this long before a fault may be delayed by it
 _E = TypeVar("_E")
 
@@ -82,7 +87,9 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     `pause_ms` is the downtime before the repair, less the ordinary wait for a response.
     `longest_wait_ms` is None in results of format 1. `failed_check` says which check the cluster
     failed after the fault. Unless `ledgers_checked`, `lost` and `duplicates` are lower bounds.
-    `acquirers` is set only if the topology has some.
+    `acquirers` is set only if the topology has some. `forced`: the operator forced a failover.
+    `added_latency_ms` is the rise in mean latency that remained just before the repair.
+    `etcd_leader_hit`: etcd's leader was in the site of the fault. Both are None if not recorded.
     """
 
     downtime_ms: float
@@ -97,6 +104,9 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     failed_check: str = ""
     ledgers_checked: bool = True
     acquirers: AcquirerImpact | msgspec.UnsetType = msgspec.UNSET
+    forced: bool = False
+    added_latency_ms: float | None = None
+    etcd_leader_hit: bool | None = None
 
 
 Observation = SteadyState | Capacity | Impact
@@ -111,6 +121,7 @@ class Run(msgspec.Struct, frozen=True):
     of the processors that other programs used before, during or after the run. Older results lack
     it, `date` and `version`. `limited_by` is what left the drill without a verdict, if a limit did.
     `settled` is the number of preloaded payments.
+    In a run that `waits`, the operator waited for the repair instead of forcing a failover.
     """
 
     name: str
@@ -125,6 +136,7 @@ class Run(msgspec.Struct, frozen=True):
     problem: str = ""
     violations: tuple[str, ...] = ()
     failed_checks: str = ""
+    waits: bool = False
     date: str = ""
     version: str = ""
     busy_share: float | None = None
@@ -272,7 +284,31 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
         failed_check=failed_check,
         ledgers_checked=_ledgers_checked(evidence),
         acquirers=_measure_acquirers(evidence),
+        forced=_was_forced(events),
+        added_latency_ms=_added_latency_ms(payments, fault.at_ms, probe.at_ms),
+        etcd_leader_hit=_was_etcd_leader_hit(evidence, fault),
     )
+
+
+def _added_latency_ms(
+    payments: Sequence[Payment], fault_ms: float, repair_ms: float
+) -> float | None:
+    """Return how much higher mean latency was before a repair than before its fault, if known."""
+    completed = [each for each in payments if each.completed]
+    before = [e.latency_ms for e in completed if fault_ms - _ORDINARY_MS <= e.ended_ms < fault_ms]
+    after = [e.latency_ms for e in completed if repair_ms - _RECOVERED_MS <= e.due_ms < repair_ms]
+    return fmean(after) - fmean(before) if before and after else None
+
+
+def _was_etcd_leader_hit(evidence: DrillEvidence, fault: Injected) -> bool | None:
+    """Whether etcd's leader was in the active site just before a fault; None if not recorded."""
+    leader = ""
+    for event in (each for each in evidence.events if each.at_ms < fault.at_ms):
+        if isinstance(event, Injected):
+            leader = ""  # that note was about an earlier fault
+        elif isinstance(event, Noted) and event.what == ETCD_LEADER_NOTE:
+            leader = event.detail
+    return leader in evidence.topology.at(_site_at(evidence, fault.at_ms)) if leader else None
 
 
 def _measure_acquirers(evidence: DrillEvidence) -> AcquirerImpact | msgspec.UnsetType:

@@ -15,7 +15,8 @@ from loadtest.availability.labels import format_duration
 from loadtest.availability.measurements import FILE_NAME, save_measurements
 from loadtest.availability.page import html_section
 from loadtest.reports.page import both, environment
-from loadtest.review import modelled, tables, words
+from loadtest.review import modelled, overview, tables, words
+from loadtest.review.decision import Decision, decide
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import REPORTS
 from loadtest.review.summary import NOISE_MS, Review
@@ -26,10 +27,13 @@ PAGE: Final = "review.html"
 DOCUMENT: Final = "review.json"
 
 
-def write(review: Review, assumptions: Assumptions, folder: Path) -> dict[str, Estimate]:
-    """Write a review's HTML page, JSON and measurements, and return its yearly estimates."""
+def write(
+    review: Review, assumptions: Assumptions, folder: Path
+) -> tuple[dict[str, Estimate], Decision]:
+    """Write a review's page, JSON and measurements; return its yearly estimates and decision."""
     save_measurements(folder / FILE_NAME, measurements(review))
     estimates = modelled.estimates(review, assumptions)
+    decision = decide(review, estimates, assumptions)
     document = {
         "format": FORMAT,
         "kind": "kessai design review",
@@ -38,14 +42,16 @@ def write(review: Review, assumptions: Assumptions, folder: Path) -> dict[str, E
         "provenance": words.provenance(review).en,
         "review": review,
         "availability": estimates,
+        "decision": decision,
     }
     (folder / DOCUMENT).write_bytes(msgspec.json.format(msgspec.json.encode(document), indent=2))
-    (folder / PAGE).write_text(_render_html(review, estimates, assumptions), encoding="utf-8")
-    return estimates
+    html = _render_html(review, estimates, decision, assumptions)
+    (folder / PAGE).write_text(html, encoding="utf-8")
+    return estimates, decision
 
 
 def _render_html(
-    review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions
+    review: Review, estimates: Mapping[str, Estimate], decision: Decision, assumptions: Assumptions
 ) -> str:
     """Render the design review and its yearly availability estimates as an HTML page."""
     template = environment(Path(__file__).parent / "templates").get_template("review.html")
@@ -53,7 +59,9 @@ def _render_html(
         review=review,
         estimates=estimates,
         availability=html_section(list(estimates.values()), assumptions),
+        decision=decision,
         scenarios=SCENARIOS,
+        overview=overview,
         tables=tables,
         words=words,
         t=lambda *arguments: both(words.text(*arguments)),

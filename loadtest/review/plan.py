@@ -13,9 +13,16 @@ from msgspec.structs import replace
 
 from deploy.topology import DEFAULT, Topology, check, find, with_test_acquirers
 from deploy.topology.acquirers import simulate_all
-from loadtest.review.observations import Run
-from loadtest.review.scenarios import SCENARIOS, Scenario, batches
-from loadtest.review.variants import OLD_SYSTEM, Variant, resized, variants
+from loadtest.drills.operators import OperatorPolicy
+from loadtest.review.observations import Impact, Run
+from loadtest.review.scenarios import (
+    LOSSY_SWITCH,
+    SCENARIOS,
+    SITE_DURING_MAINTENANCE,
+    Scenario,
+    batches,
+)
+from loadtest.review.variants import OLD_SYSTEM, ONE_SITE_APPROVALS, Variant, resized, variants
 
 DEFAULT_RATE: Final = 50.0
 
@@ -26,12 +33,13 @@ class ReviewError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A batch of scenarios to run on one new cluster."""
+    """A batch of scenarios to run on one new cluster. If it `waits`, no operator fails over."""
 
     name: str
     topology: Topology
     seed: int
     batch: tuple[Scenario, ...]
+    waits: bool = False
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -42,6 +50,9 @@ class Plan(msgspec.Struct, frozen=True):
     the active site during a standby outage. `chosen_scenarios`, if set, takes the place of both
     that and `quick` in selecting scenarios. `acquirers` adds test acquirers to each topology that
     has none. `settled` is the number of payments with which every ledger is preloaded.
+
+    A review that began in formats 1 to 4 keeps their `earlier_procedure`: operators fail over only
+    where failover is manual, and `quick` leaves out two scenarios.
     """
 
     topologies: dict[str, Topology] = {}
@@ -55,6 +66,7 @@ class Plan(msgspec.Struct, frozen=True):
     attribution: bool = True
     crashes_only: bool = False
     chosen_scenarios: tuple[str, ...] = ()
+    earlier_procedure: bool = False
     acquirers: bool | msgspec.UnsetType = msgspec.UNSET
     settled: int = 0
 
@@ -126,6 +138,8 @@ class Plan(msgspec.Struct, frozen=True):
     def variants(self) -> tuple[Variant, ...]:
         """Return copies of the proposed topology, each without one feature such as a third node."""
         found = variants(self.design, self.columns()[self.design]) if self.attribution else ()
+        if self.earlier_procedure:
+            found = (each for each in found if each.change != ONE_SITE_APPROVALS)
         return tuple(each for each in found if any(map(self._includes_scenario, each.scenarios)))
 
     def all_topologies(self) -> dict[str, Topology]:
@@ -146,7 +160,16 @@ class Plan(msgspec.Struct, frozen=True):
         """Whether the user's options, such as `--scenario`, select this review scenario."""
         if self.chosen_scenarios:
             return scenario.name in self.chosen_scenarios
-        return (scenario.quick or not self.quick) and (scenario.basic or not self.crashes_only)
+        is_slow = scenario in (LOSSY_SWITCH, SITE_DURING_MAINTENANCE)
+        if is_slow and self.quick and self.earlier_procedure:
+            return False
+        return scenario.basic or not self.crashes_only
+
+    def operator_policy(self, job: Job) -> OperatorPolicy:
+        """Return what the scripted operator does in a job, which is the same on every topology."""
+        if self.earlier_procedure:
+            return OperatorPolicy.RUNBOOK
+        return OperatorPolicy.WAIT if job.waits else OperatorPolicy.FAIL_OVER
 
     def current(self, runs: Sequence[Run]) -> list[Run]:
         """Return the `runs` that used the topology, rate and preloaded ledger now configured."""
@@ -157,9 +180,17 @@ class Plan(msgspec.Struct, frozen=True):
     def missing(self, runs: Sequence[Run]) -> Iterator[Job]:
         """Yield a job per batch of scenarios that has no result in `runs` yet, seed by seed.
 
-        Every topology runs once before any is repeated.
+        Every topology runs once before any is repeated. A failure that ended in a forced failover
+        needs a second job, in which the operator waits.
         """
-        done = {(r.name, r.seed, each) for r in self.current(runs) for each in r.observations}
+        results = [(r, *each) for r in self.current(runs) for each in r.observations.items()]
+        done = {(r.name, r.seed, scenario) for r, scenario, _ in results if not r.waits}
+        waited = {(r.name, r.seed, scenario) for r, scenario, _ in results if r.waits}
+        forced = {
+            (r.name, r.seed, scenario)
+            for r, scenario, result in results
+            if isinstance(result, Impact) and result.forced and not self.earlier_procedure
+        }
         for seed in range(1, self.repeat + 1):
             for name, topology in self.all_topologies().items():
                 wanted = [
@@ -168,6 +199,9 @@ class Plan(msgspec.Struct, frozen=True):
                     if (name, seed, each.name) not in done and not each.unsupported(topology)
                 ]
                 yield from (Job(name, topology, seed, each) for each in batches(wanted, topology))
+                for each in self.scenarios(name):
+                    if (name, seed, each.name) in forced - waited:
+                        yield Job(name, topology, seed, (each,), waits=True)
 
 
 def _topology_name(source: str) -> str:

@@ -38,7 +38,8 @@ _ROOT: Final = STATE / "runs" / "review"
 def run_on_cluster(store: ReviewStore, display: ProgressReporter, job: Job) -> DrillEvidence:
     """Run a review job's drill on a temporary cluster, and store its records, log and report."""
     folder = store.folder
-    drill = drill_of(job.batch, job.name, job.topology, store.plan.rate)
+    policy = store.plan.operator_policy(job)
+    drill = drill_of(job.batch, job.name, job.topology, store.plan.rate, policy)
     drill = replace(drill, settled=store.plan.settled)
     options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command(), fitted=True)
     with (folder / "review.log").open("a", encoding="utf-8", buffering=1) as log:
@@ -63,8 +64,27 @@ def run_missing(
     called between runs, to detect other work on the machine. Returns whether it stopped early,
     because the machine was too busy for `MAX_BUSY_RUNS` runs in a row.
     """
-    queue = _JobQueue(list(store.plan.missing(store.runs)), log)
-    busy_after, busy_runs = sample_busy_share() if queue.jobs else 0.0, 0
+    for waits in (False, True):  # the first round shows which failures need the second
+        jobs = [job for job in store.plan.missing(store.runs) if job.waits == waits]
+        if jobs and waits:
+            log("Repeating each forced failover with an operator who waits for the repair.")
+        queue = _JobQueue(jobs, log)
+        if jobs and _run_queue(queue, store, execute, machine, sample_busy_share, stop_if_busy):
+            return True
+    return False
+
+
+def _run_queue(
+    queue: _JobQueue,
+    store: ReviewStore,
+    execute: Callable[[Job], DrillEvidence],
+    machine: str,
+    sample_busy_share: Callable[[], float],
+    stop_if_busy: bool,
+) -> bool:
+    """Run and save the jobs of a queue, and return whether a busy machine stopped it."""
+    log = queue.log
+    busy_after, busy_runs = sample_busy_share(), 0
     for job, evidence in run_series(queue, execute):
         busy_before, busy_after = busy_after, sample_busy_share()
         run = Run(
@@ -73,6 +93,7 @@ def run_missing(
             job.seed,
             store.plan.rate,
             machine,
+            waits=job.waits,
             date=datetime.now().astimezone().date().isoformat(),
             version=importlib.metadata.version("kessai"),
             busy_share=max(busy_before, busy_after),
@@ -104,7 +125,7 @@ class _JobQueue:
         self.jobs = planned
         self.started = 0
         self._planned = len(planned)
-        self._log = log
+        self.log = log
 
     def retry(self, jobs: Iterable[Job]) -> None:
         """Queue these retries of the current job, unless that is itself a retry."""
@@ -122,7 +143,7 @@ class _JobQueue:
             position = f"{self.started}/{self._planned}"
             if self.started > self._planned:
                 position = f"retry {self.started - self._planned}/{len(self.jobs) - self._planned}"
-            self._log(f"[{position}] {job.name}, run {job.seed}; {left}")
+            self.log(f"[{position}] {job.name}, run {job.seed}; {left}")
             yield job
 
 

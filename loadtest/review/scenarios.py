@@ -11,12 +11,13 @@ from deploy.local.open import Kind
 from deploy.topology import Topology
 from loadtest.drills import targets
 from loadtest.drills.drill import Drill, Load, Thresholds
+from loadtest.drills.etcd_leader import NoteEtcdLeader
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import SlowDisk
 from loadtest.drills.faults.network import Cut, Isolate, LossySwitch, SwitchDown
 from loadtest.drills.faults.planned import HandOver
 from loadtest.drills.faults.process import Kill, Pause, Stop
-from loadtest.drills.operators import RecoveryPath, recovery_path
+from loadtest.drills.operators import OperatorPolicy, RecoveryPath, recovery_path
 from loadtest.drills.steps import (
     AwaitInSync,
     Heal,
@@ -30,11 +31,13 @@ from loadtest.drills.steps import (
 from loadtest.load.schedule import MAX_TERMINALS
 
 STEADY_STATE_S: Final = 10.0
+STANDBY_OUTAGE_S: Final = 10.0
+"""How long the standby is cut off before the active site is lost; a forced failover loses that."""
+
 _BASELINE_S: Final = 1.5
 _RECOVERY_TIMEOUT_S: Final = 90.0
 _PATRONI_FAILOVER_S: Final = 60.0
-_HUNG_SITE_ALLOWANCE_S: Final = 5.0  # coordinators are slower to give up a site that is connected
-_SLOW_DISK_S: Final = 5.0  # payments never stop, so nothing else would keep the fault in place
+_DEGRADED_S: Final = 5.0  # payments never stop, so nothing else would keep the fault in place
 _CAPACITY_RATE: Final = 2000.0  # requests/s
 _CAPACITY_LATENCY_S: Final = 0.75
 
@@ -44,15 +47,26 @@ class Scenario:
     """One row of the review. The last of `faults` is measured; earlier ones set the scene.
 
     A `crashes_only` review has only the `basic` scenarios. If `outage_expected`, no design can
-    continue without losing payments, so the right result is to stop until the repair.
+    continue without losing payments, so the right result is to stop until the repair. A `planned`
+    event is shown, but does not count as a failure.
     """
 
     name: str
     title: BilingualText
     faults: tuple[Fault, ...] = ()
-    quick: bool = True
     basic: bool = True
     outage_expected: bool = False
+    planned: bool = False
+
+    @property
+    def loses_site(self) -> bool:
+        """Whether the measured fault takes the whole active site away."""
+        return bool(self.faults) and self.faults[-1].target == "active-site"
+
+    @property
+    def depends_on_etcd_leader(self) -> bool:
+        """Whether the measured fault can also take away the active site's etcd member."""
+        return self.loses_site or self in (SWITCH, LOSSY_SWITCH)
 
     def unsupported(self, topology: Topology) -> str:
         """Why the scenario does not apply to a topology; empty if it does."""
@@ -71,7 +85,10 @@ FOLLOWER: Final = Scenario(
     "follower", BilingualText("Follower fails", "フォロワー停止"), (Kill("follower"),)
 )
 HANDOVER: Final = Scenario(
-    "handover", BilingualText("Planned handover", "計画的なリーダー交代"), (HandOver("leader"),)
+    "handover",
+    BilingualText("Planned handover", "計画的なリーダー交代"),
+    (HandOver("leader"),),
+    planned=True,
 )
 SWITCH: Final = Scenario(
     "switch", BilingualText("Network switch fails", "スイッチ停止"), (SwitchDown("switch-1"),)
@@ -80,7 +97,6 @@ LOSSY_SWITCH: Final = Scenario(
     "switch-lossy",
     BilingualText("Network switch drops packets", "スイッチのパケット損失"),
     (LossySwitch("switch-1", 0.3),),
-    quick=False,
 )
 STANDBY: Final = Scenario(
     "standby",
@@ -106,7 +122,6 @@ SITE_DURING_MAINTENANCE: Final = Scenario(
         "Active site is lost during standby maintenance", "待機系保守中の稼働系サイト全損"
     ),
     (Stop("standby-node"), Kill("active-site")),
-    quick=False,
 )
 SITE_DURING_OUTAGE: Final = Scenario(
     "site-during-standby-outage",
@@ -213,7 +228,13 @@ def _forces_site_failover(scenario: Scenario, topology: Topology) -> bool:
     return scenario in (LEADER, DURING_OUTAGE) and len(site.nodes) == 1
 
 
-def drill_of(batch: Sequence[Scenario], name: str, topology: Topology, rate: float) -> Drill:
+def drill_of(
+    batch: Sequence[Scenario],
+    name: str,
+    topology: Topology,
+    rate: float,
+    policy: OperatorPolicy = OperatorPolicy.FAIL_OVER,
+) -> Drill:
     """Build a drill that runs the given failure or load scenarios in turn on one cluster.
 
     It has no downtime threshold.
@@ -221,7 +242,7 @@ def drill_of(batch: Sequence[Scenario], name: str, topology: Topology, rate: flo
     steps: list[Step | Fault] = [] if batch[0] is STEADY else [Steady(_BASELINE_S)]
     for scenario in batch:
         steps += _scenario_steps(
-            scenario, _failover_timeout_s(topology), last=scenario is batch[-1]
+            scenario, _failover_timeout_s(topology), policy, last=scenario is batch[-1]
         )
     return Drill(
         title=f"Design review of {name}",
@@ -256,7 +277,9 @@ def _failover_timeout_s(topology: Topology) -> float:
     return (timings.lease_ms + 2 * timings.eviction_ms + topology.switching.agree_ms) / 1000
 
 
-def _scenario_steps(scenario: Scenario, failover_s: float, *, last: bool) -> Iterator[Step | Fault]:
+def _scenario_steps(
+    scenario: Scenario, failover_s: float, policy: OperatorPolicy, *, last: bool
+) -> Iterator[Step | Fault]:
     """Yield one scenario's drill steps: inject its faults, wait, repair and await recovery.
 
     The steady-state and capacity scenarios only measure.
@@ -271,13 +294,18 @@ def _scenario_steps(scenario: Scenario, failover_s: float, *, last: bool) -> Ite
     *earlier, measured = scenario.faults
     for fault in earlier:  # it may stop a small topology by itself
         yield fault
-        yield AwaitInSync(2 * failover_s, required=False)
-        yield Steady(_BASELINE_S, 2 * failover_s, required=False)
+        if scenario is SITE_DURING_OUTAGE:  # the same time on every topology, to compare losses
+            yield Hold(STANDBY_OUTAGE_S)
+        else:
+            yield AwaitInSync(2 * failover_s, required=False)
+            yield Steady(_BASELINE_S, 2 * failover_s, required=False)
+    if scenario.depends_on_etcd_leader:
+        yield NoteEtcdLeader()
     yield measured
-    yield Operators(failover_s + (_HUNG_SITE_ALLOWANCE_S if scenario is SITE_HANGS else 0.0))
-    yield Hold(_SLOW_DISK_S if scenario is SLOW_DISK else 1.0)
+    yield Operators(failover_s, policy)
+    yield Hold(_DEGRADED_S if scenario in (SLOW_DISK, LOSSY_SWITCH) else 1.0)
     yield from (Services(4.0, required=False), Heal())
-    if last:
-        yield Operators(failover_s)  # reinitialises the nodes that a forced failover discarded
+    if last:  # this reinitialises the nodes that a forced failover discarded
+        yield Operators(failover_s, OperatorPolicy.WAIT)
     yield AwaitInSync(_RECOVERY_TIMEOUT_S, required=not last)
     yield Steady(0.0 if last else _BASELINE_S, _RECOVERY_TIMEOUT_S)

@@ -17,7 +17,7 @@ from loadtest.evidence.usage import Limit
 from loadtest.review.observations import Capacity, Run
 from loadtest.review.plan import Plan, ReviewError
 
-FORMAT: Final = 4
+FORMAT: Final = 5
 RESULTS: Final = "results.json"
 EVIDENCE: Final = "evidence"
 REPORTS: Final = "reports"
@@ -70,6 +70,8 @@ def _read_results(path: Path) -> _Results:
         results = msgspec.json.decode(data, type=_Results)
         if found == 1:  # it keeps the scenarios that it was planned with, and so stays complete
             results.plan = msgspec.structs.replace(results.plan, crashes_only=True)
+        if found < 5:
+            results.plan = msgspec.structs.replace(results.plan, earlier_procedure=True)
         for run in results.runs if found < 4 else ():
             _mark_capacity_as_lower_bound(run)
         if results.plan.design not in results.plan.topologies:

@@ -22,6 +22,11 @@ from loadtest.review.variants import Variant
 NOISE_MS: Final = 300.0
 """Downtimes differ only if their ranges are further apart than this."""
 
+MAX_DOWNTIME_MS: Final = 5_000.0
+MAX_WAIT_MS: Final = 10_000.0
+MAX_ADDED_LATENCY_MS: Final = 200.0
+"""A failure is tolerated only within these three limits, in every run."""
+
 _SEVERITY: Final = list(DowntimeEnd)
 _T = TypeVar("_T")
 
@@ -55,7 +60,11 @@ class AcquirerOutcome:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """One failure on one topology. A value without a spread is the worst of all runs."""
+    """One failure on one topology. A value without a spread is the worst of all runs.
+
+    If the operator `forced` a failover, `waiting` is the outcome of waiting for the repair instead.
+    `etcd_leader_hit` has an item for each run that recorded where etcd's leader was.
+    """
 
     runs: int
     downtime_ms: Spread
@@ -68,9 +77,13 @@ class Outcome:
     failed_check: str = ""
     ledgers_checked: bool = True
     acquirers: AcquirerOutcome | UnsetType = UNSET
+    forced: bool = False
+    waiting: Outcome | None = None
+    added_latency_ms: Spread | None = None
+    etcd_leader_hit: tuple[bool, ...] = ()
 
     @classmethod
-    def of(cls, impacts: Sequence[Impact]) -> Outcome:
+    def of(cls, impacts: Sequence[Impact], waiting: Sequence[Impact] = ()) -> Outcome:
         """Aggregate one failure scenario's downtime and losses over its repeated runs."""
         at_acquirers = [each.acquirers for each in impacts if each.acquirers is not UNSET]
         return cls(
@@ -85,6 +98,10 @@ class Outcome:
             failed_check=next(filter(None, (each.failed_check for each in impacts)), ""),
             ledgers_checked=all(each.ledgers_checked for each in impacts),
             acquirers=AcquirerOutcome.of(at_acquirers) if at_acquirers else UNSET,
+            forced=any(each.forced for each in impacts),
+            waiting=cls.of(waiting) if waiting else None,
+            added_latency_ms=Spread.of_known(each.added_latency_ms for each in impacts),
+            etcd_leader_hit=tuple(hit for e in impacts if (hit := e.etcd_leader_hit) is not None),
         )
 
     @property
@@ -92,13 +109,35 @@ class Outcome:
         """Whether the cluster eventually recovered, with no payment lost, duplicated or unsold."""
         if self.acquirers is not UNSET and self.acquirers.most_without_sale:
             return False
-        recovered = self.ended_by is not DowntimeEnd.NEVER and not self.failed_check
-        return recovered and not (self.lost.greatest or self.duplicates)
+        return self.recovered and not (self.lost.greatest or self.duplicates)
+
+    @property
+    def recovered(self) -> bool:
+        """Whether the cluster eventually recovered, and failed no check."""
+        return self.ended_by is not DowntimeEnd.NEVER and not self.failed_check
+
+    @property
+    def stopped_safely(self) -> bool:
+        """Whether the cluster lost payments, if any, only because an operator chose to force it."""
+        if self.forced:
+            return self.recovered and (self.waiting is None or self.waiting.safe)
+        return self.safe
+
+    @property
+    def is_within_limits(self) -> bool:
+        """Whether downtime, longest wait and added latency were acceptable in every run."""
+        limits = (
+            (self.downtime_ms, MAX_DOWNTIME_MS),
+            (self.longest_wait_ms, MAX_WAIT_MS),
+            (self.added_latency_ms, MAX_ADDED_LATENCY_MS),
+        )
+        return all(spread is None or spread.greatest <= limit for spread, limit in limits)
 
     @property
     def tolerated(self) -> bool:
-        """Whether payments resumed without operator or repair, with none lost or duplicated."""
-        return self.safe and self.ended_by is DowntimeEnd.ITSELF and self.services > 0
+        """Whether payments resumed by themselves within the limits, and none was harmed."""
+        resumed = self.ended_by is DowntimeEnd.ITSELF and self.services > 0
+        return resumed and self.safe and self.is_within_limits
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,9 +161,14 @@ class System:
     runs: tuple[Run, ...]
 
     @property
+    def unplanned(self) -> dict[str, Outcome]:
+        """The outcomes that count as failures: all but the planned handover."""
+        return {name: each for name, each in self.failures.items() if not SCENARIOS[name].planned}
+
+    @property
     def tolerated(self) -> int:
         """Return the number of failure scenarios that this system tolerated."""
-        return sum(each.tolerated for each in self.failures.values())
+        return sum(each.tolerated for each in self.unplanned.values())
 
     @property
     def acquirer_outcomes(self) -> dict[str, AcquirerOutcome]:
@@ -139,7 +183,7 @@ class System:
         """
         spreads = {
             name: each.longest_wait_ms if wait else each.downtime_ms
-            for name, each in self.failures.items()
+            for name, each in self.unplanned.items()
             if each.tolerated
         }
         return max(((each.greatest, name) for name, each in spreads.items() if each), default=None)
@@ -192,6 +236,7 @@ class Review:
     crashes_only: bool = False
     chosen_scenarios: tuple[str, ...] = ()
     derived: tuple[str, ...] = ()
+    earlier_procedure: bool = False
 
     @property
     def runs(self) -> list[Run]:
@@ -220,12 +265,12 @@ class Review:
         Where an outage is expected, it is enough that the design stopped safely.
         """
         as_required = all(
-            outcome.safe if SCENARIOS[name].outage_expected else outcome.tolerated
+            outcome.stopped_safely if SCENARIOS[name].outage_expected else outcome.tolerated
             for name, outcome in self.systems[self.design].failures.items()
         )
         if not as_required or self.check_failed:
             return Ruling.FAIL
-        is_conclusive = self.systems[self.design].failures and not self.missing
+        is_conclusive = self.systems[self.design].unplanned and not self.missing
         return Ruling.PASS if is_conclusive else Ruling.INCONCLUSIVE
 
 
@@ -253,12 +298,16 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         crashes_only=plan.crashes_only and not plan.chosen_scenarios,
         chosen_scenarios=plan.chosen_scenarios,
         derived=tuple(name for name in systems if name not in plan.topologies),
+        earlier_procedure=plan.earlier_procedure,
     )
 
 
-def samples(runs: Sequence[Run], scenario: Scenario, kind: type[_T]) -> list[_T]:
-    """Return one scenario's measurement from each run that has one of the type `kind`."""
-    return [each for run in runs if isinstance(each := run.observations.get(scenario.name), kind)]
+def samples(
+    runs: Sequence[Run], scenario: Scenario, kind: type[_T], *, waits: bool = False
+) -> list[_T]:
+    """Return one scenario's measurements of the type `kind`, from the runs that wait or do not."""
+    found = (run.observations.get(scenario.name) for run in runs if run.waits == waits)
+    return [each for each in found if isinstance(each, kind)]
 
 
 def benefit(present: Outcome | None, absent: Outcome | None) -> Benefit:
@@ -309,7 +358,11 @@ def _summarise_system(
     """Aggregate one topology's runs into its latency, capacity and failure outcomes."""
     latencies = [each.latency for each in samples(runs, STEADY, SteadyState)]
     capacities = samples(runs, CAPACITY, Capacity)
-    failures = {s.name: Outcome.of(found) for s in wanted if (found := samples(runs, s, Impact))}
+    failures = {
+        each.name: Outcome.of(found, samples(runs, each, Impact, waits=True))
+        for each in wanted
+        if (found := samples(runs, each, Impact))
+    }
     applicable = (s.name for s in wanted if s.faults and not s.unsupported(topology))
     return System(
         name=name,

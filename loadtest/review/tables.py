@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -12,51 +12,22 @@ from loadtest.availability.estimate import Estimate
 from loadtest.availability.labels import format_count, format_duration
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
-from loadtest.reports.markdown import escape_markdown, markdown
-from loadtest.reports.model import DowntimeEnd
 from loadtest.review import modelled, words
+from loadtest.review.decision import TargetStatus, is_loss_untested
 from loadtest.review.scenarios import (
     CAPACITY,
     DOUBLE_FAILURES,
-    DURING_MAINTENANCE,
-    DURING_OUTAGE,
-    LEADER,
-    LEADER_HANGS,
     SCENARIOS,
     SITE,
     SITE_DURING_OUTAGE,
-    SITE_HANGS,
     STEADY,
-    SWITCH,
     Scenario,
 )
-from loadtest.review.summary import Attribution, Benefit, Outcome, Review, System
+from loadtest.review.summary import Attribution, Benefit, Review, System
+from loadtest.review.variants import ONE_SITE_APPROVALS
 from loadtest.review.words import text
 from loadtest.review.yearly import anchor, model_recovers
 
-_SUMMARY: Final = (
-    "tolerated",
-    "worst_rto",
-    "worst_rpo",
-    "tolerated_rto",
-    "tolerated_wait",
-    "yearly",
-    "copies",
-    "servers",
-    "p50_ms",
-    "p99_ms",
-    "capacity",
-)
-_HEADLINE: Final = (
-    LEADER,
-    LEADER_HANGS,
-    SWITCH,
-    SITE,
-    SITE_HANGS,
-    DURING_MAINTENANCE,
-    DURING_OUTAGE,
-    SITE_DURING_OUTAGE,
-)
 _AGAINST_MAJORITY: Final = (SITE, *DOUBLE_FAILURES, SITE_DURING_OUTAGE)
 
 
@@ -64,7 +35,7 @@ _AGAINST_MAJORITY: Final = (SITE, *DOUBLE_FAILURES, SITE_DURING_OUTAGE)
 class Cell:
     """A figure, and the id of its evidence or assumption. `bad` highlights it.
 
-    `extent` is the range around `value`.
+    `extent` is the range around `value`. `status` says whether it meets its row's target.
     """
 
     value: BilingualText
@@ -72,36 +43,44 @@ class Cell:
     details: tuple[BilingualText, ...] = ()
     bad: bool = False
     extent: str = ""
+    status: TargetStatus | None = None
 
     def __str__(self) -> str:
-        return ", ".join([self.value.en + self.extent, *(each.en for each in self.details)])
+        figure = ", ".join([self.value.en + self.extent, *(each.en for each in self.details)])
+        return f"**{text(f'status_{self.status}').en}:** {figure}" if self.status else figure
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A table row. Only attribution tables have a `benefit`."""
+    """A table row. Only attribution tables have a `benefit`, and only the decision a `target`."""
 
     title: BilingualText
     cells: Sequence[Cell]
     benefit: Benefit | None = None
+    target: BilingualText | None = None
 
 
 def summary(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
-    """Build the summary table: each topology's fault tolerance, downtime and cost."""
+    """Build the table of the benefits and costs that the decision table leaves out."""
     columns = [_summary_cells(review.systems[name], estimates[name]) for name in review.columns]
-    for key, *cells in zip(_SUMMARY, *columns, strict=True):
-        yield Row(text(key), cells)
-        if key == "worst_rpo" and review.has_acquirers:
-            systems = [review.systems[name] for name in review.columns]
-            yield Row(text("worst_without_sale"), list(map(_worst_without_sale_cell, systems)))
-            yield Row(text("worst_declines"), list(map(_worst_declines_cell, systems)))
+    if review.has_acquirers:
+        yield from worst_at_acquirers(review)
+    for key in columns[0]:
+        yield Row(text(key), [each[key] for each in columns])
+
+
+def worst_at_acquirers(review: Review) -> Iterator[Row]:
+    """Yield the rows for the most charges without a sale, and the most declines, of any run."""
+    systems = [review.systems[name] for name in review.columns]
+    yield Row(text("worst_without_sale"), list(map(_worst_without_sale_cell, systems)))
+    yield Row(text("worst_declines"), list(map(_worst_declines_cell, systems)))
 
 
 def failures(review: Review) -> Iterator[Row]:
     """Build the table of downtime (RTO) and lost payments (RPO) by failure and topology."""
     for name in review.failures:
         yield Row(
-            SCENARIOS[name].title, [_failure_cell(review.systems[c], name) for c in review.columns]
+            SCENARIOS[name].title, [failure_cell(review.systems[c], name) for c in review.columns]
         )
 
 
@@ -113,11 +92,6 @@ def acquirers(review: Review) -> Iterator[Row]:
         )
 
 
-def acquirers_as_markdown(review: Review) -> list[str]:
-    """Format the table of charges without a sale and of declines as Markdown."""
-    return _markdown_table([text("acquirers").en, *review.columns], acquirers(review))
-
-
 def attribution(
     review: Review, change: Attribution, estimates: Mapping[str, Estimate]
 ) -> Iterator[Row]:
@@ -126,19 +100,19 @@ def attribution(
     for name, benefit in change.benefits.items():
         yield Row(
             SCENARIOS[name].title,
-            [_failure_cell(each, name) for each in old_and_new_estimates],
+            [failure_cell(each, name) for each in old_and_new_estimates],
             benefit,
         )
     yield Row(
-        text("yearly"),
-        [_yearly_downtime_cell(estimates[each.name]) for each in old_and_new_estimates],
+        text("availability"),
+        [yearly_downtime_cell(estimates[each.name]) for each in old_and_new_estimates],
     )
-    if change.change.startswith("third_node"):
+    if change.change.startswith(("third_node", ONE_SITE_APPROVALS)):
         yield from _durability_rows([estimates[each.name] for each in old_and_new_estimates])
     if all(each.p50_ms for each in old_and_new_estimates):
         yield Row(
             text("p50_ms"),
-            [_cost_cell(each, STEADY, each.p50_ms, " ms") for each in old_and_new_estimates],
+            [cost_cell(each, STEADY, each.p50_ms, " ms") for each in old_and_new_estimates],
         )
 
 
@@ -159,7 +133,7 @@ def reliable_servers(review: Review, estimates: Mapping[str, Estimate]) -> Itera
     for name in modelled.server_comparison(review):
         yield Row(
             text("yearly_of", name),
-            [_yearly_downtime_cell(each) for each in old_and_new_estimates(name)],
+            [yearly_downtime_cell(each) for each in old_and_new_estimates(name)],
         )
 
 
@@ -170,9 +144,9 @@ def against_majority(review: Review, estimates: Mapping[str, Estimate]) -> Itera
         recovers = model_recovers(majority.MajorityRules(layout), scenario)
         outcome = text("continues" if recovers else "until_repair")
         predicted = Cell(outcome, "availability", bad=not recovers)
-        yield Row(scenario.title, [_failure_cell(design, scenario.name), predicted])
+        yield Row(scenario.title, [failure_cell(design, scenario.name), predicted])
     old_and_new_estimates = [estimates[review.design], estimates[majority.DEFAULT_NAME]]
-    yield Row(text("yearly"), [_yearly_downtime_cell(each) for each in old_and_new_estimates])
+    yield Row(text("availability"), [yearly_downtime_cell(each) for each in old_and_new_estimates])
     yield from _durability_rows(old_and_new_estimates)
     sources = anchor(design.name, "topology"), "majority"
     for key, counts in (
@@ -189,33 +163,6 @@ def unavoidable(estimates: Mapping[str, Estimate]) -> BilingualText | None:
     return text("unavoidable", format_duration(float(f"{common_s:.2g}"))) if common_s else None
 
 
-def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
-    """Format the review's conclusion and all its tables as Markdown."""
-    lines = _conclusion(review)
-    lines += _markdown_table([text("metric").en, *review.columns], summary(review, estimates))
-    for bound in words.capacity_bounds(review):
-        lines += [escape_markdown(bound.en), ""]
-    if note := unavoidable(estimates):
-        lines += [note.en, ""]
-    if review.failures:
-        lines += _markdown_table([text("failure").en, *review.columns], failures(review))
-        lines += acquirers_as_markdown(review) if review.has_acquirers else []
-    for index, change in enumerate(review.attribution):
-        heads = [text(key).en for key in (change.change, "without", "with", "buys")]
-        body = [
-            [*_row_as_text(row), text(row.benefit).en if row.benefit else ""]
-            for row in attribution(review, change, estimates)
-        ]
-        lines += [*markdown(heads, body), ""]
-        if index == reliable_servers_position(review):
-            heads = [text(key).en for key in ("reliable_servers", "without", "with")]
-            lines += _markdown_table(heads, reliable_servers(review, estimates))
-    alternative = f"{majority.DEFAULT_NAME} ({text('modelled_only').en})"
-    heads = [text("majority").en, review.design, alternative]
-    lines += _markdown_table(heads, against_majority(review, estimates))
-    return [*lines, words.conditions(review).en, ""] if review.runs else lines
-
-
 def reliable_servers_position(review: Review) -> int:
     """Return the index in `review.attribution` of the last third-node comparison, or 0.
 
@@ -224,69 +171,19 @@ def reliable_servers_position(review: Review) -> int:
     return max(0, sum(each.change.startswith("third_node") for each in review.attribution) - 1)
 
 
-def headline(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
-    """Format the review's conclusion and main table for the README.
-
-    The table has the first column, the design without its third node, and the design. Its failures
-    include the design's worst ones.
-    """
-    pairs = (each.without for each in review.attribution if each.change == "third_node")
-    names = list(dict.fromkeys((review.columns[0], *pairs, review.design)))
-    systems, design = [review.systems[name] for name in names], review.systems[review.design]
-    shown = {each.name for each in _HEADLINE}
-    shown |= {worst[1] for wait in (False, True) if (worst := design.longest_tolerated(wait=wait))}
-    shown |= {name for name, each in design.failures.items() if not each.tolerated}
-    rows = [Row(text("tolerated"), [worst_cases(each)[0] for each in systems])]
-    rows += [
-        Row(SCENARIOS[name].title, [_failure_cell(each, name) for each in systems])
-        for name in review.failures
-        if name in shown
-    ]
-    rows += [
-        Row(text("yearly"), [_yearly_downtime_cell(estimates[name]) for name in names]),
-        Row(text("p50_ms"), [_cost_cell(each, STEADY, each.p50_ms, " ms") for each in systems]),
-    ]
-    return [*_conclusion(review), *_markdown_table([text("failures").en, *names], rows)]
-
-
-def _conclusion(review: Review) -> list[str]:
-    """Return the review's conclusion as Markdown: headline, worst case, method and warnings."""
-    design = review.systems[review.design]
-    answer = [f"**{escape_markdown(words.headline(design).en)}**"]
-    answer += [escape_markdown(each.en) for each in words.worst_case(design)]
-    return [*answer, "", *notes_as_markdown(review)]
-
-
-def notes_as_markdown(review: Review) -> list[str]:
-    """Format the review's provenance and warnings as Markdown paragraphs."""
-    notes = [f"{words.provenance(review).en}.", *(each.en for each in words.warnings(review))]
-    return [line for note in notes for line in (escape_markdown(note), "")]
-
-
-def _markdown_table(heads: Sequence[str], rows: Iterable[Row]) -> list[str]:
-    """Format a review table as Markdown lines, followed by a blank line."""
-    return [*markdown(list(map(escape_markdown, heads)), list(map(_row_as_text, rows))), ""]
-
-
-def _row_as_text(row: Row) -> list[str]:
-    """Return a review table row's English title and cells as Markdown strings."""
-    return [escape_markdown(row.title.en), *map(str, row.cells)]
-
-
-def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
-    """Yield one topology's cells of the review's summary table, from top to bottom."""
-    yield from worst_cases(system)
-    yield _longest_tolerated_cell(system, wait=False)
-    yield _longest_tolerated_cell(system, wait=True)
-    yield _yearly_downtime_cell(estimate)
-    yield Cell(same(str(system.topology.copies_min)), anchor(system.name, "topology"))
-    yield Cell(same(str(system.servers)), anchor(system.name, "topology"))
-    yield _cost_cell(system, STEADY, system.p50_ms, " ms")
-    yield _cost_cell(system, STEADY, system.p99_ms, " ms")
-    capacity = _cost_cell(system, CAPACITY, system.capacity, "/s")
+def _summary_cells(system: System, estimate: Estimate) -> dict[str, Cell]:
+    """Build one topology's column of the summary table, by the keys of its rows."""
+    capacity = cost_cell(system, CAPACITY, system.capacity, "/s")
     if system.capacity_limits:  # a range would suggest an upper bound
         capacity = replace(capacity, value=text("at_least", capacity.value), extent="")
-    yield capacity
+    return {
+        "tolerated_rto": _longest_tolerated_cell(system, wait=False),
+        "tolerated_wait": _longest_tolerated_cell(system, wait=True),
+        "yearly_lost": Cell(same(format_count(estimate.lost_payments)), "availability"),
+        "copies": Cell(same(str(system.topology.copies_min)), anchor(system.name, "topology")),
+        "p50_ms": cost_cell(system, STEADY, system.p50_ms, " ms"),
+        "capacity": capacity,
+    }
 
 
 def _longest_tolerated_cell(system: System, *, wait: bool) -> Cell:
@@ -297,57 +194,14 @@ def _longest_tolerated_cell(system: System, *, wait: bool) -> Cell:
     return Cell(same(seconds(longest_ms)), anchor(system.name, name), (SCENARIOS[name].title,))
 
 
-def worst_cases(system: System) -> list[Cell]:
-    """Build one topology's table cells for failures tolerated, worst downtime and worst loss."""
-    found, everything = system.failures, anchor(system.name, "evidence")
-    if not found:
-        return [Cell(text("not_measured"), everything)] * 3
-    slowest = max(
-        found,
-        key=lambda n: (
-            found[n].ended_by is DowntimeEnd.NEVER,
-            found[n].ended_by is DowntimeEnd.REPAIR,
-            found[n].downtime_ms.greatest,
-        ),
-    )
-    lost, lossiest = max((each.lost.greatest, name) for name, each in found.items())
-    lag_s = max(site.batch_every_ms for site in system.topology.sites) / 1000
-    worst = found[slowest]
-    worst = replace(worst, downtime_ms=Spread.of([worst.downtime_ms.greatest]))
-    unchecked = not all(each.ledgers_checked for each in found.values())
-    loss_details = (text("assumed_lag", lag_s),) if lag_s else ()
-    cells = [
-        Cell(text("count_of", system.tolerated, len(found)), everything),
-        Cell(
-            words.downtime(worst),
-            anchor(system.name, slowest),
-            (SCENARIOS[slowest].title, *_operator_delay_note(system, worst)),
-            not worst.tolerated,
-        ),
-        Cell(
-            same(f"{lost:,.0f}"),
-            anchor(system.name, lossiest) if lost else everything,
-            details=loss_details + ((text("loss_unknown"),) if unchecked else ()),
-            bad=lost > 0 or unchecked,
-        ),
-    ]
-    gaps = (text("unmeasured", len(system.not_measured)),) if system.not_measured else ()
-    return [replace(cell, details=cell.details + gaps) for cell in cells]
-
-
-def _operator_delay_note(system: System, outcome: Outcome) -> tuple[BilingualText, ...]:
-    """Return a note on the assumed operator response time, if an operator ended the downtime."""
-    manual = outcome.ended_by is DowntimeEnd.OPERATORS
-    return (text("assumed_response", system.topology.operators.decide_s),) if manual else ()
-
-
-def _failure_cell(system: System, name: str) -> Cell:
+def failure_cell(system: System, name: str) -> Cell:
     """Build the cell with one failure's downtime and consequences on one topology."""
     if name in system.not_applicable:
         return Cell(text("not_applicable"), anchor(system.name, "topology"))
     if (outcome := system.failures.get(name)) is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    details = (*_operator_delay_note(system, outcome), *words.consequences(outcome))
+    details = (*words.assumed(system, name), *words.consequences(outcome))
+    details += (text("not_forced"),) if is_loss_untested(system, name) else ()
     value, extent = words.downtime(outcome), words.downtime_extent(outcome)
     return Cell(value, anchor(system.name, name), details, not outcome.tolerated, extent)
 
@@ -385,7 +239,8 @@ def _worst_declines_cell(system: System) -> Cell:
         return _no_acquirer_metrics_cell(system)
     count, name = max((each.failover_declines.greatest, name) for name, each in outcomes.items())
     source = anchor(system.name, name if count else "evidence")
-    return Cell(same(f"{count:,.0f}"), source, bad=count > 0)
+    details = (text("with_settings", words.format_acquirer_settings(system.topology.acquirers)),)
+    return Cell(same(f"{count:,.0f}"), source, details, bad=count > 0)
 
 
 def _no_acquirer_metrics_cell(system: System) -> Cell:
@@ -395,7 +250,7 @@ def _no_acquirer_metrics_cell(system: System) -> Cell:
     return Cell(text("no_acquirers"), anchor(system.name, "topology"))
 
 
-def _cost_cell(system: System, scenario: Scenario, spread: Spread | None, unit: str) -> Cell:
+def cost_cell(system: System, scenario: Scenario, spread: Spread | None, unit: str) -> Cell:
     """Build a table cell with the median and range of a latency or throughput measurement."""
     if spread is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
@@ -403,7 +258,7 @@ def _cost_cell(system: System, scenario: Scenario, spread: Spread | None, unit: 
     return Cell(value, anchor(system.name, scenario.name), extent=words.extent(spread))
 
 
-def _yearly_downtime_cell(estimate: Estimate) -> Cell:
+def yearly_downtime_cell(estimate: Estimate) -> Cell:
     """Build the review table cell that shows a topology's estimated downtime per year."""
     return Cell(same(format_duration(estimate.downtime_s)), "availability")
 

@@ -17,6 +17,8 @@ from loadtest.review import scenarios
 from loadtest.review.scenarios import Scenario
 
 OLD_SYSTEM: Final = "legacy-2node"
+ONE_SITE_APPROVALS: Final = "one_site_approvals"
+"""The change whose variant has a `copies_min` that only both sites together can meet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,31 @@ def variants(name: str, design: Topology) -> Iterator[Variant]:
         yield Variant("second_switch", f"{name}-one-switch", replace(design, sites=sites), affected)
     if design.coordinators:
         yield from _weaker_standby_variants(name, design)
+    if copies := copies_for_both_sites(design):
+        yield Variant(
+            ONE_SITE_APPROVALS,
+            f"{name}-{copies}-copies",
+            replace(design, copies_min=copies),
+            (scenarios.STANDBY, scenarios.SITE, scenarios.SITE_DURING_OUTAGE),
+        )
+
+
+def needs_both_sites(topology: Topology) -> bool:
+    """Whether `copies_min` makes every approval wait for both sites, even in an outage."""
+    return not topology.postgres and topology.copies_min > _largest_majority(topology)
+
+
+def copies_for_both_sites(topology: Topology) -> int | None:
+    """Return the `copies_min` that makes a topology need both sites; None if it cannot, or does."""
+    synchronous = [site for site in topology.sites if not site.batch_every_ms]
+    if len(synchronous) < 2 or topology.postgres or needs_both_sites(topology):
+        return None
+    return _largest_majority(topology) + 1
+
+
+def _largest_majority(topology: Topology) -> int:
+    """Return the most copies of a payment that one site alone can guarantee."""
+    return max(majority(len(site.nodes)) for site in topology.sites)
 
 
 def _two_node_variants(name: str, design: Topology) -> Iterator[Variant]:

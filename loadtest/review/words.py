@@ -12,14 +12,23 @@ from typing import Final
 from msgspec import UNSET
 
 from deploy.bilingual import BilingualText, same
+from deploy.topology import Acquirer
 from loadtest.client.services import OFFERED
+from loadtest.drills.operators import OperatorPolicy, RecoveryPath, recovery_path
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import describe_limit
 from loadtest.review.observations import Capacity, Observation, SteadyState
 from loadtest.review.scenarios import SCENARIOS
-from loadtest.review.summary import AcquirerOutcome, Outcome, Review, System
+from loadtest.review.summary import (
+    MAX_ADDED_LATENCY_MS,
+    MAX_DOWNTIME_MS,
+    AcquirerOutcome,
+    Outcome,
+    Review,
+    System,
+)
 from loadtest.review.yearly import contradictions
 
 _TABLE: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
@@ -39,6 +48,11 @@ def joined(parts: Iterable[BilingualText]) -> BilingualText:
     """Join bilingual texts into a comma-separated list."""
     parts = list(parts)
     return BilingualText(", ".join(p.en for p in parts), "、".join(p.ja for p in parts))
+
+
+def paragraph(sentences: Sequence[BilingualText]) -> BilingualText:
+    """Join bilingual sentences."""
+    return BilingualText(" ".join(s.en for s in sentences), "".join(s.ja for s in sentences))
 
 
 def extent(spread: Spread, unit: float = 1, digits: int = 0) -> str:
@@ -64,6 +78,18 @@ def downtime_extent(outcome: Outcome) -> str:
     return "" if outcome.ended_by in _OPEN_ENDED else extent(outcome.downtime_ms, 1000, 2)
 
 
+def assumed(system: System, name: str) -> Iterator[BilingualText]:
+    """Yield short texts on the assumptions and chance events that a failure's downtime includes."""
+    outcome, topology = system.failures[name], system.topology
+    path = recovery_path(topology, SCENARIOS[name].faults, OperatorPolicy.FAIL_OVER)
+    if outcome.ended_by is DowntimeEnd.OPERATORS:
+        yield text("assumed_response", topology.operators.decide_s)
+    elif outcome.ended_by is DowntimeEnd.REPAIR and path is RecoveryPath.REPAIR:
+        yield text("no_network_failover")
+    elif outcome.ended_by is DowntimeEnd.ITSELF and (hits := outcome.etcd_leader_hit):
+        yield text("etcd_leader", sum(hits), len(hits))
+
+
 def consequences(outcome: Outcome) -> Iterator[BilingualText]:
     """Yield short texts on a failure's side effects: longest wait, lost payments, failover, etc."""
     if (wait := outcome.longest_wait_ms) and outcome.ended_by not in _OPEN_ENDED:
@@ -79,10 +105,21 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
     if outcome.ended_by in _OPEN_ENDED:
         return
     if outcome.ended_by is DowntimeEnd.OPERATORS:
-        yield text("manual_failover")
+        yield text("forced_failover" if outcome.forced else "manual_failover")
     elif outcome.site_failover:
         yield text("site_failover")
-    if outcome.services < len(OFFERED):
+    yield from limited_services(outcome)
+    if outcome.ended_by is DowntimeEnd.ITSELF and not outcome.is_within_limits:
+        if (added := outcome.added_latency_ms) and added.greatest > MAX_ADDED_LATENCY_MS:
+            yield text("still_slower", added.greatest)
+        yield text("beyond_limits")
+    if outcome.waiting:
+        yield text("if_waiting", describe(outcome.waiting))
+
+
+def limited_services(outcome: Outcome) -> Iterator[BilingualText]:
+    """Yield how many services worked after a recovery, unless all did."""
+    if outcome.ended_by not in _OPEN_ENDED and outcome.services < len(OFFERED):
         yield text("services", outcome.services, len(OFFERED))
 
 
@@ -97,6 +134,22 @@ def acquirer_consequences(outcome: AcquirerOutcome) -> Iterator[BilingualText]:
     yield text("declined", median_and_extent(outcome.failover_declines))
     if outcome.in_flight:
         yield text("in_flight", median_and_extent(outcome.in_flight))
+
+
+def format_acquirer_settings(acquirers: Sequence[Acquirer]) -> str:
+    """Format the two settings on which a failover's declines depend; false if any acquirer's is."""
+    keys = ("repeats", "remembers_reversals")
+    found = {key: all(getattr(each, key) for each in acquirers) for key in keys}
+    return ", ".join(f"{key} = {str(value).lower()}" for key, value in found.items())
+
+
+def acquirer_settings(review: Review) -> Iterator[BilingualText]:
+    """Yield a sentence for each combination of acquirer settings that the columns ran with."""
+    topologies = {name: review.systems[name].topology for name in review.columns}
+    used = {n: format_acquirer_settings(e.acquirers) for n, e in topologies.items() if e.acquirers}
+    for settings in dict.fromkeys(used.values()):
+        names = joined(same(name) for name, each in used.items() if each == settings)
+        yield text("acquirer_settings", names, settings)
 
 
 def describe(result: Observation | Outcome) -> BilingualText:
@@ -118,20 +171,23 @@ def describe(result: Observation | Outcome) -> BilingualText:
 
 def headline(system: System) -> BilingualText:
     """State in one sentence how many of the measured failures a topology tolerated."""
-    if not system.failures:
+    if not system.unplanned:
         return text("no_headline", system.name)
     key = "partial_headline" if system.not_measured else "headline"
-    return text(key, system.name, system.tolerated, len(system.failures), len(system.not_measured))
+    counts = system.tolerated, len(system.unplanned), len(system.not_measured)
+    return text(key, system.name, *counts, MAX_DOWNTIME_MS / 1000)
 
 
-def worst_case(system: System) -> Iterator[BilingualText]:
-    """Yield sentences on a topology's longest downtime and wait, and each untolerated failure."""
-    for key, wait in (("worst_downtime", False), ("worst_wait", True)):
-        if longest := system.longest_tolerated(wait=wait):
-            yield text(key, seconds(longest[0]), SCENARIOS[longest[1]].title)
-    for name, outcome in system.failures.items():
-        if not outcome.tolerated:
-            yield text("not_tolerated", SCENARIOS[name].title, describe(outcome))
+def longest_downtime(system: System) -> Iterator[BilingualText]:
+    """Yield a sentence on the longest downtime in the failures that a topology tolerates."""
+    if longest := system.longest_tolerated(wait=False):
+        yield text("worst_downtime", seconds(longest[0]), SCENARIOS[longest[1]].title)
+
+
+def not_tolerated(system: System) -> Iterator[BilingualText]:
+    """Yield a sentence that names the failures which a topology does not tolerate, if any."""
+    if names := [name for name, each in system.failures.items() if not each.tolerated]:
+        yield text("not_tolerated", joined(SCENARIOS[name].title for name in names))
 
 
 def provenance(review: Review) -> BilingualText:
@@ -141,24 +197,25 @@ def provenance(review: Review) -> BilingualText:
     versions = sorted({run.version for run in runs if run.version})
     topologies = (review.systems[name].topology for name in review.columns)
     round_trips = sorted({each.rtt_ms for each in topologies if len(each.sites) > 1})
-    counts = sorted(Counter((run.name, name) for run in runs for name in run.observations).values())
-    parts = [text("measured_on", _format_range(dates))] if dates else []
+    measured = ((run.name, name) for run in runs if not run.waits for name in run.observations)
+    counts = sorted(Counter(measured).values())
+    parts = [text("measured_on", format_range(dates))] if dates else []
     parts += [same(f"Kessai {' / '.join(versions)}")] if versions else []
     if not all(run.date and run.version for run in runs):
         parts.append(text("undated"))
     if round_trips:
-        parts.append(text("round_trip", _format_range([f"{each:g}" for each in round_trips])))
+        parts.append(text("round_trip", format_range([f"{each:g}" for each in round_trips])))
     if counts:
-        parts.append(text("one_run" if counts[-1] == 1 else "runs", _format_range(counts)))
+        parts.append(text("one_run" if counts[-1] == 1 else "runs", format_range(counts)))
     acquirers = (a for name in review.columns for a in review.systems[name].topology.acquirers)
     if latencies := sorted({each.simulation.latency_ms for each in acquirers}):
-        parts.append(text("acquirer_latency", _format_range(latencies)))
+        parts.append(text("acquirer_latency", format_range(latencies)))
     if settled := max((run.settled for run in runs), default=0):
         parts.append(text("preloaded", settled))
     return joined([*parts, text("requests_s", review.rate)])
 
 
-def _format_range(ordered: Sequence[object]) -> BilingualText:
+def format_range(ordered: Sequence[object]) -> BilingualText:
     """Format sorted values as a bilingual first-to-last range, or one value if all are equal."""
     first, last = ordered[0], ordered[-1]
     return same(str(first)) if first == last else text("from_to", first, last)
@@ -188,20 +245,22 @@ def problems(review: Review) -> Iterator[BilingualText]:
     elif review.missing:
         sentences.append(text("resume"))
     if sentences:
-        yield BilingualText(" ".join(s.en for s in sentences), "".join(s.ja for s in sentences))
+        yield paragraph(sentences)
 
 
 def caveats(review: Review) -> Iterator[BilingualText]:
     """Yield notes on what the review covers, and on single runs and figures."""
+    if review.earlier_procedure:
+        yield text("earlier_procedure")
     if review.crashes_only:
         yield text("crashes_only")
     if review.chosen_scenarios:
         yield text("chosen_scenarios", ", ".join(review.chosen_scenarios))
     if failed := sum(bool(run.problem) for run in review.runs):
         yield text("failed_runs", failed)
-    for run in review.runs:
-        if run.observations and run.actual_rate < run.rate:
-            yield text("reduced", run.name, run.actual_rate)
+    if reduced := [run for run in review.runs if run.observations and run.actual_rate < run.rate]:
+        names = ", ".join(dict.fromkeys(run.name for run in reduced))
+        yield text("reduced", len(reduced), names, min(run.actual_rate for run in reduced))
     for system in review.systems.values():
         if names := ", ".join(contradictions(system)):
             yield text("contradicted", system.name, names)

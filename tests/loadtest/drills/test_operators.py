@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -12,10 +13,17 @@ from coordinator.configuration import SwitchRefused
 from coordinator.monitor.settings import Mode, Switching
 from deploy.clusters.node_client import NodeStatus
 from deploy.topology import Operators, Topology, find
+from loadtest.drills import operators
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.network import Lossy, SwitchDown
 from loadtest.drills.faults.process import Kill
-from loadtest.drills.operators import NOTE_PREFIX, RecoveryPath, ScriptedOperator, recovery_path
+from loadtest.drills.operators import (
+    NOTE_PREFIX,
+    OperatorPolicy,
+    RecoveryPath,
+    ScriptedOperator,
+    recovery_path,
+)
 from loadtest.evidence.events import EventLog, sentence
 from loadtest.runs.watch import ClusterObserver
 from tests.loadtest.fake_cluster import FakeCluster, leader
@@ -85,6 +93,39 @@ def test_operators_recovery_action_is_chosen_from_the_topology_and_injected_faul
 ) -> None:
     """A drill's scripted operator picks its recovery action from the topology and the faults."""
     assert recovery_path(topology, done) is way
+
+
+@pytest.mark.parametrize("topology", [LEGACY, RENEWED, MANUAL])
+def test_chosen_policy_gives_every_topology_the_same_procedure(topology):
+    assert recovery_path(topology, NODES, OperatorPolicy.FAIL_OVER) is RecoveryPath.MANUAL
+    assert recovery_path(topology, NODES, OperatorPolicy.WAIT) is RecoveryPath.WAIT
+
+
+@pytest.mark.parametrize(
+    ("policy", "copies_min", "actions"),
+    [
+        (OperatorPolicy.FAIL_OVER, 1, ["kill a1 a2", "start a1 a2"]),
+        (OperatorPolicy.FAIL_OVER, 2, []),  # only b1 responds
+        (OperatorPolicy.RUNBOOK, 1, []),
+        (OperatorPolicy.WAIT, 1, []),
+    ],
+)
+def test_operator_powers_off_a_hung_site_only_to_fail_over_to_a_standby_that_can_serve(
+    monkeypatch, policy, copies_min, actions
+):
+    def promotion(_topology, _to, _by, confirmed, *_, **__):
+        confirmed("Is it off?", "a")
+        return Mock()
+
+    monkeypatch.setattr(operators, "Promotion", promotion)
+    monkeypatch.setattr(operators, "site_switch", Mock())
+    monkeypatch.setattr(ScriptedOperator, "needs_forced_failover", lambda *_: True)
+    cluster = FakeCluster(None, topology=msgspec.structs.replace(LEGACY, copies_min=copies_min))
+    log = EventLog()
+    operator = ScriptedOperator(cluster, ClusterObserver(cluster, log), log, Path("nowhere"))
+    operator.act(2.0, NODES, policy)
+    operator.act(2.0, NODES, OperatorPolicy.WAIT)
+    assert cluster.actions == actions
 
 
 def test_scripted_operator_takes_no_action_while_payments_settle() -> None:

@@ -93,7 +93,7 @@ class StepHarness:
         self.cluster.record("roll over")
         return 20270101
 
-    def act(self, within_s: float, done: Sequence[Fault]) -> None:
+    def act(self, within_s: float, done: Sequence[Fault], policy) -> None:
         self.cluster.record("operators after", *(each.target for each in done))
 
     def survey(self, within_s: float) -> ServicesProbed:

@@ -23,8 +23,24 @@ IMPACT = Impact(
     False,
     FaultLatency("kill", ("a1",), LATENCY, None, LATENCY),
 )
-FORCED = replace(IMPACT, downtime_ms=10_400, ended_by=DowntimeEnd.OPERATORS, lost=117, services=1)
+FORCED = replace(
+    IMPACT, downtime_ms=10_400, ended_by=DowntimeEnd.OPERATORS, lost=117, services=1, forced=True
+)
 OUTAGE = replace(IMPACT, downtime_ms=12_000, ended_by=DowntimeEnd.REPAIR, services=0)
+TARGETS_AND_PRICES = """
+[targets]
+rto_s = "1min"
+rpo_s = 0
+availability_percent = "99.999%"
+p99_ms = 200
+
+[prices]
+server = "¥1,200,000"
+switch = 300_000
+site = 20_000_000
+link = 6_000_000
+witness = 2_400_000
+"""
 
 
 def plan_of(*topologies: str, **settings: object) -> Plan:
@@ -33,17 +49,28 @@ def plan_of(*topologies: str, **settings: object) -> Plan:
 
 def run_of(job: Job) -> Run:
     special = {"steady": SteadyState(LATENCY), "capacity": Capacity(300 + job.seed)}
-    special["site-during-standby-outage"] = OUTAGE
+    special["site-during-standby-outage"] = replace(FORCED, lost=480, services=7)
+    if job.topology.postgres:
+        special["site-during-standby-outage"] = OUTAGE
+    if job.topology.copies_min > 2:
+        special |= dict.fromkeys(("standby", "site", "site-during-standby-outage"), OUTAGE)
     if job.topology.sites[-1].batch_every_ms:
         special |= {"site": FORCED, "leader-during-maintenance": FORCED, "switch": OUTAGE}
-        special |= {"site-hangs": OUTAGE, "site-vanishes": OUTAGE}
+        special |= {
+            "site-hangs": FORCED,
+            "site-vanishes": OUTAGE,
+            "site-during-maintenance": OUTAGE,
+        }
+    if job.waits:
+        special = {job.batch[0].name: OUTAGE}
     observations = {each.name: special.get(each.name, IMPACT) for each in job.batch}
     run = Run(job.name, job.topology, job.seed, 50, "a laptop", observations, 50, "run", "seal")
-    return replace(run, date="2026-05-29", version="1.2.3")
+    return replace(run, date="2026-05-29", version="1.2.3", waits=job.waits)
 
 
 def completed(plan: Plan) -> list[Run]:
-    return [run_of(job) for job in plan.missing([])]
+    runs = [run_of(job) for job in plan.missing([])]
+    return runs + [run_of(job) for job in plan.missing(runs)]
 
 
 def stored(folder: Path, plan: Plan, runs: list[Run]) -> ReviewStore:

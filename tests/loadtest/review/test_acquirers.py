@@ -17,7 +17,7 @@ from loadtest.cli import review as command
 from loadtest.drills import record
 from loadtest.drills.acquirer_metrics import AcquirerMetrics
 from loadtest.evidence.ruling import Ruling
-from loadtest.review import tables
+from loadtest.review import markdown, tables
 from loadtest.review.observations import AcquirerImpact, observe
 from loadtest.review.scenarios import LEADER
 from loadtest.review.store import RESULTS, ReviewStore
@@ -99,11 +99,10 @@ def test_text_page_and_json_show_charges_without_a_sale_and_declines(tmp_path):
         "50 (40–60) charged without a sale",
         "売上なしの請求 50 (40–60) 件",
         "110,000 yen",
+        "with repeats = true, remembers_reversals = true",
     ):
         assert shown in html
-    assert "100,000 (90,000–110,000)" in " ".join(
-        tables.acquirers_as_markdown(summarise(PLAN, LOSSY))
-    )
+    assert "100,000 (90,000–110,000)" in " ".join(markdown.acquirers(summarise(PLAN, LOSSY)))
 
 
 def test_design_fails_if_it_charges_a_customer_without_a_sale():
@@ -144,5 +143,6 @@ def test_write_replaces_only_the_table_about_acquirers(tmp_path, monkeypatch, do
     stored(tmp_path, PLAN, LOSSY)
     assert review(tmp_path, "--no-run", "--write").exit_code == 0
     after = (tmp_path / document).read_text()
-    assert "50 (40–60) charged without a sale" in after
+    assert {"README": "| 60 | 0 |", "DOCS": "50 (40–60) charged without a sale"}[document] in after
+    assert "have repeats = true, remembers\\_reversals = true" in after
     assert markers.fill(after, []) == markers.fill(before, [])

@@ -17,12 +17,14 @@ from deploy.state import PROJECT
 from deploy.topology import FOLDER
 from loadtest.availability.measurements import SHIPPED, load_measurements
 from loadtest.cli import review as command
+from loadtest.drills.operators import OperatorPolicy
 from loadtest.drills.verify import verify
 from loadtest.review.scenarios import LEADER, STEADY
 from loadtest.review.store import RESULTS, ReviewStore
 from loadtest.review.summary import summarise
+from loadtest.review.words import caveats
 from tests.deploy.web.pages import assert_accessible, browser
-from tests.loadtest.review.results import IMPACT, completed, plan_of, stored
+from tests.loadtest.review.results import IMPACT, TARGETS_AND_PRICES, completed, plan_of, stored
 
 ODD_NAME = '東京 <i>"#1" 50%'
 
@@ -65,7 +67,8 @@ def test_every_figure_links_to_its_evidence_or_assumption(page):
     unlinked = re.sub(r"(?s)<(a|th|h1|summary|style)\b.*?</\1>|<[^>]+>|&#\d+;", "", results)
     assert not re.findall(r".{0,20}\d.{0,20}", unlinked)
     evidence = re.search(r'(?s)<tbody id="site.legacy-2node">.*?</tbody>', html)[0]
-    assert evidence.count("10.40 s") >= evidence.count('href="reports/run.html"') == 2
+    assert evidence.count('href="reports/run.html"') == 4
+    assert evidence.count("the operator waits") == 2 <= evidence.count("10.40 s")
 
 
 def test_review_page_has_no_external_resources_and_escapes_user_text(page):
@@ -96,11 +99,14 @@ def test_review_page_does_not_sum_losses_across_failures(page):
 def test_a_complete_review_is_rendered_without_running_anything(small, monkeypatch):
     """`kessai review` on finished results starts no cluster, but applies new failure rates."""
     monkeypatch.delattr(command, "enter")
-    (assumed := small.folder / "own.toml").write_text("[node]\nper_year = 17\n")
+    (assumed := small.folder / "own.toml").write_text(f"{TARGETS_AND_PRICES}[node]\nper_year = 17")
     result = review(small.folder, "--json", "--assumptions", str(assumed))
     assert result.exit_code == 0
     inputs = json.loads(result.stdout)["availability"]["one-site-3node"]["inputs"]
     assert (inputs["node.per_year"]["value"], inputs["failover.leader_s"]["value"]) == (17, 0.06)
+    assessment = json.loads(result.stdout)["decision"]["designs"]["one-site-3node"]
+    assert assessment["targets"]["rto"] == "met"
+    assert "target: 60 s" in (small.folder / "review.html").read_text()
 
 
 def test_postgres_availability_estimate_uses_the_measured_failover_time(tmp_path):
@@ -123,7 +129,7 @@ def test_incomplete_review_on_a_busy_machine_has_one_banner_and_one_remedy(tmp_p
     assert review(tmp_path, "--no-run").exit_code == 2
     top = (tmp_path / "review.html").read_text().partition('<section id="failures">')[0]
     assert re.findall(r'class="(verdict|warning)', top) == ["verdict"]
-    assert (top.count("new directory"), top.count("resume")) == (1, 0)
+    assert (top.count("new directory"), top.count("to resume")) == (1, 0)
     assert re.findall(r"\b1 of (?:the )?(\d+)", top) == ["1", "1"]
     assert "1 not measured" in top
 
@@ -173,24 +179,26 @@ def test_review_write_publishes_the_worst_case_and_keeps_other_topologies(tmp_pa
     assert review(tmp_path, "--no-run", "--write").exit_code == 0
     readme, docs = command.README.read_text(), command.DOCS.read_text()
     for published_text in (readme, docs):
-        assert "recovers from 13 of 14 failure scenarios" in published_text
-        assert "worst downtime is 4.20 s (Active site vanishes)" in published_text
-        assert "longest wait of a payment is 6.10 s (Leader's disk is slow)" in published_text
+        assert "recovers from 14 of 15 failure scenarios within 5 s" in published_text
+        assert "copies\\_min = 3 prevents that loss" in published_text
         assert "Not tolerated: Active site is lost during a standby outage" in published_text
         assert "one run of each scenario" in published_text
         assert not re.search("within 2 s|figures (are )?for crashes", published_text)
-    assert "| 4.20 s, longest wait 4.30 s, 0 lost |" in readme
+    assert "downtime of any run is 4.20 s (Active site vanishes)" in readme
+    assert "| 4.20 s, longest wait 4.30 s, 0 lost |" in docs
+    assert "| 6.10 s, Leader's disk is slow |" in docs
     assert "| majority-2+2+1 (modelled only) |" in docs
     assert "| More reliable servers (an assumption) |" in docs
     shipped = {each.name: each.measured for each in load_measurements(command.SHIPPED)}
     assert "site-hangs" in shipped["renewed-3node"]
     assert "postgres-two-sites" in shipped  # it was not in this review
-    assert "| Active site hangs | until repair" in readme
-    assert "| Active site is lost during a standby outage | until repair" in readme
-    assert "(RPO) | legacy-2node | renewed-2node | renewed-3node |\n" in readme
-    assert re.search(
-        r"Active site is lost \| 10.40 s[^|]* 117 lost[^|]*(\|[^|]* 0 lost[^|]*){2}", readme
-    )
+    table = readme.partition("| Median (range) | ")[2].partition("\n\n")[0].splitlines()
+    assert table[0] == "legacy-2node | renewed-2node | renewed-3node |"
+    assert table[4:6] == [
+        "| Active site is lost | stops, or 117 lost | 0.10 s | 0.10 s |",
+        "| Active site is lost during a standby outage |" + " stops, or 480 lost |" * 3,
+    ]
+    assert "legacy-2node is assumed to have no failover after a network fault" in readme
 
 
 def test_review_with_a_failed_check_exits_with_1_and_is_not_published(small, published):
@@ -218,7 +226,7 @@ def test_only_a_complete_review_is_published(small, published):
         (None, ["renewed-3nod"], "did you mean"),
         (None, ["--nodes", "2,x"], "--nodes"),
         (None, ["--assumptions", "absent.toml"], "absent.toml"),
-        ('{"format": 5}', [], "has format 5"),
+        ('{"format": 6}', [], "has format 6"),
         ('{"format": 1, "pl', [], "cannot read"),
     ],
 )
@@ -240,7 +248,7 @@ def test_review_in_file_format_1_is_complete_unless_all_failures_are_requested(t
     (tmp_path / RESULTS).write_text(json.dumps(document))
     result = review(tmp_path, "--no-run", "--json")
     assert result.exit_code == 0
-    assert "--all-failures" in json.loads(result.stdout)["warnings"][0]
+    assert "--all-failures" in json.loads(result.stdout)["warnings"][1]
     wider = json.loads(review(tmp_path, "--no-run", "--json", "--all-failures").stdout)
     assert wider["review"]["missing"] == 6
 
@@ -256,10 +264,28 @@ def test_capacity_of_an_earlier_format_stays_a_lower_bound_when_saved_again(tmp_
     assert "do not compare designs" in html
 
 
+@pytest.mark.parametrize("number", [1, 2, 3, 4])
+def test_review_of_an_earlier_format_keeps_its_procedure_and_says_so(tmp_path, number):
+    shutil.copy(Path(__file__).with_name(f"format{number}") / RESULTS, tmp_path)
+    ReviewStore(tmp_path).save()
+    store = ReviewStore(tmp_path)
+    assert "earlier release's procedure" in next(caveats(summarise(store.plan, store.runs))).en
+    assert store.plan.operator_policy(next(store.plan.missing([]))) is OperatorPolicy.RUNBOOK
+    assert review(tmp_path, "--no-run", "--write", "--scenario=all").exit_code == 3
+
+
+def test_review_results_in_file_format_5_have_both_outcomes_of_a_forced_failover():
+    store = ReviewStore(Path(__file__).with_name("format5"))
+    results = summarise(store.plan, store.runs)
+    (outcome,) = results.systems["renewed-3node"].failures.values()
+    assert (outcome.lost.median, outcome.waiting.lost.median) == (597, 0)
+    assert (results.missing, results.earlier_procedure) == (0, False)
+
+
 def test_review_results_in_file_format_2_can_be_read():
     store = ReviewStore(Path(__file__).with_name("format2"))
     hung = summarise(store.plan, store.runs).systems["renewed-3node"].failures["site-hangs"]
-    assert hung.tolerated
+    assert hung.safe
     assert hung.longest_wait_ms.median >= hung.downtime_ms.median > 0
 
 
@@ -279,6 +305,24 @@ def test_review_page_is_accessible_and_has_no_broken_links(page):
         tab.click("[data-set-lang=ja]")
         tab.emulate_media(color_scheme="dark")
         assert_accessible(tab)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("language", ["en", "ja"])
+def test_decision_prints_on_one_page(tmp_path, language):
+    plan = plan_of(nodes=(2, 3, 5), repeat=3)
+    stored(tmp_path, plan, completed(plan))
+    (own := tmp_path / "own.toml").write_text(TARGETS_AND_PRICES)
+    assert review(tmp_path, "--no-run", "--assumptions", str(own)).exit_code == 0
+    with browser() as chromium:
+        tab = chromium.new_page()
+        tab.goto(f"{(tmp_path / 'review.html').as_uri()}#lang={language}")
+        assert_accessible(tab)
+        tab.emulate_media(media="print")
+        tab.set_viewport_size({"width": 680, "height": 900})  # A4 without its margins
+        assert tab.evaluate("document.documentElement.scrollWidth") <= 680  # or all would shrink
+        tab.add_style_tag(content="main > :not(#decision) { display: none; } main { padding: 0; }")
+        assert len(re.findall(rb"/Type /Page\b", tab.pdf(prefer_css_page_size=True))) == 1
 
 
 @pytest.mark.soak

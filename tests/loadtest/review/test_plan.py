@@ -54,6 +54,7 @@ def test_each_topology_variant_differs_from_the_design_only_in_the_expected_sett
         "second_switch": {"sites"},
         "synchronous_standby": {"sites", "switching"},
         "automatic_failover": {"switching"},
+        "one_site_approvals": {"copies_min"},
     }
 
 

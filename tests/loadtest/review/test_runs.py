@@ -13,12 +13,14 @@ import pytest
 from loadtest.checkers import Verdict
 from loadtest.client.history import Result
 from loadtest.drills import record
+from loadtest.drills.etcd_leader import ETCD_LEADER_NOTE
 from loadtest.drills.load_control import TOO_BUSY
 from loadtest.evidence.events import (
     LAG_MAX,
     Admitted,
     CheckFailed,
     Injected,
+    Noted,
     Observed,
     OperatorCommand,
     ServicesProbed,
@@ -35,7 +37,7 @@ from loadtest.review.scenarios import LEADER, SITE, STEADY
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Outcome, summarise
 from loadtest.review.words import describe, problems, warnings
-from tests.loadtest.review.results import IMPACT, completed, plan_of, stored
+from tests.loadtest.review.results import FORCED, IMPACT, completed, plan_of, stored
 from tests.loadtest.sample_drill import KILLED_MS, write_sample_drill
 
 PROBE = ServicesProbed(("CREDIT",), (), at_ms=11_000)
@@ -98,6 +100,27 @@ def test_outage_is_not_reported_as_self_recovered_if_a_longer_pause_follows_repa
     found = observe(paused, [LEADER])["leader"]
     assert found.downtime_ms > 2500
     assert found.ended_by is not DowntimeEnd.ITSELF
+
+
+@pytest.mark.parametrize(
+    ("notes", "expected"), [((), None), (("e1",), True), (("e1", "elsewhere"), False)]
+)
+def test_impact_records_whether_etcds_leader_was_in_the_failed_site(evidence, notes, expected):
+    noted = (Noted(ETCD_LEADER_NOTE, name, at_ms=7000 + at) for at, name in enumerate(notes))
+    impact = observe(with_events(evidence, PROBE, *noted), [LEADER])["leader"]
+    assert impact.etcd_leader_hit is expected
+
+
+def test_latency_that_stays_high_until_the_repair_is_not_tolerated(evidence):
+    good = with_events(evidence, PROBE)
+    heard = [
+        msgspec.structs.replace(each, heard_ms=each.heard_ms + 300 * (each.heard_ms > KILLED_MS))
+        for each in good.history.heard
+    ]
+    slow = replace(good, history=replace(good.history, heard=heard))
+    outcomes = [Outcome.of([observe(each, [LEADER])["leader"]]) for each in (good, slow)]
+    assert [round(each.added_latency_ms.median, -2) for each in outcomes] == [0, 300]
+    assert [each.tolerated for each in outcomes] == [True, False]
 
 
 def test_review_discards_a_scenario_if_its_fault_had_no_effect_or_ledgers_are_unchecked(evidence):
@@ -217,8 +240,23 @@ def test_review_completes_the_other_scenarios_when_one_always_crashes(store, evi
     said = []
     runner.run_missing(store, execute, "a laptop", said.append)
     assert {job.batch for job in store.plan.missing(ReviewStore(store.folder).runs)} == {(SITE,)}
-    assert said[0].startswith("[1/16] legacy-2node, run 1; about")
+    assert said[0].startswith("[1/20] legacy-2node, run 1; about")
     assert said.count("  incomplete: RuntimeError: no etcd") == 4
+
+
+def test_each_forced_failover_is_repeated_with_an_operator_who_waits(store, evidence, monkeypatch):
+    monkeypatch.setattr(
+        runner, "observe", lambda _, batch: {s.name: FORCED if s is SITE else IMPACT for s in batch}
+    )
+    store.plan = msgspec.structs.replace(store.plan, chosen_scenarios=("leader", "site"))
+    started = []
+    runner.run_missing(store, lambda job: started.append(job) or evidence, "a laptop", print)
+    assert [(job.name, job.batch, store.plan.operator_policy(job)) for job in started] == [
+        *((name, (LEADER, SITE), "fail-over") for name in store.plan.topologies),
+        *((name, (SITE,), "wait") for name in store.plan.topologies),
+    ]
+    assert not summarise(store.plan, store.runs).missing
+    assert summarise(store.plan, store.runs[:-1]).missing == 1
 
 
 def test_review_records_a_consistency_violation_even_if_measuring_the_run_fails(

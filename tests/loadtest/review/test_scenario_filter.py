@@ -16,7 +16,7 @@ from tests.loadtest.review.test_command import review
 
 def test_scenario_filter_plans_only_the_chosen_scenarios_and_relevant_variants():
     """`kessai review --scenario` runs only that failure, on the topologies that it concerns."""
-    plan = plan_of("renewed-3node", chosen_scenarios=("switch-lossy",))  # it is not in --quick
+    plan = plan_of("renewed-3node", chosen_scenarios=("switch-lossy",))
     jobs = [(job.name, [each.name for each in job.batch]) for job in plan.missing([])]
     assert jobs == [(n, ["switch-lossy"]) for n in ("renewed-3node", "renewed-3node-one-switch")]
     assert "--scenario switch-lossy" in plan.command()
@@ -38,7 +38,7 @@ def test_review_warns_of_a_stored_scenario_filter_that_a_new_option_can_replace(
     assert "only chosen scenarios: leader" in document()["warnings"][0]
     wider = document("--scenario", "follower,steady", "--scenario", "leader")["review"]
     assert (wider["failures"], wider["missing"]) == (["leader", "follower"], 2)
-    assert len(document("--scenario", "all")["review"]["failures"]) == 14
+    assert len(document("--scenario", "all")["review"]["failures"]) == 16
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from loadtest.availability.estimate import estimate
 from loadtest.availability.measurements import SILENT
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES, Limit
-from loadtest.review import tables
+from loadtest.review import overview, tables
 from loadtest.review.observations import Capacity
 from loadtest.review.summary import Benefit, Outcome, benefit, summarise
 from loadtest.review.words import capacity_bounds, describe, headline, warnings
@@ -93,24 +93,33 @@ def reviewed(name, repeat=1, crashes_only=False, **first_run):
 def test_failures_that_were_not_measured_are_counted_apart_from_the_others():
     plan = plan_of("renewed-3node")
     design = summarise(plan, completed(plan)[:1]).systems[plan.design]
-    assert re.findall(r" (\d+)", headline(design).en) == ["6", "6", "8"]
-    tolerated, downtime, lost = tables.worst_cases(design)
-    assert tolerated.value.en == "6 of 6"
-    assert {each.details[-1].en for each in (tolerated, downtime, lost)} == {"8 not measured"}
+    assert re.findall(r" (\d+)", headline(design).en) == ["5", "5", "5", "10"]
+    assert str(overview.tolerated_cell(design)) == "5 of 5, 10 not measured"  # without the handover
 
 
-def test_the_worst_downtime_is_the_worst_of_all_runs():
-    """A review's headline downtime is the maximum over all failures and repeats."""
-    review = reviewed("renewed-3node", repeat=3, crashes_only=True, switch=SLOW)
-    cell = tables.worst_cases(review.systems[review.design])[1]
-    assert (cell.value.en, cell.source) == ("0.70 s", "switch.renewed-3node")
+@pytest.mark.parametrize(
+    "beyond", [{"downtime_ms": 5_001}, {"longest_wait_ms": 10_001}, {"added_latency_ms": 201}]
+)
+def test_failure_is_not_tolerated_if_one_run_is_beyond_a_limit(beyond):
+    review = reviewed("renewed-3node", repeat=3, switch=replace(IMPACT, **beyond))
+    design = review.systems[review.design]
+    assert (design.tolerated, review.ruling) == (13, Ruling.FAIL)
+    assert "beyond the limits" in describe(design.failures["switch"]).en
 
 
-def test_manual_failover_downtime_shows_the_assumed_operator_response_time():
-    review = reviewed("legacy-2node", crashes_only=True, switch=IMPACT)
-    site = next(row for row in tables.failures(review) if row.title.en == "Active site is lost")
-    for cell in (*site.cells, tables.worst_cases(review.systems[review.design])[1]):
-        assert "10 s of it assumed" in [each.en for each in cell.details]
+@pytest.mark.parametrize(
+    ("name", "scenario", "assumption"),
+    [
+        ("legacy-2node", "site", "10 s of it an assumed operator time"),
+        ("legacy-2node", "site", "if the operator waits: until repair, 0 lost"),
+        ("legacy-2node", "switch", "assumed: no failover for network faults"),
+        ("renewed-3node", "site", "etcd's leader in that site in 1 of 1 runs"),
+        ("postgres-two-sites", "site-during-standby-outage", "no failover was forced"),
+    ],
+)
+def test_assumption_stands_beside_its_figure(name, scenario, assumption):
+    hit = {"site": replace(IMPACT, etcd_leader_hit=True)} if name == "renewed-3node" else {}
+    assert assumption in str(tables.failure_cell(reviewed(name, **hit).systems[name], scenario))
 
 
 def test_a_failure_after_which_no_service_works_is_not_tolerated():
@@ -129,8 +138,11 @@ def test_review_accepts_an_expected_outage_only_if_the_cluster_recovers_without_
     impact, ruling
 ):
     """A failure that the design is known not to survive passes only if no payment is lost."""
-    review = reviewed("renewed-3node", **{"site-during-standby-outage": impact})
-    assert (review.ruling, review.systems[review.design].tolerated) == (ruling, 13)
+    plan = plan_of("renewed-3node", attribution=False)
+    runs = completed(plan)
+    runs[-1].observations["site-during-standby-outage"] = impact  # the operator waits
+    review = summarise(plan, runs)
+    assert (review.ruling, review.systems[review.design].tolerated) == (ruling, 14)
 
 
 def test_longest_wait_is_shown_beside_downtime():
@@ -140,8 +152,7 @@ def test_longest_wait_is_shown_beside_downtime():
     design = review.systems[review.design]
     estimates = {design.name: estimate(design.name, design.topology, load_assumptions(), {})}
     cells = [str(row.cells[0]) for row in tables.summary(review, estimates)]
-    assert cells[1] == "until repair, Active site is lost during a standby outage"
-    assert cells[3:5] == ["4.20 s, Active site hangs", "4.90 s, Active site hangs"]
+    assert cells[:2] == ["4.20 s, Active site hangs", "4.90 s, Active site hangs"]
 
 
 @pytest.mark.parametrize("limit", [None, *Limit])
