@@ -279,7 +279,7 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
     else:
         print_slip([*receipt(outcome.request, outcome.record, tr), *format_cause(cause)])
         if outcome.result is Result.UNKNOWN:
-            click.echo(advice)
+            click.echo(_archive_advice(key) if outcome.is_archived else advice)
     sys.exit(_EXIT[outcome.result])
 
 
@@ -298,7 +298,8 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
 
     KEY is TERMINAL.DATE.STAN.CLASS, as printed on the slip.
 
-    Exit status 0: found, 1: not in the ledger, 2: refused or not sent, 3: no response.
+    Exit status 0: found, 1: not in the ledger, 2: refused or not sent, 3: no response, or
+    its business date is archived.
     """
     _exit_if_invalid(check_inquiry(key, merchant), as_json)
     require_reachable(topology)
@@ -312,6 +313,8 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
         click.echo(f"Error: {result.result}: {result.code} {result.detail}".rstrip(), err=True)
         for line in format_cause(cause):
             click.echo(line, err=True)
+        if outcome.is_archived:
+            click.echo(_archive_advice(key), err=True)
         sys.exit(_EXIT[result.result])
     if not as_json:
         print_inquiry(key, answer)
@@ -380,12 +383,21 @@ def _print_payment(outcome: Outcome, cause: FailureCause) -> None:
     request = outcome.request
     slip = receipt(request, outcome.record, tr)
     print_slip([*slip, *format_totals(outcome.response), *format_cause(cause)])
-    if outcome.result is Result.UNKNOWN:
+    if outcome.is_archived:
+        is_reversal = request.type == Type.REVERSAL
+        click.echo(_archive_advice(request.original_key if is_reversal else request.key))
+    elif outcome.result is Result.UNKNOWN:
         click.echo(_retry_advice(request))
         if request.type in REVERSIBLE:
             click.echo(
                 f"{tr('Paid by other means', '別手段で支払済')}: kessai reverse {request.key}"
             )
+
+
+def _archive_advice(key: str) -> str:
+    """Return the command that looks up an archived payment."""
+    command = f"kessai backup archive find TARGET {key} --identity FILE"
+    return f"{tr('Search the archive', 'アーカイブを照会')}: {command}"
 
 
 def _retry_advice(request: Request) -> str:

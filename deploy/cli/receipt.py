@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kessai_client.records import Result, ResultRecord
+from kessai_client.records import ARCHIVED, Result, ResultRecord
 from kessai_client.request import TYPE_NAMES, Call, Request, Type
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
@@ -45,6 +45,8 @@ def _bilingual(english: str, japanese: str) -> str:
 def receipt(request: Request, heard: ResultRecord, tr: Translate = _bilingual) -> tuple[str, ...]:
     """Format a payment's receipt, or a failure slip if its result is UNKNOWN."""
     result = heard  # the keyword is released, in loadtest.client.receipt
+    if result.code == ARCHIVED:
+        return _archived_slip(request, tr)
     if result.result is Result.UNKNOWN:
         return fault_slip(request, tr)
     english, japanese = _HEADLINES[result.result]
@@ -96,6 +98,30 @@ def fault_slip(request: Request, tr: Translate = _bilingual) -> tuple[str, ...]:
     )
     return (
         tr("FAULT SLIP", "障害伝票"),
+        *_request_lines(request, tr),
+        *"\n".join(advice).splitlines(),
+        f"{tr('key', '取引キー')} {request.key}",
+    )
+
+
+def _archived_slip(request: Request, tr: Translate) -> tuple[str, ...]:
+    """Format the slip for a request whose outcome only the archive can tell."""
+    advice = (
+        tr(
+            "The business date is archived: the customer may have been charged.",
+            "この営業日はアーカイブ済みです。お客様に請求済みの可能性があります。",
+        ),
+        tr(
+            "A retry or a reversal cannot help. Ask the centre to look the payment up.",
+            "再送や障害取消では解決しません。センターに取引の照会を依頼してください。",
+        ),
+        tr(
+            "If this is a new payment of today, correct the terminal's date and enter it again.",
+            "本日の新しい取引の場合は、端末の日付を修正してから入力し直してください。",
+        ),
+    )
+    return (
+        tr(*_HEADLINES[Result.UNKNOWN]),
         *_request_lines(request, tr),
         *"\n".join(advice).splitlines(),
         f"{tr('key', '取引キー')} {request.key}",

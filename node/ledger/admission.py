@@ -336,12 +336,17 @@ def wrong_state_refusal(original: Record) -> Refusal:
 
 def archived_refusal(horizon_date: int, key: str, *, in_doubt: bool = True) -> Refusal:
     """Build the refusal for a request that needs the record `key`, which may be archived (A2)."""
-    consequence = "it may have been settled" if in_doubt else "it cannot be changed"
+    if in_doubt:
+        consequence = (
+            f"{key} may have been settled: ask the centre to look it up in the archive. "
+            "If you meant today, correct the terminal's date"
+        )
+    else:
+        consequence = f"{key} can no longer be changed. This request was not executed"
     return Refusal(
         RefusalKind.ARCHIVED,
         "",
-        f"{key} is not in the ledger, and business dates before {horizon_date} are archived: "
-        f"{consequence}. Ask the centre to look it up, and check the terminal's date",
+        f"business dates before {horizon_date} are archived, so {consequence}",
         facts=(("horizon", str(horizon_date)), ("key", key)),
         in_doubt=in_doubt,
     )
@@ -356,9 +361,11 @@ def final_answer(command: Command, answer: Receipt | Refusal) -> Receipt | Refus
     if isinstance(answer, Refusal) or answer.outcome != _ARCHIVED:
         return answer
     date = answer.balance_minor or 0
+    if command.type == Type.REVERSAL and Horizon(date).covers(command.original_key):
+        return archived_refusal(date, command.original_key)
     if Horizon(date).covers(command.key):
         return archived_refusal(date, command.key)
-    return archived_refusal(date, command.original_key, in_doubt=command.type == Type.REVERSAL)
+    return archived_refusal(date, command.original_key, in_doubt=False)
 
 
 def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt | Refusal | None]:

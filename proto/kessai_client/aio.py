@@ -40,6 +40,10 @@ class AsyncClient(BaseClient[Coroutine[Any, Any, Receipt], AsyncChannelPool], As
         """List the journaled requests of unknown outcome, including those in flight."""
         return await asyncio.to_thread(self._session.pending)
 
+    async def dismiss(self, key: str) -> None:
+        """Take a request off `pending` after an `ArchivedError`. The journal keeps it."""
+        await asyncio.to_thread(self._session.dismiss, key)
+
     async def recent(self) -> list[Request]:
         """List at least the last 200 journaled requests, newest first."""
         return await asyncio.to_thread(self._session.recent)

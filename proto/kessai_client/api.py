@@ -3,6 +3,7 @@
 from kessai_client.aio import AsyncClient
 from kessai_client.client import Client
 from kessai_client.exceptions import (
+    ArchivedError,
     ConfigurationError,
     DeclinedError,
     InvalidRequestError,
@@ -22,6 +23,7 @@ from kessai_client.transaction_options import PaymentOptions, TransactionOptions
 from kessai_wire.values import Service, State
 
 __all__ = [
+    "ArchivedError",
     "AsyncClient",
     "AsyncGateway",
     "CardWrite",

@@ -175,6 +175,10 @@ class Client(BaseClient[Receipt, ChannelPool], BlockingConnection):
         """List the journaled requests of unknown outcome, including those in flight."""
         return self._session.pending()
 
+    def dismiss(self, key: str) -> None:
+        """Take a request off `pending` after an `ArchivedError`. The journal keeps it."""
+        self._session.dismiss(key)
+
     def recent(self) -> list[Request]:
         """List at least the last 200 journaled requests, newest first."""
         return self._session.recent()

@@ -50,7 +50,7 @@ class Router(ABC):
         """Retry a request until it has a result or its deadline passes."""
 
     def inquire(self, merchant: str, key: str) -> Operation[Transaction | None]:
-        """Look up a key in the ledger."""
+        """Look up a key in the ledger. Raises `ArchivedError` if it may have left the ledger."""
         response = yield from self._read(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
         assert isinstance(response, pb.InquireReply)
         return results.to_transaction(response) if response.found else None
@@ -72,7 +72,7 @@ class Router(ABC):
             return outcome
         try:
             found = yield from self.inquire(request.merchant, request.key)
-        except (exceptions.RejectedError, exceptions.UnavailableError) as error:
+        except exceptions.KessaiError as error:
             return outcome.as_unknown(
                 f"{request.key} was approved, but may have been reversed since ({error})"
             )
@@ -88,6 +88,8 @@ class Router(ABC):
         outcome = outcomes.decide_read(call)
         if outcome.result is Result.REFUSED:
             raise outcome.rejection()
+        if outcome.is_archived:
+            raise outcome.unknown_error(request.target)
         if outcome.result is Result.UNKNOWN:
             raise _unavailable_error(call)
         return outcome.response

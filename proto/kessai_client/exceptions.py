@@ -51,6 +51,18 @@ class OutcomeUnknownError(KessaiError):
         self.key = key
 
 
+class ArchivedError(OutcomeUnknownError):
+    """Only the cluster's archive can tell the outcome, so no retry or reversal can help.
+
+    `horizon` is the first business date that is not archived, as YYYYMMDD.
+    """
+
+    def __init__(self, message: str, key: str, horizon: int) -> None:
+        super().__init__(message, key)
+        self.args = (message, key, horizon)
+        self.horizon = horizon
+
+
 class UnavailableError(KessaiError):
     """A read or the first connection timed out. No payment was sent."""
 

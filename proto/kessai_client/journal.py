@@ -23,8 +23,8 @@ import msgspec
 from msgspec.structs import replace
 
 from kessai_client.exceptions import JournalError
-from kessai_client.line_file import append_line, open_for_append
-from kessai_client.records import SETTLED, Intent, Result, ResultRecord
+from kessai_client.line_file import append_line, open_for_append, sync_directory
+from kessai_client.records import ARCHIVED, DISMISSED, SETTLED, Intent, Result, ResultRecord
 from kessai_client.request import REVERSIBLE, STAN_MAX, Request, Type
 
 _LINE_START: Final = b'{"kind":'
@@ -144,7 +144,7 @@ class TerminalJournal:
         with self._lock_and_catch_up():
             return [(each.request, self._result(each)) for each in reversed(self._intents.values())]
 
-    def pending(self) -> list[Request]:
+    def pending(self, *, with_dismissed: bool = True) -> list[Request]:
         """Return the requests whose outcome is unknown, oldest first.
 
         A payment with a reversal that has not failed is left out.
@@ -154,7 +154,21 @@ class TerminalJournal:
                 intents[-1].request
                 for key, intents in self._by_key.items()
                 if self._is_unknown(key) and not self._reversal_results(key)
+                if with_dismissed or not self._is_dismissed(key)
             ]
+
+    def dismiss(self, key: str) -> bool:
+        """Mark the ARCHIVED outcomes of a key and its reversals as settled by hand, if it has any.
+
+        They stay unknown, so a dismissed reversal never counts as approved.
+        """
+        with self._lock_and_catch_up() as file:
+            keys = {key, *(each.key for each in self._by_original.get(key, ()))}
+            records = filter(None, map(self._last_record, sorted(keys)))
+            archived = [each for each in records if each.code == ARCHIVED]
+            for record in archived:
+                self._append(file, replace(record, resolved=DISMISSED))
+            return bool(archived)
 
     def find(self, key: str) -> Request | None:
         """The request that was settled under `key`, or else the last one sent."""
@@ -276,6 +290,15 @@ class TerminalJournal:
         results = [self._result(intent) for intent in self._by_key[key]]
         return results[-1] is Result.UNKNOWN and SETTLED.isdisjoint(results)
 
+    def _last_record(self, key: str) -> ResultRecord | None:
+        """Return the result of the last call under `key`, if the current file has one."""
+        return self._results.get(self._by_key[key][-1].ask) if key in self._by_key else None
+
+    def _is_dismissed(self, key: str) -> bool:
+        """Whether the last call under `key` was dismissed."""
+        record = self._last_record(key)
+        return record is not None and record.resolved == DISMISSED
+
     def _is_unresolved(self, key: str) -> bool:
         """Whether the request `key` has an unknown outcome and no approved reversal."""
         return self._is_unknown(key) and Result.OK not in self._reversal_results(key)
@@ -308,7 +331,7 @@ class TerminalJournal:
         """Append and fsync one journal line, and remove it again if the fsync fails."""
         if not self._bytes_read:  # the file and its directory may be new
             for folder in self.path.absolute().parents[:2]:
-                _sync_directory(folder)
+                sync_directory(folder)
         data = msgspec.json.encode(line)
         append_line(file, data)
         try:
@@ -423,7 +446,7 @@ class TerminalJournal:
         archive.unlink(missing_ok=True)
         archive.hardlink_to(self.path)
         successor.replace(self.path)
-        _sync_directory(self.path.parent)
+        sync_directory(self.path.parent)
 
     def _keys_to_carry(self) -> set[str]:
         """Return the idempotency keys whose records are copied to the new file on rotation.
@@ -435,7 +458,7 @@ class TerminalJournal:
         keys = set(list(self._by_key)[-RECENT_KEYS:])
         recent_dates = sorted(self._checkpoint.used)[-2:]
         for key, intents in self._by_key.items():
-            unresolved = self._is_unresolved(key)
+            unresolved = self._is_unresolved(key) and not self._is_dismissed(key)
             # `find_timed_out` recognises a retry after midnight by the call that timed out.
             timed_out = Result.UNKNOWN in map(self._result, intents)
             if unresolved or (timed_out and intents[0].request.business_date in recent_dates):
@@ -488,12 +511,3 @@ def _enables(other: Request, request: Request) -> bool:
         and other.type in _ENABLING
         and request.type not in _ENABLING
     )
-
-
-def _sync_directory(path: Path) -> None:
-    """Fsync a directory, so that files created or renamed in it survive a crash."""
-    directory = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)

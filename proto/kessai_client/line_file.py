@@ -37,3 +37,12 @@ def _drop_torn_line(file: int) -> None:
             break
     if end < size:
         os.ftruncate(file, end)
+
+
+def sync_directory(path: Path) -> None:
+    """Fsync a directory, so that files created or renamed in it survive a crash."""
+    directory = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from kessai_client import exceptions, results
 from kessai_client.call import RecordedCall
-from kessai_client.records import Result, ResultRecord
+from kessai_client.records import ARCHIVED, Result, ResultRecord
 from kessai_client.request import Request
 from kessai_client.results import Receipt
 from kessai_client.wire import Response
@@ -77,10 +77,21 @@ class Outcome:
         default = "KEY_REUSED" if code == "ALREADY_EXISTS" else code
         return exceptions.RejectedError(detail, reason or default)
 
+    @property
+    def is_archived(self) -> bool:
+        """Whether the outcome is unknown, and only the cluster's archive can tell it."""
+        return self.record.code == ARCHIVED
+
+    def unknown_error(self, key: str, context: str = "") -> exceptions.OutcomeUnknownError:
+        """Build the error of an unknown outcome, which the caller resolves under `key`."""
+        if self.is_archived and self.call:
+            return exceptions.ArchivedError(context + self.doubt, key, self.call.attempt.horizon)
+        return exceptions.OutcomeUnknownError(context + self.doubt, key)
+
     def require_approval(self) -> Receipt:
         """Return an approval's receipt, or raise `RejectedError` or `OutcomeUnknownError`."""
         if self.result is Result.UNKNOWN:
-            raise exceptions.OutcomeUnknownError(self.doubt, self.request.key)
+            raise self.unknown_error(self.request.key)
         if self.result is Result.REFUSED:
             raise self.rejection()
         assert isinstance(self.response, pb.SettleReply | pb.CloseReply)
@@ -121,8 +132,10 @@ def decide(
     outcome = Outcome(call.request, record, call)
     # A read has no key, and its earlier attempts change nothing.
     in_doubt = bool(key) and (sent_before or call.in_doubt)
-    is_conclusive = record.code in CONCLUSIVE and not (
-        call.attempt.depends_on_state and original_may_change
+    if outcome.is_archived:
+        return outcome.as_unknown(record.detail)
+    is_conclusive = call.attempt.reason == ARCHIVED or (  # an archived original never returns
+        record.code in CONCLUSIVE and not (call.attempt.depends_on_state and original_may_change)
     )
     if record.result is Result.UNKNOWN or (
         record.result is Result.REFUSED and in_doubt and not is_conclusive

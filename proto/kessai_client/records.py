@@ -31,6 +31,12 @@ class Result(enum.StrEnum):
 SETTLED = frozenset({Result.OK, Result.DECLINED, Result.MISMATCH})
 """Results that the ledger must hold under the key of their request."""
 
+ARCHIVED = "ARCHIVED"
+"""A node's reason, and the `code` of an unknown outcome that only the archive can tell."""
+
+DISMISSED = "dismissed"
+"""The `resolved` of such an outcome once it has been settled by hand."""
+
 
 class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
     """A stored SettleReply; see proto/settlement.proto."""
@@ -66,7 +72,8 @@ class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_d
 class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", omit_defaults=True):
     """The result of a call, or UNKNOWN if its deadline has passed.
 
-    A late response adds a second record, with `resolved` set. `code` is a refusal's gRPC status.
+    A late response adds a second record, with `resolved` set. `code` is a refusal's gRPC status,
+    or `ARCHIVED`.
     `attempts` does not include `hedges`. `retry_ms` is the time from the first attempt to the one
     that got this result, and `stages` are those that the node reported for that one.
     A load generator sets `lag_ms` to its event loop's longest lag since the first attempt.

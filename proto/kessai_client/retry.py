@@ -2,7 +2,7 @@
 
 The driver follows each `Send` with one of `Responded`, `Refused` or `AttemptFailed`, and each
 `WaitUntil` with `TimerFired`. Anything but a response or a definite refusal is retried under the
-same idempotency key, until the driver sends `GiveUp`.
+same idempotency key, until the driver sends `GiveUp`. It does so at once for an archived date.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from kessai_client.cluster import Router
 from kessai_client.discovery import Operation
 from kessai_client.journal import TerminalJournal
 from kessai_client.outcomes import Outcome
-from kessai_client.records import Intent, Result, ResultRecord
+from kessai_client.records import ARCHIVED, Intent, Result, ResultRecord
 from kessai_client.request import Call, Request, Type
 from kessai_client.transport import monotonic_ms
 from kessai_client.validation import field_problems, validate
@@ -105,8 +105,15 @@ class Session:
         return [each for each in payments if not field_problems(replace(each, memo=""))]
 
     def pending(self) -> list[Request]:
-        """List the journaled requests of unknown outcome."""
-        return self.journal.pending()
+        """List the journaled requests of unknown outcome, except those that were dismissed."""
+        return self.journal.pending(with_dismissed=False)
+
+    def dismiss(self, key: str) -> None:
+        """Stop listing an archived request, or its reversal, as pending."""
+        if not self.journal.dismiss(key):
+            raise exceptions.InvalidRequestError(
+                f"{key} cannot be dismissed unless its last call raised ArchivedError: resume it"
+            )
 
     def recent(self) -> list[Request]:
         """List the latest journaled requests, newest first."""
@@ -131,11 +138,12 @@ class Session:
             return None
         unsent = Outcome(payment, ResultRecord("", key, Result.UNKNOWN, 0.0, 0.0, 0.0, 0, ""))
         results = set()
-        for request in self.pending():
+        for request in self.journal.pending():
             if request.type == Type.REVERSAL and request.original_key == key:
                 reversal = yield from self._settle(self.journal.begin(request), sent_before=True)
                 if reversal.result is Result.UNKNOWN:
-                    outcome = dataclasses.replace(unsent, call=reversal.call)
+                    code = ARCHIVED if reversal.is_archived else ""
+                    outcome = Outcome(payment, replace(unsent.record, code=code), reversal.call)
                     return outcome.as_unknown(f"reversing {key}: {reversal.doubt}")
                 results.add(reversal.result)
         # The journal may have failed to record a decline, and would then show it as pending.

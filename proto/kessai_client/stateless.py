@@ -16,6 +16,8 @@ from msgspec.structs import replace
 from kessai_client import exceptions, outcomes
 from kessai_client.cluster import ClusterView
 from kessai_client.discovery import Operation
+from kessai_client.outcomes import Outcome
+from kessai_client.records import Result
 from kessai_client.request import REVERSIBLE, STAN_MAX, Call, Request, Total, Type, date_of
 from kessai_client.results import Receipt
 from kessai_client.transaction_options import TransactionOptions, check_option_names
@@ -82,10 +84,15 @@ def send(cluster: ClusterView, request: Request) -> Operation[Receipt]:
 
 def resume(cluster: ClusterView, request: Request, original_is_final: bool) -> Operation[Receipt]:
     """Resend a payment that may be settled or in flight, and return its approved receipt."""
+    return (yield from _resend(cluster, request, original_is_final)).require_approval()
+
+
+def _resend(cluster: ClusterView, request: Request, original_is_final: bool) -> Operation[Outcome]:
+    """Send a request that may have been sent before, and return its outcome."""
     call = yield from cluster.call(_require_valid(request))
     may_change = _may_change(request) and not original_is_final
     outcome = outcomes.decide(call, sent_before=True, original_may_change=may_change)
-    return (yield from cluster.check_reversal(outcome)).require_approval()
+    return (yield from cluster.check_reversal(outcome))
 
 
 def reverse(cluster: ClusterView, payment: Request, stan: int | None) -> Operation[Receipt]:
@@ -101,11 +108,10 @@ def reverse(cluster: ClusterView, payment: Request, stan: int | None) -> Operati
     reversal = replace(payment, type=Type.REVERSAL, original_key=payment.key, memo="")
     if stan is not None:
         reversal = replace(reversal, stan=stan)
-    try:
-        return (yield from resume(cluster, reversal, original_is_final=False))
-    except exceptions.OutcomeUnknownError as error:
-        message = f"reversing {payment.key}: {error}"
-        raise exceptions.OutcomeUnknownError(message, payment.key) from None
+    outcome = yield from _resend(cluster, reversal, original_is_final=False)
+    if outcome.result is Result.UNKNOWN:
+        raise outcome.unknown_error(payment.key, f"reversing {payment.key}: ")
+    return outcome.require_approval()
 
 
 def _may_change(request: Request) -> bool:

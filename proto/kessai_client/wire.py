@@ -11,9 +11,9 @@ import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
-from kessai_client.records import Reply, Result
+from kessai_client.records import ARCHIVED, Reply, Result
 from kessai_client.request import Call, Request
-from kessai_client.retry import AttemptFailed, Event, Refused, Responded, Send
+from kessai_client.retry import AttemptFailed, Event, GiveUp, Refused, Responded, Send
 from kessai_client.stages import NodeStages
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.keepalive import keepalive_options
@@ -118,6 +118,7 @@ class AttemptResult:
     reason: str = ""
     stages: NodeStages | None = None
     response_code: str = ""
+    horizon: int = 0  # set if `code` is ARCHIVED
 
     @property
     def depends_on_state(self) -> bool:
@@ -242,11 +243,12 @@ def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> Attemp
     """Classify a status. `details` is its serialised google.rpc.Status, if a node sent one."""
     found = _unpack_details(details)
     advice = next((each for each in found if isinstance(each, pb.RetryAdvice)), None)
-    reasons = (each.reason for each in found if isinstance(each, error_details_pb2.ErrorInfo))
-    reason, response_code = next(reasons, ""), advice.response_code if advice else ""
+    infos = (each for each in found if isinstance(each, error_details_pb2.ErrorInfo))
+    info = next(infos, None) or error_details_pb2.ErrorInfo()
+    reason, response_code = info.reason, advice.response_code if advice else ""
     if code in _DEFINITE and not (advice is not None and advice.retry_same_key):
         detail = _describe_field_violations(found) or message
-        stopped = code is grpc.StatusCode.FAILED_PRECONDITION
+        stopped = code is grpc.StatusCode.FAILED_PRECONDITION and reason != ARCHIVED
         return AttemptResult(
             Refused(temporary=stopped),
             Result.REFUSED,
@@ -254,6 +256,17 @@ def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> Attemp
             detail=detail,
             reason=reason,
             response_code=response_code,
+        )
+    if reason == ARCHIVED:  # the horizon never decreases, so every retry would get this answer
+        horizon = info.metadata.get("horizon", "")
+        return AttemptResult(
+            GiveUp(),
+            Result.UNKNOWN,
+            code=ARCHIVED,
+            detail=message,
+            reason=reason,
+            response_code=response_code,
+            horizon=int(horizon) if horizon.isdecimal() else 0,
         )
     retry_after_ms = _retry_after_ms(found)
     if advice is None and code is grpc.StatusCode.UNAVAILABLE and _REFUSED_STREAM in message:

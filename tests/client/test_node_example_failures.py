@@ -12,6 +12,8 @@ from coordinator.tls.identity import Role
 from deploy.tls import certificates
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementServicer, add_SettlementServicer_to_server
+from node.api import errors
+from node.ledger.admission import archived_refusal
 from tests.deploy import small
 from tests.ports import free_addresses
 from tests.test_node_example import SALE, example  # noqa: F401
@@ -19,6 +21,7 @@ from tests.waiting import LIMIT_S
 
 pytestmark = pytest.mark.soak
 
+HORIZON = 20000102
 PROGRAM = """
 import { Client } from "./client.js";
 const [address, tls, json] = process.argv.slice(1);
@@ -36,6 +39,10 @@ class ScriptedNode(SettlementServicer):
 
     def Settle(self, request, context):
         self.received.append(request)
+        if request.business_date < HORIZON:
+            rejection = errors.rejection_for_refusal(archived_refusal(HORIZON, "KEY"))
+            context.set_trailing_metadata([(errors.DETAILS_KEY, errors.status_details(rejection))])
+            context.abort(rejection.code, rejection.message)
         if self.failures:
             context.abort(self.failures.pop(0), "without retry advice")
         return pb.SettleReply(outcome=pb.OUTCOME_APPROVED)
@@ -69,6 +76,11 @@ def test_nodejs_example_reports_a_transport_error_as_an_unknown_outcome(node):
     node.failures += [codes.RESOURCE_EXHAUSTED, codes.DATA_LOSS, codes.PERMISSION_DENIED]
     assert node.settle() == "OutcomeUnknownError"
     assert node.failures == []
+
+
+def test_nodejs_example_does_not_retry_an_archived_date(node):
+    assert node.settle(business_date=HORIZON - 1) == "ArchivedError"
+    assert len(node.received) == 1
 
 
 def test_retry_keeps_its_stan_if_the_caller_changes_the_request(node):

@@ -102,7 +102,8 @@ function call(method, request) {
 
     const detail = (type) => response.error.details?.find((each) => each["@type"].endsWith(type));
     const advice = detail(".RetryAdvice");
-    const retryable = advice ? advice.retrySameKey : RETRYABLE.includes(response.status);
+    const isArchived = detail(".ErrorInfo")?.reason === "ARCHIVED"; // this machine's date is wrong
+    const retryable = advice ? advice.retrySameKey && !isArchived : RETRYABLE.includes(response.status);
     const delayMs = 1000 * parseFloat(detail(".RetryInfo")?.retryDelay ?? 0) + backoffMs * Math.random();
     if (!retryable || Date.now() + delayMs >= giveUpAt) throw new Error(`${address}: ${response.error.message}`);
     if (response.status !== grpc.StatusResourceExhausted) {

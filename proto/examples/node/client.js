@@ -43,6 +43,9 @@ export class NotSettledError extends Error {}
 /** The request may have been settled. Send it again unchanged, never with a new STAN or date. */
 export class OutcomeUnknownError extends Error {}
 
+/** The business date is archived, so no retry can help. Only the centre can tell the outcome. */
+export class ArchivedError extends OutcomeUnknownError {}
+
 export class Client {
   #stubs;
   #leader;
@@ -90,6 +93,7 @@ export class Client {
           // An error describes one attempt. An earlier attempt may still take effect.
           mayHaveSettled ||= failure.outcomeUnknown;
           cause = { address, error };
+          if (failure.isArchived) throw new ArchivedError(error.details, { cause: error });
           if (!failure.retryable || remainingMs() <= failure.retryAfterMs) throw giveUp();
           if (error.code === grpc.status.RESOURCE_EXHAUSTED) break; // overload: back off instead of moving on
         }
@@ -136,6 +140,7 @@ function classify(error) {
   return {
     retryable: advice?.retry_same_key ?? mayHaveArrived,
     outcomeUnknown: advice?.outcome_unknown ?? mayHaveArrived,
+    isArchived: advice?.outcome_unknown && statusDetail(error, "google.rpc.ErrorInfo")?.reason === "ARCHIVED",
     leader: advice?.leader_endpoint,
     retryAfterMs: delay ? delay.seconds * 1000 + delay.nanos / 1e6 : 0,
   };

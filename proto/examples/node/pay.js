@@ -3,7 +3,7 @@
 import { createInterface } from "node:readline";
 import { parseArgs } from "node:util";
 
-import { Client, NotSettledError, OutcomeUnknownError } from "./client.js";
+import { ArchivedError, Client, NotSettledError, OutcomeUnknownError } from "./client.js";
 
 const USAGE = "usage: node pay.js --tls DIRECTORY [--resume] [--timeout-ms N] HOST:PORT... < REQUESTS";
 
@@ -39,7 +39,8 @@ try {
   }
 } catch (error) {
   if (error instanceof OutcomeUnknownError) {
-    console.error(`outcome unknown: ${error.message}\nRun this again with the same input and --resume.`);
+    const input = error instanceof ArchivedError ? "the lines after that request" : "the same input";
+    console.error(`outcome unknown: ${error.message}\nRun this again with ${input} and --resume.`);
     process.exitCode = 3;
   } else if (error instanceof NotSettledError || error instanceof SyntaxError) {
     console.error(`not settled: ${error.message}`);
