@@ -112,9 +112,10 @@ class SalesSite:
         incomplete = False
         for back in reversed(range(7)):
             chosen = last - timedelta(back)
-            day, summaries[chosen] = self._read(
+            day, summary = self._read(
                 request, chosen, lambda day: (day, summarise(day.transactions(), Filter()))
             )
+            summaries[chosen] = None if day.is_archived else summary
             incomplete |= not day.is_complete
         return self._render(
             request, "week", day, date=last, summaries=summaries, incomplete=incomplete
@@ -129,10 +130,12 @@ class SalesSite:
             raise HTTPException(404) from None
 
         def page(day: Day) -> Response:
-            """Find the transaction in its day and render it, or respond with 404."""
+            """Find the transaction in its day and render it, or respond with 404 or 410."""
             for each in filter(Filter().matches, day.transactions()):
                 if each.record.receipt.key == key:
                     return self._render(request, "transaction", day, date=chosen, found=each)
+            if day.is_archived:
+                raise HTTPException(410)
             raise HTTPException(404) if day.is_complete else ClusterError(_UNCONFIRMED)
 
         return self._read(request, chosen, page)
@@ -144,6 +147,8 @@ class SalesSite:
 
         def download(day: Day) -> Response:
             """Build the CSV response."""
+            if day.is_archived:
+                raise HTTPException(410)
             if not (day.is_complete or allows_incomplete):
                 raise ClusterError(_UNCONFIRMED)
             as_of = formats.format_time(day.as_of_ms, "%Y%m%d-%H%M%S")

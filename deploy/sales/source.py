@@ -52,11 +52,13 @@ class Day:
     """One merchant's business day, from one consistent view of the ledger.
 
     `is_complete`: the view is known to have every payment acknowledged before the read began.
+    `is_archived`: the date is before the horizon, so any of its transactions may be missing.
     """
 
     def __init__(self, merchant: str, chunks: Iterator[SalesChunk], is_current: bool) -> None:
         header = next(chunks)
         self.is_complete = is_current and not header.may_be_behind
+        self.is_archived: bool = header.is_archived
         self.merchant = merchant
         self.name: str = header.name
         self.as_of_ms: int = header.as_of_ms

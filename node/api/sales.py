@@ -20,6 +20,7 @@ from node.api.control import SERVICE, Context
 from node.api.errors import UNREADABLE, refuse
 from node.api.server import deserializer
 from node.ledger import registry, windows
+from node.ledger.horizon import read_horizon
 from node.ledger.tables import LedgerStorage, Table, terminal_of
 from node.storage.sales import OpenDay, ScanUnfinished
 
@@ -90,6 +91,7 @@ def read_chunks(
             windows=windows.encode_windows(windows.read_schedule(day.ledger)),
             revocations=msgspec.json.encode(revoked),
             may_be_behind=day.may_be_behind,
+            is_archived=request.business_date < read_horizon(day.ledger).date,
         )
         while rows := dict(islice(day.records, _CHUNK_RECORDS)):
             totals = day.ledger.get(Table.TOTAL, set(map(terminal_of, rows)))

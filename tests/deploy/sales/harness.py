@@ -20,6 +20,8 @@ from node.api import control, messages, sales
 from node.api.access import Access
 from node.api.server import build_server, listen
 from node.ledger.commands import Type
+from node.ledger.horizon import Calendar
+from node.ledger.retention import Order, order_command
 from node.postgres.errors import DatabaseError
 from node.postgres.sales import open_day
 from node.storage.sales import READ_ERRORS, SalesReader
@@ -82,6 +84,11 @@ class SalesHarness:
             stan=next(self._stans),
         )
         return self.submit(messages.close_command(request))[0]
+
+    def archive(self):
+        """Make `DAY` an archived date. Its records stay, because no order deletes them."""
+        calendar = Calendar(first=20261125, start_ms=self.pay(1).settled_at_ms)
+        self.submit(order_command(Order(1, 20261124, calendar)))
 
     def get(self, path, merchant="M0001", verify=None):
         if merchant not in self._contexts:
