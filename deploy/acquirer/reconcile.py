@@ -196,9 +196,8 @@ class Reconciliation:
             self._warn_of_left_out(left_out)
             for finding in check_totals(self._query, self._input):
                 self._store(finding)
-            traits = FileTraits(
-                codes, compares_merchants, self._is_chronological(), self._has_live_times()
-            )
+            times = self._is_chronological(), self._has_live_times()
+            traits = FileTraits(codes, compares_merchants, *times, period, ledger.horizon)
             payments = self._store_payments(acquirer, traits)
         self._count_other_records(acquirer, ledger)
         self._accounts.check_balance()

@@ -18,7 +18,7 @@ from deploy.acquirer.reconcile_types import (
     LedgerRow,
     Period,
 )
-from deploy.inputs.values import INT64_MAX
+from deploy.inputs.values import INT64_MAX, InputError
 from kessai_wire.keys import business_date_of
 from kessai_wire.services import ACQUIRED_SERVICES
 from kessai_wire.values import JST, State, Type
@@ -52,6 +52,8 @@ class _ExportLine(msgspec.Struct, gc=False):
     held_code: str = ""
     action: str = ""
     decided_at_ms: int = 0
+    date: int = 0
+    start_ms: int = 0
 
 
 class LedgerSide:
@@ -65,15 +67,21 @@ class LedgerSide:
         self._period, self._router = period, router
         self._merchants = frozenset(period.merchants)
         self.node, self.index = "", 0
+        self.horizon = 0
         self.read, self.other_merchants = Tally(), Tally()
         self.without_effect: defaultdict[str, Tally] = defaultdict(Tally)
         self.unknown_merchants = set(period.merchants)
 
     def convert(self, export: Iterable[str]) -> Iterator[tuple[object, ...]]:
-        """Yield each `LedgerRow`, followed by the other columns of the table `ledger`."""
+        """Yield each `LedgerRow`, followed by the other columns of the table `ledger`.
+
+        Raises `InputError` if records of the period may have been archived.
+        """
         for line in map(msgspec.json.Decoder(_ExportLine).decode, export):
             if line.kind == "meta":
                 self.node, self.index = line.node, line.index
+            elif line.kind == "horizon" and line.date:
+                self._note_horizon(line.date, line.start_ms)
             is_card = line.acquirer or line.service in ACQUIRED_SERVICES
             if line.kind not in _KINDS or not is_card or line.type not in _TYPE_NAMES:
                 continue
@@ -91,6 +99,15 @@ class LedgerSide:
             is_due = row.is_covered or self._is_held_since_period(row)
             payment = line.rrn if is_payment else line.original_rrn or None
             yield (*row, is_due, acquirer, payment, line.original_key, read_as_number(line.rrn))
+
+    def _note_horizon(self, date: int, start_ms: int) -> None:
+        """Keep the horizon. A deleted record has an earlier date, and an earlier time (A4)."""
+        self.horizon = date
+        if self._period.overlaps(0, date - 1, 0, start_ms - 1):
+            raise InputError(
+                f"cannot tell whether the file agrees: business dates before {date} are archived, "
+                "and its period begins earlier. To compare the rest, pass --date or --since"
+            )
 
     def _convert_line(self, line: _ExportLine) -> LedgerRow:
         """Convert a record or message, and count a record of the period.

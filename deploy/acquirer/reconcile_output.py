@@ -31,6 +31,7 @@ _TITLES: Final = {
     Category.DUPLICATE: "Duplicates",
     Category.UNCLEAR_RRN: "RRNs that a spreadsheet made ambiguous (use the original file)",
     Category.UNCLEAR_TIME: "Undecided without exact times (use the original file)",
+    Category.MAY_BE_ARCHIVED: "Perhaps archived (see `kessai backup archive export`)",
     Category.HELD: "Rejected by the acquirer (see `kessai acquirer held`)",
     Category.DISMISSED: "Rejected and dismissed (see `kessai acquirer held --history`)",
     Category.CHARGEBACK: "Chargebacks",
@@ -93,6 +94,8 @@ def _describe_result(summary: Summary) -> str:
         parts = [f"Differences: the file has {problems}", f"{payments} compared"]
     if undecided := counts[Category.UNCLEAR_RRN] + counts[Category.UNCLEAR_TIME]:
         parts[0] += f", of which {undecided:,} cannot be decided from this file"
+    if archived := counts[Category.MAY_BE_ARCHIVED]:
+        parts.append(f"{archived:,} of them cannot be decided without the archive")
     if waiting := counts[Category.NOT_DELIVERED]:
         parts.append(f"{waiting:,} not yet delivered or decided")
     if (left_out := summary.left_out).rows:

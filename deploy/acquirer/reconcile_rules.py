@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from deploy.acquirer.reconcile_times import (
@@ -26,6 +26,7 @@ from deploy.acquirer.reconcile_types import (
     FileRow,
     Finding,
     LedgerRow,
+    Period,
 )
 from deploy.inputs.values import clean, quote
 from node.host_profile import DEFAULT_CODES, Codes
@@ -43,13 +44,15 @@ class FileTraits:
     """What is known of a whole file and its acquirer.
 
     `has_live_times` says that most payments have the same time in the file as in the ledger, so
-    its times are not those of a later batch.
+    its times are not those of a later batch. Business dates before `horizon` are archived.
     """
 
     codes: Codes = DEFAULT_CODES
     compares_merchants: bool = True
     is_chronological: bool = False
     has_live_times: bool = False
+    period: Period = field(default_factory=Period)
+    horizon: int = 0
 
 
 def compare_payment(
@@ -65,13 +68,28 @@ def compare_payment(
     `ledger` has all of the payment's rows, also those of other days.
     """
     payment = _Payment(rrn, file, ledger, traits)
-    if (verdict := payment.classify()) is None:
+    verdict = payment.classify()
+    if traits.horizon and not ledger and _may_be_archived(file, traits):
+        verdict = Category.MAY_BE_ARCHIVED, ""
+    if verdict is None:
         return None
     charges = payment.standing or payment.booked
     if verdict[0] is Category.UNCLEAR_TIME:  # what is charged in the worse case
         charges = [row for row in charges if row.type not in UNDOING_TYPES]
     amounts = sum_charges(charges), sum_charges(payment.expected)
     return _build_finding(verdict, rrn, is_rrn_exact, file, ledger, amounts)
+
+
+def _may_be_archived(file: Sequence[FileRow], traits: FileTraits) -> bool:
+    """Whether rows without a ledger record may belong to a payment before the horizon.
+
+    Only the payment's own row shows its date. An undated one may be late by a day.
+    """
+    return all(
+        (row.business_date or traits.period.first_date - 1) < traits.horizon
+        for row in file
+        if row.type in PAYMENT_TYPES
+    )
 
 
 def compare_unknown_number(

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final, NamedTuple
 
 import msgspec
+
+from kessai_wire.values import JST
 
 APPROVED: Final = "00"
 PAYMENT_TYPES: Final = frozenset({"AUTHORISE", "SALE"})
@@ -27,6 +30,7 @@ class Category(enum.StrEnum):
     DUPLICATE = "duplicate"
     UNCLEAR_RRN = "unclear_rrn"
     UNCLEAR_TIME = "unclear_time"
+    MAY_BE_ARCHIVED = "may_be_archived"
     HELD = "held"
     DISMISSED = "dismissed"
     CHARGEBACK = "chargeback"
@@ -68,6 +72,12 @@ class Period:
     since_ms: int | None = None
     until_ms: int | None = None
     merchants: tuple[str, ...] = ()
+
+    @property
+    def first_date(self) -> int:
+        """The first of the business dates, or else the date in Japan at the start."""
+        start = datetime.fromtimestamp((self.since_ms or 0) / 1000, JST)
+        return min(self.business_dates, default=int(f"{start:%Y%m%d}"))
 
     def overlaps(self, first_date: int, last_date: int, first_ms: int, last_ms: int) -> bool:
         """Whether the period has a part of this range of business dates, and of this time."""

@@ -97,7 +97,8 @@ def reconcile(
     Accounts for every row of FILE and every card record of its period, and lists what differs
     or cannot be decided. FILE is CSV or .xlsx. The command changes nothing.
 
-    Exit status 0: they agree; 1: differences; 2: bad input, or no current ledger; 130: interrupted.
+    Exit status 0: they agree; 1: differences; 2: bad input, an archived period or no current
+    ledger; 130: interrupted.
     """
     if since and until and since >= until:
         raise click.UsageError("--since must be before --until")
