@@ -105,6 +105,11 @@ class LeftOut:
         Each payment is yielded only once, even across files.
         """
         with open_ledger(file) as ledger:
+            if (horizon := ledger.horizon).start_ms > self._restored.last_entry_ms:
+                self._add_gap(
+                    f"business dates before {horizon.date} are archived, so their payments after "
+                    "the restored point are not listed: see `kessai backup archive export`"
+                )
             for record in ledger.records_missing_from(kept):
                 receipt = record.receipt
                 listed = self._listed.setdefault(receipt.key, set())

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from node.ledger.commands import Command
-from node.ledger.horizon import read_horizon
+from node.ledger.horizon import Horizon, read_horizon
 from node.ledger.tables import Record, Table, decode_outbox, decode_record
 from node.replication.log import Entry
 from node.storage import ledger_tables, log_table, snapshot
@@ -45,6 +45,11 @@ class LedgerFile:
         """The index of the last entry that the ledger includes."""
         return self._view.last.index
 
+    @property
+    def horizon(self) -> Horizon:
+        """The business date before which records may have been deleted."""
+        return read_horizon(self._view.rows)
+
     @cached_property
     def pending_payments(self) -> dict[str, Command]:
         """The payments that await an acquirer's decision, by idempotency key."""
@@ -58,7 +63,7 @@ class LedgerFile:
 
         A record from before the other ledger's horizon is archived there, and not missing.
         """
-        connection, horizon = self._view.connection, read_horizon(other._view.rows)
+        connection, horizon = self._view.connection, other.horizon
         for after, last in ledger_tables.rowid_ranges(connection, _BATCH_ROWS):
             rows = ledger_tables.read_range(connection, after, last)
             ours = dict(row for table, row in rows if table is Table.RECORD)

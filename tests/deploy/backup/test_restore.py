@@ -14,7 +14,12 @@ from coordinator.runtime.clocks import wall_ms
 from coordinator.tls.revocations import read_revocations, save_revocations
 from deploy.backup import install
 from deploy.backup.restore import format_time
+from node.audit import unapplied_command_lines
+from node.ledger.commands import encode_batch
+from node.ledger.retention import Order, order_command
+from node.replication.log import Entry
 from tests.compatibility.command_line import kessai
+from tests.node.ledger.retained_days import DAY_MS
 from tests.node.storage.parts import acquired_sale, sale
 
 ROOT = Path(__file__).parents[3]
@@ -179,3 +184,20 @@ def test_rehearsal_is_refused_on_a_topology_with_a_real_acquirer(harness):
     status, result = harness.command("restore", "--read-only", "-t", spare)
     assert (status, "real acquirer cards" in json.dumps(result)) == (1, True)
     assert not harness.out.exists()
+
+
+def test_restore_to_an_archived_date_says_that_its_list_is_incomplete(harness):
+    at_ms = wall_ms()
+    payload = encode_batch(at_ms + 3 * DAY_MS, (order_command(Order(1, 99991231)),))
+    for replica in harness.replicas.values():
+        replica.commit(payload)
+    harness.ship()
+    until = ("--until", format_time(at_ms + 60_000))
+    (gap,) = harness.command("restore", *until, "--dry-run")[1]["unlisted"]
+    assert "archived" in gap
+
+
+def test_logged_archive_command_is_not_a_possible_payment():
+    payload = encode_batch(0, (order_command(Order(35)), sale(1)))
+    lines = unapplied_command_lines(Entry(1, 1, payload, b""))
+    assert [json.loads(line)["key"] for line in lines] == [sale(1).key]
