@@ -16,7 +16,8 @@ from node.embedded.batcher import Batcher
 from node.engine import InquiryResult
 from node.ledger import acquired
 from node.ledger.commands import Command
-from node.ledger.tables import Outbox, OutboxItem, WorkingSet
+from node.ledger.tables import Outbox, OutboxItem
+from node.ledger.working_set import WorkingSet
 from node.replication.interface import Placed
 
 _on_placed: Final = Batcher.on_placed

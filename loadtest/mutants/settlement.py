@@ -21,14 +21,8 @@ from node.ledger import admission, apply
 from node.ledger.admission import Refusal
 from node.ledger.apply import _apply_new_command, apply_payload, inquire
 from node.ledger.commands import Batch, Command, Receipt, decode_batch
-from node.ledger.tables import (
-    LedgerStorage,
-    MemoryStorage,
-    OpenTotal,
-    Record,
-    Table,
-    WorkingSet,
-)
+from node.ledger.tables import LedgerStorage, MemoryStorage, OpenTotal, Record, Table
+from node.ledger.working_set import WorkingSet
 from node.replication.interface import Install
 from node.replication.leader import Leader, Read
 from node.storage import Storage, Store

@@ -41,14 +41,8 @@ from node.ledger.services import (
     NOT_PERMITTED,
     WORDINGS,
 )
-from node.ledger.tables import (
-    Decision,
-    OutboxItem,
-    Record,
-    WorkingSet,
-    business_date_of,
-    find_pending,
-)
+from node.ledger.tables import Decision, OutboxItem, Record, business_date_of, find_pending
+from node.ledger.working_set import WorkingSet
 
 OUTBOX_MAX: Final = 1000
 """The open messages of one terminal and acquirer beyond which only reversals are accepted."""

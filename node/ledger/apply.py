@@ -35,11 +35,11 @@ from node.ledger.tables import (
     Record,
     Table,
     TerminalTotals,
-    WorkingSet,
     decode_record,
     decode_terminal_totals,
     read_texts,
 )
+from node.ledger.working_set import WorkingSet
 
 
 def open_totals(by_service: TerminalTotals, service: int) -> tuple[ServiceTotal, ...]:

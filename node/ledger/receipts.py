@@ -11,7 +11,7 @@ from typing import Final
 
 from node.ledger.commands import Command, State, Type
 from node.ledger.services import DUPLICATE, NO_ACTION, NOT_PERMITTED, ORIGINAL_NOT_FOUND
-from node.ledger.tables import WorkingSet
+from node.ledger.working_set import WorkingSet
 
 _TOMBSTONE: Final = 0
 _PURCHASES: Final = frozenset({Type.SALE, Type.AUTHORISE, Type.REDEEM, Type.EARN, _TOMBSTONE})

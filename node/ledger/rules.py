@@ -35,8 +35,9 @@ from node.ledger.services import (
     TEST_ENDINGS,
     WRONG_TERMINAL,
 )
-from node.ledger.tables import Account, OpenTotal, Record, WorkingSet, business_date_of, terminal_of
+from node.ledger.tables import Account, OpenTotal, Record, business_date_of, terminal_of
 from node.ledger.validation import prorate_dcc
+from node.ledger.working_set import WorkingSet
 
 
 class Verdict(msgspec.Struct, frozen=True, gc=False):

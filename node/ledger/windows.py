@@ -17,7 +17,8 @@ from kessai_wire.values import JST
 from node.ledger.admission import ALWAYS, Admit, Answer, Refusal, RefusalKind
 from node.ledger.commands import Command, Receipt, Service, Type, control_command, newest_format
 from node.ledger.services import WORDINGS
-from node.ledger.tables import WINDOWS_KEY, LedgerStorage, Table, WorkingSet
+from node.ledger.tables import WINDOWS_KEY, LedgerStorage, Table
+from node.ledger.working_set import WorkingSet
 
 _LAST_MS: Final = 253_402_300_799_999
 _JST_OFFSET_MS: Final = JST.utcoffset(None) // timedelta(milliseconds=1)

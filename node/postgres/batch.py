@@ -17,8 +17,9 @@ from node.ledger.horizon import read_horizon
 from node.ledger.prechecks import build_admission
 from node.ledger.registry import keys_for
 from node.ledger.retention import apply_order
-from node.ledger.tables import LedgerStorage, Table, WorkingSet
+from node.ledger.tables import LedgerStorage, Table
 from node.ledger.windows import read_schedule
+from node.ledger.working_set import WorkingSet
 from node.postgres.rows import Footprint, TransactionRows
 
 Read = Callable[[LedgerStorage, int], object]

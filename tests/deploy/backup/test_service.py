@@ -275,7 +275,9 @@ def test_backup_verify_audits_the_restored_ledger(harness, monkeypatch):
     """`backup verify` fails if the ledger restored from the backup has inconsistent totals."""
     harness.pay()
     harness.ship()
-    monkeypatch.setattr("node.ledger.tables.WorkingSet.put_open_total", lambda *arguments: None)
+    monkeypatch.setattr(
+        "node.ledger.working_set.WorkingSet.put_open_total", lambda *arguments: None
+    )
     status, result = harness.command("verify")
     assert status == 1
     assert "the audit failed" in result["problems"][0]

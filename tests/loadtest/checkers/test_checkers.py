@@ -665,5 +665,7 @@ def test_conservation_checker_fails_if_closed_totals_hold_another_merchants_sale
     """The checkers fail if one merchant's daily close includes another merchant's sale."""
     requests = payment(1, Service.CREDIT, Type.SALE), Request("M43", "T7", 20261123, 2, Call.CLOSE)
     assert conservation_after(tmp_path / "correct", *requests).verdict is Verdict.PASS
-    monkeypatch.setattr("node.ledger.tables.WorkingSet.is_used_by_other_merchant", lambda *_: False)
+    monkeypatch.setattr(
+        "node.ledger.working_set.WorkingSet.is_used_by_other_merchant", lambda *_: False
+    )
     assert "closed by M43" in conservation_after(tmp_path / "mutant", *requests).problems[0]

@@ -40,7 +40,7 @@ REPLAY = ("--replay", str(EXAMPLES / "sales.csv"), "--speed", "4")
 NODE_THAT_LOSES_ONE_SALE = """
 import sys
 from node.__main__ import main
-from node.ledger.tables import WorkingSet
+from node.ledger.working_set import WorkingSet
 
 def write(sheet, storage, original=WorkingSet.write):
     for key in list(sheet._changed_records):
