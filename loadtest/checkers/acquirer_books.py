@@ -8,6 +8,7 @@ simulated acquirer, because a real one does not show its books.
 from __future__ import annotations
 
 import enum
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -110,10 +111,13 @@ class _Account:
     advices: Counter[tuple[str, str, int]] = field(default_factory=Counter)
     was_approved: bool = False
     was_told_to_undo: bool = False
+    began_ms: float = math.inf  # Unix time
 
     def post(self, entry: BookEntry) -> None:
         """Apply the payment's next entry. Raises `KeyError` for an unknown type."""
         kind, (held, captured, refunded) = Type[entry.type], self.position
+        if entry.processed_at is not None:
+            self.began_ms = min(self.began_ms, entry.processed_at.timestamp() * 1000)
         self.was_told_to_undo |= kind in _UNDOING
         if entry.response_code != _ACCEPTED:
             return
@@ -164,6 +168,8 @@ def check(evidence: Evidence) -> CheckResult:
         for each in evidence.acquirers
         if not each.is_simulated
     ]
+    if any(each.horizon.removed for each in evidence.restored_ledgers()):
+        notes.append("payments that may have been archived were compared only with the responses")
     affected = len({(each.acquirer, each.rrn) for each in found})
     return CheckResult(sum(approvals.values()), tuple(map(str, found)), affected, tuple(notes))
 
@@ -173,7 +179,7 @@ def find_discrepancies(evidence: Evidence) -> list[Discrepancy]:
     return list(
         dict.fromkeys(
             each
-            for ledger in evidence.in_sync_ledgers()
+            for ledger in evidence.restored_ledgers()
             for each in compare_books(evidence.acquirers, ledger, evidence.history)
         )
     )
@@ -233,6 +239,8 @@ def _compare_with_ledger(
     for name, by_rrn in accounts.items():
         for rrn in sorted(by_rrn.keys() | sales[name].keys()):
             account, sale = by_rrn.get(rrn, _Account()), sales[name].get(rrn)
+            if sale is None and ledger.horizon.precedes_deletions(account.began_ms):
+                continue
             recorded = advices[sale.key] if sale else Counter()
             if (problem := _compare_payment(account, sale, recorded)) is not None:
                 yield name, rrn, problem

@@ -1,7 +1,8 @@
 """Checks that closes, open totals, originals and balances equal the sum of the records.
 
 Every sum is recomputed from the individual records, with an independent implementation of the
-ledger's rules.
+ledger's rules. Brought-forward rows stand for the deleted records. If the archive is known, each
+ledger must also balance with those records themselves.
 """
 
 from __future__ import annotations
@@ -13,7 +14,16 @@ from typing import Final
 from loadtest.checkers import CheckResult
 from loadtest.client.request import CardWrite, Type
 from loadtest.client.services import Service
-from loadtest.evidence.ledger import APPROVED, CHARGES, Closing, Evidence, Ledger, Record, Total
+from loadtest.evidence.ledger import (
+    APPROVED,
+    CHARGES,
+    Closing,
+    Evidence,
+    Forward,
+    Ledger,
+    Record,
+    Total,
+)
 
 QUESTION: Final = (
     "Do closes, open totals, originals and balances equal the sum of the records?",
@@ -41,22 +51,53 @@ def check(evidence: Evidence) -> CheckResult:
     problems: list[str] = []
     distinct: set[str] = set()
     looked_at = 0
-    for ledger in evidence.in_sync_ledgers():
-        looked_at += len(ledger.records)
-        by_key = {record.key: record for record in ledger.records}
-        found = [
-            *_check_totals(ledger, by_key),
-            *_check_refunds(ledger, by_key),
-            *_check_cross_merchant(ledger, by_key),
-            *_check_close_merchants(ledger, by_key),
-            *_check_points_per_receipt(ledger),
-            *_check_dcc_amounts(ledger, by_key),
-            *_check_balances(ledger, by_key),
-            *_check_coupons(ledger, by_key),
-        ]
+    for ledger, restored in zip(
+        evidence.in_sync_ledgers(), evidence.restored_ledgers(), strict=True
+    ):
+        looked_at += len(restored.records)
+        found = _check_ledger(ledger)
+        if evidence.archive is not None:
+            more = (*_check_ledger(restored), *_check_archive(ledger, restored))
+            found += [f"with its archive, {words}" for words in more]
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
     return CheckResult(looked_at, tuple(problems), len(distinct))
+
+
+def _check_ledger(ledger: Ledger) -> list[str]:
+    """Describe every sum of one ledger that is wrong."""
+    by_key = {record.key: record for record in ledger.records}
+    return [
+        *_check_totals(ledger, by_key),
+        *_check_refunds(ledger, by_key),
+        *_check_cross_merchant(ledger, by_key),
+        *_check_close_merchants(ledger, by_key),
+        *_check_points_per_receipt(ledger),
+        *_check_dcc_amounts(ledger, by_key),
+        *_check_balances(ledger, by_key),
+        *_check_coupons(ledger, by_key),
+    ]
+
+
+def _check_archive(ledger: Ledger, restored: Ledger) -> Iterator[str]:
+    """Check that the archive has as many records, and such closings, as the ledger has deleted."""
+    count = len(restored.records) - len(ledger.records)
+    if count != ledger.horizon.removed:
+        yield f"{ledger.horizon.removed} records were deleted, and {count} archived"
+    sums: dict[tuple[str, int], _Line] = defaultdict(lambda: (0, 0, 0, 0))
+    for row in set(restored.closings) - set(ledger.closings):
+        sums[row.terminal, row.service] = _add_totals(sums[row.terminal, row.service], _line(row))
+    held = {
+        (row.terminal, row.service): _line(row) for row in ledger.forward if row.of == "closings"
+    }
+    for place in sorted(sums.keys() | held.keys()):
+        if sums[place] != held.get(place):
+            yield f"{place}: deleted closings add up to {sums[place]}, not {held.get(place)}"
+
+
+def _line(row: Closing | Total | Forward) -> _Line:
+    """Return the sums of a row."""
+    return row.count, row.captured_minor, row.voided_minor, row.refunded_minor
 
 
 def _totals_delta(record: Record, by_key: dict[str, Record]) -> _Line | None:
@@ -97,6 +138,9 @@ def _check_totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     Closed and open totals together must count each transaction exactly once.
     """
     sums: dict[tuple[str, int, int], _Line] = defaultdict(lambda: (0, 0, 0, 0))
+    for each in ledger.forward:
+        if each.of == "period":
+            sums[each.terminal, each.service, each.close_number] = _line(each)
     for record in ledger.records:
         moved = _totals_delta(record, by_key)
         if (moved is None) != (record.close_number == 0):
@@ -110,7 +154,7 @@ def _check_totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
         place = (row.terminal, row.service, row.close_number)
         if place in held:
             yield f"{place} is both open and closed, or closed twice"
-        held[place] = (row.count, row.captured_minor, row.voided_minor, row.refunded_minor)
+        held[place] = _line(row)
     for place in sorted(sums.keys() | held.keys()):
         made, kept = sums.get(place, (0, 0, 0, 0)), held.get(place, (0, 0, 0, 0))
         if made != kept:
@@ -130,7 +174,10 @@ def _check_refunds(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     for record in ledger.records:
         if record.outcome != APPROVED or not record.original_key or record.type == Type.EARN:
             continue
-        if record.type == Type.REVERSAL:
+        # A reversal that found nothing to undo may outlive its original.
+        may_be_deleted = ledger.horizon.may_have_removed(record.original_key, 0)
+        is_left_behind = may_be_deleted and record.original_key not in by_key
+        if record.type == Type.REVERSAL and (record.amount_minor or not is_left_behind):
             reversals.add(record.original_key)
         if record.type == Type.REFUND:
             refunded[record.original_key] += record.amount_minor
@@ -225,8 +272,14 @@ def _check_dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[st
 
 
 def _check_balances(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """Check that each balance equals the sum of its movements and was never negative."""
+    """Check that each balance equals the sum of its movements and was never negative.
+
+    The balance that a record left is known only if no deleted record can have followed it.
+    """
     running: dict[tuple[int, str], int] = defaultdict(int)
+    for row in ledger.forward:
+        if row.of == "account" and row.service in _STORED:
+            running[row.service, row.card_token] = row.amount_minor
     settled = sorted(
         (record for record in ledger.records if record.service in _STORED and record.type),
         key=lambda record: record.rrn,
@@ -234,6 +287,8 @@ def _check_balances(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     for record in settled:
         account = (record.service, record.card_token)
         running[account] += _balance_change(record, by_key)
+        if ledger.horizon.precedes_deletions(record.settled_at_ms):
+            continue
         if running[account] < 0:
             yield f"{record.key} left {running[account]} on {record.card_token}"
         if record.balance_minor is not None and record.balance_minor != running[account]:
@@ -284,6 +339,11 @@ def _check_coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             users[record.card_token] = record.key
         else:
             users[record.card_token] = ""
+    for each in ledger.forward:
+        if each.used_by:
+            if users.get(each.card_token):
+                yield f"coupon {each.card_token} was redeemed twice, once by {each.used_by}"
+            users[each.card_token] = each.used_by
     held = {row.card_token: row.used_by for row in ledger.balances if row.service == Service.COUPON}
     for token in sorted(users.keys() | held.keys()):
         if users.get(token, "") != held.get(token, ""):

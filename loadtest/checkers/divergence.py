@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from loadtest.checkers import CheckResult
-from loadtest.evidence.ledger import Audit, Evidence, InsufficientEvidence, Ledger
+from loadtest.evidence.ledger import Audit, Evidence, Horizon, InsufficientEvidence, Ledger
 
 QUESTION: Final = (
     "Do all replicas hold the same log and the same ledger?",
@@ -52,7 +53,8 @@ def check(evidence: Evidence) -> CheckResult:
             problems += [*_compare_final_hashes(one, other), *_compare_ledgers(one, other)]
         elif _has_whole_run(one) and _has_whole_run(other):
             shared += len(one.records)
-            problems += _compare_ledgers(one, other)
+            since_ms = max(one.horizon.start_ms, other.horizon.start_ms)
+            problems += _compare_ledgers(_since(one, since_ms), _since(other, since_ms))
         if not shared and one.in_sync and other.in_sync:
             apart.append(f"{one.name} and {other.name}")
         compared += shared
@@ -83,6 +85,17 @@ def _check_primary(audits: Sequence[Audit]) -> CheckResult:
 def _has_whole_run(ledger: Ledger) -> bool:
     """Whether a replica's ledger export reaches the log index at which the test run ended."""
     return ledger.meta.run_end_index is not None and ledger.meta.index >= ledger.meta.run_end_index
+
+
+def _since(ledger: Ledger, since_ms: int) -> Ledger:
+    """Return the part of a ledger that the deletion of rows older than `since_ms` leaves alone."""
+    return replace(
+        ledger,
+        records=tuple(each for each in ledger.records if each.settled_at_ms >= since_ms),
+        closings=tuple(each for each in ledger.closings if each.settled_at_ms >= since_ms),
+        horizon=Horizon(),
+        forward=(),
+    )
 
 
 def _check_log_continuity(ledger: Ledger) -> list[str]:
@@ -127,6 +140,8 @@ def _compare_ledgers(one: Ledger, other: Ledger) -> list[str]:
         ("closings", one.closings, other.closings),
         ("outboxes", one.outbox, other.outbox),
         ("decisions", one.decisions, other.decisions),
+        ("horizons", [one.horizon], [other.horizon]),
+        ("brought-forward rows", one.forward, other.forward),
     )
     problems = []
     for name, here, there in pairs:

@@ -7,7 +7,8 @@ not be charged: its customer has paid by another method.
 
 A payment that an acquirer decides is pending in an outbox, or has the record of its first result.
 
-Where the log was pruned, only the records (which are never pruned) are checked, with a note.
+Where the log was pruned, only the records are checked, with a note. A command that names a key
+before the horizon may have no record: it was refused, or its record was deleted.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from loadtest.client.history import History, Result
 from loadtest.client.request import Type
 from loadtest.evidence.ledger import (
     APPROVED,
+    ARCHIVE_TYPE,
     CHARGES,
     OUTBOX_TYPES,
     RESOLVE_TYPE,
@@ -54,7 +56,8 @@ def check(evidence: Evidence) -> CheckResult:
     problems: list[str] = []
     distinct: set[str] = set()
     looked_at = 0
-    for ledger in evidence.in_sync_ledgers():
+    ledgers = evidence.restored_ledgers()
+    for ledger in ledgers:
         looked_at += len(ledger.records)
         found = [*_find_duplicates(ledger), *_compare_with_log(ledger)]
         for record in ledger.records:
@@ -65,7 +68,7 @@ def check(evidence: Evidence) -> CheckResult:
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
     if not evidence.before_format_3:
-        reissued = reissued_references(evidence.history, evidence.in_sync_ledgers())
+        reissued = reissued_references(evidence.history, ledgers)
         problems += reissued
         distinct.update(reissued)
     return CheckResult(looked_at, tuple(problems), len(distinct), _pruned_entries_note(evidence))
@@ -163,7 +166,8 @@ def _compare_with_log(ledger: Ledger) -> Iterator[str]:
             if record is not None:
                 yield f"{key} is an acquirer's result, but has a record of its own"
         elif record is None:
-            if key not in pending or pending[key].fingerprint != command.fingerprint:
+            is_pending = key in pending and pending[key].fingerprint == command.fingerprint
+            if not (is_pending or _may_lack_record(ledger, command)):
                 yield f"{key} is logged at {index} and has no record"
         elif record.type == _TOMBSTONE or record.index <= ledger.meta.prune_index:
             continue
@@ -180,6 +184,12 @@ def _compare_with_log(ledger: Ledger) -> Iterator[str]:
         is_logged = key in first or (is_pruned and key in resolved)
         if record.index > ledger.meta.prune_index and not is_logged and record.type:
             yield f"{key} has a record at {record.index}, but was never logged"
+
+
+def _may_lack_record(ledger: Ledger, command: Command) -> bool:
+    """Whether retention explains that a logged command has no record (A2, A3)."""
+    keys = command.key, command.original_key
+    return command.type == ARCHIVE_TYPE or any(map(ledger.horizon.covers, keys))
 
 
 def _is_resolved(

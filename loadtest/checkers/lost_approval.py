@@ -3,6 +3,9 @@
 Each approval, decline and close must be stored under its key, with the acknowledged index and
 outcome and the requested content. An authorisation must not expire early. Transactions discarded by
 a forced failover count as lost.
+
+A record from before the horizon may be in the archive instead. If the evidence lacks the archive,
+the checker cannot tell whether such a record was lost.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from loadtest.evidence.ledger import (
     EXPIRED,
     MISMATCH,
     Evidence,
+    InsufficientEvidence,
     Record,
 )
 
@@ -53,19 +57,31 @@ def check(evidence: Evidence) -> CheckResult:
         elif line.reply.key != line.key:
             problems[f"{line.key}: received the response for {line.reply.key}"] = line.key
     ended_ms = max((line.heard_ms for line in evidence.history.heard), default=0.0)
-    for ledger in evidence.in_sync_ledgers():
+    unverified: set[str] = set()
+    for ledger in evidence.restored_ledgers():
         records = {record.key: record for record in ledger.records}
         for line in told:
             if line.reply is None or line.ask not in asked:
                 continue
             record = records.get(line.key)
+            if not record and ledger.horizon.may_have_removed(line.key, line.reply.settled_at_ms):
+                unverified.add(line.key)
+                continue
             found = _mismatches(record, line, line.reply, asked[line.ask])
             held_ms = ended_ms - line.sent_ms
             if record is not None and record.state == EXPIRED and held_ms < _LIFE_MS:
                 found.append(f"expired within {held_ms / 1000:.0f} s")
             for words in found:
                 problems[f"{line.key} on {ledger.name}: {words}"] = line.key
-    return CheckResult(len(told), tuple(problems), len(set(problems.values())))
+    notes: tuple[str, ...] = ()
+    if unverified:
+        notes = (
+            f"{len(unverified)} acknowledged transactions from before the horizon, such as "
+            f"{min(unverified)}, are not in the ledger, and the archive was not examined",
+        )
+        if not problems:
+            raise InsufficientEvidence(*notes)
+    return CheckResult(len(told), tuple(problems), len(set(problems.values())), notes)
 
 
 def _mismatches(

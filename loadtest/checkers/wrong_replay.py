@@ -1,7 +1,8 @@
 """Checks that every response for an idempotency key is identical, on any node.
 
 Responses to retries and inquiries, including across failovers, are compared with each other and
-with the ledger. Only `replayed` may differ.
+with the ledger. Only `replayed` may differ. Once a key is before the horizon, its retry may get an
+unknown outcome instead, but no refusal, which would deny the charge.
 """
 
 from __future__ import annotations
@@ -9,8 +10,8 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import CheckResult
-from loadtest.client.history import SETTLED, Reply
-from loadtest.evidence.ledger import Evidence, Record
+from loadtest.client.history import SETTLED, History, Reply, Result
+from loadtest.evidence.ledger import Evidence, Horizon, Record
 
 QUESTION: Final = (
     "Did every retry get the same response as the original request?",
@@ -46,9 +47,10 @@ def check(evidence: Evidence) -> CheckResult:
         answers.setdefault(line.reply.key, []).append(line.reply)
         if line.result in SETTLED and not line.reply.replayed:
             as_new[line.key] = as_new.get(line.key, 0) + 1
-    records = {record.key: record for record in evidence.in_sync_ledgers()[0].records}
-    problems: list[str] = []
-    affected = 0
+    ledger = evidence.restored_ledgers()[0]
+    records = {record.key: record for record in ledger.records}
+    problems = _find_refused_retries(evidence.history, ledger.horizon)
+    affected = len(problems)
     for key, replies in answers.items():
         first = replies[0]
         found = [words for other in replies[1:] for words in _compare_responses(key, first, other)]
@@ -60,6 +62,20 @@ def check(evidence: Evidence) -> CheckResult:
         affected += bool(found)
     looked_at = sum(len(replies) for replies in answers.values())
     return CheckResult(looked_at, tuple(problems), affected)
+
+
+def _find_refused_retries(history: History, horizon: Horizon) -> list[str]:
+    """Describe each key before the horizon that was refused after it had been acknowledged."""
+    acknowledged_ms: dict[str, float] = {}
+    problems: dict[str, str] = {}
+    for line in history.heard:
+        if line.result in SETTLED and horizon.covers(line.key):
+            acknowledged_ms.setdefault(line.key, line.heard_ms)
+        # ALREADY_EXISTS means that the key's record belongs to another request.
+        is_denied = line.result is Result.REFUSED and line.code != "ALREADY_EXISTS"
+        if is_denied and acknowledged_ms.get(line.key, line.sent_ms) < line.sent_ms:
+            problems[line.key] = f"{line.key}: acknowledged, then refused with {line.code}"
+    return list(problems.values())
 
 
 def _compare_responses(key: str, first: Reply, other: Reply) -> list[str]:

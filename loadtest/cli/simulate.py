@@ -18,7 +18,7 @@ from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json
 from loadtest.cli.deprecated import planted_simulations
 from loadtest.simulator import run
-from loadtest.simulator.events import ACQUIRER_POINTS, ProtocolPoint
+from loadtest.simulator.events import ACQUIRER_POINTS, EventKind, ProtocolPoint
 from loadtest.simulator.nemesis import CoveragePair
 from loadtest.simulator.plan import Plan, describe_plan
 from loadtest.simulator.run import RunResult, run_plan
@@ -46,6 +46,7 @@ _SEEDS: Final = 100
 @click.option("--minutes", type=params.Duration("min", min=0), help="Start no run after this time.")
 @click.option("--seed", "only", type=params.INTEGER, help="Run only this seed and print its log.")
 @click.option("--acquirers", is_flag=True, help="Send card payments to acquirers that misbehave.")
+@click.option("--retention", is_flag=True, help="Archive and delete old records meanwhile.")
 @click.option("--shrink", is_flag=True, help="With --seed: minimise the failing case.")
 @click.option("--coverage", is_flag=True, help="Count the faults injected at each protocol phase.")
 @json_option
@@ -58,6 +59,7 @@ def sim(
     minutes: float | None,
     only: int | None,
     acquirers: bool,
+    retention: bool,
     shrink: bool,
     coverage: bool,
     as_json: bool,
@@ -67,23 +69,32 @@ def sim(
     Injects message loss, delay and duplication, crashes and disk faults, and checks invariants
     after every step. A seed always produces the same run.
 
-    Exit status 0: no violation; 1: an invariant was violated; 2: usage error.
+    Exit status 0: no violation; 1: an invariant was violated, or a series with --retention deleted
+    nothing; 2: usage error.
     """
     if only is None and shrink:
         raise click.UsageError("--shrink needs --seed")
     if only is not None and (seeds is not None or minutes is not None or coverage):
         raise click.UsageError("--seed cannot be combined with --seeds, --minutes or --coverage")
     if only is not None:
-        sys.exit(_run_one(run.plan_for(only, acquirers=acquirers), shrink=shrink, as_json=as_json))
+        plan = run.plan_for(only, acquirers=acquirers, retention=retention)
+        sys.exit(_run_one(plan, shrink=shrink, as_json=as_json))
     unbounded = seeds is None and minutes is not None
     chosen = itertools.count(first) if unbounded else range(first, first + (seeds or _SEEDS))
-    outcomes = run.run_many(chosen, jobs=jobs, minutes=minutes, acquirers=acquirers)
+    outcomes = run.run_many(
+        chosen, jobs=jobs, minutes=minutes, acquirers=acquirers, retention=retention
+    )
     points = [point for point in ProtocolPoint if acquirers or point not in ACQUIRER_POINTS]
-    sys.exit(_run_many(outcomes, points, coverage=coverage, as_json=as_json))
+    sys.exit(_run_many(outcomes, points, retention=retention, coverage=coverage, as_json=as_json))
 
 
 def _run_many(
-    outcomes: Iterable[RunResult], points: Iterable[ProtocolPoint], *, coverage: bool, as_json: bool
+    outcomes: Iterable[RunResult],
+    points: Iterable[ProtocolPoint],
+    *,
+    retention: bool,
+    coverage: bool,
+    as_json: bool,
 ) -> int:
     """Collect the outcomes as the simulations run, print a summary, and return the exit status."""
     counts: Counter[str] = Counter()
@@ -91,12 +102,13 @@ def _run_many(
     exempt: Counter[str] = Counter()
     rounds: Counter[str] = Counter()
     virtual_ms = 0.0
-    runs = excused = events = 0
+    runs = excused = events = deleting = 0
     bad: list[RunResult] = []
     began_s = reported_s = time.monotonic()
     for outcome in outcomes:
         runs += 1
         excused += bool(outcome.excused)
+        deleting += bool(outcome.counts[EventKind.DELETED])
         events += outcome.events
         virtual_ms += outcome.virtual_ms
         counts.update(outcome.counts)
@@ -113,6 +125,8 @@ def _run_many(
             line = f"{now_s - began_s:6.0f} s  {runs:6,} runs  {len(bad):3} violated"
             click.echo(line, err=True)
     by_phase = _group_faults_by_phase(injected, points)
+    deleted, archived = counts[EventKind.DELETED], counts[EventKind.ARCHIVED]
+    status = 1 if bad or (retention and not deleted) else 0
     if as_json:
         unreached = [phase for phase, faults in by_phase.items() if not faults]
         print_json(
@@ -120,6 +134,7 @@ def _run_many(
                 "days": runs,
                 "excused": excused,
                 "lasting_faults": {"rounds": rounds, "exempt": exempt},
+                "retention": {"runs": deleting, "deleted": deleted, "archived_answers": archived},
                 "events": events,
                 "virtual_ms": virtual_ms,
                 "elapsed_s": time.monotonic() - began_s,
@@ -128,7 +143,7 @@ def _run_many(
                 "violations": [_violation(outcome) for outcome in bad],
             }
         )
-        return 1 if bad else 0
+        return status
     if coverage:
         for phase, faults in by_phase.items():
             click.echo(f"{phase}: {_format_counts(faults) or 'no fault injected'}")
@@ -140,11 +155,15 @@ def _run_many(
     for reason, count in exempt.most_common():
         click.echo(f"    {count:,}: {reason}")
     click.echo(f"{excused:,} runs lost too many disks to recover")
+    if retention:
+        click.echo(f"{deleting:,} runs deleted {deleted:,} records; {archived:,} answers ARCHIVED")
     if bad:
         click.echo(f"{len(bad)} of {runs:,} runs violated an invariant")
+    elif status:
+        click.echo(f"{runs:,} runs deleted nothing, so they say nothing about retention")
     else:
         click.echo(f"{runs:,} runs, and nothing was violated")
-    return 1 if bad else 0
+    return status
 
 
 def _group_faults_by_phase(
@@ -171,7 +190,8 @@ def _violation(outcome: RunResult) -> dict[str, object]:
 def _replay_command(outcome: RunResult) -> str:
     """Return the command that reproduces and shrinks a failed simulation."""
     acquirers = " --acquirers" if outcome.plan.setup.acquirers else ""
-    return f"kessai sim{acquirers} --seed {outcome.plan.seed} --shrink"
+    retention = " --retention" if outcome.plan.setup.retention else ""
+    return f"kessai sim{acquirers}{retention} --seed {outcome.plan.seed} --shrink"
 
 
 def _run_one(plan: Plan, *, shrink: bool, as_json: bool) -> int:

@@ -34,6 +34,8 @@ from loadtest.evidence.ledger import (
     End,
     Entry,
     Evidence,
+    Forward,
+    Horizon,
     Ledger,
     LedgerLine,
     Meta,
@@ -175,6 +177,8 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
         in_sync=not {meta.node, f"{meta.node}/{meta.disk_id}"}.isdisjoint(in_sync),
         outbox=tuple(row for row in rows if isinstance(row, OutboxMessage)),
         decisions=tuple(row for row in rows if isinstance(row, Decision)),
+        horizon=next((row for row in rows if isinstance(row, Horizon)), Horizon()),
+        forward=tuple(row for row in rows if isinstance(row, Forward)),
     )
 
 

@@ -6,7 +6,7 @@ checkers share no code with the node.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 import msgspec
@@ -29,6 +29,8 @@ ACKNOWLEDGE_TYPE: Final = 32
 """The command that removes a message which an acquirer has accepted from its outbox."""
 OUTBOX_TYPES: Final = range(RESOLVE_TYPE, 37)
 """These two, and the commands that hold, resend, dismiss or queue a message. None has a record."""
+ARCHIVE_TYPE: Final = 37
+"""The command that raises the horizon or deletes archived records. It has no record either."""
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -152,6 +154,47 @@ class Closing(msgspec.Struct, frozen=True, tag="closing", tag_field="kind"):
     voided_minor: int
     refunded_minor: int
     close_key: str = ""
+    settled_at_ms: int = 0
+
+
+class Horizon(msgspec.Struct, frozen=True, tag="horizon", tag_field="kind"):
+    """The business date, begun at `start_ms`, before which `removed` records have been deleted."""
+
+    date: int = 0
+    start_ms: int = 0
+    removed: int = 0
+
+    def covers(self, key: str) -> bool:
+        """Whether a key is a terminal's, and has a business date before the horizon."""
+        parts = key.split(".")
+        return len(parts) == 4 and parts[1].isdecimal() and int(parts[1]) < self.date
+
+    def precedes_deletions(self, at_ms: float) -> bool:
+        """Whether a deleted record may have been settled at or after the Unix time `at_ms`."""
+        return self.removed > 0 and at_ms < self.start_ms
+
+    def may_have_removed(self, key: str, settled_at_ms: float) -> bool:
+        """Whether the record with this key and time may be among the deleted ones."""
+        return self.precedes_deletions(settled_at_ms) and self.covers(key)
+
+
+class Forward(msgspec.Struct, frozen=True, tag="forward", tag_field="kind"):
+    """What deleted records have contributed to an account, or to a terminal's totals.
+
+    A "period" row belongs to the closing `close_number`. A "closings" row sums deleted closings.
+    """
+
+    of: Literal["account", "period", "closings"]
+    service: int
+    card_token: str = ""
+    amount_minor: int = 0
+    used_by: str = ""
+    terminal: str = ""
+    close_number: int = 0
+    count: int = 0
+    captured_minor: int = 0
+    voided_minor: int = 0
+    refunded_minor: int = 0
 
 
 ExportSource = Literal["replica", "database-server", "database"]
@@ -182,7 +225,27 @@ class End(msgspec.Struct, frozen=True, tag="end", tag_field="kind"):
     lines: int
 
 
-LedgerLine = Meta | Entry | Record | Balance | Total | Closing | OutboxMessage | Decision | End
+LedgerLine = (
+    Meta
+    | Entry
+    | Record
+    | Balance
+    | Total
+    | Closing
+    | OutboxMessage
+    | Decision
+    | Horizon
+    | Forward
+    | End
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Archive:
+    """The last version of every record and closing that has been deleted from the ledger."""
+
+    records: tuple[Record, ...]
+    closings: tuple[Closing, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +261,31 @@ class Ledger:
     in_sync: bool = True
     outbox: tuple[OutboxMessage, ...] = ()
     decisions: tuple[Decision, ...] = ()
+    horizon: Horizon = field(default_factory=Horizon)
+    forward: tuple[Forward, ...] = ()
+
+    def restore(self, archive: Archive) -> Ledger:
+        """Return the ledger as it would be if nothing had been deleted.
+
+        A replica that lags gets only what it has deleted. A key that was executed again after its
+        deletion gets both records, and one that was deleted too early gets none.
+        """
+        present = {(each.key, each.index) for each in self.records}
+        records = [
+            each
+            for each in archive.records
+            if each.index <= self.meta.index
+            and (each.key, each.index) not in present
+            and self.horizon.may_have_removed(each.key, each.settled_at_ms)
+        ]
+        keys = {each.key for each in records}
+        return replace(
+            self,
+            records=(*self.records, *records),
+            closings=(*self.closings, *(c for c in archive.closings if c.close_key in keys)),
+            horizon=Horizon(self.horizon.date, self.horizon.start_ms),
+            forward=(),
+        )
 
     @property
     def name(self) -> str:
@@ -230,6 +318,7 @@ class Evidence:
     `missing`: in-sync replicas without an export. `given_up`: replicas discarded by a forced
     failover, which may hold transactions that the others lack. `before_format_3`: it was sealed
     without the checks that evidence format 3 added. `acquirers`: those of the topology.
+    `archive` is None if it is unknown, as in the evidence of drills and load tests.
     """
 
     history: History
@@ -239,6 +328,7 @@ class Evidence:
     given_up: frozenset[str] = frozenset()
     before_format_3: bool = False
     acquirers: tuple[AcquirerBooks, ...] = ()
+    archive: Archive | None = None
 
     def in_sync_ledgers(self) -> tuple[Ledger, ...]:
         """The ledgers of in-sync replicas. Raises `InsufficientEvidence` when there is none."""
@@ -246,6 +336,11 @@ class Evidence:
         if not found:
             raise InsufficientEvidence("no ledger of an in-sync replica was exported")
         return found
+
+    def restored_ledgers(self) -> tuple[Ledger, ...]:
+        """Return the `in_sync_ledgers`, with their deleted rows if the archive is known."""
+        ledgers, archive = self.in_sync_ledgers(), self.archive
+        return ledgers if archive is None else tuple(each.restore(archive) for each in ledgers)
 
     counting = in_sync_ledgers  # the released name
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from loadtest.client.history import History
 from loadtest.evidence.bundle import EvidenceError
-from loadtest.evidence.ledger import Balance, End, Entry, LedgerLine, Meta
+from loadtest.evidence.ledger import Balance, End, Entry, Forward, Horizon, LedgerLine, Meta
 
 _DECODER: Final = msgspec.json.Decoder(LedgerLine)
 
@@ -67,7 +67,9 @@ class RunScope:
             case Entry():
                 own = tuple(each for each in row.commands if each.terminal in self.terminals)
                 return replace(row, commands=own) if row.index > self.start_index else None
-            case Balance():
+            case Horizon():
+                return row
+            case Balance() | Forward(of="account"):
                 return row if (row.service, row.card_token) in self.accounts else None
             case End():
                 return None

@@ -100,6 +100,10 @@ class RequestBuilder:
             expected=expected,
         )
 
+    def set_date(self, business_date: int) -> None:
+        """Use another business date for the requests that are built from now on."""
+        self._date = business_date
+
     def _take_stan(self) -> int:
         """Return the terminal's next sequence number (STAN), wrapping around after `STAN_MAX`."""
         self._stan = self._stan % STAN_MAX + 1

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-from loadtest.mutants import acquirers, durability, liveness, membership, quorums, settlement
+from loadtest.mutants import (
+    acquirers,
+    durability,
+    liveness,
+    membership,
+    quorums,
+    retention,
+    settlement,
+)
 from loadtest.mutants.mutant import Mutant
 
 MUTANTS: Final = tuple(
     each
-    for module in (durability, quorums, membership, liveness, settlement, acquirers)
+    for module in (durability, quorums, membership, liveness, settlement, acquirers, retention)
     for each in vars(module).values()
     if isinstance(each, Mutant)
 )

@@ -24,7 +24,7 @@ class Mutant:
     `profiles` limits the seed search to those fault profiles (empty: all). `drill` names a file in
     loadtest/mutants/drills in which `checker` must fail; failing another check is not enough.
     `simulated` is False for code that the simulator does not run, such as SQLite storage.
-    `acquirers` selects the simulations with acquirers.
+    `acquirers` and `retention` select the simulations with those options.
     """
 
     name: str
@@ -36,6 +36,7 @@ class Mutant:
     checker: str = ""
     simulated: bool = True
     acquirers: bool = False
+    retention: bool = False
 
     def also(self, name: str, *owners: object) -> Callable[[object], object]:
         """Return a decorator that makes this deliberate bug replace one more attribute.
@@ -60,6 +61,7 @@ def mutant(
     checker: str = "",
     simulated: bool = True,
     acquirers: bool = False,
+    retention: bool = False,
 ) -> Callable[[object], Mutant]:
     """Return a decorator that turns a function into a deliberate bug to monkey-patch in.
 
@@ -73,7 +75,9 @@ def mutant(
         called = getattr(into, "__name__", "").replace("_", "-")
         wrong = " ".join((inspect.getdoc(into) or "").split()).removeprefix("Mutant: ").rstrip(".")
         wrong = wrong[:1].lower() + wrong[1:]
-        made = Mutant(called, rule, wrong, [], profiles, drill, checker, simulated, acquirers)
+        made = Mutant(
+            called, rule, wrong, [], profiles, drill, checker, simulated, acquirers, retention
+        )
         made.also(name, *owners)(into)
         return made
 

@@ -64,7 +64,7 @@ def search_seeds(name: str, first: int, budget: int) -> SearchResult:
     not a detection.
     """
     mutant = catalogue.find(name)
-    run_seed = partial(run.run_seed, acquirers=mutant.acquirers)
+    run_seed = partial(run.run_seed, acquirers=mutant.acquirers, retention=mutant.retention)
     for days, seed in enumerate(_candidate_seeds(mutant, first, budget), 1):
         with applied(mutant):
             violation = run_seed(seed).violation

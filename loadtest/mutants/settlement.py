@@ -21,6 +21,7 @@ from node.ledger import admission, apply
 from node.ledger.admission import Refusal
 from node.ledger.apply import _apply_new_command, apply_payload, inquire
 from node.ledger.commands import Batch, Command, Receipt, decode_batch
+from node.ledger.horizon import Horizon
 from node.ledger.tables import LedgerStorage, MemoryStorage, OpenTotal, Record, Table
 from node.ledger.working_set import WorkingSet
 from node.replication.interface import Install
@@ -46,9 +47,13 @@ def key_without_effect(sheet: WorkingSet, storage: LedgerStorage) -> None:
 
 
 @mutant("C1", "_admit", admission, drill="leader-replaced", checker="double_effect")
-def replay_applied_twice(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | None:
+def replay_applied_twice(
+    command: Command, records: dict[str, bytes], horizon: Horizon
+) -> Receipt | Refusal | None:
     """Mutant: only in-flight commands are deduplicated, so a later retry is applied twice."""
-    return _admit(command, {key: row for key, row in records.items() if key != command.key})
+    return _admit(
+        command, {key: row for key, row in records.items() if key != command.key}, horizon
+    )
 
 
 @replay_applied_twice.also("_replay_or_decline", apply)

@@ -16,9 +16,9 @@ from loadtest.evidence.books import AcquirerBooks, to_entries
 from loadtest.evidence.ledger import Evidence
 from loadtest.simulator.acquirer import SimAcquirer
 from loadtest.simulator.acquirer_observer import PaymentTrace
-from loadtest.simulator.context import UNIX_AT_ZERO_MS
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.invariants import Violation
+from loadtest.simulator.plan import UNIX_AT_ZERO_MS
 from loadtest.simulator.world import World
 from node.ledger.tables import find_open_outboxes
 

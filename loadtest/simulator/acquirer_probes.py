@@ -14,8 +14,8 @@ from loadtest.simulator.acquirer import SimAcquirer
 from loadtest.simulator.acquirer_observer import AcquirerObserver, Committed
 from loadtest.simulator.grpc import CallFailed
 from loadtest.simulator.node import ClusterContext, NodeIncarnation, call
+from loadtest.simulator.plan import BUSINESS_DATE
 from loadtest.simulator.probes import Probe, to_ledger_command
-from loadtest.simulator.terminals import BUSINESS_DATE
 from node.acquirers.held import HeldMessage
 from node.ledger import commands
 from node.ledger.commands import Outcome, Receipt
@@ -70,7 +70,8 @@ class PendingInquiryProbe(Probe):
             lambda process: process.payments.inquire(key),
             _TIMEOUT_S,
         )
-        if found.record is None and not self._observer.is_discarded(payment.entry.hash):
+        is_denied = found.record is None and not found.horizon.covers(key)
+        if is_denied and not self._observer.is_discarded(payment.entry.hash):
             sim.report_violation("Q3", f"{node} denies {key}, which was pending")
 
 
@@ -89,6 +90,7 @@ class ImpatientMerchant(Probe):
     def _next_request(self) -> Awaitable[object]:
         """Return the calls for one payment and what follows it."""
         rng, service = self._rng, self._rng.choice(self._services)
+        self._builder.set_date(self._sim.business_date())
         kind = rng.choice((Type.SALE, Type.AUTHORISE)) if service is Service.CREDIT else Type.SALE
         dcc = dcc_offer(rng, _AMOUNT) if service is Service.DCC else None
         payment = self._builder.request(

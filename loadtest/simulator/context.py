@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final
 
 from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.etcd_client import SimEtcdClient
@@ -14,11 +13,8 @@ from loadtest.simulator.events import EventKind, Listener, SimEvent
 from loadtest.simulator.invariants import InvariantChecker, Violation
 from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
 from loadtest.simulator.network import Network
-from loadtest.simulator.plan import CLUSTER, ETCD, Setup
+from loadtest.simulator.plan import BUSINESS_DATE, CLUSTER, ETCD, UNIX_AT_ZERO_MS, Setup
 from node.settings import Peer, Settings
-
-UNIX_AT_ZERO_MS: Final = 1_900_000_000_000
-"""The Unix time at the start of every run."""
 
 
 @dataclass(slots=True)
@@ -37,6 +33,7 @@ class SimContext:
     starved: Counter[str] = field(default_factory=Counter)  # CPU faults in progress, by host
     violation: Violation | None = None
     promoted_ms: float = -1.0  # when a site was last promoted with loss
+    archived_keys: set[str] = field(default_factory=set)  # deleted, or refused by rule A2
     network: Network = field(init=False)
     etcd: SimEtcd = field(init=False)
 
@@ -65,6 +62,13 @@ class SimContext:
     def wall_ms(self, error_ms: float = 0.0) -> int:
         """Return the Unix time on a wall clock that is off by `error_ms`."""
         return UNIX_AT_ZERO_MS + int(self.timeline.now + error_ms)
+
+    def business_date(self, error_days: int = 0) -> int:
+        """Return the date on a clock that is off by `error_days`. Only retention changes it."""
+        retention = self.setup.retention
+        if retention is None:
+            return BUSINESS_DATE
+        return retention.calendar.date_at(self.wall_ms(error_days * retention.day_ms))
 
     def etcd_client(self, host: str, loop: VirtualLoop) -> SimEtcdClient:
         """Create an etcd client for the process of `host` that runs on `loop`."""

@@ -269,9 +269,13 @@ class SimDisk:
             self.flipped[entry.index] = msgspec.structs.replace(entry, payload=bytes(payload))
             self._record_corruption(f"log entry {entry.index}")
 
-    def corrupt_ledger(self, rng: random.Random, *, has_outboxes: bool = False) -> None:
-        """Damage one page of a ledger table. Table OUTBOX has pages only with acquirers."""
+    def corrupt_ledger(
+        self, rng: random.Random, *, has_outboxes: bool = False, has_horizon: bool = False
+    ) -> None:
+        """Damage one page of a ledger table. Some have pages only with acquirers or retention."""
         empty = {Table.DECISION} if has_outboxes else {Table.DECISION, Table.OUTBOX}
+        if not has_horizon:
+            empty |= {Table.HORIZON, Table.FORWARD}
         tables = [table for table in Table if table not in empty]
         table, page = rng.choice(tables), rng.randrange(_PAGES_PER_TABLE)
         self.rows.damaged_page = (table, page)

@@ -28,8 +28,7 @@ from loadtest.load.plan import Progress
 from loadtest.runs.watch import ClusterObserver
 from loadtest.simulator import final_checks
 from loadtest.simulator.cluster import SimulatedCluster
-from loadtest.simulator.context import UNIX_AT_ZERO_MS
-from loadtest.simulator.terminals import BUSINESS_DATE
+from loadtest.simulator.plan import BUSINESS_DATE, UNIX_AT_ZERO_MS
 
 _TERMINALS: Final = 20
 _RATE: Final = 25.0

@@ -91,6 +91,10 @@ class EventKind(StrEnum):
     RESENT = "held message resent"
     DISMISSED = "held message dismissed"
     REVERSAL_QUEUED_AGAIN = "reversal of a late approval queued"
+    # retention
+    DELETED = "record deleted"
+    ARCHIVED = "answer ARCHIVED"  # to any attempt
+    ARCHIVER_FAULT = "archiver fault"
     # admitted differences between an acquirer's books and the ledger
     EXCUSED_DISCARDED = "excused: payment discarded by a forced failover"
     EXCUSED_FOLLOW_UP = "excused: advice or reversal discarded by a forced failover"

@@ -13,15 +13,16 @@ from typing import Final
 from coordinator.configuration import ReplicaId
 from loadtest.client.history import History, ResultRecord
 from loadtest.evidence.bundle import to_ledger
-from loadtest.evidence.ledger import Audit, Evidence
+from loadtest.evidence.ledger import Archive, Audit, Evidence
 from loadtest.simulator.operators import STOPPED
 from loadtest.simulator.world import World
 from node.ledger.commands import Type, decode_batch
 from node.ledger.tables import Record, Table, decode_record
 from node.ledger.windows import read_schedule
-from node.replication.log import Entry
+from node.replication.log import BEGINNING, Entry
 from node.storage import audit
 from node.storage.export import export_lines
+from node.storage.schema import Meta
 from node.storage.snapshot import FrozenLedger
 
 _WINDOW_EXEMPT: Final = frozenset({0, Type.REVERSAL, Type.ADVICE, Type.ORDER})
@@ -52,7 +53,18 @@ def collect_evidence(world: World) -> Evidence:
         ),
         missing=tuple(str(replica) for replica in sorted(counted - contents_by_replica.keys())),
         given_up=frozenset(map(str, given_up)),
+        archive=_export_archive(world),
     )
+
+
+def _export_archive(world: World) -> Archive | None:
+    """Return the archived version of each deleted row, or None in a run without retention."""
+    if world.retention_observer is None:
+        return None
+    rows = world.retention_observer.deleted
+    frozen = FrozenLedger(Meta(""), BEGINNING, rows, lambda: iter(()), lambda: None)
+    exported = to_ledger(export_lines(frozen, "archive"), (), "the archive")
+    return Archive(exported.records, exported.closings)
 
 
 def window_violation(world: World) -> str:

@@ -313,7 +313,10 @@ class FaultInjector:
         if fault.what is FaultKind.CORRUPT_LOG:
             node.disk.corrupt_log(round(fault.magnitude), rng)
         else:
-            node.disk.corrupt_ledger(rng, has_outboxes=bool(self._world.acquirers))
+            setup = self._world.setup
+            node.disk.corrupt_ledger(
+                rng, has_outboxes=bool(setup.acquirers), has_horizon=bool(setup.retention)
+            )
         if node.running is not None:
             node.running.store.schedule_scan()
 

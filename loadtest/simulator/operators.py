@@ -23,7 +23,7 @@ from loadtest.simulator.grpc import CallFailed, raise_if_failed
 from loadtest.simulator.invariants import Violation
 from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.plan import CLUSTER
-from node.ledger.commands import RESULT_TYPES, Command, Service, Type, decode_batch
+from node.ledger.commands import WITHOUT_RECORD, Command, Service, Type, decode_batch
 from node.ledger.windows import TERMINAL_ACTS, Stop, Window, Windows, decode_windows, encode_windows
 from node.replication.log import Entry
 
@@ -279,7 +279,7 @@ class SimOperator(ExternalHost):
         """Fetch the list of payments that a forced failover lost, and check it.
 
         The first reachable donor supplies the list. If that is the best donor and the old site
-        was fenced, the list must have every lost payment.
+        was fenced, the list must have every lost payment that the donor has not archived.
         """
         loss, must_be_complete = self.losses[-1], promoted.fenced
         for donor in promoted.donors:
@@ -290,7 +290,8 @@ class SimOperator(ExternalHost):
                 must_be_complete = False
                 continue
             loss.listed = frozenset(msgspec.json.decode(line)["key"] for line in lines)
-            missing = sorted(loss.settled - loss.listed) if must_be_complete else []
+            due = loss.settled - self._sim.archived_keys
+            missing = sorted(due - loss.listed) if must_be_complete else []
             if missing:
                 words = f"{', '.join(missing)}: committed and lost, but not in the loss report"
                 self._sim.report_violation("X4", words)
@@ -330,8 +331,8 @@ class SimOperator(ExternalHost):
 
 
 def keys_of(entries: Iterable[Entry]) -> frozenset[str]:
-    """Return the idempotency key of every command in the entries, except acquirers' results."""
-    return frozenset(each.key for each in _commands_of(entries) if each.type not in RESULT_TYPES)
+    """Return the idempotency key of every command in the entries, if it can have a record."""
+    return frozenset(each.key for each in _commands_of(entries) if each.type not in WITHOUT_RECORD)
 
 
 def _commands_of(entries: Iterable[Entry]) -> Iterator[Command]:

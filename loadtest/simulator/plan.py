@@ -13,12 +13,17 @@ from typing import Final
 from coordinator.monitor.settings import Switching
 from loadtest.simulator.events import ProtocolPoint
 from loadtest.simulator.network import LinkProfile
+from node.ledger.horizon import Calendar
 from node.settings import Acquirer, Limits, Timings
 
 SLOW_TIMINGS: Final = Timings(suspicion_ms=500, eviction_ms=1_500, lease_ms=3_000)
 SMALL_BATCHES: Final = Limits(batch_commands=64)
 CLUSTER: Final = "sim"
 ETCD: Final = "etcd"
+
+UNIX_AT_ZERO_MS: Final = 1_900_000_000_000
+BUSINESS_DATE: Final = 20300317
+"""The Unix time and the date on every wall clock at the start of a run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +101,25 @@ class AcquirerSetup:
 
 
 @dataclass(frozen=True, slots=True)
+class Retention:
+    """The ledger keeps `days` business dates, each of which lasts `day_ms`.
+
+    `date_errors` has the days by which the first terminals' dates are wrong. `fault_share` is the
+    probability of each of the archiver's faults, wherever it can happen.
+    """
+
+    days: int
+    day_ms: int
+    date_errors: tuple[int, ...] = ()
+    fault_share: float = 0.0
+
+    @property
+    def calendar(self) -> Calendar:
+        """The compressed calendar."""
+        return Calendar(BUSINESS_DATE, UNIX_AT_ZERO_MS, self.day_ms)
+
+
+@dataclass(frozen=True, slots=True)
 class Setup:
     """A simulation run's cluster layout, load and phase durations.
 
@@ -121,6 +145,7 @@ class Setup:
     liveness_ms: float = 15_000.0
     acquirers: tuple[AcquirerSetup, ...] = ()
     lasting_rounds: int = 0
+    retention: Retention | None = None
 
     @property
     def nodes(self) -> dict[str, str]:
@@ -274,6 +299,7 @@ def describe_plan(plan: Plan) -> list[str]:
         f"payments/s; {setup.safety_ms / 1000:g} s of faults",
         f"{setup.timings} {setup.limits}",
         *map(_describe_acquirer, setup.acquirers),
+        *([str(setup.retention)] if setup.retention else []),
         *map(_describe, in_order(plan.faults)),
     ]
 

@@ -14,9 +14,10 @@ from loadtest.client.history import Intent, Line, Result, ResultRecord
 from loadtest.client.request import CardWrite, Request, Type
 from loadtest.client.services import Service
 from loadtest.load.traffic import RequestBuilder
+from loadtest.simulator.events import EventKind
 from loadtest.simulator.grpc import CallFailed, raise_if_failed
 from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
-from loadtest.simulator.terminals import BUSINESS_DATE
+from loadtest.simulator.plan import BUSINESS_DATE
 from node.api import messages
 from node.engine import EngineError, InquiryResult
 from node.ledger.admission import Refusal, RefusalKind
@@ -103,7 +104,8 @@ class StaleReadProbe(Probe):
     async def _inquire(self, key: str, node: str) -> None:
         """Report a violation if `node` cannot find the acknowledged payment `key`.
 
-        After a promotion with loss, which may have discarded the payment, nothing is reported.
+        After a promotion with loss, which may have discarded the payment, nothing is reported. Nor
+        is it for a key before the horizon, which the API answers with ARCHIVED.
         """
 
         def look_up_payment(process: NodeIncarnation) -> Awaitable[InquiryResult]:
@@ -111,7 +113,7 @@ class StaleReadProbe(Probe):
             return process.payments.inquire(key)
 
         current = await call(self._sim, self.name, node, "inquiry", look_up_payment, 0.5)
-        if current.record is None and self._sim.promoted_ms < 0:
+        if current.record is None and self._sim.promoted_ms < 0 and not current.horizon.covers(key):
             self._sim.report_violation("R1", f"{node} cannot find acknowledged payment {key}")
 
 
@@ -133,6 +135,7 @@ class FollowUpProbe(Probe):
     def _next_request(self) -> Awaitable[object]:
         """Return a call that submits a sale with its void, or an advice for an e-money sale."""
         node = self._random_node()
+        self._builder.set_date(self._sim.business_date())
         others = [
             line.request
             for line in self._lines[-_OTHERS:]
@@ -150,7 +153,9 @@ class FollowUpProbe(Probe):
         """Submit a sale with its void, and report a violation if only the void is refused."""
         sold, voided = await self._settle(node, sale, void)
         approved = isinstance(sold, Receipt) and sold.outcome == Outcome.APPROVED
-        if approved and self._is_denied(voided):
+        if isinstance(voided, Refusal) and voided.kind is RefusalKind.ARCHIVED:
+            self._sim.emit(EventKind.ARCHIVED, self.name, void.key)  # the observer checks its date
+        elif approved and self._is_denied(voided):
             why = voided.message if isinstance(voided, Refusal) else voided.reason
             self._sim.report_violation(
                 "C5", f"{node} settles {sale.key}, and refuses its void: {why}"

@@ -36,6 +36,7 @@ from loadtest.simulator.lasting_faults import LastingFaults
 from loadtest.simulator.loop import UnhandledError
 from loadtest.simulator.nemesis import CoveragePair, FaultScheduler
 from loadtest.simulator.plan import Plan
+from loadtest.simulator.retention_plans import with_retention
 from loadtest.simulator.world import World, why_unrecoverable
 
 _POLL_MS: Final = 250.0
@@ -113,7 +114,7 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         # The evidence leaves out the responses that a forced failover discarded.
         is_all_lost = excused and not any(ledger.in_sync for ledger in evidence.ledgers)
         if reissued := reissued_references(
-            world.history, () if is_all_lost else evidence.in_sync_ledgers()
+            world.history, () if is_all_lost else evidence.restored_ledgers()
         ):
             raise Violation("reference numbers", reissued[0])
     except Violation as violation:
@@ -166,6 +167,8 @@ def _check_liveness(world: World, excused: str) -> bool:
         )
         for terminal in world.terminals:
             terminal.stop()
+        if world.archiver:
+            world.archiver.is_stopped = True
         for probe in world.probes if world.acquirers else ():
             # The outboxes become empty only without new payments, and with their operator.
             probe.is_stopped = not isinstance(probe, HeldMessageOperator)
@@ -239,14 +242,15 @@ def _raise_on_findings(findings: Sequence[Finding], excused: str) -> None:
             raise Violation(finding.checker, f"inconclusive: {words}")
 
 
-def plan_for(seed: int, *, acquirers: bool = False) -> Plan:
-    """Generate the plan of `seed`, with or without acquirers."""
-    return generate_acquirer_plan(seed) if acquirers else generate_plan(seed)
+def plan_for(seed: int, *, acquirers: bool = False, retention: bool = False) -> Plan:
+    """Generate the plan of `seed`, with or without acquirers and retention."""
+    plan = generate_acquirer_plan(seed) if acquirers else generate_plan(seed)
+    return with_retention(plan) if retention else plan
 
 
-def run_seed(seed: int, *, acquirers: bool = False) -> RunResult:
+def run_seed(seed: int, *, acquirers: bool = False, retention: bool = False) -> RunResult:
     """Generate and run the simulation for `seed`, reporting any exception as a violation."""
-    plan = plan_for(seed, acquirers=acquirers)
+    plan = plan_for(seed, acquirers=acquirers, retention=retention)
     try:
         return run_plan(plan)
     except Exception as problem:
@@ -255,7 +259,12 @@ def run_seed(seed: int, *, acquirers: bool = False) -> RunResult:
 
 
 def run_many(
-    seeds: Iterable[int], *, jobs: int, minutes: float | None = None, acquirers: bool = False
+    seeds: Iterable[int],
+    *,
+    jobs: int,
+    minutes: float | None = None,
+    acquirers: bool = False,
+    retention: bool = False,
 ) -> Iterator[RunResult]:
     """Run one simulation per seed on a pool of processes, and yield the results in order.
 
@@ -265,7 +274,7 @@ def run_many(
     wanted = takewhile(
         lambda seed: minutes is None or time.monotonic() - began < minutes * 60, seeds
     )
-    run_one = partial(run_seed, acquirers=True) if acquirers else run_seed
+    run_one = partial(run_seed, acquirers=acquirers, retention=retention)
     if jobs == 1:
         yield from map(run_one, wanted)
         return

@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import grpc
@@ -25,18 +26,17 @@ from kessai_client.endpoints import EndpointSelector
 from kessai_client.retry import RetryPolicy, Send, WaitUntil
 from kessai_client.wire import METHODS, AttemptResult, decode, decode_status, encode
 from loadtest.client.history import Line, Result, ResultRecord, Unsent
-from loadtest.client.request import TYPE_NAMES, Request, Type
-from loadtest.client.services import Service
+from loadtest.client.request import TYPE_NAMES, Request
 from loadtest.load.schedule import arrivals
 from loadtest.load.traffic import Action, TrafficGenerator
 from loadtest.simulator import observer
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.grpc import Answer, Attempt, Status, settlement
 from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation
+from loadtest.simulator.plan import BUSINESS_DATE
+from loadtest.simulator.traffic import DatedTraffic, FollowUpTraffic
 
 TAG: Final = "SIM"
-BUSINESS_DATE: Final = 20300317
-"""The date on every wall clock at the start of a run."""
 
 _MAX_DECISION_MS: Final = 3_000.0
 """Maximum time a customer takes to decide after a fault slip."""
@@ -45,19 +45,6 @@ _TIMED_OUT: Final = Status(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time
 
 _IMPATIENT: Final = RetryPolicy(attempt_timeout_ms=200.0, deadline_ms=500.0)
 """With acquirers, every second terminal retries and reverses while its payment is still pending."""
-
-
-class _FollowUpTraffic(TrafficGenerator):
-    """The usual traffic, with more of the follow-ups that are forwarded to acquirers."""
-
-    def next(self) -> Action:
-        """Return a follow-up or an inquiry for one request in four, and else the usual one."""
-        if self._next or self._random.random() < 0.75:
-            return super().next()
-        if self._recent_requests and self._random.random() < 0.25:
-            return Action(self.inquiry(self._recent_requests[-1].key))
-        kind = self._random.choice((Type.CAPTURE, Type.REFUND, Type.VOID, Type.REVERSAL))
-        return Action(self.pay(Service.CREDIT, kind))
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,9 +68,7 @@ class SimTerminal(ExternalHost):
         self._call_context = CallContext(
             lambda: sim.timeline.now, rngs.of(f"terminal {self.name}").random, record
         )
-        self._traffic = (_FollowUpTraffic if setup.acquirers else TrafficGenerator)(
-            seed=rngs.seed, number=number, tag=TAG, business_date=BUSINESS_DATE
-        )
+        self._traffic = _new_traffic(sim, number)
         self.policy = _IMPATIENT if setup.acquirers and number % 2 else RetryPolicy()
         self._selector = self._new_selector()
         self._schedule = arrivals(
@@ -123,6 +108,14 @@ class SimTerminal(ExternalHost):
         """Queue a specific request."""
         self._queue.append(_Arrival(self._sim.timeline.now, Action(request)))
         self._start_next_request()
+
+    def race_deletion(self, keys: Collection[str]) -> None:
+        """Queue a request about one of these keys, whose records are about to be deleted."""
+        if self._stopped or self.is_off or len(self._queue) >= self._sim.setup.queue:
+            return
+        if isinstance(self._traffic, DatedTraffic) and (action := self._traffic.revisit(keys)):
+            self._queue.appendleft(_Arrival(self._sim.timeline.now, action))
+            self._start_next_request()
 
     def switch_off(self) -> None:
         """Power off, abandoning in-flight calls and dropping the queue."""
@@ -275,7 +268,11 @@ class SimTerminal(ExternalHost):
             if waiting and not call.done:
                 waiting = False
                 alarm.cancel()
-                on_result(send, _decode_attempt(call.request, response))
+                result = _decode_attempt(call.request, response)
+                if result.reason == "ARCHIVED":
+                    keys = call.request.key, call.request.original_key, call.request.target
+                    self._sim.emit(EventKind.ARCHIVED, self.name, " ".join(filter(None, keys)))
+                on_result(send, result)
 
         alarm = self._sim.timeline.after(send.timeout_ms, lambda: receive(_TIMED_OUT))
         data = method.serialize(encode(call.request))
@@ -315,6 +312,16 @@ class SimTerminal(ExternalHost):
         )
         if call.needs_reversal:
             self._reverse(call, self._traffic.take_back(call.request))
+
+
+def _new_traffic(sim: ClusterContext, number: int) -> TrafficGenerator:
+    """Create the generator of a terminal's requests."""
+    seed, retention = sim.rngs.seed, sim.setup.retention
+    if retention is None:
+        kind = FollowUpTraffic if sim.setup.acquirers else TrafficGenerator
+        return kind(seed=seed, number=number, tag=TAG, business_date=BUSINESS_DATE)
+    error_days = dict(enumerate(retention.date_errors)).get(number, 0)
+    return DatedTraffic(seed, number, TAG, partial(sim.business_date, error_days), retention.days)
 
 
 def _decode_attempt(request: Request, response: Answer) -> AttemptResult:

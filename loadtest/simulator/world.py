@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from coordinator.configuration import (
@@ -20,6 +21,7 @@ from loadtest.simulator.acquirer_probes import (
     ImpatientMerchant,
     PendingInquiryProbe,
 )
+from loadtest.simulator.archiver import SimArchiver
 from loadtest.simulator.coordinators import SimCoordinator
 from loadtest.simulator.events import EventKind, Listener, Observation, SimEvent
 from loadtest.simulator.loop import SeededRandom
@@ -27,6 +29,7 @@ from loadtest.simulator.node import ClusterContext, SimNode
 from loadtest.simulator.operators import SimOperator
 from loadtest.simulator.plan import Setup
 from loadtest.simulator.probes import FollowUpProbe, StaleReadProbe
+from loadtest.simulator.retention_observer import RetentionObserver
 from loadtest.simulator.terminals import SimTerminal
 from node.storage import DAMAGED, FULL
 
@@ -103,6 +106,12 @@ class World(ClusterContext):
             self.listeners = (*self.listeners, observer.on_observation)
             self.probes += [PendingInquiryProbe(self, observer), ImpatientMerchant(self)]
             self.probes.append(HeldMessageOperator(self, self.acquirers))
+        self.retention_observer: RetentionObserver | None = None
+        self.archiver: SimArchiver | None = None
+        if setup.retention:
+            self.retention_observer = watcher = RetentionObserver(self, setup.retention)
+            self.listeners = (*self.listeners, watcher.on_observation)
+            self.archiver = SimArchiver(self, setup.retention, watcher.archive, self._race_deletion)
 
     # -- lifecycle ---------------------------------------------------------------------------------
 
@@ -115,6 +124,8 @@ class World(ClusterContext):
             coordinator.start()
         for probe in self.probes:
             probe.start()
+        if self.archiver:
+            self.archiver.start()
         for terminal in self.terminals:
             self.timeline.at(_TERMINALS_START_MS, terminal.start)
 
@@ -155,6 +166,11 @@ class World(ClusterContext):
         for host in self.network.hosts.values():
             if host.loop is not None:
                 host.loop.kill()
+
+    def _race_deletion(self, keys: Collection[str]) -> None:
+        """Make a terminal send a request about one of `keys`, just as they are being deleted."""
+        terminal = self.rngs.of("races").choice(self.terminals)
+        self.timeline.after(0.0, partial(terminal.race_deletion, keys))
 
     # -- inspection --------------------------------------------------------------------------------
 

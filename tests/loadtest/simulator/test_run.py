@@ -24,7 +24,7 @@ from node.health import detector
 BAD = ViolationRecord("agreement", "a2 applies another entry 17", 1234.0)
 
 
-def fake_run_seed(seed: int) -> RunResult:
+def fake_run_seed(seed: int, **options: bool) -> RunResult:
     """Return a result without simulating. Every tenth seed has a violation."""
     violation = BAD if seed % 10 == 0 else None
     return RunResult(generate_plan(seed), violation, counts=Counter(ok=seed))

@@ -24,8 +24,8 @@ from loadtest.simulator.events import EventKind
 from loadtest.simulator.grpc import Answer, Attempt, SimRpcServer, Status, service, settlement
 from loadtest.simulator.loop import SeededRandom, Timeline, UnhandledError, VirtualLoop
 from loadtest.simulator.network import LinkProfile, Network
-from loadtest.simulator.plan import Setup
-from loadtest.simulator.terminals import BUSINESS_DATE, SimTerminal
+from loadtest.simulator.plan import BUSINESS_DATE, Setup
+from loadtest.simulator.terminals import SimTerminal
 from loadtest.simulator.world import World
 from node.engine import NotLeader
 from node.ledger.apply import inquire
