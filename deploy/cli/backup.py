@@ -151,6 +151,8 @@ def run(
     retried. With [retention] in the topology, it also archives old records and has them deleted.
     On PostgreSQL, it does only that.
     """
+    if accept_missing and (no_archive or not topology.retention):
+        raise click.UsageError("--accept-missing needs [retention], and excludes --no-archive")
     with cli_errors():
         repository = options.open_repository(to, instance_credentials)
         log = _print_event if once else StructuredLog("backup", topology.cluster).write

@@ -41,7 +41,8 @@ def build_handler(engine: Engine, allows_test_retention: bool) -> grpc.GenericRp
         except (msgspec.MsgspecError, UnicodeDecodeError) as problem:
             return pb.RetainReply(refused=f"the order cannot be read: {problem}")
         if not allows_test_retention and (problem_text := _refuse_outside_tests(order)):
-            return pb.RetainReply(refused=f"{problem_text} needs `[limits] test_retention = true`")
+            needs = "needs nodes that were started with `[limits] test_retention = true`"
+            return pb.RetainReply(refused=f"{problem_text} {needs}")
         answer = await engine.submit(order_command(order))
         if isinstance(answer, Refusal):
             return pb.RetainReply(refused=answer.message)
