@@ -293,7 +293,7 @@ def compare_with_entries(
             if command.acquirer and _has_no_record_of_its_own(storage, command, record):
                 continue
             if needs_archive(horizon, command, has_original=False) and (
-                record is None or (record.original_key and record.receipt.index > at)
+                record is None or (command.original_key and record.receipt.index > at)
             ):
                 continue  # it was refused here, or its record has been deleted
             logged.add(key)

@@ -77,15 +77,17 @@ def apply_order(storage: LedgerStorage, command: Command, index: int, stamp_ms: 
     An order that cannot be read changes nothing, and gets no response code.
     """
     horizon, order = read_horizon(storage), None
+    rows: list[tuple[str, bytes]] = []
     with suppress(msgspec.MsgspecError, ValueError, OverflowError):
         asked = decode_order(command.memo)
         if asked.days:
             horizon = horizon.advance(asked.days, asked.horizon, asked.calendar, stamp_ms)
+            rows = [(HORIZON_KEY, tables.encode(horizon))]  # its start may not fit into 64 bits
         order = asked
     removed = 0
     if order is not None:
-        if order.days:
-            storage.put(Table.HORIZON, [(HORIZON_KEY, tables.encode(horizon))])
+        if rows:
+            storage.put(Table.HORIZON, rows)
         removal = Removal(storage, order.groups, horizon, stamp_ms)
         removed = sum(len(group.records) for group in removal.run())
     code, outcome = "" if order is None else APPROVED, int(Outcome.INTERNAL)

@@ -114,6 +114,13 @@ def test_requests_that_need_an_archived_sale_are_refused_and_leave_nothing(ledge
     assert compare_with_entries(ledger.storage, 0, ledger.log) == []
 
 
+def test_a_refused_refund_leaves_its_key_free_for_a_sale(ledger):
+    refund = ledger.command(CREDIT, Type.REFUND, of=archived_sale(ledger).key)
+    ledger.apply(refund)
+    approved(*ledger.apply(replace(ledger.command(CREDIT, Type.SALE), key=refund.key)))
+    assert compare_with_entries(ledger.storage, 0, ledger.log) == []
+
+
 def test_no_later_check_turns_an_archived_retry_into_a_definite_refusal(ledger):
     sale = archived_sale(ledger)
     admit = with_offered_check("b", ["POINT"], lambda commands: list(map(ledger.admit, commands)))
@@ -223,6 +230,7 @@ def test_a_payment_with_too_many_refunds_for_one_request_stays(ledger, monkeypat
         '{"days": 35, "horizon": 20260231}',
         '{"days": 35, "calendar": [1, 0, 1]}',
         '{"days": 35, "calendar": [19700101, 0, 1]}',
+        '{"days": 35, "horizon": 19690101, "calendar": [19700101, 0, 1000000000000000000]}',
         '{"groups": [[{"\\u0000": ""}]]}',
     ],
 )
