@@ -13,7 +13,7 @@ from deploy.backup import BackupError, ObjectDamaged, layout
 from deploy.backup.keys import Decryptor, Encryptor
 from deploy.backup.layout import Catalogue
 from deploy.backup.repository import Repository
-from node.ledger.horizon import Horizon, add_days
+from node.ledger.horizon import Horizon, round_up_to_date
 from node.storage import export
 
 FORMAT: Final = 1
@@ -154,13 +154,13 @@ class Archive:
         lost = {date: count for date, count in lost.items() if count > 0}
         missing, before = known.missing + sum(lost.values()), known.incomplete_before
         if lost:
-            before = max(before, add_days(max(lost), 1))
+            before = max(before, round_up_to_date(max(lost) + 1))
         if (unexplained := horizon.removed - sum(counts.values())) > missing:
             missing, before = unexplained, max(before, horizon.date)
         if missing > max(known.missing, accepted):
             raise ObjectDamaged(
                 f"the archive in {self.url} lacks {missing:,} records from before {before}: "
-                "objects were lost, or another service archives to another target"
+                "it is not mounted, objects were lost, or a service archives to another target"
             )
         self._put_catalogue(
             msgspec.structs.replace(

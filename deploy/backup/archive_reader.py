@@ -46,6 +46,19 @@ class ArchiveReader:
             )
         return found
 
+    def require_all_deleted(self) -> None:
+        """Raise `ObjectDamaged` if the ledger is known to have deleted more than was stored."""
+        catalogue = self.catalogue
+        expected = catalogue.removed - catalogue.missing
+        # The catalogue may count too few, so only a listing can show a shortfall.
+        if expected > sum(catalogue.records.values()) and (
+            (lacking := expected - sum(map(self._archive.count, self._archive.dates()))) > 0
+        ):
+            raise ObjectDamaged(
+                f"{self._archive.url} lacks {lacking:,} records that the ledger has deleted: "
+                "a service may have archived them to another target"
+            )
+
     def require_complete(self, date: int) -> None:
         """Raise `BackupError` unless the archive has every deleted record of a date."""
         url, catalogue = self._archive.url, self.catalogue
@@ -56,6 +69,7 @@ class ArchiveReader:
                 f"{url} lacks {catalogue.missing:,} records from before "
                 f"{catalogue.incomplete_before}, which may be of {date}"
             )
+        self.require_all_deleted()
 
     def find(self, key: str, keys: Decryptor) -> list[Row]:
         """Return a key's record and those of its approved follow-ups, or [] if it is not here."""

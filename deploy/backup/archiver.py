@@ -16,6 +16,7 @@ from coordinator.runtime.clocks import wall_ms
 from deploy.backup import BackupError
 from deploy.backup.archive import Archive, Row
 from deploy.backup.keys import Encryptor
+from deploy.backup.layout import LABEL
 from deploy.backup.metrics import ArchiveMetrics
 from deploy.backup.repository import Repository
 from deploy.backup.scratch import OldRows, scratch_database
@@ -24,7 +25,7 @@ from deploy.backup.source import ClusterSource, NodeError
 from deploy.state import STATE
 from deploy.topology import Endpoint, Retention
 from node.ledger.commands import RETENTION_FORMAT
-from node.ledger.horizon import Horizon, add_days
+from node.ledger.horizon import Horizon, add_days, round_up_to_date
 from node.ledger.retention import Order, is_follow_up
 from node.ledger.retention_plan import Step, copy_old_rows, plan
 from node.ledger.tables import Table, business_date_of, decode_closing, decode_record
@@ -130,11 +131,11 @@ class Archiver:
 
     def _claim_archive(self, horizon: Horizon) -> None:
         """Raise `BackupError` unless the target holds this ledger's whole archive."""
-        if not horizon.removed:  # later, a target without a label is not mounted
-            self._repository.create(self._cluster)
-        if (owner := self._repository.label().cluster) != self._cluster:
+        has_label = self._repository.target.get(LABEL) is not None
+        if has_label and (owner := self._repository.label().cluster) != self._cluster:
             raise BackupError(f"{self._archive.url} holds backups of {owner}, not {self._cluster}")
         self._archive.claim(self._source.lineage[0], horizon, self._accepted)
+        self._repository.create(self._cluster)  # last: the target may be an empty mount point
 
     def _advance(self, date: int, goal: int) -> None:
         """Archive up to `date`, then up to `goal` a few dates at a time to bound the copy."""
@@ -145,7 +146,7 @@ class Archiver:
                 self.metrics.set_kept(kept)
                 return
             dates = min(dates + 1, _DATES_AT_ONCE) if self._rows_read < _FEW_ROWS else 1
-            date = min(goal, add_days(self._next_date, dates))
+            date = min(goal, add_days(round_up_to_date(self._next_date), dates))
 
     def _archive_before(self, date: int, goal: int) -> Counter[str]:
         """Archive and delete what a horizon at `date` allows. Returns what stays, by reason."""

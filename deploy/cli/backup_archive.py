@@ -65,6 +65,10 @@ def list_dates(target: str, instance_credentials: bool, as_json: bool) -> None:
             stored, keys = sum(each.records for each in objects), sorted({o.keys for o in objects})
             dates.append({"date": day, "objects": len(objects), "records": stored, "keys": keys})
             lines.append(f"{day}  records: {stored:,}  keys: {' '.join(keys)}")
+        try:
+            reader.require_all_deleted()
+        except ObjectDamaged as problem:
+            problems.append(str(problem))
     found = reader.catalogue
     lines.append(f"horizon: {found.horizon or 'none'}; deleted from the ledger: {found.removed:,}")
     lines += [f"still in the ledger: {count:,} ({why})" for why, count in found.kept.items()]

@@ -7,6 +7,7 @@ request may be the retry of an archived payment, so it is never executed.
 from __future__ import annotations
 
 import datetime
+from contextlib import suppress
 from typing import Annotated, Final
 
 import msgspec
@@ -24,6 +25,7 @@ DAYS_MIN: Final = 35
 DAYS_MAX: Final = 36_500
 
 _DAY_MS: Final = 86_400_000
+_LAST_DATE: Final = 99991231
 
 
 class Calendar(msgspec.Struct, frozen=True, array_like=True):
@@ -49,6 +51,14 @@ def add_days(date: int, days: int) -> int:
     """Add days to a date in the form YYYYMMDD. Raises `ValueError`, `OverflowError`."""
     later = _parse(date) + datetime.timedelta(days)
     return later.year * 10_000 + later.month * 100 + later.day
+
+
+def round_up_to_date(number: int) -> int:
+    """Return the first date from YYYYMMDD on. A tombstone's key can have any eight digits."""
+    for each in range(number, _LAST_DATE):
+        with suppress(ValueError):
+            return add_days(each, 0)
+    return _LAST_DATE
 
 
 def _parse(date: int) -> datetime.date:

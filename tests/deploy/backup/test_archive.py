@@ -16,6 +16,7 @@ from deploy.backup import BackupError, archiver, scratch
 from deploy.backup.archive import Archive, ArchiveObject
 from deploy.backup.archive_reader import ArchiveReader
 from deploy.backup.archiver import Archiver
+from deploy.backup.layout import LABEL
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.hosts.archive import topology_toml
 from deploy.operations.alarms import alarms
@@ -162,6 +163,19 @@ def test_a_first_pass_takes_a_few_dates_at_a_time_and_later_ones_take_one(cluste
     assert metric("kessai_retention_kept_records", {"reason": OPEN}) == 1
 
 
+@pytest.mark.parametrize("date", ["00000000", "20250231", "20259999"])
+def test_a_tombstone_whose_date_does_not_exist_is_archived_like_any_other(cluster, date):
+    key = f"T1.{date}.000001.0200"
+    approved(cluster.do(CREDIT, Type.REVERSAL, of=key))
+    cluster.age()
+    cluster.archiver().run_once()
+    assert not cluster.keys()
+    assert cluster.read("find", key).exit_code == 0
+    cluster.stored()[0].unlink()
+    cluster.archiver(accepted=1).run_once()
+    assert cluster.read("find", key).exit_code == 2
+
+
 def fail(*arguments):
     raise BackupError("no space left")
 
@@ -300,6 +314,43 @@ def test_lost_objects_stop_retention_until_the_loss_is_accepted(
     cluster.archiver().run_once()
     assert [cluster.read("find", key).exit_code for key in sales[:3]] == [2, 2 * intact, 0]
     assert harness.command("verify")[0] == 0
+
+
+def test_an_archive_that_lacks_what_another_service_deleted_denies_no_payment(cluster, harness):
+    cluster.trade()
+    elsewhere = approved(cluster.do(CREDIT, Type.SALE, terminal="T2", date=DATE)).key
+    approved(cluster.do(0, Type.CLOSE, terminal="T2"))
+    cluster.wait(37)
+    read_range = cluster.read_range
+
+    async def delete_before_the_copy(table, *arguments):
+        if table is Table.RECORD and not cluster.horizon.removed:
+            cluster.order(groups=(cluster.group(elsewhere),))
+        return await read_range(table, *arguments)
+
+    cluster.read_range = delete_before_the_copy
+    cluster.archiver().run_once()
+    assert not cluster.keys()
+    assert cluster.read("find", elsewhere).exit_code == 2
+    assert cluster.read("export", str(DATE)).exit_code == 1
+    assert cluster.read("list").exit_code == 1
+    cluster.archiver(accepted=1).run_once()
+    assert cluster.read("export", str(DATE), "--partial").exit_code == 0
+
+
+@pytest.mark.parametrize("is_copied", [True, False])
+def test_retention_continues_in_a_new_target_that_holds_no_backup(cluster, harness, is_copied):
+    cluster.age()
+    cluster.archiver().run_once()
+    (harness.folder / LABEL).unlink()
+    if not is_copied:
+        lose_everything(cluster.stored()[0])
+        with pytest.raises(BackupError, match="lacks 3 records"):
+            cluster.archiver().run_once()
+        assert not list(harness.folder.iterdir()), "it may be a mount point without its disk"
+    cluster.trade()
+    cluster.wait(36)
+    assert cluster.archiver(accepted=0 if is_copied else 3).run_once().removed == 6
 
 
 def test_another_ledger_of_the_same_name_may_use_the_archive_only_if_it_was_restored(
