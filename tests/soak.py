@@ -1,8 +1,8 @@
 """Run the long tests: those marked `soak`, simulations, and property tests of the protocol.
 
-Simulations run both with and without acquirers. By default, alternates between these kinds with
-random seeds until the time limit, and stops at the first failure. `--ci` and `--all` run a fixed
-list to its end. Each failure is printed with the command that reproduces it.
+Simulations run plain, with acquirers and with retention. By default, alternates between these kinds
+with random seeds until the time limit, and stops at the first failure. `--ci` and `--all` run a
+fixed list to its end. Each failure is printed with the command that reproduces it.
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ from typing import Final, NamedTuple
 PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest", "-n", "2", "--dist", "loadfile")
 _PASSED: Final = re.compile(r"(\d+) passed")
-_RUNS_PER_JOB: Final = 40
-_ACQUIRER_RUNS_PER_JOB: Final = 20
 
 FIXED_SEED: Final = 1
 
@@ -45,13 +43,10 @@ class Job(NamedTuple):
     runs: int = 0
 
 
-def simulations(first: int, *, acquirers: bool = False) -> Iterator[Job]:
-    """Yield simulator jobs for consecutive seeds from `first`, with or without acquirers."""
-    label, runs = "simulation runs", _RUNS_PER_JOB
-    sim = [sys.executable, str(PROJECT / "kessai.py"), "sim"]
-    if acquirers:
-        label, runs = "simulation runs with acquirers", _ACQUIRER_RUNS_PER_JOB
-        sim.append("--acquirers")
+def simulations(first: int, runs: int, *options: str) -> Iterator[Job]:
+    """Yield simulator jobs of `runs` consecutive seeds each, from `first`."""
+    label = " ".join(("simulation runs", *(f"with {each.lstrip('-')}" for each in options)))
+    sim = [sys.executable, str(PROJECT / "kessai.py"), "sim", *options]
     for seed in itertools.count(first, runs):
         yield Job(label, (*sim, "--seeds", str(runs), "--from", str(seed)), runs)
 
@@ -65,7 +60,12 @@ def property_tests(first: int) -> Iterator[Job]:
 
 def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
     """Return an endless series of jobs for each kind of randomised test."""
-    return simulations(first), simulations(first, acquirers=True), property_tests(first)
+    return (
+        simulations(first, 40),
+        simulations(first, 20, "--acquirers"),
+        simulations(first, 10, "--retention"),
+        property_tests(first),
+    )
 
 
 def long_tests(seed: int, *paths: str) -> Job:

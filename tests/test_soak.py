@@ -39,10 +39,10 @@ def test_ci_soak_jobs_are_deterministic_and_name_existing_test_paths():
     assert [path for path in CI_PATHS if not (PROJECT / path).exists()] == []
 
 
-def test_fixed_and_random_soak_runs_simulate_with_and_without_acquirers():
-    for jobs in (fixed_jobs(CI_PATHS), itertools.islice(random_jobs(minutes=60), 4)):
-        simulations = [each.command for each in jobs if "sim" in each.command]
-        assert ["--acquirers" in command for command in simulations] == [False, True]
+def test_fixed_and_random_soak_runs_simulate_plain_with_acquirers_and_with_retention():
+    for jobs in (fixed_jobs(CI_PATHS), itertools.islice(random_jobs(minutes=60), 5)):
+        options = [each.command[3] for each in jobs if "sim" in each.command]
+        assert options == ["--seeds", "--acquirers", "--retention"]
 
 
 @pytest.mark.parametrize(("step", "status"), [("check", 1), ("test", 1), ("soak", 1), ("", 0)])

@@ -23,7 +23,8 @@ _ATTEMPTS: Final = 3
 class Verification(msgspec.Struct):
     """What was read, the ledger that resulted, and the time up to which it is complete.
 
-    `archived` counts the different records in the archive, if one was read.
+    `archived` counts the different records in the archive, if one was read. `archive_lacks`
+    counts those whose loss an operator has accepted.
     """
 
     snapshots: int = 0
@@ -34,6 +35,7 @@ class Verification(msgspec.Struct):
     until_ms: int = 0
     problems: list[str] = []
     archived: int | None = None
+    archive_lacks: int = 0
 
 
 class Verifier:
@@ -59,7 +61,9 @@ class Verifier:
         if with_archive and (self._removed or archive.exists()):
             self._report("reading every object of the archive")
             try:
-                self._result.archived = ArchiveReader(archive).verify(
+                reader = ArchiveReader(archive)
+                self._result.archive_lacks = reader.catalogue.missing
+                self._result.archived = reader.verify(
                     self._keys, folder, self._removed, self._add_problem
                 )
             except ObjectDamaged as problem:

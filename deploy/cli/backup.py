@@ -332,6 +332,8 @@ def verify(
         lines = ["This target holds no backup."]
     if found.archived is not None:
         lines.append(f"OK: the archive holds {found.archived:,} records")
+    if found.archive_lacks:
+        lines.append(f"It lacks {found.archive_lacks:,} more, whose loss was accepted.")
     lines = [f"FAILED: {problem}" for problem in found.problems] or lines
     print_result(as_json, {"ok": not found.problems, **msgspec.structs.asdict(found)}, *lines)
     raise SystemExit(1 if found.problems else 0)

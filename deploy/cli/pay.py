@@ -311,10 +311,8 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
         print_json(result, answer, cause)
     if not isinstance(answer, pb.InquireReply):
         click.echo(f"Error: {result.result}: {result.code} {result.detail}".rstrip(), err=True)
-        for line in format_cause(cause):
+        for line in [_archive_advice(key)] if outcome.is_archived else format_cause(cause):
             click.echo(line, err=True)
-        if outcome.is_archived:
-            click.echo(_archive_advice(key), err=True)
         sys.exit(_EXIT[result.result])
     if not as_json:
         print_inquiry(key, answer)

@@ -313,7 +313,8 @@ def test_lost_objects_stop_retention_until_the_loss_is_accepted(
     assert cluster.archiver(accepted=lost).run_once().removed == 9
     cluster.archiver().run_once()
     assert [cluster.read("find", key).exit_code for key in sales[:3]] == [2, 2 * intact, 0]
-    assert harness.command("verify")[0] == 0
+    status, result = harness.command("verify")
+    assert (status, result["archive_lacks"]) == (0, lost)
 
 
 def test_an_archive_that_lacks_what_another_service_deleted_denies_no_payment(cluster, harness):
