@@ -112,7 +112,7 @@ class Retention(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     OMIT_IF_DEFAULT: ClassVar = ("records_per_s", "test_calendar")
 
     days: Annotated[int, msgspec.Meta(ge=1, le=DAYS_MAX)]
-    records_per_s: Annotated[int, msgspec.Meta(ge=1)] = 1500
+    records_per_s: Annotated[int, msgspec.Meta(ge=1)] = 1000
     test_calendar: tuple[int, ...] = ()
 
     @property

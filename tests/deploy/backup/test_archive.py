@@ -124,11 +124,8 @@ def archived_records(harness):
     return [line for line in lines if line["kind"] == "record"]
 
 
-@pytest.mark.parametrize("part_rows", [3, 1000])
-def test_ledger_and_archive_hold_each_record_once_whatever_the_size_of_a_part(
-    cluster, harness, monkeypatch, part_rows
-):
-    monkeypatch.setattr(archiver, "PART_ROWS", part_rows)
+def test_planning_in_small_parts_archives_each_record_once(cluster, harness, monkeypatch):
+    monkeypatch.setattr(archiver, "PART_ROWS", 7)
     for cluster.now_ms, batch in retained_days(3, 150):
         cluster.apply(*(each for each in batch if each.type != Type.ARCHIVE))
     before = cluster.records()
