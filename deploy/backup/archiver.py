@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import Counter, defaultdict
@@ -27,7 +28,7 @@ from deploy.topology import Endpoint, Retention
 from node.ledger.commands import RETENTION_FORMAT
 from node.ledger.horizon import Horizon, add_days, round_up_to_date
 from node.ledger.retention import Order, is_follow_up
-from node.ledger.retention_plan import Step, copy_old_rows, plan
+from node.ledger.retention_plan import ORDER_ROWS, Step, copy_old_rows, plan
 from node.ledger.tables import Table, business_date_of, decode_closing, decode_record
 from node.storage.export import closing_fields, record_fields
 
@@ -45,6 +46,27 @@ _READ_SPEED: Final = 20
 _DATES_AT_ONCE: Final = 8
 _FEW_ROWS: Final = 1_000_000
 """After a copy of fewer rows, the next one takes more dates, up to `_DATES_AT_ONCE`."""
+_YIELD_FACTOR: Final = 10
+_SLOWDOWN_MAX: Final = 5
+
+
+class DeletionPace:
+    """Slows deletion down while the cluster is busy, so that payments keep its capacity.
+
+    An order that takes longer than the fastest one so far has queued behind payments. The pause
+    after it grows by `_YIELD_FACTOR` times that delay, up to `_SLOWDOWN_MAX` times its length.
+    """
+
+    def __init__(self, records_per_s: int) -> None:
+        self._records_per_s = records_per_s
+        self._fastest_s = math.inf
+
+    def weigh(self, records: int, took_s: float) -> float:
+        """Return as how many records an order counts against the rate limit."""
+        if 2 * records >= ORDER_ROWS:  # a small order is faster for another reason
+            self._fastest_s = min(self._fastest_s, took_s)
+        yielded = _YIELD_FACTOR * max(0.0, took_s - self._fastest_s) * self._records_per_s
+        return min(records + yielded, _SLOWDOWN_MAX * records)
 
 
 class Archiver:
@@ -76,6 +98,7 @@ class Archiver:
         self._log = log
         self._scratch = scratch or STATE / "runs"
         self._accepted = accepted
+        self._pace = DeletionPace(retention.records_per_s)
         self._stop = threading.Event()
         self._source = ClusterSource({})
         self._interval_s = max(self._calendar.day_ms / 1000 / _PASSES_PER_DATE, _RETRY_S)
@@ -206,9 +229,10 @@ class Archiver:
 
     def _delete(self, step: Step) -> int:
         """Have the ledger delete archived rows, and return how many records it did delete."""
+        started = time.monotonic()
         removed: int = self._call(lambda: self._source.retain(Order(groups=step.groups))).removed
         self.metrics.deleted.inc(removed)
-        self._pause(len(step.records))
+        self._pause(self._pace.weigh(len(step.records), time.monotonic() - started))
         return removed
 
     def _note_date(self, horizon: int = 0) -> None:

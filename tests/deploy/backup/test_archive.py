@@ -207,6 +207,14 @@ def test_clocks_that_disagree_stop_retention(cluster, monkeypatch, skew_days):
     assert not list(cluster.storage.scan(Table.HORIZON))
 
 
+def test_deletion_yields_to_a_busy_cluster_but_never_stops():
+    pace = archiver.DeletionPace(1000)
+    assert pace.weigh(100, 0.05) == pace.weigh(100, 0.02) == 100
+    assert pace.weigh(1, 0.001) == 1
+    assert pace.weigh(100, 0.03) == pytest.approx(200)
+    assert pace.weigh(100, 60) == 500
+
+
 def test_a_deletion_is_repeated_after_a_failover(cluster):
     cluster.age()
     failures = [StorageDown("no leader")] * 2

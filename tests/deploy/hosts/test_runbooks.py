@@ -202,6 +202,15 @@ def test_network_runbook_reads_the_status_and_events(book):
     assert "serving" in book.inline("kessai events")
 
 
+@covers("long-absence")
+def test_absence_runbook_reads_the_events_and_audits_a_node_that_has_caught_up(book, lab):
+    lab.halt("a2")
+    lab.shell(f"{PAY}; ./kessai up")
+    lab.await_healthy()
+    assert "set-change" in book.inline("kessai events")
+    assert "all 6 agree" in book.inline("kessai audit")
+
+
 @covers("acquirer-down")
 def test_acquirer_runbook_reads_the_status_and_events(book):
     assert "leads epoch" in book.inline("kessai status")

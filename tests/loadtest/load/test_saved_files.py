@@ -326,7 +326,9 @@ def test_validate_command_names_the_error_in_an_invalid_file(write, text, name, 
 def test_drill_gets_a_warning_if_its_steps_outlast_its_timeout(write, command):
     text = "title = 't' / method = [{ do = 'hold', for_s = '6m' }]"
     assert "raise longest_s" in kessai(*command, write(text, "d.toml")).stderr
-    assert not kessai(*command, write(f"longest_s = 400 / {text}", "d.toml")).stderr
+    enough = kessai(*command, write(f"longest_s = 400 / {text}", "d.toml"))
+    assert enough.exit_code == 0
+    assert "raise longest_s" not in enough.stderr
 
 
 def test_drill_show_prints_a_cp932_file(write):
