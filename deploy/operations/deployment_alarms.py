@@ -86,7 +86,7 @@ def _reference_node(cluster: ClusterStatus) -> NodeStatus | None:
 
 
 def host_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield alarms for low disk space, rejected peers, bad config files backups and retention."""
+    """Yield alarms for low disk space, rejected peers, bad config files, backups, retention."""
     nodes = {name: each for name, each in cluster.statuses.items() if each}
     for name, node in nodes.items():
         if is_disk_low(cluster.topology, node) and not node.disk_full:
