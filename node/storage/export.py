@@ -52,6 +52,7 @@ import msgspec
 from node.ledger.commands import Type, decode_batch
 from node.ledger.forward import AccountForward, Forward, PeriodForward, decode_forward
 from node.ledger.horizon import decode_horizon
+from node.ledger.sums import period_of
 from node.ledger.tables import (
     Account,
     Closing,
@@ -217,9 +218,8 @@ def _entry_object(entry: Entry) -> dict[str, object]:
 def record_fields(record: Record) -> dict[str, object]:
     """Convert a ledger record to its export object, which has all that the record holds."""
     receipt = record.receipt
-    # What an advice takes back is booked where the original was.
-    booked = terminal_of(record.original_key if record.type == Type.ADVICE else receipt.key)
-    closing = closing_key(booked, record.service, record.close_number)
+    booked, service, close_number = period_of(record)
+    closing = closing_key(booked, service, close_number)
     fields = {
         "kind": "record",
         "terminal": terminal_of(receipt.key),
