@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -21,6 +22,7 @@ class EtcdBinary(msgspec.Struct, frozen=True):
 
     path: str
     version: str
+    format: Literal[1] = 1
 
     @classmethod
     def at(cls, path: Path) -> EtcdBinary:

@@ -81,8 +81,15 @@ def test_binary_that_cannot_read_the_data_is_refused_until_the_record_is_deleted
     assert start(binary("3.5.33"))[1] == ""
 
 
-def test_unreadable_record_is_an_error_that_names_it(start, tmp_path):
-    (tmp_path / "etcd.json").write_text("{")
+def test_record_of_format_1_is_read(start, binary, tmp_path):
+    own = binary("3.5.99")
+    (tmp_path / "etcd.json").write_text(f'{{"path": "{own}", "version": "3.5.99", "format": 1}}')
+    assert start() == (own, "")
+
+
+@pytest.mark.parametrize("content", ["{", '{"path": "etcd", "version": "3.5.99", "format": 2}'])
+def test_unreadable_record_is_an_error_that_names_it(start, tmp_path, content):
+    (tmp_path / "etcd.json").write_text(content)
     with pytest.raises(ClusterError, match=r"etcd\.json"):
         start()
 
