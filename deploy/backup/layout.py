@@ -136,7 +136,7 @@ class Manifest(msgspec.Struct, frozen=True):
     """A snapshot's size before and after compression, and the SHA-256 of each stored part.
 
     It holds every payment up to `complete_ms`, and is `verified` if the service checked its
-    content before storing this record. Release 0.2.0 writes neither field, and ignores both.
+    content before storing this record. Release 9fc186a writes neither field, and ignores both.
     """
 
     size_bytes: int

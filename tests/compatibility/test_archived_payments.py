@@ -1,4 +1,4 @@
-"""Each release's terminal against a current node that has archived its payment.
+"""Terminals of the releases without retention, against a node that has archived their payment.
 
 It needs the repository's history.
 """
@@ -129,7 +129,7 @@ def node(tmp_path):
         yield topology.nodes[0]
 
 
-@pytest.mark.parametrize("commit", releases.RELEASES)
+@pytest.mark.parametrize("commit", [releases.FIRST, "a6be0eb", "9fc186a", "e60fadf"])
 def test_release_neither_repeats_nor_denies_an_archived_payment(commit, node, tmp_path):
     old = Release(commit, tmp_path / commit, node.terminals)
     assert old.kessai(*SALE).returncode == 0

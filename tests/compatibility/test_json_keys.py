@@ -1,6 +1,11 @@
-"""JSON output keeps the keys of every release."""
+"""JSON output keeps the keys of every release.
+
+With `KESSAI_JSON_KEYS=FILE`, the test also writes the current keys to that file, for a new release.
+"""
 
 import json
+import os
+from pathlib import Path
 
 from coordinator.records import EventRecord
 from deploy.cli import view
@@ -18,7 +23,7 @@ from tests.loadtest.bench.test_bench import comparison
 from tests.loadtest.conftest import cli_harness, fake_api  # noqa: F401
 
 KEYED_BY_NAME = ("status .nodes", ".rounds")
-DATA_AS_KEYS = ("files", "pairs", "refused_why", "rules", "totals", "unknown_resolved")
+DATA_AS_KEYS = ("exempt", "files", "pairs", "refused_why", "rules", "totals", "unknown_resolved")
 
 
 def key_paths(value, path):
@@ -60,6 +65,8 @@ def test_json_output_keeps_every_released_key(cli_harness, tmp_path):  # noqa: F
     current = {
         path for name, text in output.items() for path in key_paths(json.loads(text), f"{name} ")
     }
+    if target := os.environ.get("KESSAI_JSON_KEYS"):
+        Path(target).write_text("".join(f"{path}\n" for path in sorted(current)), "utf-8")
     for release in RELEASES:
         lost = lines(release, "json-keys.txt") - lines(release, "removed.txt") - current
         assert not lost, "\n".join([release, *sorted(lost)])

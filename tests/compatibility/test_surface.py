@@ -4,6 +4,7 @@ import inspect
 import re
 import subprocess
 import sys
+import tomllib
 from dataclasses import dataclass
 from types import ModuleType
 
@@ -66,6 +67,11 @@ def breaks(released, current):
 def test_public_interface_of_each_release_is_still_supported(release, current):
     broken = breaks(lines(release, "surface.txt") - lines(release, "removed.txt"), current)
     assert not broken, "\n".join(sorted(broken))
+
+
+def test_the_projects_version_has_a_snapshot():
+    project = tomllib.loads((PROJECT / "pyproject.toml").read_text("utf-8"))["project"]
+    assert project["version"] in RELEASES
 
 
 @pytest.mark.parametrize(

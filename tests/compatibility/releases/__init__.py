@@ -1,5 +1,7 @@
 """Files that each release wrote or shipped. They are never regenerated.
 
+A folder is named after its release's version, or after its commit for the releases before 0.3.0.
+
 surface.txt      the output of tests/compatibility/surface.py
 json-keys.txt    the keys of each command's JSON output
 removed.txt      lines of those two files that no longer hold; docs/upgrading.md gives the reasons

@@ -95,7 +95,7 @@ def stored(harness):
 
 
 def store_unverified(harness, snapshot, edit=None):
-    """Rewrites a snapshot as release 0.2.0 would have stored it."""
+    """Rewrites a snapshot as release 9fc186a would have stored it."""
     repository = harness.repository
     if edit:
         (digest,) = repository.manifest(snapshot).parts
