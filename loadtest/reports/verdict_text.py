@@ -34,6 +34,11 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     if summary.carried:
         return _capacity_sentence(summary.carried, is_sampled=is_sampled)
     gap = f"{verdict.figures.longest_gap_ms / 1000.0 if verdict.figures else 0.0:.2f}"
+    if verdict.figures and verdict.figures.downtime_ongoing:  # it passes only without a threshold
+        return BilingualText(
+            f"Payments stopped for at least {gap} s and did not resume; no threshold limits that.",
+            f"決済は {gap} 秒以上停止し、再開しませんでした。これを制限するしきい値はありません。",
+        )
     return BilingualText(
         f"The longest downtime was {gap} s, with no lost payments, duplicate charges "
         "or unknown outcomes.",

@@ -13,6 +13,8 @@ import pytest
 from loadtest.checkers import Verdict
 from loadtest.client.history import GeneratorSample
 from loadtest.drills import record
+from loadtest.drills.drill import Thresholds
+from loadtest.drills.verdict import compute_verdict
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling
@@ -131,3 +133,13 @@ def test_junit_gives_the_reason_of_an_inconclusive_drill_and_no_missed_threshold
     error = ElementTree.fromstring(xml).find(".//error")
     assert error.get("message") == "a busy generator"
     assert "threshold" not in error.text
+
+
+@pytest.mark.parametrize("is_ongoing", [True, False])
+def test_pass_without_a_threshold_does_not_hide_that_payments_never_resumed(evidence, is_ongoing):
+    sample = evidence.verdict
+    figures = replace(sample.figures, downtime_ongoing=is_ongoing)
+    verdict = compute_verdict(Thresholds(), figures, sample.course, sample.findings)
+    sentence = build(replace(evidence, verdict=verdict)).sentence
+    assert verdict.ruling is Ruling.PASS
+    assert ("at least 1.20 s and did not resume" in sentence.en) is is_ongoing
