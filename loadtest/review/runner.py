@@ -39,7 +39,7 @@ def run_on_cluster(store: ReviewStore, display: ProgressReporter, job: Job) -> D
     """Run a review job's drill on a temporary cluster, and store its records, log and report."""
     folder = store.folder
     policy = store.plan.operator_policy(job)
-    drill = drill_of(job.batch, job.name, job.topology, store.plan.rate, policy)
+    drill = drill_of(job.batch, job.name, job.topology, store.plan.rate, policy, job.seed)
     drill = replace(drill, settled=store.plan.settled)
     options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command(), fitted=True)
     with (folder / "review.log").open("a", encoding="utf-8", buffering=1) as log:

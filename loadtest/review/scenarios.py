@@ -38,6 +38,7 @@ _BASELINE_S: Final = 1.5
 _RECOVERY_TIMEOUT_S: Final = 90.0
 _PATRONI_FAILOVER_S: Final = 60.0
 _DEGRADED_S: Final = 5.0  # payments never stop, so nothing else would keep the fault in place
+_PHASE_STEP: Final = 0.618  # its multiples spread evenly over a cycle, however many there are
 _CAPACITY_RATE: Final = 2000.0  # requests/s
 _CAPACITY_LATENCY_S: Final = 0.75
 
@@ -234,12 +235,17 @@ def drill_of(
     topology: Topology,
     rate: float,
     policy: OperatorPolicy = OperatorPolicy.FAIL_OVER,
+    seed: int = 1,
 ) -> Drill:
     """Build a drill that runs the given failure or load scenarios in turn on one cluster.
 
-    It has no downtime threshold.
+    It has no downtime threshold. Each `seed` starts at another point of an asynchronous standby's
+    replication cycle, because that point decides how much a forced failover loses.
     """
-    steps: list[Step | Fault] = [] if batch[0] is STEADY else [Steady(_BASELINE_S)]
+    lag_s = max(site.batch_every_ms for site in topology.sites) / 1000
+    delay_s = lag_s * ((seed - 1) * _PHASE_STEP % 1)
+    steps: list[Step | Fault] = [Hold(delay_s)] if delay_s else []
+    steps += [] if batch[0] is STEADY else [Steady(_BASELINE_S)]
     for scenario in batch:
         steps += _scenario_steps(
             scenario, _failover_timeout_s(topology), policy, last=scenario is batch[-1]
@@ -253,7 +259,7 @@ def drill_of(
         load=Load(rate, _capacity_terminals(topology)) if CAPACITY in batch else Load(rate),
         topology=name,
         on=Kind.NETNS,
-        longest_s=300.0 * len(batch) + topology.operators.decide_s,
+        longest_s=300.0 * len(batch) + topology.operators.decide_s + delay_s,
         name="review",
     )
 

@@ -14,8 +14,9 @@ from deploy.local.open import Kind
 from deploy.topology import DEFAULT, FOLDER, TopologyError, find
 from loadtest.cli.review import MAX_NODES, parse_counts
 from loadtest.drills import drill
+from loadtest.drills.steps import Hold
 from loadtest.review.plan import Plan, ReviewError
-from loadtest.review.scenarios import SCENARIOS, SWITCH, batches, drill_of
+from loadtest.review.scenarios import SCENARIOS, SITE, SWITCH, batches, drill_of
 from tests.loadtest.review.results import completed, plan_of
 
 
@@ -118,3 +119,13 @@ def test_an_external_etcd_is_refused_before_any_run():
     own = replace(find("renewed-3node"), etcd=(), external_etcd=ExternalEtcd(("127.0.0.1:2379",)))
     with pytest.raises(ReviewError, match="starts its own etcd"):
         Plan({"own": own}, design="own").with_topologies([], None)
+
+
+def test_repeated_runs_lose_the_site_at_different_points_of_the_standbys_lag():
+    def delays_s(name):
+        drills = (drill_of([SITE], name, find(name), 50, seed=seed) for seed in (1, 2, 3))
+        return [sum(s.for_s for s in each.steps if isinstance(s, Hold)) for each in drills]
+
+    first, second, third = sorted(delays_s("legacy-2node"))
+    assert min(second - first, third - second, first + 5 - third) > 1
+    assert len(set(delays_s("renewed-3node"))) == 1
