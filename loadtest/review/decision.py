@@ -111,20 +111,20 @@ def _judge_targets(
         found["availability"] = _judge_availability(system, estimate, targets.availability_percent)
     if targets.p99_ms is not None:
         p99_ms = system.p99_ms.greatest if system.p99_ms else None
-        found["p99"] = _compare(None if _was_busy(system) else p99_ms, targets.p99_ms)
+        found["p99"] = _compare(None if _is_distorted(system) else p99_ms, targets.p99_ms)
     return found
 
 
 def _downtime_s(system: System, name: str, response_s: float) -> float | None:
     """Return the time until every service worked again, with the centre's operator response.
 
-    It is infinite if that needed a repair, and None if a busy machine may have distorted it.
+    It is infinite if that needed a repair, and None if its measurement may be distorted.
     """
     outcome = system.failures[name]
     is_restored = outcome.recovered and outcome.services == len(OFFERED)
     if outcome.ended_by is DowntimeEnd.REPAIR or not is_restored:
         return math.inf
-    if _was_busy(system):
+    if _is_distorted(system):
         return None
     downtime_s = outcome.downtime_ms.greatest / 1000
     if outcome.ended_by is DowntimeEnd.OPERATORS:
@@ -141,7 +141,8 @@ def _lost_s(system: System, name: str, rate: float) -> float | None:
         return math.inf  # the loss grows with the standby's outage, which has no limit
     if outcome.lost.greatest or outcome.forced:  # a run may fall early in the standby's lag
         lag_s = max(site.batch_every_ms for site in system.topology.sites) / 1000
-        return max(outcome.lost.greatest / rate, lag_s)
+        lowest = min((run.actual_rate for run in system.runs if run.was_reduced), default=rate)
+        return max(outcome.lost.greatest / lowest, lag_s)
     return 0.0 if outcome.ledgers_checked and not is_loss_untested(system, name) else None
 
 
@@ -155,9 +156,9 @@ def _judge_availability(system: System, estimate: Estimate, percent: float) -> T
     return TargetStatus.MET if applicable <= system.failures.keys() else TargetStatus.NOT_MEASURED
 
 
-def _was_busy(system: System) -> bool:
-    """Whether other programs may have distorted any of a system's timings."""
-    return any(run.observations and run.was_busy for run in system.runs)
+def _is_distorted(system: System) -> bool:
+    """Whether other programs or a reduced load may have distorted any of a system's timings."""
+    return any(run.was_reduced or (run.observations and run.was_busy) for run in system.runs)
 
 
 def _compare(figure: float | None, limit: float) -> TargetStatus:

@@ -96,6 +96,8 @@ def conditions(review: Review) -> list[str]:
 def _one_figure_cell(system: System, name: str) -> Cell:
     """Build a failure's cell with only its downtime, or its loss if the operator had to choose."""
     cell, outcome = tables.failure_cell(system, name), system.failures.get(name)
+    if outcome and outcome.worst_runs < outcome.runs:  # one figure cannot stand for all runs
+        return cell
     if outcome and outcome.waiting and outcome.waiting.ended_by is DowntimeEnd.REPAIR:
         return Cell(text("stops_or_loses", words.median_and_extent(outcome.lost)), cell.source)
     is_plain = outcome is None or (outcome.ended_by is DowntimeEnd.ITSELF and outcome.safe)

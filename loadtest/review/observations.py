@@ -149,6 +149,11 @@ class Run(msgspec.Struct, frozen=True):
         return (self.busy_share or 0.0) > MAX_IDLE_SHARE
 
     @property
+    def was_reduced(self) -> bool:
+        """Whether this run has results, but at less than the planned load."""
+        return bool(self.observations) and 0 < self.actual_rate < self.rate
+
+    @property
     def is_starved(self) -> bool:
         """Whether this run is incomplete, and the machine was too busy or slow for it."""
         is_short_of_cpu = self.was_busy or self.limited_by in (Limit.GENERATOR, Limit.MACHINE)

@@ -63,7 +63,8 @@ class Outcome:
     """One failure on one topology. A value without a spread is the worst of all runs.
 
     If the operator `forced` a failover, `waiting` is the outcome of waiting for the repair instead.
-    `etcd_leader_hit` has an item for each run that recorded where etcd's leader was.
+    `etcd_leader_hit` has an item for each run that recorded where etcd's leader was. `worst_runs`
+    counts the runs that ended as `ended_by` says, and `site_failovers` those with a site failover.
     """
 
     runs: int
@@ -81,15 +82,18 @@ class Outcome:
     waiting: Outcome | None = None
     added_latency_ms: Spread | None = None
     etcd_leader_hit: tuple[bool, ...] = ()
+    worst_runs: int = 0
+    site_failovers: int = 0
 
     @classmethod
     def of(cls, impacts: Sequence[Impact], waiting: Sequence[Impact] = ()) -> Outcome:
         """Aggregate one failure scenario's downtime and losses over its repeated runs."""
         at_acquirers = [each.acquirers for each in impacts if each.acquirers is not UNSET]
+        ended_by = max((each.ended_by for each in impacts), key=_SEVERITY.index)
         return cls(
             runs=len(impacts),
             downtime_ms=Spread.of([each.downtime_ms for each in impacts]),
-            ended_by=max((each.ended_by for each in impacts), key=_SEVERITY.index),
+            ended_by=ended_by,
             lost=Spread.of([each.lost for each in impacts]),
             duplicates=max(each.duplicates for each in impacts),
             services=min(each.services for each in impacts),
@@ -102,6 +106,8 @@ class Outcome:
             waiting=cls.of(waiting) if waiting else None,
             added_latency_ms=Spread.of_known(each.added_latency_ms for each in impacts),
             etcd_leader_hit=tuple(hit for e in impacts if (hit := e.etcd_leader_hit) is not None),
+            worst_runs=sum(each.ended_by is ended_by for each in impacts),
+            site_failovers=sum(each.site_failover for each in impacts),
         )
 
     @property
@@ -195,6 +201,7 @@ class Benefit(enum.StrEnum):
     NO_LOSS = "no_loss"
     NO_OUTAGE = "no_outage"
     NO_OPERATOR = "no_operator"
+    WITHIN_LIMITS = "within_limits"
     NO_SITE_FAILOVER = "no_site_failover"
     FASTER = "faster"
     FASTER_ONCE = "faster_once"
@@ -332,6 +339,8 @@ def _advantage(one: Outcome, other: Outcome) -> Benefit:
         return Benefit.NOTHING
     if other.failed_check and not one.failed_check:
         return Benefit.NO_OUTAGE
+    if one.is_within_limits and not other.is_within_limits:
+        return Benefit.WITHIN_LIMITS
     if other.site_failover and not one.site_failover:
         return Benefit.NO_SITE_FAILOVER
     if one.downtime_ms.greatest + NOISE_MS >= other.downtime_ms.least:

@@ -66,10 +66,15 @@ def median_and_extent(spread: Spread) -> str:
     return f"{spread.median:,.0f}{extent(spread)}"
 
 
+def _in_runs(what: BilingualText, count: int, outcome: Outcome) -> BilingualText:
+    """Add in how many of a failure's runs something happened, unless it did in all."""
+    return text("in_some_runs", what, count, outcome.runs) if count < outcome.runs else what
+
+
 def downtime(outcome: Outcome) -> BilingualText:
     """Format a failure's median downtime, or say that it lasted until the repair."""
     if outcome.ended_by in _OPEN_ENDED:
-        return text(_OPEN_ENDED[outcome.ended_by])
+        return _in_runs(text(_OPEN_ENDED[outcome.ended_by]), outcome.worst_runs, outcome)
     return same(seconds(outcome.downtime_ms.median))
 
 
@@ -83,7 +88,8 @@ def assumed(system: System, name: str) -> Iterator[BilingualText]:
     outcome, topology = system.failures[name], system.topology
     path = recovery_path(topology, SCENARIOS[name].faults, OperatorPolicy.FAIL_OVER)
     if outcome.ended_by is DowntimeEnd.OPERATORS:
-        yield text("assumed_response", topology.operators.decide_s)
+        response = text("assumed_response", topology.operators.decide_s)
+        yield _in_runs(response, outcome.worst_runs, outcome)
     elif outcome.ended_by is DowntimeEnd.REPAIR and path is RecoveryPath.REPAIR:
         yield text("no_network_failover")
     elif outcome.ended_by is DowntimeEnd.ITSELF and (hits := outcome.etcd_leader_hit):
@@ -105,9 +111,10 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
     if outcome.ended_by in _OPEN_ENDED:
         return
     if outcome.ended_by is DowntimeEnd.OPERATORS:
-        yield text("forced_failover" if outcome.forced else "manual_failover")
+        failover = text("forced_failover" if outcome.forced else "manual_failover")
+        yield _in_runs(failover, outcome.worst_runs, outcome)
     elif outcome.site_failover:
-        yield text("site_failover")
+        yield _in_runs(text("site_failover"), outcome.site_failovers, outcome)
     yield from limited_services(outcome)
     if outcome.ended_by is DowntimeEnd.ITSELF and not outcome.is_within_limits:
         if (added := outcome.added_latency_ms) and added.greatest > MAX_ADDED_LATENCY_MS:
@@ -258,7 +265,7 @@ def caveats(review: Review) -> Iterator[BilingualText]:
         yield text("chosen_scenarios", ", ".join(review.chosen_scenarios))
     if failed := sum(bool(run.problem) for run in review.runs):
         yield text("failed_runs", failed)
-    if reduced := [run for run in review.runs if run.observations and run.actual_rate < run.rate]:
+    if reduced := [run for run in review.runs if run.was_reduced]:
         names = ", ".join(dict.fromkeys(run.name for run in reduced))
         yield text("reduced", len(reduced), names, min(run.actual_rate for run in reduced))
     for system in review.systems.values():

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from deploy.inputs import schema
 from deploy.inputs.values import InputError
 from loadtest.availability.assumptions import Prices, Targets, load_assumptions
-from loadtest.review import overview
+from loadtest.review import markdown, overview
 from loadtest.review.decision import decide
 from loadtest.review.summary import summarise
 from tests.loadtest.review.results import (
@@ -183,3 +183,20 @@ def test_bad_target_or_price_is_refused_with_its_cause(tmp_path, text, cause):
 @given(st.integers(0, 10**15), st.sampled_from(["{}", "{:,}", "¥{:,}", "{:,}円"]))
 def test_price_is_read_in_any_usual_spelling(yen, spelling):
     assert schema.convert({"site": spelling.format(yen)}, Prices).site == yen
+
+
+def test_readme_does_not_present_one_forced_run_as_the_outcome_of_all():
+    runs = with_result("site", FORCED)
+    waited = next(each for each in runs if each.name == DESIGN and each.waits)
+    waited.observations["site"] = OUTAGE
+    cell = str(markdown._one_figure_cell(summarise(PLAN, runs).systems[DESIGN], "site"))
+    assert "assumed operator time in 1 of 2 runs" in cell
+    assert "forced failover in 1 of 2 runs" in cell
+
+
+def test_run_at_a_reduced_load_meets_no_target_of_time_and_does_not_shorten_a_loss():
+    runs = with_result("site", replace(IMPACT, lost=100))
+    targets = replace(TARGETS, rpo_s=3)
+    assert {statuses(runs, targets=targets)[key] for key in ("rto", "rpo", "p99")} == {"met"}
+    found = statuses([replace(each, actual_rate=25) for each in runs], targets=targets)
+    assert (found["rto"], found["rpo"], found["p99"]) == ("not_measured", "missed", "not_measured")

@@ -38,6 +38,8 @@ SLOW = replace(IMPACT, downtime_ms=700)
         ([SLOW], [IMPACT], Benefit.SLOWER_ONCE),
         ([replace(FORCED, lost=0)], [OUTAGE], Benefit.FASTER),
         ([FORCED], [OUTAGE], Benefit.WORSE),
+        ([SLOW] * 2, [replace(IMPACT, added_latency_ms=3000)] * 2, Benefit.WITHIN_LIMITS),
+        ([replace(IMPACT, added_latency_ms=3000)] * 2, [SLOW] * 2, Benefit.WORSE),
     ],
 )
 def test_design_change_benefit_is_classified_from_failure_outcomes_with_and_without_it(
@@ -50,6 +52,21 @@ def test_design_change_benefit_is_classified_from_failure_outcomes_with_and_with
 def test_downtime_text_is_a_range_for_repeated_runs_and_until_repair_for_an_outage():
     assert describe(Outcome.of([IMPACT, SLOW])).en == "0.40 s (0.10–0.70), 0 lost"
     assert describe(OUTAGE).en == "until repair, 0 lost"
+
+
+@pytest.mark.parametrize(
+    ("odd", "what"),
+    [
+        (OUTAGE, "until repair"),
+        (FORCED, "forced failover"),
+        (replace(IMPACT, site_failover=True), "site failover"),
+    ],
+)
+def test_outcome_that_only_some_runs_had_says_how_many(odd, what):
+    mixed = describe(Outcome.of([IMPACT, odd, IMPACT]))
+    assert f"{what} in 1 of 3 runs" in mixed.en
+    assert "3 回中 1 回" in mixed.ja
+    assert "runs" not in describe(Outcome.of([odd] * 3)).en
 
 
 def test_review_is_inconclusive_with_no_data_or_only_failed_runs():
