@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Container, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -123,6 +124,8 @@ def find(name: str) -> Topology:
     A name such as `legacy-2node+acquirers` adds the standard test acquirers.
     """
     for path in (FOLDER / f"{name}.toml", Path(os.path.expanduser(name))):
+        if path.parent == FOLDER and os.path.isfile(path):
+            return _load_built_in(path, path.stat().st_mtime_ns)
         if os.path.exists(path):
             return load(path)
     if base := name.removesuffix(WITH_ACQUIRERS) if name.endswith(WITH_ACQUIRERS) else "":
@@ -132,6 +135,12 @@ def find(name: str) -> Topology:
     known = sorted(each.stem for each in FOLDER.glob("*.toml"))
     hint = did_you_mean(name, known) or f" ({', '.join(known)})"
     raise TopologyError(f"{name}: cannot be read: No such file or built-in topology{hint}")
+
+
+@cache
+def _load_built_in(path: Path, modified_ns: int) -> Topology:
+    """Load a built-in topology once per version of its file. Every drill names one."""
+    return load(path)
 
 
 def with_test_acquirers(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -96,8 +97,9 @@ def _checker_description(finding: Finding) -> tuple[BilingualText, BilingualText
     return BilingualText(*checker.question), BilingualText(*checker.how)
 
 
+@cache
 def environment(*folders: Path) -> jinja2.Environment:
-    """Build the Jinja environment for reports, adding the templates in `folders`."""
+    """Return the shared Jinja environment for reports, with the templates in `folders` added."""
     made = jinja2.Environment(
         loader=jinja2.FileSystemLoader([*folders, _TEMPLATES]),
         autoescape=True,
