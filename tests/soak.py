@@ -32,7 +32,10 @@ CI_PATHS: Final = (
     "tests/loadtest/simulator",
     "tests/node",
 )
-"""The soak tests that CI runs. They need no container, no package download and no idle machine."""
+"""CI runs all soak tests in these folders, and elsewhere those marked `soak(ci=True)`.
+
+They need no container and no idle machine.
+"""
 
 
 class Job(NamedTuple):
@@ -76,6 +79,13 @@ def long_tests(seed: int, *paths: str) -> Job:
 def fixed_jobs(paths: Iterable[str]) -> list[Job]:
     """Return one job of each kind, with fixed seeds."""
     return [*map(next, _seeded_jobs(FIXED_SEED)), long_tests(FIXED_SEED, *paths)]
+
+
+def ci_jobs() -> list[Job]:
+    """Return the jobs that CI runs."""
+    selection = ("-m", "soak(ci=True)", *(f"--ignore={path}" for path in CI_PATHS))
+    marked = Job("long tests", (*_PYTEST, *selection, f"--hypothesis-seed={FIXED_SEED}"))
+    return [*fixed_jobs(CI_PATHS), marked]
 
 
 def random_jobs(minutes: float) -> Iterator[Job]:
@@ -132,7 +142,7 @@ def main() -> int:
     mode.add_argument("--all", action="store_true", help="run every soak test once")
     options = parser.parse_args()
     if options.ci or options.all:
-        return run_jobs(fixed_jobs(CI_PATHS if options.ci else ("tests",)), stop_at_failure=False)
+        return run_jobs(ci_jobs() if options.ci else fixed_jobs(("tests",)), stop_at_failure=False)
     return run_jobs(random_jobs(options.minutes), stop_at_failure=True)
 
 

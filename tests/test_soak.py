@@ -1,13 +1,14 @@
 """The soak runner reports failures, and CI acts on them."""
 
 import itertools
+import re
 import shutil
 import subprocess
 import sys
 
 import pytest
 
-from tests.soak import CI_PATHS, PROJECT, Job, fixed_jobs, random_jobs, run_jobs
+from tests.soak import CI_PATHS, PROJECT, Job, ci_jobs, fixed_jobs, random_jobs, run_jobs
 
 
 def job(code):
@@ -35,8 +36,26 @@ def test_soak_run_prints_each_failure_with_the_command_to_reproduce_it(stop, fai
 
 
 def test_ci_soak_jobs_are_deterministic_and_name_existing_test_paths():
-    assert fixed_jobs(CI_PATHS) == fixed_jobs(CI_PATHS)
+    assert ci_jobs() == ci_jobs()
     assert [path for path in CI_PATHS if not (PROJECT / path).exists()] == []
+
+
+def test_ci_runs_each_soak_test_that_is_in_its_paths_or_marked_for_it_once(tmp_path):
+    tests = "".join(
+        f"@pytest.mark.{mark}\ndef test_{name}(): pass\n"
+        for name, mark in (("marked", "soak(ci=True)"), ("plain", "soak"))
+    )
+    for path in CI_PATHS:
+        (tmp_path / path).mkdir(parents=True)
+    (tmp_path / CI_PATHS[0] / "test_inside.py").write_text(f"import pytest\n{tests}")
+    (tmp_path / "tests/test_outside.py").write_text(f"import pytest\n{tests}")
+    output = "".join(
+        subprocess.check_output([*each.command, "--collect-only", "-q"], cwd=tmp_path, text=True)
+        for each in ci_jobs()
+        if each.label == "long tests"
+    )
+    found = re.findall(r"^tests/\S*test_(\w+)\.py::test_(\w+)$", output, re.MULTILINE)
+    assert found == [("inside", "marked"), ("inside", "plain"), ("outside", "marked")]
 
 
 def test_fixed_and_random_soak_runs_simulate_plain_with_acquirers_and_with_retention():
