@@ -5,6 +5,7 @@ Hypothesis deadlines are disabled, because the machine may be busy.
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 from collections.abc import Generator, Iterator
@@ -32,6 +33,16 @@ settings.register_profile("patient", deadline=None)
 settings.load_profile("patient")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one worker at a time import a test module, so that only the first one compiles it."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
+
+
 def pytest_collection_finish() -> None:
     """Exclude the imported modules and collected tests from later garbage collections."""
     gc.freeze()
@@ -48,10 +59,18 @@ def pytest_runtestloop() -> Generator[None, object, object]:
 
 
 @pytest.fixture(scope="session")
-def shared_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    """A three-member etcd."""
+def session_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    """The processes behind `shared_etcd`."""
     with EtcdCluster(tmp_path_factory.mktemp("etcd")) as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def shared_etcd(session_etcd: EtcdCluster) -> Iterator[EtcdCluster]:
+    """A three-member etcd. It is frozen between test modules, because its heartbeats cost CPU."""
+    session_etcd.heal()
+    yield session_etcd
+    session_etcd.freeze()
 
 
 @pytest.fixture

@@ -65,6 +65,11 @@ class EtcdCluster:
         assert self._programs[index].signal(signal.SIGSTOP)
         until(lambda: _is_stopped(self._programs[index].pid()))
 
+    def freeze(self) -> None:
+        """Suspend every running member until `heal`."""
+        for program in self._programs:
+            program.signal(signal.SIGSTOP)
+
     def resume(self, index: int) -> None:
         self._programs[index].signal(signal.SIGCONT)
 

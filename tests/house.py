@@ -88,9 +88,17 @@ def within(name: str, packages: tuple[str, ...]) -> bool:
     return any(name == each or name.startswith(f"{each}.") for each in packages)
 
 
+def statements(tree: ast.AST) -> Iterator[ast.AST]:
+    """Yield the statements at every depth. Unlike `ast.walk`, this visits no expressions."""
+    for field in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for node in getattr(tree, field, ()):
+            yield node
+            yield from statements(node)
+
+
 def imports(path: Path) -> Iterator[tuple[int, str]]:
     """Yield every imported name with its line number, including nested imports."""
-    for node in ast.walk(parsed(path)):
+    for node in statements(parsed(path)):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name
@@ -99,6 +107,7 @@ def imports(path: Path) -> Iterator[tuple[int, str]]:
                 yield node.lineno, f"{node.module}.{alias.name}"
 
 
+@cache
 def pure_modules() -> tuple[str, ...]:
     """Return the modules that the "Pure modules" import contract in pyproject.toml lists."""
     settings: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -124,7 +133,7 @@ def line_limit(tree: ast.Module, lines: int) -> int:
 
 def function_lengths(tree: ast.Module) -> Iterator[tuple[ast.AST, int]]:
     """Yield each function with the number of lines in its body, after the docstring."""
-    for node in ast.walk(tree):
+    for node in statements(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             body = node.body[1:] if ast.get_docstring(node) else node.body
             yield node, node.end_lineno - body[0].lineno + 1 if body else 0
@@ -163,6 +172,15 @@ def test_function_length_includes_nested_functions_but_not_the_docstring() -> No
     source = 'async def outer(\n):\n  """Text."""\n  def inner():\n    pass\n\n  return inner'
     lengths = {each.name: count for each, count in function_lengths(ast.parse(source))}
     assert lengths == {"outer": 4, "inner": 1}
+
+
+def test_statement_scan_enters_every_kind_of_block() -> None:
+    tree = ast.parse(
+        "try:\n  import a\nexcept E:\n  import b\nelse:\n  import c\nfinally:\n  import d\n"
+        "match x:\n  case 1:\n    class C:\n      def f():\n        import e"
+    )
+    found = [each.names[0].name for each in statements(tree) if isinstance(each, ast.Import)]
+    assert found == list("abcde")
 
 
 def test_no_module_has_a_generic_name() -> None:
@@ -237,6 +255,7 @@ def test_no_test_is_skipped() -> None:
     found = [
         f"{location(path, node.lineno)}: {node.attr}"
         for path in sorted((ROOT / "tests").rglob("*.py"))
+        if re.search("|".join(marks), path.read_text())
         for node in ast.walk(parsed(path))
         if isinstance(node, ast.Attribute) and node.attr in marks
     ]

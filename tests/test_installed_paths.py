@@ -16,7 +16,7 @@ import pytest
 
 from coordinator.runtime.installation import install_advice
 from deploy.operations.alarm_types import ALARM_TYPES
-from tests.house import ROOT, module, parsed, sources, within
+from tests.house import ROOT, module, parsed, sources, statements, within
 from tests.test_docs import LINK
 from tests.test_wheel import LEFT_OUT
 
@@ -53,8 +53,8 @@ def checkout_only_strings(tree):
 
     A docstring counts only if it is a command's help.
     """
-    docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
-    for node in ast.walk(tree):
+    docstrings = {node.value for node in statements(tree) if isinstance(node, ast.Expr)}
+    for node in statements(tree):
         decorators = map(ast.unparse, getattr(node, "decorator_list", ()))
         if any(re.match(r"[\w.]*(command|group)\(", each) for each in decorators):
             docstrings.discard(getattr(node.body[0], "value", None))

@@ -7,7 +7,9 @@ The leader a1 is killed at 8.0 s, a2 settles from 9.2 s on, and a1 is back at 12
 from __future__ import annotations
 
 import json
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 import msgspec
@@ -65,6 +67,26 @@ _LOG_ENTRIES: Final[tuple[tuple[int, str, str, dict[str, int | str]], ...]] = (
 
 def write_sample_drill(folder: Path, drill: Drill = DRILL) -> Path:
     """Write, evaluate and seal the sample drill's evidence, and return its folder."""
+    seal(write_unsealed(folder), drill)
+    return folder
+
+
+def write_unsealed(folder: Path) -> Path:
+    """Write the sample drill's evidence without a verdict, and return its folder."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, content in _unsealed_files().items():
+        (folder / name).write_bytes(content)
+    return folder
+
+
+@cache
+def _unsealed_files() -> dict[str, bytes]:
+    with TemporaryDirectory() as folder:
+        _generate(Path(folder))
+        return {path.name: path.read_bytes() for path in Path(folder).iterdir()}
+
+
+def _generate(folder: Path) -> None:
     generated = generate_evidence(seed=7, terminals=4, actions=200)
     generated.history[:] = [_scale_times(line) for line in generated.history]
     generated.history += [Mark("load began", 0.0), Mark("arrivals stopped", END_MS)]
@@ -74,8 +96,6 @@ def write_sample_drill(folder: Path, drill: Drill = DRILL) -> Path:
         line = {"at_ms": UNIX_AT_ZERO_MS + at_ms, "node": node, "event": kind, "facts": facts}
         with (folder / f"log-{node}.txt").open("a") as file:
             file.write(json.dumps(line) + "\nnot a line of the journal\n")
-    seal(folder, drill)
-    return folder
 
 
 def add_events(folder: Path, *more: AnyEvent) -> None:

@@ -19,7 +19,7 @@ from tests.loadtest.sample_drill import (
     SETTLED_MS,
     add_events,
     seal,
-    write_sample_drill,
+    write_unsealed,
 )
 from tests.loadtest.timed_history import FULL_OF_OTHERS, QUIET, SLOW_LINK
 
@@ -41,7 +41,7 @@ def judge(tmp_path):
     def judge(
         machine, *events, thresholds=DRILL.thresholds, evidence_format=5, until_s=22, change=None
     ):
-        folder = write_sample_drill(tmp_path / "drill")
+        folder = write_unsealed(tmp_path / "drill")
         if change:
             change_histories(folder, change)
         add_events(folder, *events)
@@ -113,7 +113,7 @@ def test_crowding_before_the_last_steady_state_does_not_excuse_a_step(judge):
 
 def test_generator_that_was_late_before_the_first_steady_state_excuses_nothing(tmp_path):
     """Fitting the load to the machine overloads the generator on purpose."""
-    folder = write_sample_drill(tmp_path / "drill")
+    folder = write_unsealed(tmp_path / "drill")
 
     def start_late(line):
         is_early = 0 <= getattr(line, "intended_ms", -1) < 2000
