@@ -200,7 +200,13 @@ def test_documented_new_drill_runs_with_the_new_checker(project: Project, page: 
     assert {found[f"reference_numbers_{each}"] for each in PAGES} == {"pass"}
 
 
-@pytest.mark.parametrize("page", PAGES)
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=() if page == "docs" else pytest.mark.soak(ci=True))
+        for page in PAGES
+    ],
+)
 def test_documented_new_fault_is_injected_and_healed(project: Project, page: str) -> None:
     fault = project.root / "loadtest" / "drills" / "faults" / "flapping.py"
     fault.write_text(printed(page, "A fault", "python"))

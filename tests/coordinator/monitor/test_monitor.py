@@ -139,6 +139,7 @@ def test_coordinator_report_lists_the_probe_result_of_each_node(
     assert seen["b3"] == ("silent", "no connection")
 
 
+@pytest.mark.soak
 def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(
     simulation: AutomaticFailoverCluster,
 ) -> None:
@@ -155,6 +156,7 @@ def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(
     assert simulation.configuration.active_site == "b"
 
 
+@pytest.mark.soak
 def test_coordinator_does_not_count_its_own_pauses_as_site_downtime(
     simulation: AutomaticFailoverCluster,
 ) -> None:

@@ -126,8 +126,9 @@ def test_disk_metrics_are_omitted_without_error_if_the_data_directory_is_missing
     assert list(DiskMetrics(str(tmp_path / "gone")).collect()) == []
 
 
-@pytest.mark.parametrize("secured", [False, True])
-def test_generated_prometheus_config_passes_promtool_and_scrapes_host_services(tmp_path, secured):
+@pytest.fixture(params=[False, True], ids=["plain", "tls"])
+def prometheus_config(request, tmp_path):
+    secured = request.param
     hosts = (
         Host("h1", "", ("a1",), (HostService("x", ("exporter", "--listen=0.0.0.0:9")),)),
         Host("h2", "me@h2", (), (HostService("b", ("backup", "run", "--metrics", "[::]:8")),)),
@@ -135,9 +136,16 @@ def test_generated_prometheus_config_passes_promtool_and_scrapes_host_services(t
     topology = replace(ONE, hosts=hosts, tls=str(tmp_path / 'a "b"') if secured else "off")
     certificates.create(tmp_path / 'a "b"', topology)
     config.write(ONE, tmp_path)
-    file = config.write(topology, tmp_path)[0]
-    subprocess.run([tools.find("promtool"), "check", "config", file], check=True)
-    jobs = yaml.safe_load(file.read_text())["scrape_configs"]
+    return config.write(topology, tmp_path)[0]
+
+
+@pytest.mark.soak(ci=True)
+def test_generated_prometheus_config_passes_promtool(prometheus_config):
+    subprocess.run([tools.find("promtool"), "check", "config", prometheus_config], check=True)
+
+
+def test_generated_prometheus_config_scrapes_host_services(prometheus_config):
+    jobs = yaml.safe_load(prometheus_config.read_text())["scrape_configs"]
     last = [job["static_configs"][-1]["targets"][0] for job in jobs]
     assert last == ["127.0.0.1:7303", "127.0.0.1:7403", "127.0.0.1:9", "h2:8"]
     assert [job["scrape_interval"] for job in jobs] == ["5s", "15s", "15s", "15s"]

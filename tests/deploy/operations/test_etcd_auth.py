@@ -188,6 +188,7 @@ def test_restore_refused_for_existing_etcd_keys_names_their_full_prefix(
         install.LocalNodes(cluster, True, print).check()
 
 
+@pytest.mark.soak(ci=True)
 def test_etcd_client_renews_an_invalidated_token_and_reports_a_wrong_password(topology, tmp_path):
     file, own = tmp_path / "password", Path(topology.certificate("operator"))
     no_rights = str(Path(topology.certificate("watcher")) / CERTIFICATE)

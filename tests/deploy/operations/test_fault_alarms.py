@@ -120,8 +120,8 @@ TABLE = [
 ]
 # fmt: on
 
-QUICK = {"cut between-sites way='to'"}
-"""The simulated rows that are not soak tests."""
+IN_CI = {"cut between-sites way='to'"}
+"""The simulated rows that CI runs."""
 
 BLAMING = {"node-unreachable", "node-halted", "slow-node", "replica-discarded"}
 BLAMING |= {"etcd-member-down", "coordinator-down", "database-server-down"}
@@ -161,7 +161,7 @@ def test_network_runbook_restarts_and_replaces_nothing():
 def cases():
     for row in TABLE:
         for on in row.on:
-            marks = () if on == "simulated" and row.fault in QUICK else pytest.mark.soak
+            marks = pytest.mark.soak(ci=on == "simulated" and row.fault in IN_CI)
             name = re.sub(r"\W+", "-", f"{on} {row.fault} {row.topology}")
             yield pytest.param(row, on, marks=marks, id=name)
 

@@ -30,6 +30,7 @@ def test_assumptions_template_gives_the_same_estimate_as_the_defaults(tmp_path):
     assert inputs(file, "-t", "one-site-3node") == inputs("-t", "one-site-3node")
 
 
+@pytest.mark.soak(ci=True)
 def test_an_estimate_that_omits_most_of_the_year_is_marked_as_unusable(tmp_path):
     """An availability estimate is marked "do not use" if its model leaves out likely states."""
     (file := tmp_path / "ours.toml").write_text('[node]\nper_year = 100\nduration_s = "3d"\n')

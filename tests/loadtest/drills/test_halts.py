@@ -11,7 +11,7 @@ from loadtest.drills.verify import verify
 from loadtest.evidence.events import Healed, Injected, OperatorCommand
 from loadtest.evidence.ruling import Ruling
 from loadtest.simulator.drill import SimLoadGenerator, play_drill
-from tests.loadtest.sample_drill import DRILL, UNIX_AT_ZERO_MS, add_events, seal, write_sample_drill
+from tests.loadtest.sample_drill import DRILL, UNIX_AT_ZERO_MS, add_events, seal, write_unsealed
 
 DAMAGED = "storage failed: stored data is damaged: page 7"
 FULL = "storage failed: the disk is full"
@@ -20,7 +20,7 @@ DISCARDED = "this replica was discarded by a forced failover of the other site"
 
 @pytest.fixture
 def folder(tmp_path):
-    folder = write_sample_drill(tmp_path / "drill")
+    folder = write_unsealed(tmp_path / "drill")
     replicas = json.loads((folder / "replicas.json").read_text())
     replicas["states"] = dict.fromkeys(("a1", "a2", "a3"))
     (folder / "replicas.json").write_text(json.dumps(replicas))
@@ -122,6 +122,7 @@ def test_node_on_a_host_that_logged_nothing_does_not_prevent_a_pass(folder):
     assert judge(folder).ruling is Ruling.PASS
 
 
+@pytest.mark.soak(ci=True)
 def test_simulated_drill_fails_if_a_bystander_halts(tmp_path, monkeypatch):
     close = SimLoadGenerator.close
 

@@ -193,6 +193,7 @@ def test_load_replay_writes_json_junit_and_verifiable_evidence(cli_harness):
     assert ElementTree.parse(junit).getroot().attrib.items() >= {("tests", "1"), ("errors", "1")}
 
 
+@pytest.mark.soak(ci=True)
 def test_passing_load_test_names_a_cause_only_on_request(cli_harness):
     options = ("--terminals", "50", "--duration", "1.5")
     quiet, asked = (cli_harness.run("load", *options, *more) for more in ((), ("--explain",)))

@@ -230,6 +230,7 @@ def test_terminal_pool_passes_its_history_to_a_writer_that_is_not_a_file(plan):
     assert not Path(plan.history).exists()
 
 
+@pytest.mark.soak(ci=True)
 def test_pause_of_the_terminals_is_recorded_and_not_booked_as_network(plan, tmp_path):
     listener = Listener()
     with Generator(plan, tmp_path, listener) as running:
@@ -257,6 +258,7 @@ def test_load_generator_fails_if_its_terminals_are_killed(plan, tmp_path):
             running.wait()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("only_locust", [True, False])
 def test_terminals_end_when_the_load_generator_is_killed(plan, tmp_path, only_locust):
     listener = Listener()

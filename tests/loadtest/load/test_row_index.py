@@ -136,6 +136,7 @@ def test_file_clock_follows_the_speed_within_the_files_times(tmp_path, times, sp
     assert [clock.label(at_s) for at_s in (0, 5, 15, 100)] == labels
 
 
+@pytest.mark.soak(ci=True)
 def test_load_names_rows_in_its_outputs_and_in_a_report_without_the_file(cli_harness):
     home = cli_harness.home
     rows = [("12:00:00", 5, "<img src=x>", "[red]店"), ("12:00:30", 6, "B", "T2")]

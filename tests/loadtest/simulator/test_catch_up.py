@@ -49,6 +49,7 @@ def snapshots_until_in_sync(cluster, name):
     return len(events(cluster, name, "installing"))
 
 
+@pytest.mark.soak
 def test_M6_slow_download_under_load_needs_one_snapshot(monkeypatch):
     monkeypatch.setattr(sim_node, "_TRANSFER_S", (6, 6))
     monkeypatch.setattr(sim_node, "_FETCH_S", 60)
@@ -110,6 +111,7 @@ def test_M6_dead_receiver_takes_at_most_half_of_a_nearly_full_disk():
         assert not alarm_codes(cluster)
 
 
+@pytest.mark.soak
 def test_M6_prunes_that_were_queued_before_a_snapshot_was_reused_respect_its_hold():
     with running(log_keep_entries=100, log_keep_absent_s=0) as (cluster, leader, follower):
         store = cluster.world.nodes[leader].running.store

@@ -28,7 +28,7 @@ from node.storage.faults import DiskFault
         pytest.param("handover", marks=pytest.mark.soak),
         pytest.param("disk-lost", marks=pytest.mark.soak),
         pytest.param("site-switch", marks=pytest.mark.soak),
-        "site-loss",
+        pytest.param("site-loss", marks=pytest.mark.soak),
         pytest.param("site-pause", marks=pytest.mark.soak),
         pytest.param("intersite-cut", marks=pytest.mark.soak),
         pytest.param("switch-down", marks=pytest.mark.soak),

@@ -110,9 +110,8 @@ def without_standby(leader, followers):
     return [leader, *followers], dict.fromkeys(["b1", "b2"], FaultKind.CRASH)
 
 
-@pytest.mark.parametrize(
-    "mutant", ["evicts-or-admits", pytest.param("last-follower-evicted", marks=soak)]
-)
+@soak
+@pytest.mark.parametrize("mutant", ["evicts-or-admits", "last-follower-evicted"])
 def test_L2_check_detects_a_membership_rule_that_stops_a_sufficient_set(run_round, mutant):
     def run():
         if mutant == "evicts-or-admits":

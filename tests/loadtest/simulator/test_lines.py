@@ -122,6 +122,7 @@ def test_H3_slow_leader_first_waits_for_the_payments_that_cannot_be_repeated():
     assert not any(counts["orphans_given_up"] for counts in run.links.values())
 
 
+@pytest.mark.soak
 def test_H3_slow_leader_hands_over_although_its_payments_outlast_the_wait():
     acquirer = AcquirerSetup(
         msgspec.structs.replace(CARDS, timeout_ms=5_000),

@@ -64,12 +64,14 @@ def plan_with_slow_follower() -> Plan:
     return Plan(1, "slow follower", setup, (slow,))
 
 
+@pytest.mark.soak
 def test_S7_liveness_check_waits_for_a_node_on_probation() -> None:
     result = run.run_plan(plan_with_slow_follower())
     assert result.violation is None
     assert result.virtual_ms > result.plan.setup.safety_ms + detector.PROBATION_MS[0]
 
 
+@pytest.mark.soak
 def test_S7_liveness_check_fails_if_probation_never_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(detector, "PROBATION_MS", (float("inf"),) * 2)
     violation = run.run_plan(plan_with_slow_follower()).violation

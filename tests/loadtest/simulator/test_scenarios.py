@@ -40,7 +40,7 @@ SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, id=profile_of(seed).name, marks=pytest.mark.soak if seed > 1 else ())
+        pytest.param(seed, id=profile_of(seed).name, marks=pytest.mark.soak if seed else ())
         for seed in range(len(PROFILES))
     ],
 )
@@ -197,7 +197,8 @@ def events_of(observed: list[Observation], *kinds: EventKind) -> list[SimEvent]:
     return [each for each in observed if isinstance(each, SimEvent) and each.kind in kinds]
 
 
-@pytest.mark.parametrize("seed", [3, pytest.param(5, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [3, 5])
 def test_T2_leader_is_not_replaced_when_all_processes_are_cpu_starved(seed: int) -> None:
     observed = run_with_cpu_starvation(seed)
     assert len(events_of(observed, EventKind.PAUSE)) > 9 * 10  # nine processes

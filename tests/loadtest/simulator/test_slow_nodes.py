@@ -147,6 +147,7 @@ def test_H3_leader_with_slow_disk_is_replaced_within_3_s(topology, rate, fsync_m
         assert ("slow-node", run.first) in [(a.kind, a.about) for a in alarms(run.cluster.view())]
 
 
+@soak
 def test_H3_cpu_starved_leader_is_replaced_and_latency_recovers():
     with running() as run:
         run.inject(FaultKind.BUSY, [run.first], 150)
@@ -155,7 +156,8 @@ def test_H3_cpu_starved_leader_is_replaced_and_latency_recovers():
         assert any("waits for a CPU" in each for each in run.events("handover"))
 
 
-@pytest.mark.parametrize("topology", [ONE_SITE, pytest.param(TWO_PER_SITE, marks=soak)])
+@soak
+@pytest.mark.parametrize("topology", [ONE_SITE, TWO_PER_SITE])
 @pytest.mark.parametrize(("kind", "magnitude"), [(FaultKind.LOSSY, 0.15), (FaultKind.LAGGING, 40)])
 def test_H3_leader_with_bad_link_is_replaced_and_latency_recovers(topology, kind, magnitude):
     with running(topology) as run:
@@ -194,6 +196,7 @@ def test_H3_equal_packet_loss_on_all_nodes_causes_no_handover(loss):
         assert run.events("handover") == []
 
 
+@soak
 def test_H3_single_disk_stall_causes_no_handover():
     """Occasional 1.2 s disk stalls neither mark the leader as slow nor cause a leader change."""
     with running() as run:
@@ -224,7 +227,8 @@ def test_H3_slow_node_detection_is_off_when_slow_node_ms_is_0():
         assert (run.leader_changes, run.slow_causes()) == (0, {})
 
 
-@pytest.mark.parametrize("how", ["handover", pytest.param("crash", marks=soak)])
+@soak
+@pytest.mark.parametrize("how", ["handover", "crash"])
 def test_H3_leadership_does_not_return_to_a_slow_node(how):
     with running(TWO_SITES, 10) as run:
         run.slow_disk(run.first, 40)
@@ -343,6 +347,7 @@ def test_S7_slow_follower_in_every_quorum_is_evicted_until_it_recovers():
         assert sum("completed: evict" in each for each in run.events("set-change")) == 1
 
 
+@soak
 def test_S7_probation_does_not_pass_during_a_backup():
     with running(TWO_PER_SITE, 5, copies_min=1) as run:
         run.slow_disk("b1", 100)
@@ -381,6 +386,7 @@ def test_S8_standby_behind_a_congested_link_is_evicted_until_the_link_recovers(t
         assert not any(peer.late or peer.held_out for peer in run.standby_peers())
 
 
+@soak
 def test_S8_standby_with_slow_disks_is_not_readmitted_in_a_loop():
     with running(TWO_PER_SITE, 1) as run:
         for node in ("b1", "b2"):
