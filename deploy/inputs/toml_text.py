@@ -18,16 +18,18 @@ MAX_DEPTH: Final = 16
 takes quadratic time on the second."""
 
 # Closing quotes are optional so that the scan is linear. `tomllib` reports the missing ones.
+# `(?>(?:...)*)` stands for `(?:...)*+`, which matches wrongly in Debian 12's Python 3.11.2.
 _TOKEN: Final = re.compile(
     r"""
       (?P<comment> [#＃] [^\n]* )
     | (?P<string>
-          "{3} (?: [^"\\] | \\[\s\S] | "(?!"") )*+ "{0,5}
-        | '{3} (?: [^'] | '(?!'') )*+ '{0,5}
-        | " (?: [^"\\\n] | \\. )*+ "?
+          "{3} (?>(?: [^"\\] | \\[\s\S] | "(?!"") )*) "{0,5}
+        | '{3} (?>(?: [^'] | '(?!'') )*) '{0,5}
+        | " (?>(?: [^"\\\n] | \\. )*) "?
         | ' [^'\n]* '? )
-    | (?P<long> [“”＂]{3} (?P<long_text> (?: (?![“”＂]{3}) [\s\S] )*+ ) (?P<long_end> .{3} )? )
-    | (?P<double> [“”＂] (?P<double_text> (?: [^“”＂"\\\n] | \\. )*+ ) (?P<double_end> [“”＂"] )? )
+    | (?P<long> [“”＂]{3} (?P<long_text> (?>(?: (?![“”＂]{3}) [\s\S] )*) ) (?P<long_end> .{3} )? )
+    | (?P<double> [“”＂] (?P<double_text> (?>(?: [^“”＂"\\\n] | \\. )*) )
+        (?P<double_end> [“”＂"] )? )
     | (?P<single> [‘’＇] (?P<single_text> [^‘’＇'\n]* ) (?P<single_end> [‘’＇'] )? )
     | (?P<syntax> [^#＃"'“”＂‘’＇]+ )
     """,
