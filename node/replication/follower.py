@@ -96,6 +96,9 @@ def handle_append(state: State, leader: str, append: Append) -> None:
     """
     log = state.log
     promise_is_new = state.promised > state.writes_promised
+    if append.prev_index < log.base_index and append.prev_epoch > log.at(log.base_index).epoch:
+        # That entry has left memory, but epochs never fall along a log.
+        raise _log_conflict_error(state, f"disagrees at committed index {append.prev_index}")
     if append.prev_index > log.last_index or append.prev_index < log.base_index:
         # Below what memory holds everything is committed here: meet at the own commit index.
         hint = log.last_index if append.prev_index > log.last_index else state.commit

@@ -20,7 +20,7 @@ from node.replication.interface import (
     ReadRefused,
     Received,
 )
-from node.replication.log import Entry
+from node.replication.log import Entry, Log
 from node.replication.messages import (
     Ack,
     Append,
@@ -142,6 +142,18 @@ def test_M2_non_member_halts_on_conflicting_committed_entry() -> None:
     solo = ReplicaHarness(chain(3, 3), promised=3, applied=2, configuration=without)
     solo.receive(A2, append(5, after=chain(4, 4)[1]))
     assert solo.replica.role.role == "halted"
+
+
+@pytest.mark.parametrize(("leaders_epoch", "halts"), [(3, False), (4, True)])
+def test_M2_non_member_halts_on_a_conflict_before_the_entries_in_memory(
+    leaders_epoch: int, halts: bool
+) -> None:
+    """It does not wait until a leader with a shorter log has reached its first entry."""
+    without = Configuration("cluster", "a", {"a": frozenset({A2, A3})}, 2)
+    solo = ReplicaHarness(chain(3, 3, 3), promised=3, applied=3, configuration=without)
+    solo.state.log = Log(solo.state.log.last)
+    solo.receive(A2, append(5, after=chain(leaders_epoch)[0]))
+    assert (solo.replica.role.role == "halted") == halts
 
 
 def test_M2_leader_that_sends_corrupt_entries_is_replaced(
