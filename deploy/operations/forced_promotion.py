@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from coordinator import site_switch
-from coordinator.configuration import ReplicaId, SwitchRefused
+from coordinator.configuration import Configuration, ReplicaId, SwitchRefused
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore
 from coordinator.runtime.atomic_files import (
     open_atomically,
@@ -148,11 +148,13 @@ async def promote(
     off: bool,
     stamp: Callable[[], EventStamp],
     report: Callable[[str], None] = lambda line: None,
+    keep_index: int = 0,
 ) -> PromotionResult:
     """Force site `to` to become the active site, even if it lacks committed log entries.
 
     `sites` maps nodes to sites. `off` means that an operator confirmed the old site is powered off;
-    without it, failed fencing raises `NotFenced`. Also raises `SwitchRefused`, `EtcdRequestError`.
+    without it, failed fencing raises `NotFenced`. The operator has agreed to lose only the entries
+    after `keep_index`. Also raises `SwitchRefused`, `EtcdRequestError`.
     """
 
     async def promote_at(epoch: int) -> PromotionResult:
@@ -174,6 +176,12 @@ async def promote(
             )
         disks = {ReplicaId(each.node, each.disk) for each in found.nodes if each.site == old}
         chosen, after = plan_promotion(configuration, to, fencing, disks)
+        if chosen.index < keep_index:
+            raise SwitchRefused(
+                f"site {to} was at index {keep_index} in the preview, but the replicas that answer "
+                f"now have only {chosen.index}: site {old} stays active, no data was discarded. "
+                f"Check the nodes of site {to}, and run the command again"
+            )
         safe = "fenced" if fenced else f"confirmed to be off by {by}"
         donors = (
             LossSource(node, reply.disk_id, chosen.shared_with(reply))
@@ -243,14 +251,14 @@ class Promotion:
         check_site(self.topology, self.to)
         configuration = check_loss(cluster_status.read(self.topology).configuration, self.to)
         old = configuration.active_site
-        lost_entries = self._preview(old)
+        keep_index, lost_entries = self._preview(configuration)
         if warning := reference_warning(configuration, lost_entries):
             self.report(warning)
         question = "This data will be lost permanently. Type the name of the site that takes over"
         if not self.confirmed(question, self.to):
             raise SwitchRefused(f"not confirmed: site {old} stays active, no data was discarded")
         try:
-            done = self._promote(off=False)
+            done = self._promote(keep_index, off=False)
         except NotFenced as problem:
             self.report(problem.reason)
             question = f"Is everything in site {old} switched off? Type its name"
@@ -258,10 +266,10 @@ class Promotion:
                 raise SwitchRefused(
                     f"not confirmed that site {old} is off: it stays active, no data was discarded"
                 ) from problem
-            done = self._promote(off=True)
+            done = self._promote(keep_index, off=True)
         return replace(done, lost=self._report_loss(done))
 
-    def _promote(self, *, off: bool) -> PromotionResult:
+    def _promote(self, keep_index: int, *, off: bool) -> PromotionResult:
         """Block writes at the old site, and make the standby site the active one in etcd."""
         topology = self.topology
         sites = {node.name: site.name for site in topology.sites for node in site.nodes}
@@ -277,6 +285,7 @@ class Promotion:
                 off=off,
                 stamp=new_event_stamp,
                 report=self.report,
+                keep_index=keep_index,
             ),
         )
 
@@ -295,14 +304,21 @@ class Promotion:
         )
         return {name: each for name, each in zip(endpoints, answers, strict=True) if each}
 
-    def _preview(self, old: str) -> int:
+    def _preview(self, configuration: Configuration) -> tuple[int, int]:
         """Print the payments that a forced failover would lose, as far as the old site responds.
 
-        Returns the number of log entries, or 0 if it is unknown.
+        Returns the index up to which nothing is lost, and the number of log entries after it, which
+        is 0 if it is unknown.
         """
+        old = configuration.active_site
         statuses = cluster_status.poll_nodes(self.topology.control_endpoints, 1.0)
         old_nodes = [each for each in statuses.values() if each and each.site == old]
-        new_nodes = [each for each in statuses.values() if each and each.site == self.to]
+        new_nodes = [
+            each
+            for each in statuses.values()
+            if each and each.site == self.to
+            if ReplicaId(each.node, each.disk_id) not in configuration.given_up
+        ]
         if not new_nodes:
             raise SwitchRefused(f"no replica of site {self.to} answers: start its nodes first")
         commit_index = max(each.commit_index for each in new_nodes)
@@ -318,12 +334,12 @@ class Promotion:
                         f"site {old} is still serving: whatever it settles until it is "
                         f"fenced will be lost too, and is in the final list"
                     )
-                return donor.commit_index - commit_index
+                return commit_index, donor.commit_index - commit_index
         self.report(
             f"site {old} is unreachable: what site {self.to} lacks cannot be listed. Site "
             f"{self.to} is at index {commit_index}; the commit index of site {old} is unknown"
         )
-        return 0
+        return commit_index, 0
 
     def _report_loss(self, done: PromotionResult) -> LossReport | None:
         """Write the final loss report from the most complete reachable replica of the old site.

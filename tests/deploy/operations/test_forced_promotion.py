@@ -106,6 +106,24 @@ def test_forced_promotion_previews_the_loss_confirms_fences_and_promotes(
         assert found.leader is None
 
 
+def test_forced_promotion_loses_no_more_of_the_standbys_log_than_its_preview_showed(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
+    """The replicas that answer the fence may have less than those that answered the preview."""
+    with two_sites(etcd, node, standby=()) as two:
+        for name in ("b1", "b2", "b3"):
+            two.nodes[name].fenced = fence(name, index=39)
+        with pytest.raises(SwitchRefused, match=r"index 40 in the preview.* only 39"):
+            promote(two, ScriptedOperator("b"), tmp_path)
+        found = two.written()
+        assert found.configuration.active_site == "a"
+        assert found.leader is None  # the key was given back
+
+        for name in ("b1", "b2", "b3"):
+            two.nodes[name].says.commit_index = 39
+        assert promote(two, ScriptedOperator("b"), tmp_path).to_site == "b"
+
+
 def test_forced_site_promotion_retries_after_a_concurrent_leader_election(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
