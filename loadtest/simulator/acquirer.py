@@ -216,8 +216,15 @@ class SimAcquirer:
         return response
 
     def settle_by_hand(self, rrn: str) -> None:
-        """Book a message that was sent before, as its staff would if an operator called."""
-        self._book(self.observer.messages[rrn], AcquirerProfile())
+        """Book a message that was sent before, as its staff would if an operator called.
+
+        As the runbook says, the operator calls again about a reversal that may be forgotten.
+        """
+        request = self.observer.messages[rrn]
+        book = partial(self._book, request, AcquirerProfile())
+        book()
+        if request.original_rrn == rrn and not self.settings.remembers_reversals:
+            self._delay(book, self.settings.reverse_again_ms)
 
     def _hold(self, then: Callable[[], None], late: float, fault: str, request: Request) -> None:
         """Call `then` after half of the latency, or with probability `late` much later."""
@@ -225,6 +232,10 @@ class SimAcquirer:
         delay_ms = self._rng.uniform(profile.min_ms, profile.max_ms) / 2
         if self._has_fault(late, fault, request):
             delay_ms += self._rng.uniform(0.0, profile.late_ms)
+        self._delay(then, delay_ms)
+
+    def _delay(self, then: Callable[[], object], delay_ms: float) -> None:
+        """Call `then` after a delay, during which the acquirer is not at rest."""
 
         def release() -> None:
             """End the delay."""

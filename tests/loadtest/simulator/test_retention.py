@@ -102,3 +102,15 @@ def test_generated_seeds_delete_records_without_a_violation(acquirers):
     results = list(run.run_many(range(1, 12), jobs=1, acquirers=acquirers, retention=True))
     assert [(each.plan.seed, each.violation) for each in results if each.violation] == []
     assert sum(bool(each.counts[EventKind.DELETED]) for each in results) > len(results) / 2
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("seed", "acquirers"),
+    [
+        pytest.param(405, False, id="a forced failover leaves out the replica with a snapshot"),
+        pytest.param(677, True, id="a payment arrives after its reversal was dismissed"),
+    ],
+)
+def test_seed_that_once_found_a_fault_has_no_violation(seed, acquirers):
+    assert run.run_plan(run.plan_for(seed, acquirers=acquirers, retention=True)).violation is None
