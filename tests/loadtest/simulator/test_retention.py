@@ -110,6 +110,7 @@ def test_generated_seeds_delete_records_without_a_violation(acquirers):
     [
         pytest.param(405, False, id="a forced failover leaves out the replica with a snapshot"),
         pytest.param(677, True, id="a payment arrives after its reversal was dismissed"),
+        pytest.param(960, True, id="the log's time stands still in a service window"),
     ],
 )
 def test_seed_that_once_found_a_fault_has_no_violation(seed, acquirers):
