@@ -269,7 +269,7 @@ def _publish_acquirers(headline: Sequence[str], lines: Sequence[str], plan: Plan
 
 def _publish(headline: Sequence[str], lines: Sequence[str], html: Path, plan: Plan) -> None:
     """Updates this checkout's docs and the measurements that `kessai availability` uses."""
-    save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1240")
+    save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1150")
     picture = f"![The first page of the review]({DOCS.parent.name}/{DOCS.stem}.png)"
     TABLES.update(DOCS, ["", *lines, "```sh", f"./{plan.command()}", "```", ""])
     TABLES.update(README, ["", *headline, picture, ""])

@@ -231,6 +231,8 @@ def notes(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[tuple[s
         yield source, words.paragraph(sentences)
     limits = MAX_DOWNTIME_MS / 1000, MAX_WAIT_MS / 1000, MAX_ADDED_LATENCY_MS
     yield "method", text("tolerated_about", *limits)
+    if any(review.systems[name].p99_ms for name in review.columns):
+        yield "method", text("latency_about")
     responses_s = (_response_s(estimates[name]) for name in review.columns)
     response = words.format_range([*map(labels.format_duration, sorted(responses_s))])
     sentences = [text("yearly_about", response), *filter(None, [tables.unavoidable(estimates)])]

@@ -114,7 +114,8 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
         failover = text("forced_failover" if outcome.forced else "manual_failover")
         yield _in_runs(failover, outcome.worst_runs, outcome)
     elif outcome.site_failover:
-        yield _in_runs(text("site_failover"), outcome.site_failovers, outcome)
+        failover = text("forced_failover" if outcome.forced else "site_failover")
+        yield _in_runs(failover, outcome.site_failovers, outcome)
     yield from limited_services(outcome)
     if outcome.ended_by is DowntimeEnd.ITSELF and not outcome.is_within_limits:
         if (added := outcome.added_latency_ms) and added.greatest > MAX_ADDED_LATENCY_MS:

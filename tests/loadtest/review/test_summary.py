@@ -60,6 +60,7 @@ def test_downtime_text_is_a_range_for_repeated_runs_and_until_repair_for_an_outa
         (OUTAGE, "until repair"),
         (FORCED, "forced failover"),
         (replace(IMPACT, site_failover=True), "site failover"),
+        (replace(IMPACT, site_failover=True, forced=True), "forced failover"),
     ],
 )
 def test_outcome_that_only_some_runs_had_says_how_many(odd, what):
