@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import subprocess
+import tomllib
 from functools import cache
 from itertools import chain
 from pathlib import Path
@@ -100,6 +101,32 @@ def test_relative_links_and_anchors_resolve(page: Path) -> None:
         target = (page.parent / path) if path else page
         assert target.exists(), path
         assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
+
+
+HISTORY_PAGES = (ROOT / "CHANGELOG.md", DOCS / "upgrading.md")
+# An abbreviated commit hash has a letter and a digit; a version is not part of an address.
+COMMIT = re.compile(r"(?<![\w./-])(?=\d*[a-f])(?=[a-f]*\d)(?:[\da-f]{7}|[\da-f]{40})\b")
+VERSION = re.compile(r"(?<![\w.])0\.\d+\.\d+(?!\.?\d)")
+
+
+def past_releases(text: str) -> set[str]:
+    """Return the commit hashes in a text, and its versions 0.x.y other than the current one."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    return {*COMMIT.findall(text), *VERSION.findall(text)} - {project["version"]}
+
+
+def test_only_the_changelog_and_the_upgrade_guide_name_a_past_release() -> None:
+    named = {
+        str(page.relative_to(ROOT)): found
+        for page in PAGES
+        if page not in HISTORY_PAGES and (found := past_releases(page.read_text()))
+    }
+    assert named == {}
+
+
+def test_check_for_past_releases_finds_commits_and_versions_but_no_other_numbers() -> None:
+    assert past_releases("Faster than 9fc186a, or Kessai 0.2.0.") == {"9fc186a", "0.2.0"}
+    assert past_releases("1000000 defaced rows at 127.0.0.1 or 0.0.0.0, etcd 3.5.30") == set()
 
 
 # --- commands -------------------------------------------------------------------------------------
