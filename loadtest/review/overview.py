@@ -78,6 +78,8 @@ def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualT
         if keys := [key for key, each in design.targets.items() if each is status]:
             names = joined(text(f"target_{key}") for key in keys)
             yield text(f"targets_{status}", review.design, names)
+    if not decision.targets.overlapping_failures and design.targets.keys() & {"rto", "rpo"}:
+        yield text("single_failures_only")
 
 
 # --- the table ------------------------------------------------------------------------------------
@@ -96,6 +98,8 @@ def rows(review: Review, estimates: Mapping[str, Estimate], decision: Decision) 
             for column, status in zip(columns, statuses, strict=True)
         ]
         target = _describe_target(key, decision.targets) if any(statuses) else None
+        if target and key != "availability":
+            target = text("in_every_run", target)
         yield Row(text(key), cells, target=target)
 
 
@@ -117,11 +121,11 @@ def _cells(system: System, estimate: Estimate, decision: Decision) -> dict[str, 
     return {
         "tolerated": tolerated_cell(system),
         "rto": _worst_downtime_cell(system, SINGLE, response_s if "rto" in targets else None),
-        "rpo": _worst_loss_cell(system, SINGLE),
+        "rpo": _worst_loss_cell(system, SINGLE, targets.get("rpo")),
         "rto_overlapping": _worst_downtime_cell(
             system, OVERLAPPING, response_s if "rto_overlapping" in targets else None
         ),
-        "rpo_overlapping": _worst_loss_cell(system, OVERLAPPING),
+        "rpo_overlapping": _worst_loss_cell(system, OVERLAPPING, targets.get("rpo_overlapping")),
         "availability": replace(yearly, details=(share,)),
         "p99": tables.cost_cell(system, STEADY, system.p99_ms, " ms"),
         "cost": _cost_cell(system, decision.designs[system.name].cost),
@@ -160,23 +164,31 @@ def _worst_downtime_cell(
     details = [SCENARIOS[name].title, *words.assumed(system, name), *words.limited_services(worst)]
     if response_s and worst.ended_by is DowntimeEnd.OPERATORS:
         details.append(text("judged_with", labels.format_duration(response_s)))
+    if worst.waiting:
+        details.append(text("downtime_if_waiting", words.downtime(worst.waiting)))
     details += [text("check_failed")] if any(each.failed_check for each in found.values()) else []
     value, extent = words.downtime(worst), words.downtime_extent(worst)
     return Cell(value, anchor(system.name, name), tuple(details), not worst.tolerated, extent)
 
 
-def _worst_loss_cell(system: System, group: Sequence[Scenario]) -> Cell:
-    """Build the cell for the failure of a group that lost most payments in any run."""
+def _worst_loss_cell(
+    system: System, group: Sequence[Scenario], status: TargetStatus | None
+) -> Cell:
+    """Build the cell for the failure of a group that lost most payments in any run.
+
+    `status` is that of the group's target, if there is one.
+    """
     found = {e.name: system.failures[e.name] for e in group if e.name in system.failures}
     everything = anchor(system.name, "evidence")
     if not found:
         return Cell(text("not_measured"), everything)
     name = max(found, key=lambda name: found[name].lost.greatest)
     worst = found[name]
+    untested = [each for each in found if is_loss_untested(system, each)]
     if not worst.lost.greatest:
         if not all(each.ledgers_checked for each in found.values()):
             return Cell(text("loss_unknown"), everything, bad=True)
-        if untested := [each for each in found if is_loss_untested(system, each)]:
+        if untested:
             return Cell(
                 text("not_measured"), anchor(system.name, untested[0]), (text("not_forced"),)
             )
@@ -188,6 +200,8 @@ def _worst_loss_cell(system: System, group: Sequence[Scenario]) -> Cell:
         details.append(text("assumed_lag", lag_ms / 1000))
     if worst.waiting:
         details.append(text("lost_if_waiting", words.median_and_extent(worst.waiting.lost)))
+    if untested and status is TargetStatus.NOT_MEASURED:
+        details.append(text("not_forced_in", SCENARIOS[untested[0]].title))
     value, extent = same(f"{worst.lost.median:,.0f}"), words.extent(worst.lost)
     return Cell(value, anchor(system.name, name), tuple(details), True, extent)
 

@@ -64,7 +64,7 @@ def cells(key, *arguments, **keywords):
 def test_forced_failover_misses_the_targets_for_overlapping_failures_only():
     missed = {key for key, status in statuses().items() if status != "met"}
     assert missed == {"rto_overlapping", "rpo_overlapping"}
-    assert "judged with 30 min instead" in str(cells("rto_overlapping")[-1])
+    assert "judged with an operator time of 30 min" in str(cells("rto_overlapping")[-1])
     assert str(cells("rpo_overlapping")[-1]) == (
         "**missed:** 480, if forced after a 10 s standby outage, 0 if the operator waits"
     )
@@ -142,6 +142,25 @@ def test_conclusion_names_the_cheapest_design_that_meets_every_target():
         "The cheapest of these is renewed-2node, at 24,411 yen a year.",
     ]
     assert (overview.tone(review, decision), overview.tone(*decided()[::2])) == ("pass", "fail")
+
+
+@pytest.mark.parametrize("applies", [True, False])
+def test_conclusion_says_if_the_targets_leave_out_overlapping_failures(applies):
+    sentences = overview.conclusion(
+        *decided(targets=replace(TARGETS, overlapping_failures=applies))
+    )
+    assert (overview.text("single_failures_only") in sentences) != applies
+
+
+def test_downtime_of_a_forced_failover_stands_beside_that_of_waiting():
+    assert "until repair if the operator waits" in str(cells("rto_overlapping")[-1])
+
+
+def test_undetermined_loss_names_the_failure_in_which_no_failover_was_forced():
+    targets = replace(TARGETS, rpo_s=10)
+    cell = cells("rpo", with_result("site-vanishes", OUTAGE, "legacy-2node"), targets=targets)[0]
+    assert cell.status == "not_measured"
+    assert "no failover was forced in: Active site vanishes" in str(cell)
 
 
 def test_conclusion_without_targets_compares_the_design_with_the_first_column():
