@@ -98,8 +98,6 @@ def rows(review: Review, estimates: Mapping[str, Estimate], decision: Decision) 
             for column, status in zip(columns, statuses, strict=True)
         ]
         target = _describe_target(key, decision.targets) if any(statuses) else None
-        if target and key != "availability":
-            target = text("in_every_run", target)
         yield Row(text(key), cells, target=target)
 
 
@@ -142,8 +140,10 @@ def _describe_target(key: str, targets: Targets) -> BilingualText:
     if key == "availability":
         return text("target", f"{targets.availability_percent:.10g}%")
     if key == "p99":
-        return text("target", f"{targets.p99_ms:,.10g} ms")
-    return text("target", f"{targets.rto_s if key.startswith('rto') else targets.rpo_s:,.10g} s")
+        limit = f"{targets.p99_ms:,.10g} ms"
+    else:
+        limit = f"{targets.rto_s if key.startswith('rto') else targets.rpo_s:,.10g} s"
+    return text("in_every_run", text("target", limit))
 
 
 def _worst_downtime_cell(
