@@ -32,7 +32,7 @@ from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_options import settled_option
 from loadtest.cli.machine_check import ALLOW_BUSY, is_busy_allowed, require_free_machine
-from loadtest.cli.output import show_markdown
+from loadtest.cli.output import is_verbose, show_markdown, verbose_option
 from loadtest.compare.tables import machine
 from loadtest.reports.markdown import Markers
 from loadtest.review.plan import DEFAULT_RATE, Plan, ReviewError
@@ -134,6 +134,7 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
 )
 @click.option("--no-run", is_flag=True, help="Only write the page from the stored results.")
 @click.option("--write", is_flag=True, hidden=True, help="Update README.md and docs/review.md.")
+@verbose_option
 @json_option
 def review(
     assumptions: Path | None, out: Path, no_run: bool, write: bool, as_json: bool, **settings: Any
@@ -238,7 +239,7 @@ def _report(
     write: bool,
     as_json: bool,
 ) -> None:
-    """Write the review's HTML and JSON, and print its tables."""
+    """Write the review's HTML and JSON, and print its decision, or with `--verbose` all of it."""
     from loadtest.review import markdown, modelled, page  # they need the `review` extra
 
     for warning in unused_overrides(modelled.subjects(results), assumed):
@@ -248,8 +249,11 @@ def _report(
     html, document = store.folder / page.PAGE, store.folder / page.DOCUMENT
     if show and as_json:
         click.echo(document.read_bytes())
-    elif show:
+    elif show and is_verbose():
         show_markdown(lines)
+    elif show:
+        show_markdown(markdown.first_page(results, estimates, decision))
+        click.echo("The page has the result of each failure, and --verbose prints them here.")
     if write and (results.missing or results.check_failed):
         click.echo(f"{DOCS} was not updated: the review is incomplete or failed", err=True)
     elif write and results.has_acquirers:

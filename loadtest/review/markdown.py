@@ -1,4 +1,4 @@
-"""The review as Markdown: in full for the terminal and the manual, and in short for the README."""
+"""The review as Markdown, for the terminal, the manual and the README."""
 
 from __future__ import annotations
 
@@ -21,11 +21,16 @@ from loadtest.review.words import text
 _README_FAILURES: Final = (LEADER, SITE, SITE_DURING_OUTAGE)
 
 
-def whole(review: Review, estimates: Mapping[str, Estimate], decision: Decision) -> list[str]:
-    """Format the review's conclusion and all its tables."""
+def first_page(review: Review, estimates: Mapping[str, Estimate], decision: Decision) -> list[str]:
+    """Format the review's conclusion, the decision table and what that table assumes."""
     lines = _conclusion(review, overview.conclusion(review, estimates, decision))
     lines += _table("median_and_range", review.columns, overview.rows(review, estimates, decision))
-    lines += _bullets(note for _, note in overview.notes(review, estimates))
+    return [*lines, *_bullets(note for _, note in overview.notes(review, estimates))]
+
+
+def whole(review: Review, estimates: Mapping[str, Estimate], decision: Decision) -> list[str]:
+    """Format the review's first page and all its other tables."""
+    lines = first_page(review, estimates, decision)
     lines += _table("metric", review.columns, tables.summary(review, estimates))
     lines += _paragraphs(words.capacity_bounds(review))
     if review.failures:

@@ -61,11 +61,15 @@ def tone(review: Review, decision: Decision) -> Ruling:
 
 
 def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualText]:
-    """Yield which designs meet every target, which costs least, and where the design fails."""
+    """Yield which designs meet every target, which costs least, and where the others fail.
+
+    The others are the design under review, and those that would have cost less.
+    """
     design, designs = decision.designs[review.design], decision.designs
     if not design.targets:
         return
     costs = {name: e.cost for name, e in designs.items() if e.status is TargetStatus.MET}
+    cheaper: list[str] = []
     if not costs:
         is_certain = all(each.status is TargetStatus.MISSED for each in designs.values())
         yield text("none_meets" if is_certain else "none_shown")
@@ -74,10 +78,12 @@ def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualT
         if not any(each.unpriced for each in costs.values()):
             yen, name = min((each.yearly_yen or 0, name) for name, each in costs.items())
             yield text("cheapest" if len(costs) > 1 else "costs", name, yen)
-    for status in (TargetStatus.MISSED, TargetStatus.NOT_MEASURED):
-        if keys := [key for key, each in design.targets.items() if each is status]:
-            names = joined(text(f"target_{key}") for key in keys)
-            yield text(f"targets_{status}", review.design, names)
+            cheaper = [other for other, e in designs.items() if (e.cost.yearly_yen or 0) < yen]
+    for name in dict.fromkeys((review.design, *cheaper)):
+        for status in (TargetStatus.MISSED, TargetStatus.NOT_MEASURED):
+            if keys := [key for key, each in designs[name].targets.items() if each is status]:
+                names = joined(text(f"target_{key}") for key in keys)
+                yield text(f"targets_{status}", name, names)
     if not decision.targets.overlapping_failures and design.targets.keys() & {"rto", "rpo"}:
         yield text("single_failures_only")
 

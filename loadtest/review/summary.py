@@ -64,7 +64,8 @@ class Outcome:
 
     If the operator `forced` a failover, `waiting` is the outcome of waiting for the repair instead.
     `etcd_leader_hit` has an item for each run that recorded where etcd's leader was. `worst_runs`
-    counts the runs that ended as `ended_by` says, and `site_failovers` those with a site failover.
+    counts the runs that ended as `ended_by` says, `site_failovers` those with a site failover, and
+    `forced_runs` those in which it was forced.
     """
 
     runs: int
@@ -84,6 +85,7 @@ class Outcome:
     etcd_leader_hit: tuple[bool, ...] = ()
     worst_runs: int = 0
     site_failovers: int = 0
+    forced_runs: int = 0
 
     @classmethod
     def of(cls, impacts: Sequence[Impact], waiting: Sequence[Impact] = ()) -> Outcome:
@@ -108,6 +110,7 @@ class Outcome:
             etcd_leader_hit=tuple(hit for e in impacts if (hit := e.etcd_leader_hit) is not None),
             worst_runs=sum(each.ended_by is ended_by for each in impacts),
             site_failovers=sum(each.site_failover for each in impacts),
+            forced_runs=sum(each.forced for each in impacts),
         )
 
     @property

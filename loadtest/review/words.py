@@ -110,12 +110,12 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
         yield text("duplicates", outcome.duplicates)
     if outcome.ended_by in _OPEN_ENDED:
         return
-    if outcome.ended_by is DowntimeEnd.OPERATORS:
-        failover = text("forced_failover" if outcome.forced else "manual_failover")
-        yield _in_runs(failover, outcome.worst_runs, outcome)
+    if outcome.forced:
+        yield _in_runs(text("forced_failover"), outcome.forced_runs, outcome)
+    elif outcome.ended_by is DowntimeEnd.OPERATORS:
+        yield _in_runs(text("manual_failover"), outcome.worst_runs, outcome)
     elif outcome.site_failover:
-        failover = text("forced_failover" if outcome.forced else "site_failover")
-        yield _in_runs(failover, outcome.site_failovers, outcome)
+        yield _in_runs(text("site_failover"), outcome.site_failovers, outcome)
     yield from limited_services(outcome)
     if outcome.ended_by is DowntimeEnd.ITSELF and not outcome.is_within_limits:
         if (added := outcome.added_latency_ms) and added.greatest > MAX_ADDED_LATENCY_MS:

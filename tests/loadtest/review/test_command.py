@@ -109,6 +109,14 @@ def test_a_complete_review_is_rendered_without_running_anything(small, monkeypat
     assert "target: 60 s" in (small.folder / "review.html").read_text()
 
 
+def test_review_prints_only_the_decision_unless_verbose(small):
+    brief, verbose = (review(small.folder, "--no-run", *each).stdout for each in ((), ("-v",)))
+    assert "Failures tolerated" in brief
+    assert "--verbose" in brief
+    assert "Follower fails" not in brief
+    assert "Follower fails" in verbose
+
+
 def test_postgres_availability_estimate_uses_the_measured_failover_time(tmp_path):
     plan = plan_of("postgres-3node", attribution=False)
     stored(tmp_path, plan, completed(plan))

@@ -144,6 +144,14 @@ def test_conclusion_names_the_cheapest_design_that_meets_every_target():
     assert (overview.tone(review, decision), overview.tone(*decided()[::2])) == ("pass", "fail")
 
 
+def test_conclusion_says_which_targets_a_cheaper_design_misses():
+    targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
+    runs = with_result("leader", OUTAGE, "renewed-2node")
+    sentences = [e.en for e in overview.conclusion(*decided(runs, targets=targets, prices=PRICES))]
+    assert sentences[0] == "Every target is met by renewed-3node."
+    assert sentences[2:4] == ["legacy-2node misses: RTO, RPO.", "renewed-2node misses: RTO."]
+
+
 @pytest.mark.parametrize("applies", [True, False])
 def test_conclusion_says_if_the_targets_leave_out_overlapping_failures(applies):
     sentences = overview.conclusion(

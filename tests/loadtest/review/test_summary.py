@@ -70,6 +70,12 @@ def test_outcome_that_only_some_runs_had_says_how_many(odd, what):
     assert "runs" not in describe(Outcome.of([odd] * 3)).en
 
 
+def test_automatic_site_failover_is_not_counted_as_forced():
+    automatic = replace(IMPACT, site_failover=True)
+    mixed = Outcome.of([automatic, replace(automatic, forced=True), automatic])
+    assert "forced failover in 1 of 3 runs" in describe(mixed).en
+
+
 def test_review_is_inconclusive_with_no_data_or_only_failed_runs():
     plan = plan_of()
     for runs in ([], [replace(run, observations={}, problem="no etcd") for run in completed(plan)]):
