@@ -5,7 +5,6 @@ It keeps no accounts and approves nearly everything, because it exists to test c
 
 from __future__ import annotations
 
-import hashlib
 import time
 from concurrent import futures
 from dataclasses import dataclass, field
@@ -25,6 +24,7 @@ from loadtest.client.services import DECLINE_ENDINGS
 from node.api import errors
 from node.engine import NotLeader
 from node.ledger.admission import Refusal, RefusalKind
+from node.ledger.apply import approval_code
 from node.ledger.validation import FieldProblem
 
 
@@ -119,7 +119,7 @@ class FakeSettlementApi:
             outcome=pb.OUTCOME_DECLINED if declined else pb.OUTCOME_APPROVED,
             response_code="51" if declined else "00",
             rrn=f"{index:012d}",
-            approval_code="" if declined else hashlib.sha256(key.encode()).hexdigest()[:6],
+            approval_code="" if declined else approval_code(index, 0),
             state=pb.TRANSACTION_STATE_CAPTURED,
             settled_at_ms=1_700_000_000_000 + index,
             index=index,
