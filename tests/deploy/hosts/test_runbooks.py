@@ -230,7 +230,7 @@ def test_sizing_runbook_shows_the_used_reference_numbers_and_the_log(book):
 
 
 @covers("disk-lost")
-def test_damaged_disk_runbook_archives_the_data_and_rejoins_the_node(book, lab):
+def test_damaged_disk_runbook_replaces_one_disk_and_repairs_checksums_on_another(book, lab):
     lab.halt("a2")
     lab.on("tokyo-3", "yes damaged | head -c 8000 >/var/lib/kessai/a2/disk/settlement.db")
     book.inline("kessai up", status=1)
@@ -239,6 +239,12 @@ def test_damaged_disk_runbook_archives_the_data_and_rejoins_the_node(book, lab):
     lab.await_healthy()
     assert "all 6 agree" in book.run(2)
     lab.on("tokyo-3", "test -e /var/lib/kessai/a2/aside-1/settlement.db")
+
+    disk_id = lab.json("status")["nodes"]["a1"]["disk_id"]
+    lab.halt("a1")
+    book.run(3)
+    assert lab.json("status", "--wait", "5m")["nodes"]["a1"]["disk_id"] == disk_id
+    lab.on("tokyo-3", "test -e /var/lib/kessai/a1/aside-1/settlement.db")
 
 
 @covers("standby-site-lost")
