@@ -79,6 +79,15 @@ BROKEN = HEALTHY | {
     "kessai_acquirer_invalid_messages_total{}": lambda s: s // 180,
 }
 
+GROWING = {
+    f"up{{{NODE}}}": lambda s: 1,
+    "kessai_serving{}": lambda s: 1,
+    "kessai_alarms{}": lambda s: 0,
+    "kessai_ledger_bytes{}": lambda s: s,
+    "kessai_disk_free_bytes{}": lambda s: 29 * 86_400,
+}
+"""A disk that will be full in 29 days. The forecast needs six hours of history."""
+
 
 def case(series, phase_s, minutes, expected):
     """A test that exactly the `expected` alerts fire, with scrapes `phase_s` after each minute."""
@@ -124,6 +133,9 @@ def test_no_alert_fires_for_a_healthy_cluster_at_any_scrape_phase(tmp_path):
 @pytest.mark.soak
 def test_every_alert_fires_for_a_lasting_fault_at_any_scrape_phase(tmp_path):
     """Each Prometheus alert fires on a lasting fault, whatever the offset of the scrape times."""
-    unmonitored = {"KessaiNotMonitored"}
-    cases = [case(BROKEN, phase_s, 65, ALERTS.keys() - unmonitored) for phase_s in (0, 1, 59)]
-    run_promtool(tmp_path, [*cases, case({}, 0, 5, unmonitored)])
+    unmonitored, filling = {"KessaiNotMonitored"}, {"KessaiDiskFillingUp"}
+    cases = [case({}, 0, 5, unmonitored)]
+    for phase_s in (0, 1, 59):
+        cases.append(case(BROKEN, phase_s, 65, ALERTS.keys() - unmonitored - filling))
+        cases.append(case(GROWING, phase_s, 7 * 60 + 5, filling))
+    run_promtool(tmp_path, cases)

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from loadtest.mutants import catalogue, seeds
-from loadtest.simulator import run
+from loadtest.simulator import lasting_faults, run
 from loadtest.simulator.acquirer_checks import CHECKER
 from loadtest.simulator.events import EventKind
 
@@ -36,5 +36,6 @@ def test_generated_seeds_reach_every_rare_case_without_a_violation() -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("name", [each.name for each in catalogue.SIMULATED if each.acquirers])
 def test_generated_seeds_detect_acquirer_mutant(name: str) -> None:
-    expected = (catalogue.find(name).rule, "C5", CHECKER, run.LIVENESS)
+    liveness = (run.LIVENESS, lasting_faults.INVARIANT)
+    expected = (catalogue.find(name).rule, "C5", CHECKER, *liveness)
     assert seeds.search_seeds(name, 1, 300).invariant in expected

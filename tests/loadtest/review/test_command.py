@@ -335,10 +335,10 @@ def test_decision_prints_on_one_page(tmp_path, language):
 
 @pytest.mark.soak
 def test_review_runs_missing_scenarios_on_a_real_cluster_with_inter_site_delay(tmp_path):
-    plan = plan_of("renewed-3node", attribution=False, rtt_ms=60, rate=20)
+    plan = plan_of("renewed-3node", attribution=False, rtt_ms=60)
     runs = [replace(run, rate=20) for run in completed(plan)]
     del runs[0].observations[STEADY.name], runs[0].observations[LEADER.name]
-    stored(tmp_path, plan, runs)
+    stored(tmp_path, replace(plan, rate=20), runs)
     arguments = [sys.executable, PROJECT / "kessai.py", "review", "--json", "--out", tmp_path]
     output = subprocess.run(arguments, stdout=subprocess.PIPE, check=True).stdout
     system = json.loads(output)["review"]["systems"]["renewed-3node"]
