@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 PROJECT: Final = Path(__file__).resolve().parents[1]
-_PYTEST: Final = (sys.executable, "-m", "pytest", "-n", "2", "--dist", "loadfile")
+_PYTEST: Final = (sys.executable, "-m", "pytest")
+_TWO_WORKERS: Final = ("-n", "2", "--dist", "loadfile")
 _PASSED: Final = re.compile(r"(\d+) passed")
 
 FIXED_SEED: Final = 1
@@ -58,7 +59,7 @@ def property_tests(first: int) -> Iterator[Job]:
     """Yield stateful property test jobs, each with a new seed."""
     for seed in itertools.count(first):
         tests = ("tests/node/replication/test_stateful.py", f"--hypothesis-seed={seed}")
-        yield Job("property tests", ("env", "KESSAI_WALK=100", *_PYTEST, *tests))
+        yield Job("property tests", ("env", "KESSAI_WALK=100", *_PYTEST, *_TWO_WORKERS, *tests))
 
 
 def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
@@ -72,8 +73,14 @@ def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
 
 
 def long_tests(seed: int, *paths: str) -> Job:
-    """Return a job that runs the `soak` tests in `paths`."""
-    return Job("long tests", (*_PYTEST, "-m", "soak", f"--hypothesis-seed={seed}", *paths))
+    """Return a job that runs the `soak` tests in `paths`.
+
+    Outside `CI_PATHS` they run one at a time: many need an idle machine, some use the checkout's
+    own clusters, and some compare the machine's mounts and interfaces before and after.
+    """
+    workers = _TWO_WORKERS if all(path.startswith(CI_PATHS) for path in paths) else ("-n", "0")
+    selection = ("-m", "soak", f"--hypothesis-seed={seed}", *paths)
+    return Job("long tests", (*_PYTEST, *workers, *selection))
 
 
 def fixed_jobs(paths: Iterable[str]) -> list[Job]:
@@ -84,8 +91,8 @@ def fixed_jobs(paths: Iterable[str]) -> list[Job]:
 def ci_jobs() -> list[Job]:
     """Return the jobs that CI runs."""
     selection = ("-m", "soak(ci=True)", *(f"--ignore={path}" for path in CI_PATHS))
-    marked = Job("long tests", (*_PYTEST, *selection, f"--hypothesis-seed={FIXED_SEED}"))
-    return [*fixed_jobs(CI_PATHS), marked]
+    marked = (*_PYTEST, *_TWO_WORKERS, *selection, f"--hypothesis-seed={FIXED_SEED}")
+    return [*fixed_jobs(CI_PATHS), Job("long tests", marked)]
 
 
 def random_jobs(minutes: float) -> Iterator[Job]:

@@ -58,6 +58,12 @@ def test_ci_runs_each_soak_test_that_is_in_its_paths_or_marked_for_it_once(tmp_p
     assert found == [("inside", "marked"), ("inside", "plain"), ("outside", "marked")]
 
 
+@pytest.mark.parametrize(("paths", "workers"), [(CI_PATHS, "2"), (("tests",), "0")])
+def test_only_the_soak_tests_that_tolerate_a_busy_machine_run_in_parallel(paths, workers):
+    command = fixed_jobs(paths)[-1].command
+    assert command[command.index("-n") + 1] == workers
+
+
 def test_fixed_and_random_soak_runs_simulate_plain_with_acquirers_and_with_retention():
     for jobs in (fixed_jobs(CI_PATHS), itertools.islice(random_jobs(minutes=60), 5)):
         options = [each.command[3] for each in jobs if "sim" in each.command]
