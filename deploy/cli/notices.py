@@ -17,7 +17,7 @@ from coordinator.runtime.clocks import wall_ms
 from deploy.cli import extras, params
 from deploy.cli.console import current_topology
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.options import CLUSTERS, cli_errors, topology_or_default
+from deploy.cli.options import CLUSTERS, cli_errors, topology_or_default, topology_unless_state
 from deploy.clusters import ClusterError
 from deploy.merchants.fields import parse_merchant_id
 from deploy.merchants.leader import LeaderConnection
@@ -75,7 +75,7 @@ def serve(topology: Topology, file: Path, state: Path | None) -> None:
 
 
 @notices.command("list")
-@topology_or_default
+@topology_unless_state
 @_state_option
 @_window_option
 @click.option("--all", "delivered", is_flag=True, help="Also list the contacts that were reached.")
@@ -108,7 +108,7 @@ def list_(
 
 
 @notices.command()
-@topology_or_default
+@topology_unless_state
 @_state_option
 @_window_option
 @click.option("--merchant", type=_MERCHANT, help="Only this merchant's notices.")

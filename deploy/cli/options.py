@@ -119,6 +119,13 @@ def _local_topology() -> Topology | None:
     return found
 
 
+def _local_or_default_unless_state() -> Topology:
+    """Returns the topology for a command that needs one only to find its default `--state`."""
+    # Click processes the options that were given before those that were not.
+    has_state = isinstance(click.get_current_context().params.get("state"), Path)
+    return (None if has_state else _local_topology()) or find(str(DEFAULT))
+
+
 def _local_or_announced_default() -> Topology:
     """Returns the topology of the cluster that is up, or else the default one with a warning."""
     if found := _local_topology():
@@ -145,6 +152,9 @@ topology_or_database = _option(
 topology_or_default = _option(
     lambda: _local_topology() or find(str(DEFAULT)),
     f"the cluster that is up, or {DEFAULT.stem}",
+)
+topology_unless_state = _option(
+    _local_or_default_unless_state, f"the cluster that is up, or {DEFAULT.stem}"
 )
 topology_or_announced_default = _option(
     _local_or_announced_default, f"the cluster that is up, or {DEFAULT.stem}"

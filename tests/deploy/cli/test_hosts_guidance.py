@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from deploy.hosts.package import Package
+from deploy.merchants.notices.outbox import open_outbox
 from deploy.state import PROJECT
 from tests.compatibility.command_line import kessai
 from tests.deploy.hosts.image import PROGRAMS
@@ -56,6 +57,15 @@ def test_command_without_a_topology_is_refused_on_an_installed_host(command, tmp
     monkeypatch.setattr("deploy.cli.options._HOST_MANIFEST", tmp_path)
     result = kessai(command)
     assert (result.exit_code, "installed cluster" in result.output) == (2, True)
+
+
+@pytest.mark.parametrize("command", ["list", "retry"])
+def test_notices_on_an_installed_host_need_only_their_directory(command, tmp_path, monkeypatch):
+    monkeypatch.setattr("deploy.cli.options._HOST_MANIFEST", tmp_path)
+    with open_outbox(tmp_path / "notices", sender_of="centre"):
+        pass
+    assert kessai("notices", command, "--state", str(tmp_path / "notices")).exit_code == 0
+    assert "installed cluster" in kessai("notices", command).output
 
 
 def test_bundle_prints_the_commands_to_install_and_to_upgrade(staging, monkeypatch):
