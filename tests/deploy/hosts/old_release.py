@@ -9,7 +9,7 @@ from tests.compatibility import releases
 _GENERATE = """
 import sys, msgspec
 from pathlib import Path
-from coordinator.runtime.settings import dump
+from coordinator.settings import dump
 from deploy import certificates, topology
 
 file = Path(sys.argv[1])

@@ -25,6 +25,7 @@ def lab(tmp_path):
 def test_hosts_are_updated_and_rebooted_in_the_planned_order_under_load(lab):
     for host in lab.addresses:
         lab.on(host, f"{FAKE_APT}; touch /run/before-reboot")
+        lab.on(host, "systemctl unmask systemd-logind")  # Ansible's `shutdown` needs it
     assert lab.playbook("patch.yml", "-e", "force=true", check=False).returncode
     with paying(lab):
         output = lab.playbook("patch.yml", "-v").stdout

@@ -69,6 +69,7 @@ def test_cluster_approves_payments_with_external_ca_certificates_left_unchanged(
         until(lambda: "kessai_etcd_reachable 1.0" in scrape())
         page, documented = scrape(), (pki.ROOT / "docs/operations/metrics.md").read_text()
         of_this_node = documented.partition("### PostgreSQL engine")[0]
+        of_this_node = re.sub(r"(?s)### Acquirer links.*?###", "", of_this_node)  # it has none
         for name in ("process_open_fds", *re.findall(r"kessai_\w+", of_this_node)):
             # No service window is open, so that gauge has no sample.
             assert (f"# TYPE {name}" if name == "kessai_window_open" else f"\n{name}") in page
