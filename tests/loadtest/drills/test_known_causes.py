@@ -71,8 +71,8 @@ def test_load_summary_names_too_few_terminals_as_the_latency_cause(checkout):
     breakdown = result["latency_breakdown"]
     assert (breakdown["dominant_stage"], breakdown["cause"]) == ("generator", "terminals")
     assert "Likely cause: too few terminals" in text
-    # The end of the run may cut off the very slowest, which then has only an address.
-    assert breakdown["slowest"][1]["node"] in {"a1", "a2", "a3"}
+    # The end of the run may cut off one request, which then has only an address.
+    assert sum(each["node"] in {"a1", "a2", "a3"} for each in breakdown["slowest"]) >= 9
 
 
 def test_load_summary_reports_commit_and_apply_latency_on_postgres(checkout):
