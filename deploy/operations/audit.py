@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, Final
@@ -122,9 +123,12 @@ def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:
 def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[str, NodeStatus]:
     """Fetch each node's status for an audit, and record the errors of unresponsive nodes."""
     statuses = {}
-    for name, control in controls.items():
+    pool = ThreadPoolExecutor(len(controls) or 1)
+    calls = {name: pool.submit(each.status, _NODE_TIMEOUT_S) for name, each in controls.items()}
+    pool.shutdown(wait=False)  # Ctrl-C does not wait for a hung node
+    for name, call in calls.items():
         try:
-            statuses[name] = control.status()
+            statuses[name] = call.result()
         except ControlError as problem:
             silent[name] = str(problem)
     return statuses
@@ -138,11 +142,13 @@ def _highest_applied_index(controls: Mapping[str, Control]) -> int:
 def _choose_index(controls: Mapping[str, Control], ahead: int) -> int:
     """Pick a log index to audit that no replica has passed; `ahead` scales the margin."""
     before = _highest_applied_index(controls)
+    began = time.monotonic()
     time.sleep(_POLL_INTERVAL_S)
     after = _highest_applied_index(controls)
     if after == before:
         return after
-    return after + 1 + int((after - before) / _POLL_INTERVAL_S * _AHEAD_S * ahead)
+    took_s = time.monotonic() - began  # a node that is slow to reply also starts its audit late
+    return after + 1 + int((after - before) / took_s * max(_AHEAD_S, took_s) * ahead)
 
 
 def _gather(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import threading
+import time
 from typing import Any
 
 import pytest
@@ -35,6 +36,17 @@ def test_busy_cluster_is_audited_at_a_future_index() -> None:
     assert found.ok
     assert found.index > 100
     assert len({each.chain_hash for each in found.replicas}) == 1
+
+
+def test_busy_node_that_takes_over_a_second_to_reply_is_audited() -> None:
+    class Busy(FakeReplica):
+        def Status(self, request, context):
+            time.sleep(1.1)
+            return super().Status(request, context)
+
+    with serving(FakeReplica("a1", rate=100), Busy("a2", rate=100)) as endpoints:
+        found = audit(endpoints)
+    assert (found.ok, len(found.replicas)) == (True, 2)
 
 
 def test_audit_retries_when_the_cluster_goes_idle_before_the_chosen_index() -> None:
