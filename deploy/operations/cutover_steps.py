@@ -13,7 +13,7 @@ import msgspec
 from coordinator.configuration import SwitchRefused, switch_refusal
 from coordinator.keyvalue import Get, KeyValueStore, Put, Unchanged
 from coordinator.records import Keys
-from deploy.clusters import ClusterError, cluster_status
+from deploy.clusters import ClusterError, ClusterNotReady, cluster_status
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, NodeStatus, is_in_sync, leader_of
 from deploy.operations import service_windows, site_switch
@@ -263,8 +263,9 @@ class CutoverRunner:
             found = audit({name: endpoints[name] for name in names}, full=False)
             if not found.ok:
                 why = [*found.problems, *(f"{name}: {why}" for name, why in found.silent.items())]
-                result = "do not match" if found.problems else "could not be compared"
-                raise ClusterError(f"the replicas {result}: {'; '.join(why)}")
+                if found.problems:
+                    raise ClusterError(f"the replicas do not match: {'; '.join(why)}")
+                raise ClusterNotReady(f"the replicas could not be compared: {'; '.join(why)}")
         assert found is not None, "there is a round"
         return f"{len(names)} replicas agree at entry {found.index:,}"
 
@@ -287,7 +288,7 @@ class CutoverRunner:
             cluster.start([name])  # only a running node reports its disk id
             status = cluster.statuses()[name]
             if status is None:
-                raise ClusterError(f"{name} does not answer")
+                raise ClusterNotReady(f"{name} does not answer")
             if status.replica in cutover.old_disks:
                 cluster.stop([name])
                 cluster.replace_disk(name)
@@ -382,7 +383,7 @@ class CutoverRunner:
             lambda: leader_of(self.cluster.statuses()), site_switch.LEADER_GRACE_S, _POLL_INTERVAL_S
         )
         if found is None:
-            raise ClusterError("no leader is serving: see `kessai status`")
+            raise ClusterNotReady("no leader is serving: see `kessai status`")
         return found
 
     def _connect_to_leader(self) -> Control:
@@ -398,7 +399,7 @@ class CutoverRunner:
             return leader is not None and condition(leader)
 
         if not self.cluster.wait(reached, _WAIT_S, _POLL_INTERVAL_S):
-            raise ClusterError(f"timed out after {_WAIT_S:.0f} s waiting for {what}")
+            raise ClusterNotReady(f"timed out after {_WAIT_S:.0f} s waiting for {what}")
 
     def _await_in_sync(self, name: str) -> None:
         """Wait until the named node is in the leader's in-sync set."""

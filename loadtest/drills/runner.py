@@ -60,6 +60,7 @@ from loadtest.runs.watch import (
     ClusterObserver,
     DrillFailed,
     StepCheckFailed,
+    StepCheckTimedOut,
     WaitTimeout,
 )
 
@@ -135,7 +136,7 @@ def _run_steps(
                 else:
                     context.nemesis.inject(step)
     except StepCheckFailed as broken:
-        context.log.add(CheckFailed(str(broken)))
+        context.log.add(CheckFailed(str(broken), timed_out=isinstance(broken, StepCheckTimedOut)))
     except WaitTimeout as timeout:
         # Before the first fault this is a missing precondition; after it, a failure to recover.
         disturbed = any(isinstance(each, Injected | RateChanged) for each in context.log.events)

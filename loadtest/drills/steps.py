@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, ClusterNotReady
 from deploy.clusters.interface import SITE, Ability, Cluster
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
@@ -39,6 +39,7 @@ from loadtest.runs.watch import (
     ClusterObserver,
     DrillFailed,
     StepCheckFailed,
+    StepCheckTimedOut,
     WaitTimeout,
     all_caught_up,
     describe_leader,
@@ -282,7 +283,8 @@ class Cutover(Step, frozen=True, tag="cutover"):
             if self.refused and self.refused in str(problem):
                 context.log.note(f"{self.to} is refused", str(problem))
                 return
-            raise StepCheckFailed(f"the cutover failed: {problem}") from problem
+            error = StepCheckTimedOut if isinstance(problem, ClusterNotReady) else StepCheckFailed
+            raise error(f"the cutover failed: {problem}") from problem
         if self.refused:
             raise StepCheckFailed(f"{self.to} was not refused")
 
@@ -356,7 +358,7 @@ class Alarm(Step, frozen=True, tag="alarm"):
         found = context.cluster.wait(matching_alarms, self.within_s, POLL_INTERVAL_S)
         if not found:
             there = "; ".join(raised) or "none"
-            raise StepCheckFailed(f"no alarm contains {self.contains!r}; active alarms: {there}")
+            raise StepCheckTimedOut(f"no alarm contains {self.contains!r}; active alarms: {there}")
         context.log.note("alarm", found[0])
 
 
@@ -452,7 +454,7 @@ class SnapshotTaken(Step, frozen=True, tag="snapshot-taken"):
             POLL_INTERVAL_S,
         )
         if not index:
-            raise StepCheckFailed(f"{node} installed no snapshot within {self.within_s:.0f} s")
+            raise StepCheckTimedOut(f"{node} installed no snapshot within {self.within_s:.0f} s")
         context.log.note(f"{node} installs a snapshot", f"as of index {index}")
 
 

@@ -25,6 +25,10 @@ class StepCheckFailed(DrillFailed):
     """The cluster failed a step's check, which fails the drill."""
 
 
+class StepCheckTimedOut(StepCheckFailed):
+    """The cluster did not meet a step's check in time, which a busy machine may explain."""
+
+
 class WaitTimeout(DrillFailed):
     """A step timed out waiting for a cluster state."""
 

@@ -11,7 +11,7 @@ from deploy.clusters.interface import SITE, Cluster
 from deploy.clusters.node_client import leader_of
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
-from loadtest.runs.watch import StepCheckFailed
+from loadtest.runs.watch import StepCheckTimedOut
 
 _HANDOVER_S: Final = 10.0
 _ATTEMPTS: Final = 3
@@ -34,7 +34,7 @@ class HandOver(Fault, frozen=True, tag="handover"):
                 raise ClusterError(f"{name} refused to hand over: {response.reason}")
             moved = partial(self.took_effect, cluster, name)
             if not cluster.wait(moved, _HANDOVER_S, _POLL_INTERVAL_S):
-                raise StepCheckFailed(f"no node took over from {name} within {_HANDOVER_S:.0f} s")
+                raise StepCheckTimedOut(f"no node took over from {name} within {_HANDOVER_S:.0f} s")
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         """Whether a node other than the target is now the leader."""
@@ -65,7 +65,7 @@ class Switch(Fault, frozen=True, tag="switch"):
                 reason = cluster.switch_site(leader.node, to).reason
             if cluster.wait(switched, _WITHIN_S, _POLL_INTERVAL_S):
                 return
-        raise StepCheckFailed(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
+        raise StepCheckTimedOut(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         """Whether the target site is active and has the leader."""

@@ -4,7 +4,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, ClusterNotReady
 from deploy.operations import cutover_steps
 from deploy.operations.audit import ClusterAudit
 
@@ -18,5 +18,6 @@ def test_cutover_reports_a_replica_mismatch_only_if_the_audit_found_one(
     """A migration does not claim that replicas differ if its audit merely could not finish."""
     result = ClusterAudit(7, (), problems, {"a1": "stopped answering"})
     monkeypatch.setattr(cutover_steps, "audit", lambda *_, **__: result)
-    with pytest.raises(ClusterError, match=f"{message}: .*a1"):
+    with pytest.raises(ClusterError, match=f"{message}: .*a1") as raised:
         cutover_steps.CutoverRunner._compare(MagicMock(), MagicMock(), rounds=1)
+    assert isinstance(raised.value, ClusterNotReady) == (not problems)

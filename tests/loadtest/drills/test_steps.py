@@ -8,21 +8,24 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, ClusterNotReady
 from deploy.clusters.node_client import NodeStatus
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED
 from loadtest.drills.faults import Fault
+from loadtest.drills.faults.planned import HandOver, Switch
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.runner import DrillTimeout, describe_abort, run_steps, time_limit
 from loadtest.drills.steps import (
     Await,
     AwaitInSync,
+    Cutover,
     ExpectNoCommits,
     Heal,
     Hold,
@@ -37,7 +40,7 @@ from loadtest.drills.steps import (
 )
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import RunSummary, summarise_events
-from loadtest.evidence.events import Admitted, EventLog, ServicesProbed, sentence
+from loadtest.evidence.events import Admitted, CheckFailed, EventLog, ServicesProbed, sentence
 from loadtest.load.generator import GeneratorFailed
 from loadtest.runs.progress import CurrentStep
 from loadtest.runs.watch import (
@@ -165,6 +168,24 @@ def test_failing_step_ends_the_drill_and_its_faults_are_healed(
     summary = harness.run(Kill("leader"), Hold(1), Operators())
     assert (summary.unplayed, summary.broken) == (unplayed, broken)
     assert harness.cluster.actions == ["kill a1", "start a1"]
+
+
+def timed_out_flags(harness):
+    return [each.timed_out for each in harness.log.events if isinstance(each, CheckFailed)]
+
+
+@pytest.mark.parametrize(("error", "timed_out"), [(ClusterNotReady, True), (ClusterError, False)])
+def test_failed_cutover_counts_as_timed_out_only_if_nothing_was_wrong(harness, error, timed_out):
+    harness.context = replace(harness.context, rehearsal=Mock(go=Mock(side_effect=error("why"))))
+    assert harness.run(Cutover("compare")).broken == "the cutover failed: why"
+    assert timed_out_flags(harness) == [timed_out]
+
+
+@pytest.mark.parametrize("step", [HandOver("leader"), Switch("standby-site")])
+def test_planned_transfer_that_does_not_finish_counts_as_timed_out(harness, step):
+    harness.cluster.handover = harness.cluster.switch_site = Mock()
+    assert harness.run(step).broken
+    assert timed_out_flags(harness) == [True]
 
 
 @pytest.mark.parametrize(
