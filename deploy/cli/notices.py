@@ -17,7 +17,13 @@ from coordinator.runtime.clocks import wall_ms
 from deploy.cli import extras, params
 from deploy.cli.console import current_topology
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.options import CLUSTERS, cli_errors, topology_or_default, topology_unless_state
+from deploy.cli.options import (
+    CLUSTERS,
+    cli_errors,
+    local_or_default_topology,
+    topology_if_given,
+    topology_or_default,
+)
 from deploy.clusters import ClusterError
 from deploy.merchants.fields import parse_merchant_id
 from deploy.merchants.leader import LeaderConnection
@@ -75,7 +81,7 @@ def serve(topology: Topology, file: Path, state: Path | None) -> None:
 
 
 @notices.command("list")
-@topology_unless_state
+@topology_if_given
 @_state_option
 @_window_option
 @click.option("--all", "delivered", is_flag=True, help="Also list the contacts that were reached.")
@@ -84,7 +90,12 @@ def serve(topology: Topology, file: Path, state: Path | None) -> None:
 )
 @json_option
 def list_(
-    topology: Topology, state: Path | None, window: str, delivered: bool, check: bool, as_json: bool
+    topology: Topology | None,
+    state: Path | None,
+    window: str,
+    delivered: bool,
+    check: bool,
+    as_json: bool,
 ) -> None:
     """List the notices, and who was not reached."""
     with cli_errors(), open_outbox(_outbox_folder(topology, state)) as outbox:
@@ -108,13 +119,13 @@ def list_(
 
 
 @notices.command()
-@topology_unless_state
+@topology_if_given
 @_state_option
 @_window_option
 @click.option("--merchant", type=_MERCHANT, help="Only this merchant's notices.")
 @json_option
 def retry(
-    topology: Topology, state: Path | None, window: str, merchant: str | None, as_json: bool
+    topology: Topology | None, state: Path | None, window: str, merchant: str | None, as_json: bool
 ) -> None:
     """Have the sender retry failed and pending notices now."""
     with cli_errors(), open_outbox(_outbox_folder(topology, state)) as outbox:
@@ -157,9 +168,9 @@ def status_page(
         threading.Event().wait()
 
 
-def _outbox_folder(topology: Topology, state: Path | None) -> Path:
+def _outbox_folder(topology: Topology | None, state: Path | None) -> Path:
     """Returns the directory of the merchant notice outbox: `state`, or the cluster's default."""
-    return state or CLUSTERS / topology.cluster / "notices"
+    return state or CLUSTERS / (topology or local_or_default_topology()).cluster / "notices"
 
 
 def _broadcasts(outbox: Outbox, window: str, *, delivered: bool = False) -> list[Broadcast]:

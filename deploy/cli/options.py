@@ -119,11 +119,9 @@ def _local_topology() -> Topology | None:
     return found
 
 
-def _local_or_default_unless_state() -> Topology:
-    """Returns the topology for a command that needs one only to find its default `--state`."""
-    # Click processes the options that were given before those that were not.
-    has_state = isinstance(click.get_current_context().params.get("state"), Path)
-    return (None if has_state else _local_topology()) or find(str(DEFAULT))
+def local_or_default_topology() -> Topology:
+    """Return the topology of the cluster that is up, or else the default one."""
+    return _local_topology() or find(str(DEFAULT))
 
 
 def _local_or_announced_default() -> Topology:
@@ -150,12 +148,11 @@ topology_or_database = _option(
     must_run=lambda t: not (t.postgres and t.postgres.dsn),
 )
 topology_or_default = _option(
-    lambda: _local_topology() or find(str(DEFAULT)),
+    local_or_default_topology,
     f"the cluster that is up, or {DEFAULT.stem}",
 )
-topology_unless_state = _option(
-    _local_or_default_unless_state, f"the cluster that is up, or {DEFAULT.stem}"
-)
+topology_if_given = _option(lambda: None, f"the cluster that is up, or {DEFAULT.stem}")
+"""For a command that calls `local_or_default_topology` itself, if it needs a topology."""
 topology_or_announced_default = _option(
     _local_or_announced_default, f"the cluster that is up, or {DEFAULT.stem}"
 )
