@@ -12,7 +12,6 @@ import pytest
 from deploy.clusters.node_client import leader_of
 from loadtest.load import terminal_process
 from loadtest.stress.cpu_limit import cpu_limit
-from tests.deploy import small
 from tests.deploy.runbooks import Checkout
 from tests.loadtest.load.test_load_results import running
 from tests.waiting import LIMIT_S, until
@@ -127,8 +126,6 @@ def test_shortage_of_cpu_is_named_and_fails_the_cluster_only_if_it_is_the_leader
             pids = [leader] if starved == "leader" else find_terminals(command)
             stack.enter_context(cpu_limit(pids, 0.08))
         command.wait(3 * LIMIT_S)
-    if starved == "leader" and cluster.pid(small.leading(cluster).node) != leader:
-        cause = "retries"  # it was slow enough to be replaced
     result = json.loads((root / "stdout").read_text())
     assert (result["latency_breakdown"]["cause"], command.returncode) == (cause, status)
     assert result["limited_by"] == (None if starved == "leader" else starved)
