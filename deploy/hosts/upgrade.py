@@ -71,8 +71,8 @@ def check_etcd_access(status: ClusterStatus, bundle: Bundle, *, force: bool) -> 
         return []
     problem = (
         f"the nodes of this bundle cannot start on etcd {', '.join(affected)} while its "
-        "authentication is on. First move to etcd 3.5.32, 3.6.12 or later, or run "
-        "`kessai etcdctl auth disable`"
+        "authentication is on. Move the cluster to the latest etcd of its series and build this "
+        "bundle again, or run `kessai etcdctl -t TOPOLOGY auth disable`"
     )
     if force:
         return [f"Warning: {problem}"]

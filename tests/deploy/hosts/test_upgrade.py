@@ -44,7 +44,7 @@ def test_earlier_release_is_upgraded_rolled_back_and_upgraded_again_under_load(t
             for bundle, count in (("new", 3), ("old", 0), ("new", 3)):
                 plan = lab.kessai("upgrade", "plan", "--bundle", bundle, check=False)
                 if bundle == "old" and plan.returncode:  # depends on the version of etcd
-                    assert "`kessai etcdctl auth disable`" in plan.stderr
+                    assert "`kessai etcdctl -t TOPOLOGY auth disable`" in plan.stderr
                     lab.kessai("etcdctl", "-t", lab.topology_file, "auth", "disable")
                 output = lab.playbook("upgrade.yml", "-v", bundle=bundle).stdout
                 assert upgraded() == count

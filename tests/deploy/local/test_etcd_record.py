@@ -158,7 +158,7 @@ def test_upgrade_plan_compares_the_bundle_with_the_running_members(hosts_file):
 @pytest.mark.parametrize(
     ("log_format", "packaged", "running", "has_auth", "is_refused"),
     [
-        (3, "3.5.28", "3.5.16", True, True),
+        (3, "3.5.28", "3.5.33", True, True),
         (3, "3.5.33", "3.5.31", True, True),  # a node asks every member
         (3, "3.6.11", "3.6.11", True, True),
         (3, "3.5.32", "3.5.27", True, False),
