@@ -20,10 +20,16 @@ from deploy.topology import Endpoint
 
 _POLL_INTERVAL_S: Final = 0.1
 _AHEAD_S: Final = 0.5  # how far ahead the index is chosen while terminals are settling
-_NODE_TIMEOUT_S: Final = 5.0  # for a node that is unresponsive or has not reached the index
+_NODE_TIMEOUT_S: Final = 5.0  # for one status call, and for a node to be seen at the index
 _STATUS_EVERY_S: Final = 0.5
 _MAX_ATTEMPTS: Final = 5
 _PASSED_CODES: Final = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.OUT_OF_RANGE)
+
+# The reasons for a missing audit that slowness alone can explain.
+_NO_STATUS: Final = "did not answer in time"
+_STOPPED: Final = "stopped answering during the audit"
+_BEHIND: Final = "is at"
+_NO_INDEX: Final = "could not be audited at a common index"
 
 ShowProgress = Callable[[Mapping[str, str]], None]
 """Receives the progress of each node that is still auditing, such as {"a1": "full 37%"}."""
@@ -46,6 +52,13 @@ class ClusterAudit:
     def ok(self) -> bool:
         """Whether the audit compared every node's ledger and found no problem."""
         return bool(self.replicas) and not self.problems and not self.silent
+
+    @property
+    def timed_out(self) -> bool:
+        """Whether the audit failed only because nodes were late, and not with an error."""
+        reasons = (_NO_STATUS, _STOPPED, _BEHIND, _NO_INDEX)
+        all_late = all(why.startswith(reasons) for why in self.silent.values())
+        return bool(self.silent) and all_late and not self.problems
 
 
 def audit(
@@ -83,7 +96,7 @@ def audit(
                 full = True  # a rolling upgrade: earlier releases only have the full audit
                 continue
             return ClusterAudit(index, tuple(found.values()), compare(found), silent | failed)
-        missed = dict.fromkeys(controls, "could not be audited at a common index")
+        missed = dict.fromkeys(controls, _NO_INDEX)
         return ClusterAudit(0, (), (), {**silent, **missed})
 
 
@@ -130,7 +143,8 @@ def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[s
         try:
             statuses[name] = call.result()
         except ControlError as problem:
-            silent[name] = str(problem)
+            is_late = problem.code is grpc.StatusCode.DEADLINE_EXCEEDED
+            silent[name] = f"{_NO_STATUS}: {problem}" if is_late else str(problem)
     return statuses
 
 
@@ -186,9 +200,9 @@ def _gather(
                         deadlines[name], reached = time.monotonic() + _NODE_TIMEOUT_S, True
                     elif now > deadlines[name]:
                         if status is None:
-                            failed[name] = "stopped answering during the audit"
+                            failed[name] = _STOPPED
                         elif reached or found:
-                            failed[name] = f"is at {status.applied_index}, not at {index}"
+                            failed[name] = f"{_BEHIND} {status.applied_index}, not at {index}"
                         else:
                             return None
     finally:

@@ -263,9 +263,9 @@ class CutoverRunner:
             found = audit({name: endpoints[name] for name in names}, full=False)
             if not found.ok:
                 why = [*found.problems, *(f"{name}: {why}" for name, why in found.silent.items())]
-                if found.problems:
-                    raise ClusterError(f"the replicas do not match: {'; '.join(why)}")
-                raise ClusterNotReady(f"the replicas could not be compared: {'; '.join(why)}")
+                result = "do not match" if found.problems else "could not be compared"
+                error = ClusterNotReady if found.timed_out else ClusterError
+                raise error(f"the replicas {result}: {'; '.join(why)}")
         assert found is not None, "there is a round"
         return f"{len(names)} replicas agree at entry {found.index:,}"
 
@@ -276,6 +276,8 @@ class CutoverRunner:
             return f"site {to} is already active"
         try:
             moved = site_switch.switch(self.cluster.topology, to, by=self.by, report=self.report)
+        except site_switch.SwitchTimedOut as problem:
+            raise ClusterNotReady(str(problem)) from problem
         except SwitchRefused as problem:
             raise ClusterError(str(problem)) from problem
         return f"{moved.leader} leads in site {to} after {moved.took_ms} ms"

@@ -31,6 +31,10 @@ LEADER_GRACE_S: Final = 2.0
 _ABORT_GRACE_S: Final = 0.5  # by then a switch that was begun shows in the leader's status
 
 
+class SwitchTimedOut(SwitchRefused):
+    """A switchover began, but did not finish in time."""
+
+
 @dataclass(frozen=True, slots=True)
 class SwitchoverResult:
     """A completed switchover. `direct`: it was written to etcd because there was no leader."""
@@ -120,13 +124,14 @@ def await_leader_in(
             and not now.manoeuvre
             and waited_s > _ABORT_GRACE_S
         ):
-            raise SwitchRefused(
+            error = SwitchRefused if now.reason else SwitchTimedOut
+            raise error(
                 f"the switchover was aborted, {now.node} still leads in site {now.active_site}: "
                 f"{now.reason or 'it took too long'}"
             )
         if waited_s > wait_s:
             where = f"{now.node} still leads in site {now.site}" if now else "there is no leader"
-            raise SwitchRefused(
+            raise SwitchTimedOut(
                 f"the switch to site {site} has begun, but after {wait_s:.0f} s no node serves "
                 f"there; {where}: see `kessai status` and `kessai events`"
             )

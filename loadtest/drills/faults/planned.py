@@ -11,7 +11,7 @@ from deploy.clusters.interface import SITE, Cluster
 from deploy.clusters.node_client import leader_of
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
-from loadtest.runs.watch import StepCheckTimedOut
+from loadtest.runs.watch import StepCheckFailed, StepCheckTimedOut
 
 _HANDOVER_S: Final = 10.0
 _ATTEMPTS: Final = 3
@@ -56,16 +56,21 @@ class Switch(Fault, frozen=True, tag="switch"):
         """
         (to,) = (name.removeprefix(SITE) for name in names)
         reason = "no leader"
+        refusals = 0
         switched = partial(self.took_effect, cluster, SITE + to)
         if switched():
             raise ClusterError(f"site {to} is already active, so there is nothing to switch")
         for _ in range(_ATTEMPTS):
             leader = leader_of(cluster.statuses())
             if leader is not None:
-                reason = cluster.switch_site(leader.node, to).reason
+                response = cluster.switch_site(leader.node, to)
+                reason = response.reason
+                if not response.started:
+                    refusals += 1
             if cluster.wait(switched, _WITHIN_S, _POLL_INTERVAL_S):
                 return
-        raise StepCheckTimedOut(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
+        error = StepCheckFailed if refusals == _ATTEMPTS else StepCheckTimedOut
+        raise error(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         """Whether the target site is active and has the leader."""

@@ -8,6 +8,7 @@ import threading
 import time
 from typing import Any
 
+import grpc
 import pytest
 
 from deploy.clusters.node_client import Control, StatusPoll
@@ -101,6 +102,17 @@ def test_audit_fails_and_names_a_replica_that_cannot_be_compared(
     assert {each.node for each in found.replicas} == {"a1", "a2"}
     assert list(found.silent) == ["a3"]
     assert found.silent["a3"].startswith(why)
+    assert found.timed_out == (third is not None)
+
+
+def test_audit_that_crashes_on_a_node_or_has_no_node_has_not_timed_out() -> None:
+    class Broken(FakeReplica):
+        def Audit(self, request, context):
+            context.abort(grpc.StatusCode.UNAVAILABLE, "the audit process exited with status 1")
+
+    with serving(FakeReplica("a1"), Broken("a2")) as endpoints:
+        for found in (audit(endpoints), audit({})):
+            assert (found.ok, found.timed_out) == (False, False)
 
 
 @pytest.mark.parametrize("upgraded", [True, False])

@@ -188,6 +188,12 @@ def test_planned_transfer_that_does_not_finish_counts_as_timed_out(harness, step
     assert timed_out_flags(harness) == [True]
 
 
+def test_switchover_that_is_always_refused_does_not_count_as_timed_out(harness):
+    harness.cluster.switch_site = Mock(return_value=Mock(started=False, reason="not in sync"))
+    assert "not in sync" in harness.run(Switch("standby-site")).broken
+    assert timed_out_flags(harness) == [False]
+
+
 @pytest.mark.parametrize(
     ("action", "problem"),
     [("check", GeneratorFailed("ended early")), ("hold", KeyboardInterrupt())],
