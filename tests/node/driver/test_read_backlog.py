@@ -9,6 +9,7 @@ import pytest
 from coordinator.records import PROBE_KEY
 from node.engine import Overloaded
 from node.ledger.apply import Interim
+from node.storage import Store
 from tests.node.driver.alone import leading
 from tests.waiting import until_async
 
@@ -39,8 +40,18 @@ async def test_health_probe_overtakes_a_backlog_of_reads(tmp_path, monkeypatch, 
 
 async def test_ledger_reads_beyond_the_concurrency_limit_fail_as_overloaded(tmp_path, monkeypatch):
     monkeypatch.setattr("node.embedded.replicated_ledger.READS_BOUND", 3)
+    disk_ready = threading.Event()
+
+    def read_when_ready(*arguments, original=Store.read_interim_totals):
+        assert disk_ready.wait(60)
+        return original(*arguments)
+
+    monkeypatch.setattr(Store, "read_interim_totals", read_when_ready)
     async with leading(tmp_path) as engine:
         for _ in range(2):
-            reads = (engine.read_interim_totals("T0000001", 1) for _ in range(4))
+            disk_ready.clear()
+            reads = [asyncio.create_task(engine.read_interim_totals("T1", 1)) for _ in range(4)]
+            await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
+            disk_ready.set()
             results = await asyncio.gather(*reads, return_exceptions=True)
             assert list(map(type, results)) == [Interim, Interim, Interim, Overloaded]
