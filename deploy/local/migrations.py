@@ -100,8 +100,8 @@ class EtcdPeerMigration:
         """Migrates etcd's peer URLs between HTTP and HTTPS if needed, and leaves etcd stopped.
 
         Call it under the cluster's lock.
-        A migration that fails is rolled back; one that is killed, by the next call. Raises
-        `ClusterError`.
+        A migration that fails is rolled back, and tried once more if etcd was the cause. One that
+        is killed is rolled back by the next call. Raises `ClusterError`.
         """
         try:
             self._roll_back()
@@ -115,6 +115,11 @@ class EtcdPeerMigration:
             if members:
                 report(f"migrating etcd's peer URLs from {self._old} to {self._new}")
                 try:
+                    self._migrate(members)
+                except ProgramFailed:
+                    # Until the restart, nothing listens at an updated URL, so members that have
+                    # no connection to each other at that moment cannot open one.
+                    self._roll_back()
                     self._migrate(members)
                 finally:
                     self._roll_back()

@@ -186,6 +186,28 @@ def test_etcd_peer_urls_are_migrated_when_tls_is_turned_on_and_off_again(tmp_pat
     assert registered_scheme(folder.data("e1"), secured.etcd[0]) == "http"
 
 
+@pytest.mark.soak
+def test_etcd_migration_that_stalls_halfway_is_repeated_from_its_backup(tmp_path, monkeypatch):
+    update, stalls = EtcdPeerMigration._update_urls, [migrations.ProgramFailed("stalled")]
+
+    def stall_once(migration, member):
+        is_done = update(migration, member)
+        if stalls:
+            raise stalls.pop()
+        return is_done
+
+    monkeypatch.setattr(EtcdPeerMigration, "_update_urls", stall_once)
+    with stub_cluster(tmp_path) as plain:
+        plain.start()
+        plain.stop()
+        folder = Folder(tmp_path)
+        secured = replace(plain.topology, tls=str(tmp_path / "certificates"))
+        folder.prepare(secured, in_use=False)
+        EtcdPeerMigration(plain._etcd_binary, secured, folder).run(print)
+    assert not stalls
+    assert {registered_scheme(folder.data(each.name), each) for each in secured.etcd} == {"https"}
+
+
 def test_running_cluster_keeps_the_in_flight_batch_limit_of_an_earlier_release(tmp_path):
     """A changed default for concurrent replication batches applies only after the cluster stops."""
     folder, topology = Folder(tmp_path), find("one-site-3node")
