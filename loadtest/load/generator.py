@@ -70,8 +70,16 @@ def _master_options(workers: Workers) -> list[str]:
 
 
 def _locust_command(file: str) -> list[str]:
-    """Return the command that runs Locust with a locustfile of this package."""
-    return [sys.executable, "-m", "locust", "-f", str(Path(__file__).with_name(file))]
+    """Return the command that runs Locust with a locustfile of this package.
+
+    Locust splits `-f` at commas, and has no escape. A folder with a comma in its path is therefore
+    passed as an open descriptor, which works from any directory and leaves no file behind.
+    """
+    folder = Path(__file__).parent
+    locust = [sys.executable, "-m", "locust", "-f"]
+    if "," in str(folder):
+        return ["/bin/sh", "-c", 'exec "$@" 9<"$0"', str(folder), *locust, f"/dev/fd/9/{file}"]
+    return [*locust, str(folder / file)]
 
 
 _SPARE_S: Final = 20.0
