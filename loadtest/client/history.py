@@ -75,13 +75,28 @@ class GeneratorSample(msgspec.Struct, frozen=True, tag="generator", tag_field="k
     lag_ms: float
 
 
+class CoreWait(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The waits for a core that ended in the `span_ms` before `at_ms`.
+
+    `longest_ms` is that of one server thread. `total_ms` adds up the threads that one request can
+    pass through: those of the generator and of the two servers that waited most.
+    """
+
+    at_ms: int
+    span_ms: int
+    longest_ms: int
+    total_ms: int
+
+
 class MachineSample(msgspec.Struct, frozen=True, tag="machine", tag_field="kind"):
     """The processor time of the machine that ran the command, in the second before `at_ms`.
 
     Shares are of the `cores` that the command may use. `others_share` went to other programs or
     other virtual machines. `pressure` is the share of time in which some task waited for a
     processor, if the kernel reports it. `runner_cores` is the command itself with its helpers, and
-    `cluster_cores` has each of the cluster's processes on this machine.
+    `cluster_cores` has each of the cluster's processes on this machine, and `memory_mib` their
+    resident memory. `waits` is None before evidence format 6. `quota_cores` is the smallest CPU
+    quota, and `throttled_share` the share of time in which a quota held processes back.
     """
 
     at_ms: float
@@ -92,6 +107,10 @@ class MachineSample(msgspec.Struct, frozen=True, tag="machine", tag_field="kind"
     generator_cores: float
     runner_cores: float
     cluster_cores: dict[str, float]
+    memory_mib: dict[str, float] = {}
+    waits: tuple[CoreWait, ...] | None = None
+    quota_cores: float | None = None
+    throttled_share: float = 0.0
 
 
 Line = Header | Intent | ResultRecord | Unsent | Mark | Stall | GeneratorSample | MachineSample

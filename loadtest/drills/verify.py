@@ -102,7 +102,7 @@ def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Differen
 
 def _figures(verdict: DrillVerdict) -> dict[str, object]:
     """Return a verdict's metrics by name; empty if it has none."""
-    return asdict(verdict.figures) if verdict.figures else {}
+    return asdict(replace(verdict.figures, undecided=0)) if verdict.figures else {}
 
 
 def _by_checker(findings: Iterable[Finding]) -> dict[str, Finding]:

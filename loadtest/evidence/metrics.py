@@ -19,6 +19,7 @@ from loadtest.client.history import SETTLED, History, Result, ResultRecord
 from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage
 from loadtest.evidence.downtime import longest_downtime as longest_downtime
+from loadtest.evidence.outcomes import is_undecided
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT as MAX_REFUSED_PERCENT
 from loadtest.evidence.payments import SLOW_MS as SLOW_MS
 from loadtest.evidence.payments import Payment as Payment
@@ -69,7 +70,7 @@ class Figures:
     `slow`: requests that were unserved or took longer than `SLOW_MS`.
 
     `downtime_ongoing`: the run ended in an outage, so `longest_gap_ms` is only a lower bound and
-    must not pass a threshold.
+    must not pass a threshold. `undecided`: the part of `declined` that no acquirer decided.
 
     Fields with a default are not stored in evidence format 1.
     """
@@ -103,6 +104,7 @@ class Figures:
     restricted: int = 0
     slow: int = 0
     downtime_ongoing: bool = False
+    undecided: int = 0
 
     @property
     def refused_percent(self) -> float:
@@ -237,6 +239,7 @@ def measure(
         restricted=sum(line.code == _RESTRICTED for line in refused),
         slow=unsent + unknown + late,
         downtime_ongoing=ends_in_outage(payments, stopped_ms),
+        undecided=sum(map(is_undecided, words.values())),
     )
 
 

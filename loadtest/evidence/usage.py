@@ -70,6 +70,8 @@ class Usage:
     others_share: float | None
     pressure: float | None
     cluster_cores: dict[str, float]
+    quota_cores: float | None = None
+    throttled_share: float = 0.0
 
 
 def summarise_usage(history: History, from_ms: float, to_ms: float) -> Usage | None:
@@ -90,6 +92,8 @@ def summarise_usage(history: History, from_ms: float, to_ms: float) -> Usage | N
         others_share=_mean([each.others_share for each in machine]),
         pressure=_mean([each.pressure for each in machine if each.pressure is not None]),
         cluster_cores={name: round(total / len(machine), 3) for name, total in cluster.items()},
+        quota_cores=machine[0].quota_cores if machine else None,
+        throttled_share=_mean([each.throttled_share for each in machine]) or 0.0,
     )
 
 

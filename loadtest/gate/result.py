@@ -194,6 +194,6 @@ def _flatten_result(result: LoadResult) -> dict[str, object]:
     """Flatten a load test's result into named values, to compare it with the stored result."""
     # The breakdown and the reason decide nothing, and may improve between releases.
     values = asdict(replace(result, checks=(), findings=(), latency_breakdown=None, reason=""))
-    figures = values.pop("figures")
+    figures = values.pop("figures") | {"undecided": 0}  # earlier evidence has none
     checks = {f"check {n}": f"{c.ruling}, {c.text}" for n, c in enumerate(result.checks, 1)}
     return {**values, **figures, **checks, **{each.checker: each for each in result.findings}}

@@ -87,6 +87,7 @@ class Progress(msgspec.Struct, frozen=True):
     Latencies run from the scheduled start. `heard` counts all responses so far. `waiting` requests
     are in flight, and `unknown` of those have timed out. `generator_share` is the part of the
     response times and late starts that was spent in the generator itself; 0 if it kept up.
+    `rate` counts served requests, and so leaves out the `undecided` declines.
     """
 
     at_s: float
@@ -98,6 +99,7 @@ class Progress(msgspec.Struct, frozen=True):
     waiting: int
     refused: int = 0
     generator_share: float = 0.0
+    undecided: int = 0
 
     @classmethod
     def combine(cls, workers: Sequence[Progress]) -> Progress:

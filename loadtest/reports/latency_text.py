@@ -63,6 +63,10 @@ def describe_usage(usage: Usage) -> BilingualText:
     if usage.busy_share is not None and usage.others_share is not None:
         shares = f"{usage.busy_share:.0%}", f"{usage.others_share:.0%}"
         parts.append(filled("usage_machine", usage.cores, *shares))
+    if usage.quota_cores:
+        parts.append(
+            filled("usage_quota", f"{usage.quota_cores:g}", f"{usage.throttled_share:.0%}")
+        )
     return BilingualText("; ".join(e.en for e in parts), "。".join(e.ja for e in parts))
 
 

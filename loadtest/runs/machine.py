@@ -12,17 +12,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import psutil
 
 from deploy.clusters.interface import Cluster
-from loadtest.client.history import MachineSample
+from loadtest.client.history import CoreWait, MachineSample
 from loadtest.client.history_file import Recorder
+from loadtest.runs.core_waits import TICKS_PER_S, CoreWaitMeter, list_threads, read_core_ticks
+from loadtest.runs.cpu_quota import find_quotas
 
 MACHINE_HISTORY: Final = "history-machine.ndjson"
 
 _PROC: Final = Path("/proc")
 _STAT_BYTES: Final = 1024
-_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
+_WAIT_INTERVAL_S: Final = 0.05
 _GENERATOR: Final = "/generator"  # no process of a cluster has such a name
 _RUNNER: Final = "/runner"
 
@@ -32,7 +35,8 @@ class Reading:
     """The kernel's counters at one time. Processor time is in seconds.
 
     `busy_s` and `total_s` are of the `cores` that this process may use. `interrupts_s` is the part
-    of `busy_s` that belongs to no program. `processes` has each pid's parent and processor time.
+    of `busy_s` that belongs to no program. `processes` has each pid's parent and processor time,
+    which includes that of its exited children.
     """
 
     at_s: float
@@ -46,13 +50,9 @@ class Reading:
 
 def read_counters() -> Reading:
     """Read the processor time of the machine and of every process."""
-    rows = [line.split() for line in (_PROC / "stat").read_text().splitlines()]
-    cpus = {int(row[0][3:]): row[1:9] for row in rows if row[0][3:].isdigit()}
-    allowed = os.sched_getaffinity(0)
-    # A container may number the processors that it shows differently.
-    own = [ticks for number, ticks in cpus.items() if number in allowed] or list(cpus.values())
+    own = read_core_ticks()
     user, nice, system, idle, iowait, irq, softirq, steal = (
-        sum(map(int, column)) / _TICKS_PER_S for column in zip(*own, strict=True)
+        sum(column) / TICKS_PER_S for column in zip(*own, strict=True)
     )
     busy_s = user + nice + system + irq + softirq + steal
     return Reading(
@@ -81,10 +81,10 @@ def _read_processes() -> Iterator[tuple[int, tuple[int, float]]]:
         with suppress(OSError, IndexError):  # it has exited
             file = os.open(f"{_PROC}/{pid}/stat", os.O_RDONLY)
             try:
-                fields = os.read(file, _STAT_BYTES).rpartition(b")")[2].split(maxsplit=13)
+                fields = os.read(file, _STAT_BYTES).rpartition(b")")[2].split(maxsplit=15)
             finally:
                 os.close(file)
-            yield pid, (int(fields[1]), (int(fields[11]) + int(fields[12])) / _TICKS_PER_S)
+            yield pid, (int(fields[1]), sum(map(int, fields[11:15])) / TICKS_PER_S)
 
 
 def sample_between(before: Reading, after: Reading, owners: Mapping[int, str]) -> MachineSample:
@@ -93,14 +93,11 @@ def sample_between(before: Reading, after: Reading, owners: Mapping[int, str]) -
     A process belongs to its nearest ancestor in `owners`.
     """
     elapsed_s = after.at_s - before.at_s
-    used: defaultdict[str, float] = defaultdict(float)
-    for pid, (_, cpu_s) in after.processes.items():
-        ancestor = pid
-        while ancestor not in owners and ancestor in after.processes:
-            ancestor = after.processes[ancestor][0]
-        if ancestor in owners:
-            earlier_s = before.processes.get(pid, (0, 0.0))[1]
-            used[owners[ancestor]] += max(0.0, cpu_s - earlier_s) / elapsed_s
+    earlier_s = _carry_forward(before, after)
+    used = {
+        name: sum(max(0.0, after.processes[pid][1] - earlier_s[pid]) for pid in pids) / elapsed_s
+        for name, pids in _group_by_owner(after, owners).items()
+    }
     total_s = (after.total_s - before.total_s) or elapsed_s
     busy_share = (after.busy_s - before.busy_s) / total_s
     programs_share = busy_share - (after.interrupts_s - before.interrupts_s) / total_s
@@ -120,10 +117,74 @@ def sample_between(before: Reading, after: Reading, owners: Mapping[int, str]) -
     )
 
 
+def _carry_forward(before: Reading, after: Reading) -> defaultdict[int, float]:
+    """Return the time already counted for each process, with that of children that have exited."""
+    counted_s: defaultdict[int, float] = defaultdict(float)
+    for pid, (_, cpu_s) in before.processes.items():
+        heir = pid
+        while heir not in after.processes and heir in before.processes:
+            heir = before.processes[heir][0]
+        counted_s[heir] += cpu_s
+    return counted_s
+
+
+def _group_by_owner(reading: Reading, owners: Mapping[int, str]) -> dict[str, list[int]]:
+    """Return the ids of the processes that belong to each owner."""
+    groups: dict[str, list[int]] = {}
+    for pid in reading.processes:
+        ancestor = pid
+        while ancestor not in owners and ancestor in reading.processes:
+            ancestor = reading.processes[ancestor][0]
+        if ancestor in owners:
+            groups.setdefault(owners[ancestor], []).append(pid)
+    return groups
+
+
 def find_owners(cluster: Cluster | None, generators: Iterable[int] = ()) -> dict[int, str]:
     """Name this process, its generators and the cluster's processes on this machine, by pid."""
     owners = {os.getpid(): _RUNNER, **dict.fromkeys(generators, _GENERATOR)}
     return owners | (cluster.names_by_pid() if cluster else {})
+
+
+def _read_memory_mib(pids: Iterable[int]) -> float:
+    """Return the resident memory of those processes that still exist."""
+    pages = 0
+    for pid in pids:
+        with suppress(OSError):
+            pages += int((_PROC / f"{pid}/statm").read_text().split()[1])
+    return round(pages * os.sysconf("SC_PAGE_SIZE") / 2**20, 1)
+
+
+def _take_samples(
+    list_owners: Callable[[], Mapping[int, str]], stopping: threading.Event
+) -> Iterator[MachineSample]:
+    """Yield a sample each second, and one for the remainder when `stopping` is set."""
+    owners = list_owners()
+    quotas = {quota for pid in owners for quota in find_quotas(pid)}
+    meter = CoreWaitMeter(quotas)
+    before = read_counters()
+    while not stopping.is_set():
+        groups = _group_by_owner(before, owners)
+        groups.pop(_RUNNER, None)
+        threads = {n: [t for pid in pids for t in list_threads(pid)] for n, pids in groups.items()}
+        generator = threads.pop(_GENERATOR, ())
+        meter.watch(threads, generator)
+        throttled_ms = meter.throttled_ms
+        waits: list[CoreWait] = []
+        while time.monotonic() < before.at_s + 1.0 and not stopping.is_set():
+            time.sleep(_WAIT_INTERVAL_S)
+            waits.append(meter.measure())
+        after = read_counters()
+        owners = list_owners()
+        elapsed_ms = 1000 * (after.at_s - before.at_s)
+        yield msgspec.structs.replace(
+            sample_between(before, after, owners),
+            memory_mib={name: _read_memory_mib(groups[name]) for name in threads},
+            waits=tuple(each for each in waits if each.total_ms),
+            quota_cores=min((each.cores for each in quotas), default=None),
+            throttled_share=round(min(1.0, (meter.throttled_ms - throttled_ms) / elapsed_ms), 3),
+        )
+        before = after
 
 
 @contextmanager
@@ -138,13 +199,9 @@ def sampling_machine(
 
     def sample(history: Recorder) -> None:
         """Write samples until the block ends."""
-        before = read_counters()
-        while not stopping.wait(1.0):
-            after = read_counters()
-            latest = sample_between(before, after, find_owners(cluster, generator_pids()))
+        for latest in _take_samples(lambda: find_owners(cluster, generator_pids()), stopping):
             history.write(latest)
             on_sample(latest)
-            before = after
 
     with Recorder(folder / MACHINE_HISTORY) as history:
         thread = threading.Thread(target=sample, args=(history,), name="machine", daemon=True)
