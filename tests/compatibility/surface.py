@@ -3,21 +3,24 @@
     python -m tests.compatibility.surface > tests/compatibility/releases/NAME/surface.txt
 
 It runs in its own process because importing Locust monkey-patches the standard library.
-`--reexports` also lists names that a module only imports, since moving a definition is no break.
+A module's public names are those in its `__all__` and those in the snapshot of any release.
+`--reexports` lists every name that a module has instead, to compare with those snapshots.
 """
 
-import ast
 import importlib
 import inspect
 import pkgutil
 import re
 import sys
 from enum import Enum
+from functools import cache
 from pathlib import Path
 
 import click
 import msgspec
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
+
+from tests.compatibility.releases import RELEASES, lines
 
 PUBLIC_MODULES = (
     "kessai",
@@ -150,13 +153,20 @@ def signature(value):
     return str(inspect.Signature(plain)).replace("=0", "=")
 
 
-def defined_names(module):
-    for node in ast.parse(Path(module.__file__).read_bytes()).body:
-        match node:
-            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
-                yield name
-            case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]):
-                yield name
+@cache
+def released_paths():
+    """The dotted path of every Python name that a release made public."""
+    return {
+        line.removeprefix("python ").partition("(")[0]
+        for release in RELEASES
+        for line in lines(release, "surface.txt")
+        if line.startswith("python ")
+    }
+
+
+def public_names(module):
+    released = {name for name in dir(module) if f"{module.__name__}.{name}" in released_paths()}
+    return released | set(getattr(module, "__all__", ()))
 
 
 def python_lines(path, owner, names):
@@ -212,11 +222,11 @@ def reexported_lines():
 
 def main():
     importlib.import_module("locust")  # must come before anything imports ssl
-    lines = {
+    surface = {
         *(
             reexported_lines()
             if "--reexports" in sys.argv
-            else module_lines(PUBLIC_MODULES, defined_names)
+            else module_lines(PUBLIC_MODULES, public_names)
         ),
         *exported_lines(),
         *command_lines(importlib.import_module("kessai").main),
@@ -226,7 +236,7 @@ def main():
         *route_lines(),
         *file_lines(),
     }
-    print("\n".join(sorted(lines)))
+    print("\n".join(sorted(surface)))
 
 
 if __name__ == "__main__":

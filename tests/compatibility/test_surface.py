@@ -16,7 +16,7 @@ from deploy.state import PROJECT
 from kessai import main
 from kessai_wire import control_pb2
 from tests.compatibility.releases import FIRST, RELEASES, lines
-from tests.compatibility.surface import python_lines
+from tests.compatibility.surface import public_names, python_lines
 
 
 @pytest.fixture(scope="module")
@@ -112,6 +112,14 @@ def test_surface_lists_fields_parameters_and_exception_bases():
         "exception m.Late is ValueError",
         "exception m.Late is Exception",
     }
+
+
+def test_name_is_public_only_if_it_was_released_or_is_listed_in_all():
+    module = ModuleType("loadtest.drills.faults")
+    vars(module).update(Fault=object, helper=object, Listed=object)
+    assert public_names(module) == {"Fault"}
+    module.__all__ = ["Listed"]
+    assert public_names(module) == {"Fault", "Listed"}
 
 
 def test_removed_field_numbers_are_reserved(current):
