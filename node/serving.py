@@ -208,9 +208,9 @@ class NodeRuntime:
         self.spawn(self._recorder.run())
         self.cleanup.push_async_callback(self._recorder.flush)
 
-    def log_event(self, kind: str, detail: str) -> None:
+    def log_event(self, kind: str, detail: str, **facts: int | str) -> None:
         """Write an event to the node's log and, after `start_event_log`, to etcd."""
-        self.log.write(kind, detail)
+        self.log.write(kind, detail, facts)
         if self._recorder is not None:
             self._recorder.record(kind, detail)
 

@@ -15,7 +15,7 @@ from loadtest.bench import ledger
 from loadtest.bench.rounds import interleave
 from loadtest.runs import preload
 from node.ledger.commands import Command, Receipt, Type, encode_batch, newest_format
-from node.replication.interface import Write
+from node.replication.interface import HaltCause, Write
 from node.replication.log import Entry, chain_hash
 from node.storage import AuditFailed, AuditJob, Store
 from node.storage.recovery import make_disk
@@ -117,7 +117,7 @@ class _Replica:
     def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
         """Ignore the store's notification that an entry is applied."""
 
-    def failed(self, reason: str) -> None:
+    def failed(self, reason: str, cause: HaltCause) -> None:
         """Ignore the store's failure notification, because its next call raises the error."""
 
     def _command(self, number: int) -> Command:

@@ -8,10 +8,12 @@ from dataclasses import replace
 from typing import Final
 
 from loadtest.drills.faults import FAULTS
+from loadtest.drills.halt_reason import cause_of, read_reason
 from loadtest.drills.rows import Row
 from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.events import AnyEvent, Entry, Healed, Injected, OperatorCommand
 from loadtest.evidence.ruling import Ruling
+from node.replication.interface import HaltCause
 
 FIRST_FORMAT: Final = 5
 """The first evidence format whose verdict depends on halts."""
@@ -65,7 +67,8 @@ def _is_explained(halt: Entry, events: Sequence[AnyEvent]) -> bool:
     """Whether a forced failover, or a fault that was then active on the node, explains a halt."""
     faults = [e for e in events if isinstance(e, Injected) and halt.node in e.targets]
     error_ms = math.inf if any(e.fault == "wrong-clock" for e in faults) else _CLOCK_ERROR_MS
-    if "forced failover" in halt.detail:
+    reason = read_reason(halt)
+    if cause_of(reason) is HaltCause.DISCARDED:
         return any(
             isinstance(each, OperatorCommand)
             and "--allow-data-loss" in each.command
@@ -75,7 +78,7 @@ def _is_explained(halt: Entry, events: Sequence[AnyEvent]) -> bool:
     healed_ms = {e.id: e.at_ms for e in events if isinstance(e, Healed) and e.target == halt.node}
     return any(
         each.fault in FAULTS
-        and FAULTS[each.fault].explains_halt(halt.detail)
+        and FAULTS[each.fault].explains_halt(reason)
         and each.at_ms - error_ms <= halt.at_ms <= healed_ms.get(each.id, math.inf) + error_ms
         for each in faults
     )

@@ -30,9 +30,9 @@ from loadtest.simulator.store import SimStore
 from node.embedded.driver import Driver, Progress
 from node.embedded.wiring import Environment, Wiring
 from node.group_commit import FixedPacer
-from node.replication.interface import Event, Input, Output, PeerRefused
+from node.replication.interface import Event, HaltCause, Input, Output, PeerRefused
 from node.replication.messages import Offer, PeerMessage
-from node.storage import DAMAGED, FULL, SnapshotFile, StoreFull, StoreRefused
+from node.storage import SnapshotFile, StoreFull, StoreRefused
 
 T = TypeVar("T")
 
@@ -47,9 +47,6 @@ class ClusterContext(SimContext):
 
 _FETCH_S: Final = 2.0
 _TRANSFER_S: Final = (0.005, 0.4)
-_GIVEN_UP: Final = "this replica was discarded"
-_DISK_FAULT_MARKERS: Final = ("OSError", FULL)
-"""Substrings of a halt reason that indicate an injected disk fault."""
 
 
 class NodeIncarnation:
@@ -172,34 +169,40 @@ class NodeIncarnation:
         """Log a replica's event, and fail the run on a halt or rollback that no fault explains."""
         self._node.log.append((self._node.wall_ms(), event))
         if event.kind == "halted":
-            if not self._is_expected_halt(event.detail):
-                self._sim.report_violation(
-                    "M2" if "violation" in event.detail else "defect", event.detail
-                )
-            self._sim.emit(EventKind.HALTED, self._node.name, event.detail)
-            if FULL in event.detail:
-                self._node.wait_for_room()
-        elif event.kind == "breach" and not self._is_expected_halt(event.detail):
+            self._on_halt(HaltCause(str(event.facts["cause"])), event.detail)
+        elif event.kind == "breach" and not self._has_missed_promotion():
             self._sim.report_violation("M2", event.detail)
         elif event.kind == "rolled-back":
-            accused = ReplicaId.parse(event.detail.partition(" ")[0])
+            accused = ReplicaId.parse(str(event.facts["replica"]))
             if not self._sim.nodes[accused.node].has_ignored_fsync(accused.disk):
                 self._sim.report_violation(
                     "D5", f"{self._node.name} suspects a healthy disk: {event.detail}"
                 )
 
-    def _is_expected_halt(self, why: str) -> bool:
-        """Whether an injected disk fault or a forced failover explains the halt reason `why`.
+    def _on_halt(self, cause: HaltCause, reason: str) -> None:
+        """Report a halt, and fail the run unless a fault explains it."""
+        if not self._is_expected_halt(cause):
+            rule = "M2" if cause is HaltCause.PROTOCOL_VIOLATION else "defect"
+            self._sim.report_violation(rule, reason)
+        self._node.last_halt_cause = cause
+        self._sim.emit(EventKind.HALTED, self._node.name, reason)
+        if cause is HaltCause.DISK_FULL:
+            self._node.wait_for_room()
 
-        A replica that missed a promotion may legitimately conflict with the new leader's log (X4).
-        """
-        if why.startswith("storage failed"):
-            if DAMAGED in why:
-                return self._node.disk.was_corrupted
-            return any(words in why for words in _DISK_FAULT_MARKERS)
-        configuration = self._sim.etcd.configuration
-        if why.startswith(_GIVEN_UP):
+    def _is_expected_halt(self, cause: HaltCause) -> bool:
+        """Whether an injected disk fault or a forced failover explains a halt."""
+        if cause is HaltCause.DAMAGED:
+            return self._node.disk.was_corrupted
+        if cause.is_storage_failure:
+            return cause in (HaltCause.DISK_FULL, HaltCause.IO_ERROR)
+        if cause is HaltCause.DISCARDED:
+            configuration = self._sim.etcd.configuration
             return configuration is not None and self.me in configuration.given_up
+        return self._has_missed_promotion()
+
+    def _has_missed_promotion(self) -> bool:
+        """Whether the replica's log may legitimately conflict with the new leader's (X4)."""
+        configuration = self._sim.etcd.configuration
         counts = configuration is not None and self.me in configuration.members
         return self._node.disk.began_ms < self._sim.promoted_ms and not counts
 
@@ -256,6 +259,7 @@ class SimNode(RestartableHost):
         self.restart_after_stop = False
         """Whether to restart after a graceful stop; set in the liveness phase."""
         self.running: NodeIncarnation | None = None
+        self.last_halt_cause: HaltCause | None = None
         self.log: list[tuple[int, Event]] = []
         """The events logged by all its incarnations, with wall-clock timestamps."""
         self.rpc_server: SimRpcServer[NodeIncarnation] = SimRpcServer(self, sim.network)

@@ -168,7 +168,7 @@ class SimStore(Storage):
                 self._steps = self._rounds.work(self._dequeue_requests())
                 step = next(self._steps, None)
         except Exception as problem:
-            self._fail(errors.describe_for_operator(problem, self._file))
+            self._fail(problem)
             return None
         seconds = self.disk.begin_sync(step, self._profile)
         if step.func == self.disk.install:
@@ -190,11 +190,12 @@ class SimStore(Storage):
         while self._advance_writer() is not None:
             pass
 
-    def _fail(self, reason: str) -> None:
+    def _fail(self, problem: Exception) -> None:
         """Mark the store as failed, fail its pending requests and notify the listener."""
-        self._failure = reason
+        self._failure_cause = errors.cause_of_write_failure(problem, self._file)
+        self._failure = errors.describe_for_operator(problem, self._file)
         self._fail_pending_requests()
-        self._rounds.listener.failed(reason)
+        self._rounds.listener.failed(self._failure, self._failure_cause)
 
     def _fail_pending_requests(self) -> None:
         """Fail the queued and in-progress store requests, because the store has stopped."""

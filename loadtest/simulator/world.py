@@ -31,7 +31,7 @@ from loadtest.simulator.plan import Setup
 from loadtest.simulator.probes import FollowUpProbe, StaleReadProbe
 from loadtest.simulator.retention_observer import RetentionObserver
 from loadtest.simulator.terminals import SimTerminal
-from node.storage import DAMAGED, FULL
+from node.replication.interface import HaltCause
 
 
 def why_unrecoverable(world: World) -> str:
@@ -193,14 +193,12 @@ class World(ClusterContext):
 
     def _restart_halted_node(self, observed: Observation) -> None:
         """Restart a halted node after a delay, on a new disk if its own is damaged or discarded."""
-        if (
-            not isinstance(observed, SimEvent)
-            or observed.kind is not EventKind.HALTED
-            or FULL in observed.detail
-        ):
+        if not isinstance(observed, SimEvent) or observed.kind is not EventKind.HALTED:
             return
         node, incarnation = self.nodes[observed.who], self.nodes[observed.who].incarnation
-        needs_new_disk = "discarded" in observed.detail or DAMAGED in observed.detail
+        if node.last_halt_cause is HaltCause.DISK_FULL:
+            return  # it restarts itself when there is space
+        needs_new_disk = node.last_halt_cause in (HaltCause.DISCARDED, HaltCause.DAMAGED)
 
         def restart() -> None:
             """Restart the halted node, on a new disk if needed, unless its process has exited."""

@@ -10,6 +10,7 @@ from kessai_wire.control_pb2 import NodeStatus
 from node.embedded.halted_process import HaltedNode
 from node.embedded.status import add_damage
 from node.rebuild.rebuilder import Rebuilder
+from node.replication.interface import HaltCause
 from node.serving import REBUILD
 from node.settings import Settings
 from node.storage import DAMAGED, StoreCorrupt
@@ -17,6 +18,8 @@ from node.storage import DAMAGED, StoreCorrupt
 
 class DamagedNode(HaltedNode):
     """A halted node that waits for permission to replace its data."""
+
+    cause = HaltCause.DAMAGED
 
     def __init__(
         self,

@@ -27,6 +27,7 @@ from node.replication.interface import (
     Answer,
     Applied,
     Event,
+    HaltCause,
     Input,
     Install,
     Load,
@@ -231,9 +232,9 @@ class Driver:
         self._reports.append(partial(self.process, Persisted(number)))
         self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
-    def failed(self, reason: str) -> None:
+    def failed(self, reason: str, cause: HaltCause) -> None:
         """Notify the replica that the store has failed permanently."""
-        self._reports.append(partial(self.process, StorageFailed(reason)))
+        self._reports.append(partial(self.process, StorageFailed(reason, cause)))
         self._loop.call_soon_threadsafe(self._run_store_callbacks)
 
     def _run_store_callbacks(self) -> None:
@@ -312,10 +313,11 @@ class Driver:
             try:
                 entries = self._store.read_log(load.first, self._append_bytes)
             except StoreFailed as problem:
-                self.failed(str(problem))
+                self.failed(str(problem), problem.cause)
             except Exception as problem:
                 # An unreadable log is a disk that can no longer be trusted.
-                self.failed(f"the log cannot be read from index {load.first}: {problem}")
+                reason = f"the log cannot be read from index {load.first}: {problem}"
+                self.failed(reason, HaltCause.STORAGE_ERROR)
             else:
                 self._loop.call_soon_threadsafe(self.process, Loaded(load, entries))
 

@@ -11,6 +11,7 @@ from typing import Final
 from coordinator.tls.connections import Credentials
 from kessai_wire.control_pb2 import NodeStatus
 from node.embedded.halted_process import HaltedNode
+from node.replication.interface import HaltCause
 from node.serving import DISK_FULL
 from node.settings import Settings
 from node.storage import Recovered, Store, StoreFull, StoreRefused
@@ -23,6 +24,8 @@ RETRY_S: Final = 1.0
 class FullDiskNode(HaltedNode):
     """A halted node that waits for disk space. `open_store` raises `StoreFull` until then."""
 
+    cause = HaltCause.DISK_FULL
+
     def __init__(
         self,
         settings: Settings,
@@ -31,9 +34,9 @@ class FullDiskNode(HaltedNode):
         tls: Credentials | None,
         settings_file: Path | None = None,
     ) -> None:
-        cause = f"{FULL}: waiting for disk space in {settings.folder}"
-        super().__init__(settings, f"storage failed: {cause} ({problem})", tls, settings_file)
-        self._cause = cause
+        summary = f"{FULL}: waiting for disk space in {settings.folder}"
+        super().__init__(settings, f"storage failed: {summary} ({problem})", tls, settings_file)
+        self._summary = summary
         self._open_store = open_store
 
     async def _await_remedy(self) -> int:
@@ -59,4 +62,4 @@ class FullDiskNode(HaltedNode):
     def _add_cause(self, status: NodeStatus) -> None:
         """Mark the status as that of a full disk."""
         status.disk_full = True
-        status.reason = self._cause
+        status.reason = self._summary

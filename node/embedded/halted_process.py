@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import grpc
 import grpc.aio
@@ -24,12 +24,15 @@ from node.engine import StorageDown
 from node.ledger.commands import newest_format
 from node.metrics import DiskMetrics, Metrics
 from node.rebuild.files import read_identity
+from node.replication.interface import HaltCause
 from node.serving import NodeRuntime
 from node.settings import Settings
 
 
 class HaltedNode(ABC):
     """A node that is halted from its start for `reason`. A subclass knows what ends the halt."""
+
+    cause: ClassVar[HaltCause]
 
     def __init__(
         self,
@@ -64,7 +67,7 @@ class HaltedNode(ABC):
         runtime, settings = self._runtime, self._settings
         etcd = self._connect_etcd()
         runtime.start_event_log(etcd)
-        runtime.log_event("halted", self._reason)
+        runtime.log_event("halted", self._reason, cause=self.cause.value)
         runtime.spawn(runtime.keep_alive())  # or the halted node would be restarted in vain
         runtime.load_revocations()
         runtime.watch_revocations(etcd)

@@ -38,12 +38,12 @@ from node.rebuild.files import save_identity
 from node.rebuild.policy import READY, DiskIdentity
 from node.rebuild.rebuilder import Rebuilder
 from node.recent_traffic import RecentTraffic
-from node.replication.interface import Event, PeerRefused
+from node.replication.interface import Event, HaltCause, PeerRefused
 from node.replication.messages import Offer
 from node.replication.replica import Halted, Replica
 from node.serving import DISK_FULL, REBUILD, RESTART, NodeRuntime
 from node.settings import Peer, Settings
-from node.storage import DAMAGED, Recovered, Store, StoreClosed, StoreFailed
+from node.storage import Recovered, Store, StoreClosed, StoreFailed
 from node.storage.sales import READ_ERRORS, SalesReader
 from node.transport.handshake import Hello, SnapshotRequest
 from node.transport.listener import Listener
@@ -272,9 +272,9 @@ class Node:
         """Write an event to the node's log, and react to a halt."""
         self._log.write(event.kind, event.detail, event.facts)
         if event.kind == "halted":
-            self._on_halt(event.detail)
+            self._on_halt(HaltCause(str(event.facts["cause"])), event.detail)
 
-    def _on_halt(self, reason: str) -> None:
+    def _on_halt(self, cause: HaltCause, reason: str) -> None:
         """Publish the halt in etcd, then restart on a full disk or wait for a rebuild on damage."""
         # At once, so that no other node counts this one as an intact copy.
         self._publish(f"halted: {reason}")
@@ -282,7 +282,7 @@ class Node:
             self._runtime.request_stop(DISK_FULL)
         elif self._store.is_download_damaged:
             self._runtime.request_stop(RESTART)
-        elif DAMAGED in reason:
+        elif cause is HaltCause.DAMAGED:
             self._damage = reason
             self._damage_found.set()
 

@@ -7,6 +7,7 @@ order given in `node/replication/__init__.py`.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import StrEnum
 
 import msgspec
 
@@ -97,6 +98,30 @@ class ReadRefused(msgspec.Struct, frozen=True):
 Answer = Placed | NotProposed | ReadReady | ReadRefused | Fenced
 
 
+class HaltCause(StrEnum):
+    """Why a node halted: the fact `cause` of its `halted` event. Evidence stores the values."""
+
+    DISK_FULL = "disk-full"
+    DAMAGED = "damaged"
+    IO_ERROR = "io-error"
+    STORAGE_ERROR = "storage-error"
+    """Any other failure of the store, such as a write that it refused."""
+    DISCARDED = "discarded"
+    """A forced failover gave up this replica (X4)."""
+    PROTOCOL_VIOLATION = "protocol-violation"
+    INTERNAL_ERROR = "internal-error"
+
+    @property
+    def is_storage_failure(self) -> bool:
+        """Whether the node halted because its store failed."""
+        return self in (
+            HaltCause.DISK_FULL,
+            HaltCause.DAMAGED,
+            HaltCause.IO_ERROR,
+            HaltCause.STORAGE_ERROR,
+        )
+
+
 class Event(msgspec.Struct, frozen=True):
     """A log event for operators: a fixed `kind`, readable `detail` and structured `facts`."""
 
@@ -183,6 +208,7 @@ class StorageFailed(msgspec.Struct, frozen=True):
     """Replica input: the store has failed permanently."""
 
     reason: str
+    cause: HaltCause = HaltCause.STORAGE_ERROR
 
 
 class PeerRefused(msgspec.Struct, frozen=True):

@@ -24,6 +24,7 @@ from node.replication.interface import (
     Applied,
     Fenced,
     FenceRequested,
+    HaltCause,
     HandoverRequested,
     HealthAssessed,
     Input,
@@ -201,13 +202,13 @@ class Replica:
             self.dispatch(input, now)
             self._update_role(now)
         except ProtocolViolation as violation:
-            self.halt(f"protocol violation: {violation}")
+            self.halt(HaltCause.PROTOCOL_VIOLATION, f"protocol violation: {violation}")
         return self.state.out
 
     def fail(self, reason: str) -> Output:
         """Halt after an exception in `step`, discarding that step's partial output."""
         self.state.out = Output()
-        self.halt(f"internal error: {reason}")
+        self.halt(HaltCause.INTERNAL_ERROR, f"internal error: {reason}")
         return self.state.out
 
     def dispatch(self, input: Input, now: float) -> None:
@@ -256,8 +257,8 @@ class Replica:
             case HealthAssessed() if isinstance(role, Follower):
                 if state.me.node in input.slow and not role.is_urgent(now):
                     role.delay_campaign(now)  # H3: if the leader fails, a healthy peer goes first
-            case StorageFailed(reason):
-                self.halt(f"storage failed: {reason}")
+            case StorageFailed(reason, cause):
+                self.halt(cause, f"storage failed: {reason}")
             case SwitchRequested(site) if isinstance(role, Leader):
                 role.transfer(now, site=site)
             case UpgradeRequested() if isinstance(role, Leader):
@@ -359,8 +360,9 @@ class Replica:
         is_new = state.update_configuration(seen.configuration, seen.revision)
         if state.me in seen.configuration.given_up:
             self.halt(
+                HaltCause.DISCARDED,
                 "this replica was discarded by a forced failover of the other site: keep its "
-                "files for reconciliation, and replace it with `kessai new-disk`"
+                "files for reconciliation, and replace it with `kessai new-disk`",
             )
         elif is_new and isinstance(role, Takeover):
             # It cannot change while we hold the leader key, so we have lost the key.
@@ -471,7 +473,7 @@ class Replica:
         elif role.campaigning:
             role.campaigning = ""
 
-    def halt(self, reason: str) -> None:
+    def halt(self, cause: HaltCause, reason: str) -> None:
         """Stop permanently: drop pending writes and messages, and release the leader key."""
         role = self.role
         if isinstance(role, Halted):
@@ -482,7 +484,7 @@ class Replica:
         self.state.out.send.clear()
         if isinstance(role, Leader | Takeover):
             self.state.out.etcd_requests.append(Resign(role.epoch))
-        self.state.emit_event("halted", reason)
+        self.state.emit_event("halted", reason, cause=cause.value)
         self.role = Halted(self.state, reason)
 
     def _end_leadership(self, leader: Leader) -> None:

@@ -181,7 +181,9 @@ class State(msgspec.Struct):
     def report_rolled_back(self, replica: ReplicaId) -> None:
         """Report a replica that has lost acknowledged entries (D5)."""
         self.emit_event(
-            "rolled-back", f"{replica} lost acknowledged entries: excluded from quorums"
+            "rolled-back",
+            f"{replica} lost acknowledged entries: excluded from quorums",
+            replica=str(replica),
         )
 
     def send(self, node: str, message: Message) -> None:

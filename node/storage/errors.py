@@ -12,6 +12,8 @@ from typing import Final
 
 import apsw
 
+from node.replication.interface import HaltCause
+
 
 class StoreRefused(Exception):
     """The data directory cannot be opened safely. Nothing in it was changed.
@@ -35,6 +37,10 @@ class StoreCorrupt(StoreRefused):
 
 class StoreFailed(Exception):
     """The store stopped after a runtime error and accepts no more requests."""
+
+    def __init__(self, reason: str, cause: HaltCause = HaltCause.STORAGE_ERROR) -> None:
+        super().__init__(reason)
+        self.cause = cause
 
 
 class StoreDamaged(Exception):
@@ -147,6 +153,24 @@ def is_damage(problem: BaseException) -> bool:
         return getattr(problem, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA
     is_corrupt = isinstance(problem, StoreDamaged | apsw.CorruptError | apsw.NotADBError)
     return is_corrupt and not isinstance(problem, UnknownFormat)
+
+
+def cause_of_read_failure(problem: BaseException) -> HaltCause:
+    """Classify an error in reading stored data."""
+    if isinstance(problem, StoreFailed):
+        return problem.cause
+    if is_damage(problem):
+        return HaltCause.DAMAGED
+    if isinstance(problem, OSError | apsw.IOError):
+        return HaltCause.IO_ERROR
+    return HaltCause.STORAGE_ERROR
+
+
+def cause_of_write_failure(problem: BaseException, folder: Path) -> HaltCause:
+    """Classify an error that stopped the writer of the store in `folder`."""
+    if not is_damage(problem) and is_full(problem, folder):
+        return HaltCause.DISK_FULL
+    return cause_of_read_failure(problem)
 
 
 def describe(problem: BaseException) -> str:

@@ -22,7 +22,7 @@ from node.ledger.contracts import interim_refusal
 from node.ledger.horizon import Horizon, read_horizon
 from node.ledger.tables import LedgerStorage, Record, Table, find_open_outboxes, list_decisions
 from node.ledger.windows import Windows, read_schedule
-from node.replication.interface import Install, Write
+from node.replication.interface import HaltCause, Install, Write
 from node.replication.log import Entry
 from node.replication.messages import Offer
 from node.storage.audit import AuditReport, audit_ledger
@@ -34,6 +34,7 @@ from node.storage.errors import (
     StoreDamaged,
     StoreFailed,
     StoreRefused,
+    cause_of_read_failure,
     delete_quietly,
     describe_read_failure,
     is_shortage,
@@ -66,6 +67,7 @@ class Storage(ABC):
         self._rounds = rounds
         self._bound = rounds.disk.meta.cluster_id
         self._failure = ""
+        self._failure_cause = HaltCause.STORAGE_ERROR
         self._closed = False
         self._unneeded = 0
         self._audits: list[AuditJob] = []
@@ -372,8 +374,9 @@ class Storage(ABC):
             raise  # about a copy of the ledger
         except (apsw.Error, StoreDamaged, OSError) as problem:
             reason = describe_read_failure(problem, self._file)
-            self._enqueue(Fail(reason))
-            raise StoreFailed(reason) from problem
+            cause = cause_of_read_failure(problem)
+            self._enqueue(Fail(reason, cause))
+            raise StoreFailed(reason, cause) from problem
 
     @contextmanager
     def guard_view(self) -> Iterator[None]:
@@ -429,4 +432,6 @@ class Storage(ABC):
 
     def _stopped_error(self) -> StoreFailed | StoreClosed:
         """Return the exception for a request to a store that has failed or was closed."""
-        return StoreFailed(self._failure) if self._failure else StoreClosed("the store was closed")
+        if self._failure:
+            return StoreFailed(self._failure, self._failure_cause)
+        return StoreClosed("the store was closed")

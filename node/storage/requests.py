@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from node.replication.interface import Install, Write
+from node.replication.interface import HaltCause, Install, Write
 from node.replication.log import Entry
 from node.storage.errors import StoreClosed, StoreFailed
 from node.storage.views import ViewKind
@@ -57,6 +57,7 @@ class Fail(msgspec.Struct, frozen=True):
     """Store request: stop with an error because a reader found corruption."""
 
     reason: str
+    cause: HaltCause
 
 
 class Stop(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ import msgspec
 from node.ledger.apply import apply_payload
 from node.ledger.commands import Receipt
 from node.ledger.tables import LedgerStorage
-from node.replication.interface import Install, Write
+from node.replication.interface import HaltCause, Install, Write
 from node.replication.log import Entry
 from node.storage.errors import IndexPassed, InvalidWrite, SnapshotFailed, StoreFailed
 from node.storage.hard_state import Mark
@@ -83,11 +83,8 @@ class Listener(Protocol):
         """
         ...
 
-    def failed(self, reason: str) -> None:
-        """Report that the store has halted after an error. This is the last callback.
-
-        The reason begins with `node.storage.FULL` for a full disk, and `DAMAGED` for corrupt data.
-        """
+    def failed(self, reason: str, cause: HaltCause) -> None:
+        """Report that the store has halted after an error. This is the last callback."""
         ...
 
 
@@ -292,8 +289,8 @@ class WriteScheduler:
         match alone:
             case InstallFile(install, file):
                 yield from self._install(install, file)
-            case Fail(reason):
-                raise StoreFailed(reason)
+            case Fail(reason, cause):
+                raise StoreFailed(reason, cause)
             case Stop():
                 yield from self._flush()
                 self.stopped = True

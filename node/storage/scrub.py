@@ -15,12 +15,14 @@ from typing import Final
 
 import apsw
 
+from node.replication.interface import HaltCause
 from node.storage import ledger_tables
 from node.storage.database import Database
 from node.storage.errors import (
     StoreClosed,
     StoreDamaged,
     StoreFailed,
+    cause_of_read_failure,
     describe_read_failure,
     is_shortage,
 )
@@ -70,7 +72,11 @@ class Scanner(threading.Thread, ABC):
     """A background thread that repeats a scan until it is stopped, or finds damage."""
 
     def __init__(
-        self, name: str, file: Path, on_failure: Callable[[str], None], pauses_s: Iterator[float]
+        self,
+        name: str,
+        file: Path,
+        on_failure: Callable[[str, HaltCause], None],
+        pauses_s: Iterator[float],
     ) -> None:
         """Set up a background scan thread; `pauses_s` gives the time to wait before each scan."""
         super().__init__(name=name, daemon=True)
@@ -96,7 +102,9 @@ class Scanner(threading.Thread, ABC):
         except (StoreClosed, StoreFailed):
             pass
         except Exception as problem:  # a scan that ended unnoticed would hide all later damage
-            self._on_failure(describe_read_failure(problem, self._file))
+            self._on_failure(
+                describe_read_failure(problem, self._file), cause_of_read_failure(problem)
+            )
 
     def stop(self) -> None:
         """Cancel the scan and wait for the thread."""
@@ -120,7 +128,7 @@ class PageScanner(Scanner):
     def __init__(
         self,
         database: Database,
-        on_failure: Callable[[str], None],
+        on_failure: Callable[[str, HaltCause], None],
         bytes_s: int,
         *,
         starts_now: bool,
@@ -163,7 +171,7 @@ class Scrubber(Scanner):
     def __init__(
         self,
         file: Path,
-        on_failure: Callable[[str], None],
+        on_failure: Callable[[str, HaltCause], None],
         request_hold: Callable[[], Future[FlushHold]],
         *,
         starts_now: bool,

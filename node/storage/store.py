@@ -14,6 +14,7 @@ from typing import IO, Any, TypeVar
 
 from node.ledger.horizon import HORIZON_KEY
 from node.ledger.tables import Table
+from node.replication.interface import HaltCause
 from node.replication.log import Entry
 from node.replication.messages import Offer
 from node.storage import errors, migration, recovery, snapshot
@@ -303,6 +304,7 @@ class Store(Storage):
             folder = self._file.parent
             self.is_full = errors.is_full(problem, folder)
             self.is_download_damaged = isinstance(problem, errors.SnapshotDamaged)
+            self._failure_cause = errors.cause_of_write_failure(problem, folder)
             self._failure = errors.describe_for_operator(problem, folder)
             self._ended = True
             self._database.roll_back_after_error(
@@ -310,7 +312,7 @@ class Store(Storage):
             )
             self._fail_queued_reads(rounds.abandon())
             with suppress(Exception):
-                rounds.listener.failed(self._failure)
+                rounds.listener.failed(self._failure, self._failure_cause)
 
     def _await_request(self) -> None:
         """Block the writer thread until a request arrives or background disk work is due."""
@@ -334,9 +336,9 @@ class Store(Storage):
         finally:
             self._working.release()
 
-    def _request_halt(self, reason: str) -> None:
+    def _request_halt(self, reason: str, cause: HaltCause) -> None:
         """Queue a request that makes the writer thread fail the store with `reason`."""
-        self._enqueue(Fail(reason))
+        self._enqueue(Fail(reason, cause))
 
     def _process_requests(self, requests: Sequence[Request]) -> None:
         """Run the disk operations that the write scheduler plans for these storage requests."""

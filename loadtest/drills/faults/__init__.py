@@ -11,8 +11,8 @@ import msgspec
 
 from deploy.clusters.interface import Ability, Cluster, Impairment
 from deploy.topology import Topology
+from loadtest.drills.halt_reason import cause_of
 from loadtest.drills.targets import TargetKind, kind_of
-from node.storage.errors import DAMAGED, FULL
 
 
 class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
@@ -73,7 +73,7 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
 
         By default, a fault that tampers with the disk explains any failure of the storage.
         """
-        is_storage = any(each in reason for each in ("storage failed", DAMAGED, FULL))
+        is_storage = cause_of(reason).is_storage_failure
         return is_storage and bool(cls.needs & {Ability.DISK_FAULTS, Ability.CORRUPT})
 
     def with_seed(self, seed: int) -> Self:

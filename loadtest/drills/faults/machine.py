@@ -6,8 +6,9 @@ from collections.abc import Sequence
 
 from deploy.clusters.interface import Ability, Cluster
 from loadtest.drills.faults import Fault
+from loadtest.drills.halt_reason import cause_of
 from loadtest.drills.targets import TargetKind
-from node.storage.errors import FULL
+from node.replication.interface import HaltCause
 from node.storage.faults import DiskFault
 
 
@@ -49,7 +50,7 @@ class FullDisk(Fault, frozen=True, tag="full-disk"):
     @classmethod
     def explains_halt(cls, reason: str) -> bool:
         """Whether the node halted for lack of space. A full disk must not damage its data."""
-        return FULL in reason
+        return cause_of(reason) is HaltCause.DISK_FULL
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Make the target nodes' disk writes fail for lack of space."""

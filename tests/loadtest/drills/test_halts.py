@@ -7,6 +7,7 @@ import pytest
 
 from loadtest.drills import drill as drills
 from loadtest.drills import record
+from loadtest.drills.faults import FAULTS
 from loadtest.drills.verify import verify
 from loadtest.evidence.events import Healed, Injected, OperatorCommand
 from loadtest.evidence.ruling import Ruling
@@ -27,8 +28,10 @@ def folder(tmp_path):
     return folder
 
 
-def log(folder, event, detail=""):
+def log(folder, event, detail="", **facts):
     line = {"at_ms": UNIX_AT_ZERO_MS + 13_000, "node": "a3", "event": event, "detail": detail}
+    if facts:
+        line["facts"] = facts
     with (folder / "log-a3.txt").open("a") as file:
         print(json.dumps(line), file=file)
 
@@ -83,6 +86,34 @@ def test_halt_that_the_drill_caused_passes(folder, reason, events):
     log(folder, "halted", reason)
     add_events(folder, *events)
     assert judge(folder).ruling is Ruling.PASS
+
+
+@pytest.mark.parametrize(
+    ("cause", "reason", "events", "ruling"),
+    [
+        ("damaged", "reworded", fault("corrupt-disk"), Ruling.PASS),
+        ("disk-full", "reworded", fault("full-disk"), Ruling.PASS),
+        ("io-error", "reworded", fault("failing-disk"), Ruling.PASS),
+        ("discarded", "reworded", forced(9_000), Ruling.PASS),
+        ("damaged", FULL, fault("full-disk"), Ruling.FAIL),
+        ("internal-error", DAMAGED, fault("corrupt-disk"), Ruling.FAIL),
+        ("protocol-violation", DISCARDED, forced(9_000), Ruling.FAIL),
+        ("of-a-later-release", "reworded", fault("failing-disk"), Ruling.FAIL),
+    ],
+)
+def test_logged_cause_decides_whatever_the_message_says(folder, cause, reason, events, ruling):
+    log(folder, "halted", reason, cause=cause)
+    add_events(folder, *events)
+    assert judge(folder).ruling is ruling
+
+
+@pytest.mark.parametrize(("reason", "ruling"), [("mine", Ruling.PASS), ("other", Ruling.FAIL)])
+def test_override_of_explains_halt_receives_the_message(folder, monkeypatch, reason, ruling):
+    override = classmethod(lambda cls, reason: reason.startswith("mine"))
+    monkeypatch.setattr(FAULTS["slow-disk"], "explains_halt", override)
+    log(folder, "halted", reason, cause="internal-error")
+    add_events(folder, *fault("slow-disk"))
+    assert judge(folder).ruling is ruling
 
 
 def test_verify_reproduces_a_failure_by_halt(folder):

@@ -8,6 +8,7 @@ from coordinator.configuration import Configuration
 from coordinator.election.messages import ConfigurationSeen, LeaderSeen, Resign, Won
 from node.replication.interface import (
     Applied,
+    HaltCause,
     Inquired,
     Loaded,
     NotProposed,
@@ -197,7 +198,8 @@ def test_storage_failure_halts_the_replica_permanently() -> None:
     """
     solo = ReplicaHarness(promised=3)
     solo.receive(A2, append(3, chain(3)))
-    solo.feed(StorageFailed("no space"))
+    out = solo.feed(StorageFailed("no space", HaltCause.DISK_FULL))
+    assert out.events[-1].facts == {"cause": "disk-full"}
     assert solo.replica.role.role == "halted"
     outs = [
         solo.persist(),

@@ -23,7 +23,7 @@ from node.ledger.commands import (
     idempotency_key,
     result_command,
 )
-from node.replication.interface import Install, Write
+from node.replication.interface import HaltCause, Install, Write
 from node.replication.log import GENESIS_HASH, Entry, chain_hash
 from node.replication.messages import Offer
 from node.storage import Recovered, SnapshotFile, Store
@@ -96,6 +96,7 @@ class RecordingListener:
         self.failures: list[str] = []
         self.order: list[str] = []
         self.on_applied: Callable[[int], None] = lambda index: None
+        self.cause: HaltCause | None = None
         self.on_failed: Callable[[], None] = lambda: None
 
     def persisted(self, number: int) -> None:
@@ -114,9 +115,10 @@ class RecordingListener:
             self.order.append(f"applied {index}")
             self.changed.notify_all()
 
-    def failed(self, reason: str) -> None:
+    def failed(self, reason: str, cause: HaltCause) -> None:
         """Record why the store halted, and wake any waiter."""
         with self.changed:
+            self.cause = cause
             self.failures.append(reason)
             self.order.append("failed")
             self.on_failed()

@@ -176,7 +176,12 @@ class Replica:
     def scan(self):
         """Runs one page scan now, and returns what it reports."""
         found = []
-        scanner = scrub.PageScanner(self.store._database, found.append, 10**12, starts_now=True)
+        scanner = scrub.PageScanner(
+            self.store._database,
+            lambda reason, cause: found.append(reason),
+            10**12,
+            starts_now=True,
+        )
         scanner._pauses_s = iter([0.0])
         scanner.run()
         return found

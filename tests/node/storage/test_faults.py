@@ -17,7 +17,7 @@ import pytest
 from node.ledger.apply import apply_payload
 from node.ledger.commands import PayloadError, Receipt
 from node.ledger.tables import LedgerStorage, Table
-from node.replication.interface import Write
+from node.replication.interface import HaltCause, Write
 from node.replication.log import Entry, chain_hash
 from node.storage import SnapshotFailed, Store, StoreFailed, StoreFull, StoreRefused
 from node.storage.errors import as_store_refused, is_full
@@ -68,6 +68,8 @@ def test_disk_failure_halts_the_store_without_acknowledging_the_write(
     faulty.store.write(Write(4, 9, 1, None, (faulty.entries[3],)))
     assert reason in faulty.listener.until_failed()
     assert faulty.store.is_full == ("full" in fault)
+    assert (faulty.listener.cause is HaltCause.DISK_FULL) == ("full" in fault)
+    assert faulty.listener.cause is not HaltCause.DAMAGED
     faulty.inject()
     faulty.store.write(Write(5, 9, 1, None, tuple(faulty.entries[3:5])))
     faulty.store.apply(faulty.entries[3:4])
@@ -186,9 +188,9 @@ def test_exception_in_the_listener_halts_the_store(tmp_path: Path) -> None:
             """Raise an error, as a listener does after its event loop has closed."""
             raise RuntimeError("the loop is closed")
 
-        def failed(self, reason: str) -> None:
+        def failed(self, reason: str, cause: HaltCause) -> None:
             """Record the store's failure, and then raise another error."""
-            super().failed(reason)
+            super().failed(reason, cause)
             raise RuntimeError("still closed")
 
     store, _ = Store.open(tmp_path, node="a1")

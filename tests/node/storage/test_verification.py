@@ -8,6 +8,7 @@ from contextlib import closing
 import apsw
 import pytest
 
+from node.replication.interface import HaltCause
 from node.storage import DAMAGED, StoreFailed, recovery, scrub, snapshot_check
 from node.storage.errors import StoreDamaged
 from node.storage.pages import PAGE_BYTES, PageReader
@@ -59,6 +60,7 @@ def test_damaged_log_entry_halts_the_store_instead_of_being_sent(tmp_path, damag
     with pytest.raises(StoreFailed):
         store.read_log(4, 10**6) if reader == "peer" else store.read_committed(3, 10**6)
     assert listener.until_failed().startswith(DAMAGED)
+    assert listener.cause is HaltCause.DAMAGED
 
 
 @pytest.mark.parametrize(
@@ -75,6 +77,7 @@ def test_damaged_row_halts_the_store_instead_of_entering_a_snapshot(
     with pytest.raises(StoreFailed):
         (store.make_snapshot() if reader == "peer" else store.open_snapshot()).result(WAIT_S)
     assert listener.until_failed().startswith(DAMAGED)
+    assert listener.cause is HaltCause.DAMAGED
     assert not list(tmp_path.glob("disk/snapshots/*"))
 
 
@@ -99,6 +102,7 @@ def test_audit_halts_the_store_before_using_a_damaged_wal_frame(tmp_path):
     with pytest.raises(StoreFailed):
         store.audit(0).result(WAIT_S)
     assert listener.until_failed().startswith(DAMAGED)
+    assert listener.cause is HaltCause.DAMAGED
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -141,6 +145,7 @@ def test_page_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeyp
     assert listener.failures == []
     flip(tmp_path / DATABASE, (tmp_path / DATABASE).stat().st_size - 2000)
     assert listener.until_failed().startswith(DAMAGED)
+    assert listener.cause is HaltCause.DAMAGED
 
 
 def test_page_scan_rechecks_ledger_pages_that_a_reader_keeps_in_the_wal(tmp_path, monkeypatch):
