@@ -53,8 +53,12 @@ ReadFindings = Callable[[Category], Iterator[Finding]]
 
 
 def format_text(summary: Summary, read_findings: ReadFindings) -> Iterator[str]:
-    """Yield the lines of a report for people: the conclusion, the first findings, and the proof."""
-    yield _describe_result(summary)
+    """Yield the lines of a report for people: the conclusion, the first findings, and the proof.
+
+    The conclusion is also the last line, because scripts read it in both places.
+    """
+    conclusion = _describe_result(summary)
+    yield conclusion
     for category, total in summary.totals.items():
         if not total.count:
             continue
@@ -78,6 +82,8 @@ def format_text(summary: Summary, read_findings: ReadFindings) -> Iterator[str]:
     yield from _format_accounts(summary.accounts)
     yield ""
     yield from _describe_inputs(summary)
+    yield ""
+    yield conclusion
 
 
 def _describe_result(summary: Summary) -> str:

@@ -131,7 +131,7 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
 
 
 def show(console: Console, result: DrillResult) -> None:
-    """Print a drill's conclusion, its main figures and the next command, after any details."""
+    """Print a drill's details, its main figures, the next command, and last its verdict."""
     verdict = result.verdict
     console.print()
     if is_verbose():
@@ -147,13 +147,7 @@ def show(console: Console, result: DrillResult) -> None:
         _print_finding_with_problems(console, finding)
     if findings:
         console.print()
-    ruling, sentence = verdict.ruling, describe_verdict(verdict)
-    console.print(
-        Text(tr(ruling.upper(), _RULINGS_JA[ruling]), f"bold {COLOURS[ruling]}"),
-        Text(" " + tr(sentence.en, sentence.ja)),
-        soft_wrap=True,
-    )
-    if ruling is Ruling.FAIL and verdict.course.unplayed:
+    if verdict.ruling is Ruling.FAIL and verdict.course.unplayed:
         console.print(Text(f"not run as written: {verdict.course.unplayed}"), soft_wrap=True)
     _print_main_figures(console, verdict)
     console.print(Text(f"\n{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
@@ -163,6 +157,24 @@ def show(console: Console, result: DrillResult) -> None:
             f"Next, for a report with every figure and check: {command}",
             f"次に、すべての測定値と検査結果を報告書にします: {command}",
         ),
+        soft_wrap=True,
+    )
+    _print_verdict_line(console, result)
+
+
+def _print_verdict_line(console: Console, result: DrillResult) -> None:
+    """Print the ruling, its reasons and the evidence directory on one line.
+
+    Scripts rely on its form: it is a run's last line and the only one that starts with the ruling,
+    and it ends with the directory.
+    """
+    ruling = result.verdict.ruling
+    conclusion = describe_verdict(result.verdict)
+    reasons = " ".join(tr(conclusion.en, conclusion.ja).splitlines())
+    console.print()
+    console.print(
+        Text(tr(ruling.upper(), _RULINGS_JA[ruling]), f"bold {COLOURS[ruling]}"),
+        Text(f" {reasons}  evidence: {result.folder}"),
         soft_wrap=True,
     )
 

@@ -62,7 +62,7 @@ def test_report_leads_with_the_conclusion_and_accounts_for_both_sides(day, run):
         "fee_or_payout": [1, 38, 0, 0],
     }
     lines = run(day, text=text).stdout.splitlines()
-    assert lines[0] == "Differences in 1 of 3 payments."
+    assert lines[0] == lines[-1] == "Differences in 1 of 3 payments."
     assert ["5", "14,215", "3", "1,077"] in [line.split()[-4:] for line in lines]
     assert any("ignored columns: 'approval_code'" in line for line in lines)
 

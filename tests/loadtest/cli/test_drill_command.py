@@ -131,14 +131,25 @@ def sample_run(drill_evidence, monkeypatch):
     return changes.update
 
 
-def test_demo_ends_with_a_conclusion_its_figures_and_the_next_command(sample_run):
+def test_demo_ends_with_its_figures_the_next_command_and_a_conclusion(sample_run):
     output = CliRunner().invoke(main, ["demo"]).output
     assert len(output.splitlines()) <= 25 - 5  # the sample has no messages of a real cluster
     progress, conclusion = output.split("\nPASS ")
     assert "-- kill a1" in progress
     assert re.match(r" The longest downtime was 1\.\d\d s", conclusion)
-    assert re.search(r"^  lost payments \(RPO\) +0$", conclusion, re.MULTILINE)
-    assert conclusion.endswith("kessai report latest\n")
+    assert re.search(r"^  lost payments \(RPO\) +0$", progress, re.MULTILINE)
+    assert progress.endswith("kessai report latest\n")
+
+
+@pytest.mark.parametrize("ruling", Ruling)
+@pytest.mark.parametrize("command", ["demo", "drill run leader-crash --verbose"])
+def test_only_the_last_line_starts_with_the_verdict(sample_run, drill_evidence, command, ruling):
+    sample_run(ruling=ruling, reason="two\nlines", course=RunSummary(broken="two\nlines"))
+    *others, last = CliRunner().invoke(main, command.split()).stdout.splitlines()
+    assert last.startswith(f"{ruling.name}  ")
+    assert last.endswith(f"  evidence: {drill_evidence}")
+    assert f"Evidence: {drill_evidence}" in others
+    assert not any(line.startswith(tuple(Ruling.__members__)) for line in others)
 
 
 @pytest.mark.parametrize("words", ["in-sync set", "payment throughput", "Slowest", "stale_read"])
