@@ -31,6 +31,7 @@ from loadtest.cli.drill_options import (
 from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
+from loadtest.cli.load_options import check_connections, connections_option
 from loadtest.cli.machine_check import require_free_machine
 from loadtest.cli.output import (
     explain_option,
@@ -139,6 +140,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 @drill_junit_option
 @repeat_option
 @rate_option
+@connections_option
 @seed_option
 @file_options
 @fault_at_option
@@ -161,6 +163,7 @@ def run(
     junit: Path | None,
     repeat: int,
     rate: float | None,
+    connections: int | None,
     seed: int,
     files: TrafficFiles,
     fault_at: float | None,
@@ -198,7 +201,12 @@ def run(
     if not drills:
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     mix, traffic = files.for_drill(rate, fault_at)
-    found = {each: with_load(find_drill(each, topology), mix=mix) for each in drills}
+    found = {
+        each: with_load(find_drill(each, topology), mix=mix, connections=connections)
+        for each in drills
+    }
+    terminals = min(each.load.terminals for each in found.values())
+    check_connections(connections, traffic.file.profile.terminals if traffic else terminals)
     if settled is not None:
         found = {name: msgspec.structs.replace(it, settled=settled) for name, it in found.items()}
     if traffic:
@@ -210,6 +218,7 @@ def run(
         values = {
             "repeat": repeat,
             "rate": rate,
+            "connections": connections,
             "seed": seed,
             "topology": topology,
             "on": on,

@@ -41,6 +41,8 @@ from loadtest.cli.load_options import (
     Traffic,
     TrafficOptions,
     WorkerOptions,
+    check_connections,
+    connections_option,
     threshold_options,
     traffic_options,
     worker_options,
@@ -94,6 +96,7 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 @click.command()
 @topology_option
 @traffic_options
+@connections_option
 @no_hedge_option
 @allow_option
 @click.option("--verify", is_flag=True, help="Check the ledgers for lost and duplicate payments.")
@@ -120,6 +123,7 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 def load(
     topology: Topology,
     sending: TrafficOptions,
+    connections: int | None,
     no_hedge: bool,
     allow_real_acquirers: bool,
     verify: bool,
@@ -163,8 +167,9 @@ def load(
         if not allow_real_acquirers:
             refuse_real_acquirers(topology, traffic.services)
         workers = distribution.resolve(traffic.profile.terminals)
+        check_connections(connections, traffic.profile.terminals, workers.count if workers else 1)
         plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
-        plan = msgspec.structs.replace(plan, no_hedge=no_hedge)
+        plan = msgspec.structs.replace(plan, no_hedge=no_hedge, connections=connections or 1)
         if sending.profile == "ramp":
             require_free_machine(cluster_of(started.current(topology)))
         save_index(plan)
@@ -174,7 +179,7 @@ def load(
         result = run_load_test(
             plan, criteria, lambda: cluster_of(started.current(topology)), reporter, options
         )
-        _report(result, traffic, Path(plan.history), junit, as_json=as_json)
+        _report(result, traffic, plan, junit, as_json=as_json)
     sys.exit(_INTERRUPTED if result.interrupted else EXIT_CODES[result.ruling])
 
 
@@ -242,7 +247,7 @@ def _announce(profile: Profile, plan: LoadPlan, log: Callable[[str], None]) -> N
     log(
         f"\n{profile.name}: {profile.about}\nabout {profile.requests:,.0f} requests in "
         f"{profile.duration_s:,.0f} s, {'on average' if plan.script else 'up to'} "
-        f"{profile.rate:,.0f}/s, from {profile.terminals:,} terminals, seed {plan.seed}"
+        f"{profile.rate:,.0f}/s, from {plan.describe_terminals()}, seed {plan.seed}"
     )
     if plan.workers and plan.workers.remote:
         command, where = worker_command(plan.workers), "an installation at the same path"
@@ -256,7 +261,7 @@ def _announce(profile: Profile, plan: LoadPlan, log: Callable[[str], None]) -> N
 
 
 def _report(
-    result: LoadResult, traffic: Traffic, history: Path, junit: Path | None, *, as_json: bool
+    result: LoadResult, traffic: Traffic, plan: LoadPlan, junit: Path | None, *, as_json: bool
 ) -> None:
     """Print a load test's result, and write its JSON and JUnit output."""
     log, figures = progress_printer(as_json), result.figures
@@ -267,7 +272,8 @@ def _report(
             f"{step.rate:9,.0f} {step.served_per_s:9,.0f} {step.p99_ms:8,.0f} "
             f"{step.error_percent:6.1f}%{'' if step.sustained else '  not sustained'}"
         )
-    summary = _summary(figures)
+    history = Path(plan.history)
+    summary = f"{_summary(figures)}\nsent by {plan.describe_terminals()}"
     if explanation := explain(result):
         summary += f"\n\n{explanation}\n"
     summary += f"\nhistory: {history}\nevidence: {history.parent}"
@@ -281,7 +287,8 @@ def _report(
         junit.write_text(load_junit_xml(result.checks, summary, elapsed_s), encoding="utf-8")
     if as_json:
         paths = {"history": str(history), "evidence": str(history.parent)}
-        print_json({**asdict(result), **paths, "input": traffic.summary})
+        sent = {"input": traffic.summary, "connections": plan.connection_count}
+        print_json({**asdict(result), **paths, **sent})
 
 
 def _summary(figures: Figures) -> str:

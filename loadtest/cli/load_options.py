@@ -281,6 +281,21 @@ class WorkerOptions:
             ) from problem
 
 
+connections_option: Final = click.option(
+    "--connections",
+    type=Integer(1, MAX_TERMINALS),
+    help="Connections that the terminals share, up to one each.  [default: one per process]",
+)
+
+
+def check_connections(connections: int | None, terminals: int, workers: int = 1) -> None:
+    """Raise a usage error if `--connections` leaves a connection unused or a worker without one."""
+    if connections and connections > terminals:
+        raise click.UsageError(f"there are more --connections than terminals ({terminals})")
+    if connections and connections < workers:
+        raise click.UsageError(f"there are fewer --connections than workers ({workers})")
+
+
 worker_options: Final = option_group(
     "distribution",
     WorkerOptions,

@@ -33,13 +33,17 @@ __all__ = [
 
 
 class Header(msgspec.Struct, frozen=True, tag="header", tag_field="kind"):
-    """Identifies a run. `unix_at_zero_ms` converts its monotonic times to Unix time."""
+    """Identifies a run. `unix_at_zero_ms` converts its monotonic times to Unix time.
+
+    `connections` are those of the process that wrote this line.
+    """
 
     run: str
     seed: int
     unix_at_zero_ms: float
     rate: float = 0.0
     terminals: int = 0
+    connections: int = 1
 
 
 class Unsent(msgspec.Struct, frozen=True, tag="unsent", tag_field="kind"):

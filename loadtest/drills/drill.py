@@ -84,7 +84,7 @@ class DrillError(ValueError):
 
 
 class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The `load` table of a drill file: total requests/s and number of terminals.
+    """The `load` table of a drill file: total requests/s, terminals and their connections.
 
     Without `--rate`, the rate is reduced until the machine's measured capacity is `headroom` times
     the rate, but never below `min_rate`. `mix` is the parsed table, or the content of its file.
@@ -98,6 +98,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     mix: Mix | msgspec.UnsetType = msgspec.UNSET
     hedge: bool | msgspec.UnsetType = msgspec.UNSET
     constant: bool | msgspec.UnsetType = msgspec.UNSET
+    connections: Annotated[int, msgspec.Meta(ge=1)] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -362,6 +363,8 @@ def _check_values(drill: Drill) -> None:
     ):
         if value <= 0:
             raise ValueError(f"{key}: expected more than 0, not {value:g}")
+    if (drill.load.connections or 1) > drill.load.terminals:
+        raise ValueError(f"load.connections: expected at most {drill.load.terminals} (terminals)")
     if drill.prometheus:
         with files.naming("prometheus"):
             drill.prometheus.check()

@@ -306,6 +306,7 @@ class DrillRunner:
             history=str(self.folder / "history-load.ndjson"),
             rate=drill.load.rate,
             terminals=drill.load.terminals,
+            connections=drill.load.connections or 1,
             seed=self._run_options.seed,
             tag=self._tag or DRILL_TAG,
             mix=drill.load.mix or None,
@@ -315,8 +316,8 @@ class DrillRunner:
             duration_s=drill.longest_s + _TO_HEAL_S,
             tempo=((0.0, self._load.first / drill.load.rate),),
         )
-        (self._reporter.detail or self._reporter.log)(
-            f"load: {plan.rate:.0f} requests/s from {plan.terminals} terminals, seed {plan.seed}"
+        self._reporter.log(
+            f"load: {plan.rate:.0f} requests/s from {plan.describe_terminals()}, seed {plan.seed}"
         )
 
         with ExitStack() as stack:

@@ -10,6 +10,7 @@ from typing import Annotated
 
 import msgspec
 
+from deploy.inputs.summary import count_of
 from kessai_client.endpoints import Directory
 from loadtest.client.request import Request
 from loadtest.load.mix import Mix
@@ -47,7 +48,8 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `mix` replaces the built-in traffic mix. `script`, a compiled replay, replaces both mix and
     schedule. `constant`: evenly spaced arrivals. `worker_index` selects one worker's terminals.
-    `no_hedge` turns off the terminals' hedged requests.
+    `no_hedge` turns off the terminals' hedged requests. With more than one of `connections`, each
+    is an independent client that starts with a connection to the leader only.
     """
 
     run: str
@@ -67,11 +69,22 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workers: Workers | None = None
     worker_index: int = 0
     no_hedge: bool = False
+    connections: int = 1
+
+    @property
+    def connection_count(self) -> int:
+        """The connections to the leader: at least one per process, and at most one per terminal."""
+        return max(min(self.connections, self.terminals), self.own_terminals.step)
 
     @property
     def own_terminals(self) -> range:
         """The numbers of the terminals that this process runs."""
         return range(self.worker_index, self.terminals, self.workers.count if self.workers else 1)
+
+    def describe_terminals(self) -> str:
+        """Say how many terminals there are, and over how many connections they send."""
+        connections = count_of(self.connection_count, "connection")
+        return f"{count_of(self.terminals, 'terminal')} over {connections}"
 
     def to_json(self) -> bytes:
         """The content of `load-plan.json`, without the optional features that are not in use."""

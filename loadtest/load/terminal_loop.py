@@ -19,24 +19,22 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from kessai_client.call import CallContext, RecordedCall
-from kessai_client.discovery import new_call
 from kessai_client.endpoints import EndpointSelector
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool, monotonic_ms, run_call_async
 from loadtest.client.batch import send_batch
 from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Unsent
 from loadtest.client.request import Request
+from loadtest.load._connections import Connections
 from loadtest.load.meter import Meter
 from loadtest.load.mix import MixedTraffic
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
 from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.schedule import ScheduleClock, arrivals
 from loadtest.load.traffic import TrafficGenerator
-
-_FIND_LEADER_MS: Final = 2_000.0
 
 Report = Callable[[Request, ResultRecord], None]
 
@@ -53,6 +51,7 @@ class _Terminal:
     """One terminal. `slot_ms` is the place of its next request in `schedule`, or infinite."""
 
     traffic: TrafficGenerator
+    channels: AsyncChannelPool
     selector: EndpointSelector
     context: CallContext
     schedule: Iterator[float]
@@ -76,7 +75,7 @@ class TerminalLoop:
         report: Report,
     ) -> None:
         self._plan = plan
-        self._channels = channels
+        self._connections = Connections(plan, channels)
         self._write = write
         self._report = report
         self._meter = Meter(plan.worker_index, write)
@@ -85,7 +84,8 @@ class TerminalLoop:
         self._clock = ScheduleClock()
         for at_s, times in plan.tempo:
             self._clock.change(at_s * 1000.0, times)
-        self._terminals = [self._create_terminal(number) for number in plan.own_terminals]
+        clients = itertools.cycle(self._connections.clients)
+        self._terminals = list(map(self._create_terminal, plan.own_terminals, clients))
         self._idle: list[tuple[float, int]] = []  # a heap of next slots, with the terminal's index
         self._calls: set[RecordedCall] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -104,16 +104,11 @@ class TerminalLoop:
 
         A cluster that does not answer is left to the test itself.
         """
-        nodes = self._plan.nodes
-        self._channels.connect(nodes.endpoints)
-        selector = nodes.selector()
         traffic = self._create_traffic(0)
-        # Only the leader answers an inquiry, whether or not it knows the key.
-        inquiry = new_call(traffic.inquiry(traffic.close().key), selector, self._policy)
-        await run_call_async(inquiry, self._channels, _FIND_LEADER_MS)
-        if inquiry.attempt.result is not None and not nodes.proxied:
+        inquiry = traffic.inquiry(traffic.close().key)
+        if leader := await self._connections.open(inquiry, self._policy):
             for terminal in self._terminals:
-                terminal.selector.preferred = selector.preferred
+                terminal.selector.preferred = leader
 
     async def run(self) -> int:
         """Send the load and drain it. Return the number of requests that were never sent."""
@@ -121,7 +116,10 @@ class TerminalLoop:
         # Rounded like the requests' times, so that none appears to precede the start.
         self._begin_ms = now_ms = round(monotonic_ms(), 3)
         unix_at_zero_ms = time.time() * 1000.0 - now_ms
-        self._write(Header(plan.run, plan.seed, unix_at_zero_ms, plan.rate, plan.terminals))
+        clients = len(self._connections.clients)
+        self._write(
+            Header(plan.run, plan.seed, unix_at_zero_ms, plan.rate, plan.terminals, clients)
+        )
         self._write(Mark("load began", now_ms))
         self._stop_ms = now_ms + (0.0 if self._stopping.is_set() else plan.duration_s * 1000.0)
         self._meter.start()
@@ -252,12 +250,13 @@ class TerminalLoop:
 
     # --- one terminal ----------------------------------------------------------------------------
 
-    def _create_terminal(self, number: int) -> _Terminal:
+    def _create_terminal(self, number: int, channels: AsyncChannelPool) -> _Terminal:
         """Create a terminal with its own traffic, schedule and view of the cluster."""
         jitter = random.Random(f"terminal/{self._plan.seed}/{number}")
         schedule = self._create_schedule(number)
         return _Terminal(
             self._create_traffic(number),
+            channels,
             self._plan.nodes.selector(number),
             CallContext(monotonic_ms, jitter.random, self._write, self._meter.lag.peak_ms),
             schedule,
@@ -304,11 +303,11 @@ class TerminalLoop:
             """Count a result, reverse the payment if that is required, and free the terminal."""
             nonlocal is_waiting
             self._count(call, ready_ms)
-            self._reverse(call, reversal_after(call, traffic))
+            self._reverse(terminal, call, reversal_after(call, traffic))
             if is_waiting:
                 is_waiting = False
                 if not call.done:
-                    self._reverse(call, traffic.after_slip(call.request))
+                    self._reverse(terminal, call, traffic.after_slip(call.request))
                 terminal.free_at_ms = monotonic_ms()
                 self._schedule_next(index)
 
@@ -321,21 +320,21 @@ class TerminalLoop:
             context=terminal.context,
             again=action.again,
         )
-        await self._run_call(call, on_result)
+        await self._run_call(terminal, call, on_result)
 
-    def _reverse(self, call: RecordedCall, request: Request | None) -> None:
+    def _reverse(self, terminal: _Terminal, call: RecordedCall, request: Request | None) -> None:
         """Start sending the reversal of a call's payment, if there is one."""
         if request is not None:
             count = partial(self._count, ready_ms=math.inf)
-            self._spawn(self._run_call(call.reversal(request), count))
+            self._spawn(self._run_call(terminal, call.reversal(request), count))
 
     async def _run_call(
-        self, call: RecordedCall, on_result: Callable[[RecordedCall], None]
+        self, terminal: _Terminal, call: RecordedCall, on_result: Callable[[RecordedCall], None]
     ) -> None:
         """Run a call with its retries until it is done."""
         self._calls.add(call)
         try:
-            await run_call_async(call, self._channels, math.inf, on_result)
+            await run_call_async(call, terminal.channels, math.inf, on_result)
         finally:
             self._calls.discard(call)
 

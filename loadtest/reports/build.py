@@ -187,6 +187,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         on=drill.on or Kind.PROCESSES,
         rate=_actual_rate(evidence),
         terminals=sum(header.terminals for header in evidence.history.headers),
+        connections=sum(header.connections for header in evidence.history.headers),
         folder=evidence.folder.name,
         manifest=evidence.manifest,
         seal=evidence.seal,

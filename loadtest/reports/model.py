@@ -155,6 +155,7 @@ class DrillReport:
     on: str
     rate: float
     terminals: int
+    connections: int
     folder: str
     manifest: Manifest
     seal: str

@@ -51,6 +51,7 @@ class BasePool:
     """
 
     _api: ModuleType
+    _isolated = False
 
     def __init__(
         self, tls: str = "", *, timing: bool = False, server_name: str | None = None
@@ -126,7 +127,7 @@ class BasePool:
     def _open_channel(self, address: str) -> Any:
         """Open a gRPC channel to `address`, with TLS if it is configured."""
         options: list[tuple[str, object]] = [*wire.CHANNEL_OPTIONS]
-        if address in self._discarded_addresses:  # otherwise gRPC may reuse the old connection
+        if self._isolated or address in self._discarded_addresses:  # or gRPC reuses a connection
             options.append(("grpc.use_local_subchannel_pool", 1))
         if not self.tls:
             return self._api.insecure_channel(address, options)
@@ -267,9 +268,17 @@ class AsyncChannelPool(BasePool):
     _api = grpc.aio
 
     def __init__(
-        self, tls: str = "", *, timing: bool = False, server_name: str | None = None
+        self,
+        tls: str = "",
+        *,
+        timing: bool = False,
+        server_name: str | None = None,
+        isolated: bool = False,
     ) -> None:
+        """An `isolated` pool acts like another machine: it shares no connection or hedge budget."""
         super().__init__(tls, timing=timing, server_name=server_name)
+        self._isolated = isolated
+        self._budget = HedgeBudget() if isolated else None
         self._discarded: list[Any] = []
 
     def connect(self, addresses: Iterable[str]) -> None:
@@ -304,7 +313,7 @@ class AsyncChannelPool(BasePool):
 
     async def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Send an attempt and any hedges until one decides the result, then cancel the rest."""
-        hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
+        hedged, until_ms = _begin_attempt(call, send, self._budget), monotonic_ms() + within_ms
         in_flight: dict[Any, Send] = {}
         due: Send | None = send
         try:
@@ -425,12 +434,14 @@ async def _next_finished(rpcs: Collection[Any], within_s: float | None) -> Any:
     return next((rpc for rpc in rpcs if rpc.done()), None)
 
 
-def _begin_attempt(call: RecordedCall, send: Send) -> HedgedAttempt:
+def _begin_attempt(
+    call: RecordedCall, send: Send, budget: HedgeBudget | None = None
+) -> HedgedAttempt:
     """Return the object that tracks one send and the duplicates sent if its reply is slow.
 
-    The duplicates draw on this process's hedge budget for the cluster.
+    The duplicates draw on `budget`, or else on this process's hedge budget for the cluster.
     """
-    return call.hedge(send, _process_budget(frozenset(call.endpoints)))
+    return call.hedge(send, budget or _process_budget(frozenset(call.endpoints)))
 
 
 @lru_cache(maxsize=256)

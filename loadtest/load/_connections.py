@@ -1,0 +1,82 @@
+"""The connections that one process's terminals share (docs/load.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+from typing import Final
+
+from kessai_client.discovery import new_call
+from kessai_client.endpoints import Directory
+from kessai_client.request import Request
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import AsyncChannelPool, run_call_async
+from loadtest.load.plan import LoadPlan
+
+_CONNECT_MS: Final = 2_000.0
+_CONCURRENT_HANDSHAKES: Final = 8
+_OTHER_FILES: Final = 64
+
+
+class Connections:
+    """One gateway that uses `shared`, or the plan's number of independent clients.
+
+    Raises `OSError` if this process may not open enough files.
+    """
+
+    def __init__(self, plan: LoadPlan, shared: AsyncChannelPool) -> None:
+        self._nodes = plan.nodes
+        self._shared = shared
+        self._is_gateway = plan.connections == 1
+        self.clients = [shared]
+        if not self._is_gateway:
+            count = len(range(plan.worker_index, plan.connection_count, plan.own_terminals.step))
+            _raise_file_limit(count, len(plan.nodes.addresses))
+            self.clients = [
+                AsyncChannelPool(shared.tls, timing=True, isolated=True) for _ in range(count)
+            ]
+
+    async def open(self, inquiry: Request, policy: RetryPolicy) -> str:
+        """Connect a gateway to every node, or each client to the leader only.
+
+        Return the leader, which alone answers `inquiry`; "" if it is unknown or behind a proxy.
+        """
+        self._shared.connect(self._nodes.endpoints)
+        selector = self._nodes.selector()
+        call = new_call(inquiry, selector, policy)
+        await run_call_async(call, self._shared, _CONNECT_MS)
+        if not self._is_gateway:
+            await self._shared.close()
+        if call.attempt.result is None:
+            return ""
+        leader = "" if self._nodes.proxied else selector.preferred
+        if not self._is_gateway:
+            await self._connect_clients(Directory((leader,)) if leader else self._nodes, inquiry)
+        return leader
+
+    async def _connect_clients(self, nodes: Directory, inquiry: Request) -> None:
+        """Send an inquiry from each client, a few at a time."""
+        waiting = enumerate(self.clients)
+        policy = RetryPolicy().with_hedging(False)
+
+        async def connect_in_turn() -> None:
+            """Connect clients until one gets no answer. The others connect when they first pay."""
+            for number, client in waiting:
+                call = new_call(inquiry, nodes.selector(number), policy)
+                await run_call_async(call, client, _CONNECT_MS)
+                if call.attempt.result is None:
+                    return
+
+        await asyncio.gather(*(connect_in_turn() for _ in range(_CONCURRENT_HANDSHAKES)))
+
+
+def _raise_file_limit(clients: int, addresses: int) -> None:
+    """Let every client connect to every address, as it may in a failover. Raises `OSError`."""
+    needed = clients * addresses + _OTHER_FILES
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if needed > most:
+        raise OSError(
+            f"{clients:,} connections need up to {needed:,} open files, but the limit is {most:,}; "
+            "raise `ulimit -Hn`, or lower --connections"
+        )
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
