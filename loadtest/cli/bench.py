@@ -30,7 +30,7 @@ from loadtest.cli import bench_audit as audit_command
 from loadtest.cli import bench_backup as backup_command
 from loadtest.cli import bench_merchants as merchants_command
 from loadtest.cli import bench_sales as sales_command
-from loadtest.cli.machine_check import require_free_machine
+from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.params import ChoiceWithRemoved, OutputFile, refuse_options
 from loadtest.stress.closed_loop import PRELOADED_TERMINALS
 from loadtest.stress.overload import OverloadPlan
@@ -226,7 +226,7 @@ def bench(
             targets += _cluster_targets(
                 topologies, loaded, baseline, settled, plain, scale_out, kind
             )
-        require_free_machine()
+        warn_if_busy()
         # There can be only one virtual network at a time.
         schedule = Schedule(rounds, seconds, warm_up, isolate or kind is Kind.NETNS)
         results = Benchmark(

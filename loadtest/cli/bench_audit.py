@@ -17,7 +17,7 @@ from deploy.cli.json_output import json_option
 from deploy.signals import interrupt_on_signals
 from deploy.state import STATE
 from loadtest.bench.audit import measure
-from loadtest.cli.machine_check import require_free_machine
+from loadtest.cli.machine_check import warn_if_busy
 from node.storage import AuditFailed, StoreFailed, StoreRefused
 
 _POSITIVE: Final = params.Integer(min=1)
@@ -50,7 +50,7 @@ def bench_audit(
         runs.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(runs).free < needed:
             raise click.ClickException(f"these ledgers need {needed / 1e9:,.1f} GB free in {runs}")
-        require_free_machine()
+        warn_if_busy()
         with (
             interrupt_on_signals(),
             tempfile.TemporaryDirectory(prefix="audit-", dir=runs) as folder,

@@ -24,7 +24,7 @@ from loadtest.bench.backup import (
     with_retention,
 )
 from loadtest.bench.clusters import cluster_target
-from loadtest.cli.machine_check import require_free_machine
+from loadtest.cli.machine_check import warn_if_busy
 
 _BYTES_PER_RECORD: Final = 350
 
@@ -73,7 +73,7 @@ def bench_backup(
     extras.require("backup")
     if topology.postgres or topology.hosts:
         raise click.UsageError("--topology must be a local one with the embedded engine")
-    require_free_machine()
+    warn_if_busy()
     log, results = partial(click.echo, err=True), list[BackupResult]()
     needed = max(sizes) * _BYTES_PER_RECORD * (len(topology.nodes) + 2)
     if deletion and not rounds:

@@ -16,7 +16,7 @@ from deploy.topology import Topology
 from loadtest.bench.clusters import cluster_target
 from loadtest.bench.merchants import ImportBenchmark, Phase
 from loadtest.bench.output import format_spread
-from loadtest.cli.machine_check import require_free_machine
+from loadtest.cli.machine_check import warn_if_busy
 
 
 @click.command("merchants", context_settings={"show_default": True})
@@ -40,7 +40,7 @@ def bench_merchants(
     Throughput during and after each import is compared with interleaved measurements without a
     registry, on a temporary cluster. Exit status 1 if any payment fails.
     """
-    require_free_machine()
+    warn_if_busy()
     log, found = partial(click.echo, err=True), []
     with cli_errors(), cluster_target("cluster", topology, log).start() as ready:
         for each in ImportBenchmark(ready(), terminals, in_flight, seconds).run(rounds):

@@ -16,7 +16,7 @@ from deploy.topology import Topology
 from loadtest.bench.clusters import cluster_target
 from loadtest.bench.output import format_spread
 from loadtest.bench.rounds import interleave
-from loadtest.cli.machine_check import require_free_machine
+from loadtest.cli.machine_check import warn_if_busy
 
 _VIEWS: Final = 25
 
@@ -56,7 +56,7 @@ def bench_sales(
     extras.require("merchants")
     from loadtest.bench.sales import open_benchmark
 
-    require_free_machine()
+    warn_if_busy()
     log, sites, cold, ratios = partial(click.echo, err=True), {}, {}, []
     with cli_errors(), ExitStack() as first, ExitStack() as others:
         for size in dict.fromkeys(sizes):

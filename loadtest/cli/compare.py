@@ -19,7 +19,7 @@ from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
-from loadtest.cli.machine_check import require_free_machine
+from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import show_markdown
 from loadtest.client.request import JST
 from loadtest.compare.runner import (
@@ -131,7 +131,7 @@ def compare(
         map(find_topology, (before, after)),
     )
     _take_lock()
-    require_free_machine()
+    warn_if_busy()
     for reason in lacking:
         log(f"not run, {reason}")
     real = ClusterDrillRunner(plan, STATE / "runs" / "compare", STATE / "evidence", log)

@@ -32,7 +32,7 @@ from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.load_options import check_connections, connections_option
-from loadtest.cli.machine_check import require_free_machine
+from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import (
     explain_option,
     is_explaining,
@@ -116,7 +116,7 @@ def capacity(
         console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
         before_site_loss = planned.steps[: planned.steps.index(Kill("active-site"))]
         planned = msgspec.structs.replace(planned, steps=(*before_site_loss, planned.steps[-1]))
-    require_free_machine()
+    warn_if_busy()
     result = run_and_print(planned, console, rate=None, seed=seed)
     page.write(compare([build(record.read(result.folder), ())]), out)
     click.echo(f"Open the report: {out}", err=as_json)

@@ -13,7 +13,6 @@ from deploy.cli.options import cli_errors
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
 from deploy.topology import TopologyError
-from loadtest.cli.machine_check import MachineBusyError
 from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN
 from loadtest.drills.drill import DrillError
 from loadtest.load.generator import GeneratorFailed
@@ -48,8 +47,6 @@ def _as_not_run() -> Iterator[None]:
     try:
         with cli_errors():
             yield
-    except MachineBusyError:
-        raise
     except click.ClickException as problem:
         at = problem.ctx if isinstance(problem, click.UsageError) else None
         raise NotRunError(problem.format_message(), at) from problem

@@ -47,7 +47,7 @@ from loadtest.cli.load_options import (
     traffic_options,
     worker_options,
 )
-from loadtest.cli.machine_check import require_free_machine
+from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import explain, explain_option, load_verdict_lines, progress_line
 from loadtest.cli.params import OutputFile, refuse_options
 from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
@@ -171,7 +171,7 @@ def load(
         plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge, connections=connections or 1)
         if sending.profile == "ramp":
-            require_free_machine(cluster_of(started.current(topology)))
+            warn_if_busy(cluster_of(started.current(topology)))
         save_index(plan)
         _announce(traffic.profile, plan, log)
         _record_acquirers(Path(plan.history).parent, topology, log)

@@ -1,4 +1,4 @@
-"""Stops a long measurement in its first seconds if the machine is too busy for it."""
+"""Warns before a long measurement if other programs keep the machine busy."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Final
 
 import click
 
-from deploy.cli.errors import CannotRunError
 from deploy.clusters.interface import Cluster
 from loadtest.runs.machine_load import (
     count_cores,
@@ -20,12 +19,8 @@ from loadtest.runs.machine_load import (
 ALLOW_BUSY: Final = "KESSAI_ALLOW_BUSY"
 
 
-class MachineBusyError(CannotRunError):
-    """The machine is too busy to measure on, which makes any command inconclusive."""
-
-
-def is_busy_allowed() -> bool:
-    """Whether the user asked to measure on a busy machine. Raises `click.UsageError`."""
+def _is_check_skipped() -> bool:
+    """Whether the user turned the check off. Raises `click.UsageError`."""
     value = os.environ.get(ALLOW_BUSY, "")
     try:
         return bool(click.BOOL(value))
@@ -33,17 +28,18 @@ def is_busy_allowed() -> bool:
         raise click.UsageError(f"{ALLOW_BUSY} must be 1 or 0, not {value!r}") from None
 
 
-def require_free_machine(cluster: Cluster | None = None) -> None:
-    """Raise `MachineBusyError` if programs other than `cluster` leave too little processor time.
+def warn_if_busy(cluster: Cluster | None = None) -> None:
+    """Print a warning if programs other than `cluster` leave too little processor time.
 
     Call it after anything that re-executes the command, and before starting any load.
     """
-    if is_busy_allowed():
+    if _is_check_skipped():
         return
     share, cores = measure_busy_share(partial(sample_busy_share, cluster)), count_cores()
     if is_too_busy(share):
-        raise MachineBusyError(
-            f"this machine is too busy to measure on: other programs used {share:.0%} of its "
+        click.echo(
+            f"warning: this machine is busy: other programs used {share:.0%} of its "
             f"{cores} processor core{'s' if cores > 1 else ''} in the last five seconds. "
-            f"Stop them and run the command again, or set {ALLOW_BUSY}=1 to measure anyway"
+            "The results may be worse than on an idle machine",
+            err=True,
         )

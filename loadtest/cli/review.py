@@ -31,12 +31,12 @@ from loadtest.availability.measurements import SHIPPED, load_measurements, updat
 from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_options import settled_option
-from loadtest.cli.machine_check import ALLOW_BUSY, is_busy_allowed, require_free_machine
+from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import is_verbose, show_markdown, verbose_option
 from loadtest.compare.tables import machine
 from loadtest.reports.markdown import Markers
 from loadtest.review.plan import DEFAULT_RATE, Plan, ReviewError
-from loadtest.review.runner import MAX_BUSY_RUNS, run_missing, run_on_cluster
+from loadtest.review.runner import run_missing, run_on_cluster
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Review, summarise
@@ -145,7 +145,7 @@ def review(
     directory remembers its settings and results, so running the command again resumes, and adding
     a topology or raising --repeat runs only what is missing.
 
-    Exit status 0: complete; 1: a check failed; 2: incomplete, or the machine is too busy;
+    Exit status 0: complete; 1: a check failed; 2: incomplete;
     3: could not start; 130: interrupted.
     """
     require("review")
@@ -205,28 +205,16 @@ def _run(store: ReviewStore, as_json: bool) -> bool:
         enter(Kind.NETNS, NETWORK, console.print, [job.topology for job in jobs])
     with store.locked(), progress_display(console) as display:
         if jobs:
-            require_free_machine()
+            warn_if_busy()
         store.save()
         if store.runs:
             usable = len(plan.current(store.runs))
             display.log(f"Reusing {usable} of {len(store.runs)} stored runs; {len(jobs)} to go.")
         try:
             execute = partial(run_on_cluster, store, display)
-            stopped = run_missing(
-                store,
-                execute,
-                machine(),
-                display.log,
-                measure_busy_share,
-                stop_if_busy=not is_busy_allowed(),
-            )
+            run_missing(store, execute, machine(), display.log, measure_busy_share)
         except KeyboardInterrupt:
             return False
-        if stopped:
-            display.log(
-                f"Stopped early: this machine was too busy or slow for {MAX_BUSY_RUNS} runs in a "
-                f"row. Set {ALLOW_BUSY}=1 to keep trying anyway."
-            )
     return True
 
 

@@ -28,8 +28,8 @@ from loadtest.review.store import EVIDENCE, REPORTS, ReviewStore
 from loadtest.review.words import describe
 from loadtest.runs.progress import ProgressReporter
 
-MAX_BUSY_RUNS: Final = 2
-"""A review stops when this many runs in a row are incomplete on a busy machine."""
+_BUSY_RUNS_TO_WARN: Final = 2
+"""A review warns when this many runs in a row are incomplete on a busy machine."""
 
 _CLUSTER_S, _FAULT_S, _CAPACITY_S = 20.0, 10.0, 45.0  # first estimates of the time left
 _ROOT: Final = STATE / "runs" / "review"
@@ -55,23 +55,18 @@ def run_missing(
     machine: str,
     log: Callable[[str], None],
     sample_busy_share: Callable[[], float] = lambda: 0.0,
-    *,
-    stop_if_busy: bool = True,
-) -> bool:
+) -> None:
     """Run and save each review job that has no result, retrying unmeasured ones once at the end.
 
     A failed check is a result, and is kept whatever a later run shows. `sample_busy_share` is
-    called between runs, to detect other work on the machine. Returns whether it stopped early,
-    because the machine was too busy for `MAX_BUSY_RUNS` runs in a row.
+    called between runs, to detect other work on the machine.
     """
     for waits in (False, True):  # the first round shows which failures need the second
         jobs = [job for job in store.plan.missing(store.runs) if job.waits == waits]
         if jobs and waits:
             log("Repeating each forced failover with an operator who waits for the repair.")
-        queue = _JobQueue(jobs, log)
-        if jobs and _run_queue(queue, store, execute, machine, sample_busy_share, stop_if_busy):
-            return True
-    return False
+        if jobs:
+            _run_queue(_JobQueue(jobs, log), store, execute, machine, sample_busy_share)
 
 
 def _run_queue(
@@ -80,9 +75,8 @@ def _run_queue(
     execute: Callable[[Job], DrillEvidence],
     machine: str,
     sample_busy_share: Callable[[], float],
-    stop_if_busy: bool,
-) -> bool:
-    """Run and save the jobs of a queue, and return whether a busy machine stopped it."""
+) -> None:
+    """Run and save the jobs of a queue, and warn if a busy machine keeps ending them."""
     log = queue.log
     busy_after, busy_runs = sample_busy_share(), 0
     for job, evidence in run_series(queue, execute):
@@ -110,9 +104,11 @@ def _run_queue(
             log(f"  incomplete: {run.problem}")
         queue.retry(_retry_jobs(job, run))
         busy_runs = busy_runs + 1 if run.is_starved else 0
-        if stop_if_busy and busy_runs >= MAX_BUSY_RUNS and queue.started < len(queue.jobs):
-            return True
-    return False
+        if busy_runs == _BUSY_RUNS_TO_WARN:
+            log(
+                f"warning: this machine was too busy or slow for {busy_runs} runs in a row. "
+                "Ctrl-C keeps the results so far, and the same command continues the review."
+            )
 
 
 class _JobQueue:

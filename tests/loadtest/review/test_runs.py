@@ -196,7 +196,7 @@ def test_timeout_that_a_busy_machine_explains_is_no_result(evidence, tmp_path):
     excused = replace(dead, verdict=replace(dead.verdict, **excuse))
     plan = plan_of("renewed-3node", attribution=False, chosen_scenarios=("leader",), repeat=3)
     store = stored(tmp_path, plan, [])
-    assert runner.run_missing(store, lambda _: excused, "a laptop", print)
+    runner.run_missing(store, lambda _: excused, "a laptop", print)
     assert summarise(plan, store.runs).ruling is Ruling.INCONCLUSIVE
     assert "crowded" in store.runs[0].problem
 
@@ -305,33 +305,27 @@ def too_slow(evidence):
 
 
 @pytest.mark.parametrize(
-    ("busy_share", "is_slow", "stop_if_busy", "stops"),
-    [
-        (0.9, False, True, True),
-        (0.0, True, True, True),
-        (0.0, False, True, False),
-        (0.9, True, False, False),
-    ],
+    ("busy_share", "is_slow", "warns"), [(0.9, False, True), (0.0, True, True), (0.0, False, False)]
 )
-def test_review_stops_early_only_if_the_machine_keeps_ending_its_runs(
-    store, evidence, monkeypatch, busy_share, is_slow, stop_if_busy, stops
+def test_review_warns_and_continues_if_the_machine_keeps_ending_its_runs(
+    store, evidence, monkeypatch, capsys, busy_share, is_slow, warns
 ):
     monkeypatch.setattr(runner, "observe", lambda *_: {})
     execute = (lambda _: too_slow(evidence)) if is_slow else crash
-    stopped = runner.run_missing(
-        store, execute, "a laptop", print, lambda: busy_share, stop_if_busy=stop_if_busy
-    )
+    runner.run_missing(store, execute, "a laptop", print, lambda: busy_share)
     runs = ReviewStore(store.folder).runs
-    assert (stopped, len(runs) == runner.MAX_BUSY_RUNS) == (stops, stops)
+    assert {run.name for run in runs} == set(store.plan.all_topologies())
+    assert ("warning:" in capsys.readouterr().out) is warns
     (problem,) = problems(summarise(store.plan, runs))
     assert ("too busy" in problem.en) is bool(busy_share or is_slow)
 
 
-def test_review_continues_after_single_runs_that_a_busy_machine_ended(store, evidence):
+def test_review_does_not_warn_of_single_runs_that_a_busy_machine_ended(store, evidence, capsys):
     executes = cycle([crash, lambda _: evidence])
     store.plan = msgspec.structs.replace(store.plan, chosen_scenarios=("leader",), repeat=2)
-    stopped = runner.run_missing(store, lambda job: next(executes)(job), "", print, lambda: 0.9)
-    assert (stopped, len(store.runs)) == (False, 6)
+    runner.run_missing(store, lambda job: next(executes)(job), "", print, lambda: 0.9)
+    assert len(store.runs) == 6
+    assert "warning:" not in capsys.readouterr().out
 
 
 def test_review_progress_never_goes_backwards(store, monkeypatch):

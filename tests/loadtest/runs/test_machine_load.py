@@ -1,6 +1,5 @@
 """Long measurements check the machine first."""
 
-from contextlib import nullcontext
 from itertools import chain, count, repeat
 from unittest.mock import Mock
 
@@ -8,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from loadtest.cli import bench, compare, drill, machine_check, review
-from loadtest.cli.machine_check import ALLOW_BUSY, MachineBusyError, require_free_machine
+from loadtest.cli.machine_check import ALLOW_BUSY, warn_if_busy
 from loadtest.runs import machine_load
 from loadtest.runs.machine import Reading
 
@@ -28,7 +27,7 @@ def use(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("shares", "cores", "stops"),
+    ("shares", "cores", "warns"),
     [
         ([0.05], 2, False),
         ([1.0, 1.0, 1.0, 1.0, 0.05], 2, False),
@@ -38,13 +37,12 @@ def use(monkeypatch):
         ([0.9], 16, True),
     ],
 )
-def test_only_lasting_work_that_leaves_few_cores_stops_a_command(use, shares, cores, stops):
+def test_only_lasting_work_that_leaves_few_cores_gets_a_warning(use, capsys, shares, cores, warns):
     use(*shares, cores=cores)
-    if stops:
-        with pytest.raises(MachineBusyError, match=f"{shares[-1]:.0%} of its {cores} "):
-            require_free_machine()
-    else:
-        require_free_machine()
+    warn_if_busy()
+    output = capsys.readouterr()
+    assert (f"{shares[-1]:.0%} of its {cores} " in output.err) is warns
+    assert not output.out
 
 
 @pytest.mark.parametrize(
@@ -57,7 +55,7 @@ def test_only_lasting_work_that_leaves_few_cores_stops_a_command(use, shares, co
         *((bench.bench, [name]) for name in bench.bench.commands),
     ],
 )
-def test_long_command_exits_with_2_on_a_busy_machine(
+def test_long_command_checks_the_machine_before_it_measures(
     use, monkeypatch, tmp_path, command, arguments
 ):
     use(0.99)
@@ -65,31 +63,29 @@ def test_long_command_exits_with_2_on_a_busy_machine(
     for module, name in ((review, "enter"), (compare, "enter"), (compare, "choose")):
         monkeypatch.setattr(module, name, Mock())
     monkeypatch.setattr(compare, "STATE", tmp_path)
-    result = CliRunner().invoke(command, arguments, catch_exceptions=False)
-    assert result.exit_code == 2
-    assert "99%" in result.stderr
-    assert ALLOW_BUSY in result.stderr
+    monkeypatch.setattr(machine_check, "is_too_busy", Mock(side_effect=SystemExit(77)))
+    assert CliRunner().invoke(command, arguments, catch_exceptions=False).exit_code == 77
 
 
 def test_variable_skips_the_check(use, monkeypatch):
     sample = use(0.99)
     monkeypatch.setenv(ALLOW_BUSY, "1")
-    require_free_machine()
+    warn_if_busy()
     assert not sample.called
     monkeypatch.setenv(ALLOW_BUSY, "0")
-    with pytest.raises(MachineBusyError):
-        require_free_machine()
+    warn_if_busy()
+    assert sample.called
     monkeypatch.setenv(ALLOW_BUSY, "maybe")
     assert ALLOW_BUSY in CliRunner().invoke(drill.capacity).stderr
 
 
-@pytest.mark.parametrize(("pids", "stops"), [({}, True), ({2**30: "a1"}, False)])
-def test_cluster_under_test_is_not_other_work(monkeypatch, pids, stops):
+@pytest.mark.parametrize(("pids", "warns"), [({}, True), ({2**30: "a1"}, False)])
+def test_cluster_under_test_is_not_other_work(monkeypatch, capsys, pids, warns):
     """One process, whose id no real one can have, uses one of two cores."""
     readings = (Reading(n, 2, 2 * n, n, 0, None, {2**30: (0, n)}) for n in count())
     monkeypatch.delenv(ALLOW_BUSY)
     monkeypatch.setattr(machine_load, "read_counters", readings.__next__)
     monkeypatch.setattr(machine_load, "time", Mock())
     monkeypatch.setattr(machine_load, "count_cores", lambda: 2)
-    with pytest.raises(MachineBusyError) if stops else nullcontext():
-        require_free_machine(Mock(names_by_pid=lambda: pids))
+    warn_if_busy(Mock(names_by_pid=lambda: pids))
+    assert bool(capsys.readouterr().err) is warns
