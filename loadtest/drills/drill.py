@@ -22,7 +22,6 @@ from deploy.inputs import files, schema
 from deploy.inputs.mapping import read_mapping
 from deploy.inputs.values import InputError, did_you_mean, parse_choice
 from deploy.local.open import Kind
-from deploy.local.postgres.cluster import NetnsPatroniCluster
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS
 from deploy.operations.cutover import old_system_within
 from deploy.topology import FOLDER as TOPOLOGIES
@@ -39,25 +38,22 @@ from loadtest.drills.operators import BACK
 from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
 from loadtest.drills.prometheus import PrometheusSettings
 from loadtest.drills.recovery import AwaitRecovery  # noqa: F401 (registers the step)
-from loadtest.drills.redundancy import AwaitRedundancy
+from loadtest.drills.redundancy import AwaitRedundancy  # noqa: F401 (registers the step)
 from loadtest.drills.renewal.step import Renewal
+from loadtest.drills.step_support import explain_unsupported
 from loadtest.drills.steps import (
     Await,
     AwaitInSync,
-    AwaitPruned,
     Cutover,
-    ExpectNoCommits,
     Heal,
     Hold,
     Operators,
     Rate,
     Services,
-    SnapshotTaken,
     Steady,
     Step,
     describe_step,
 )
-from loadtest.drills.targets import NoTarget, missing, resolve_site
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
 from loadtest.load.mix import Mix
 from loadtest.load.mix_file import parse_mix, read_mix
@@ -123,6 +119,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `approval_gap_ms`: any acquirer's longest time without an approval while the faults last.
 
     `scale`: the time limits are meant for the default timings, and grow with a slower topology.
+    `built_in_gap_ms` and `built_in_p50_ms` tighten `longest_gap_ms` and `steady_p50_ms` on an
+    unchanged built-in topology. `scale_thresholds` resolves both before a run.
     """
 
     longest_gap_ms: float | None = None
@@ -146,6 +144,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     approval_gap_ms: float | None = None
     steady_p50_ms: float | None = None
     scale: bool = False
+    built_in_gap_ms: float | None = None
+    built_in_p50_ms: float | None = None
 
     @property
     def about_acquirers(self) -> tuple[str, ...]:
@@ -432,45 +432,8 @@ def _check_against_topology(drill: Drill) -> None:
 def unsupported_steps(drill: Drill, topology: Topology) -> Iterator[tuple[Step | Fault, str]]:
     """Yield each step that cannot run on this topology, with the reason."""
     for step in drill.steps:
-        if absent := _unsupported_reason(step, topology) or _needs_embedded_engine(step, topology):
+        if absent := explain_unsupported(step, topology):
             yield step, absent
-
-
-def _needs_embedded_engine(step: Step | Fault, topology: Topology) -> str:
-    """Return why a step cannot run on the PostgreSQL engine, or "" if it can."""
-    if topology.postgres is None:
-        return ""
-    if lacking := step.needs - NetnsPatroniCluster.ABLE:
-        return f"a PostgreSQL cluster does not support {', '.join(sorted(lacking))}"
-    if isinstance(step, AwaitPruned | AwaitRedundancy | SnapshotTaken):
-        return "the PostgreSQL engine has no replication log"
-    return ""
-
-
-def _unsupported_reason(step: Step | Fault, topology: Topology) -> str:
-    """Return why a step cannot run on this topology with any site active, or ""."""
-    sites = [site.name for site in topology.sites]
-    match step:
-        case Rate(times=times) if times <= 0:
-            return "times: expected a number above 0"
-        case Heal(target=target) if target:
-            found = [missing([target], topology, site) for site in sites]
-            return found[0] if all(found) else ""
-        case Await(active=""):
-            return ""
-        case ExpectNoCommits(place=site) | Await(active=site):
-            try:
-                resolve_site(site, topology, topology.active_site)
-            except NoTarget as problem:
-                return str(problem)
-        case Fault():
-            found = [missing(step.targets, topology, site) for site in sites]
-            return (
-                step.unsupported(topology)
-                or step.missing(topology)
-                or (found[0] if all(found) else "")
-            )
-    return ""
 
 
 def find(name: str, topology: str = "", warn: Callable[[str], None] = lambda text: None) -> Drill:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from deploy.topology import DEFAULT, Topology, check, find, with_test_acquirers
 from deploy.topology.acquirers import simulate_all
+from loadtest.drills.built_in_topologies import is_unchanged_built_in
 from loadtest.drills.operators import OperatorPolicy
 from loadtest.review.observations import Impact, Run
 from loadtest.review.scenarios import (
@@ -134,6 +135,12 @@ class Plan(msgspec.Struct, frozen=True):
     def has_acquirers(self) -> bool:
         """Whether any topology runs with acquirers."""
         return bool(self.acquirers) or any(each.acquirers for each in self.topologies.values())
+
+    @property
+    def is_design_built_in(self) -> bool:
+        """Whether the design is a built-in topology that neither an edit nor an option changes."""
+        is_as_given = self.columns()[self.design] == self.topologies[self.design]
+        return is_as_given and is_unchanged_built_in(self.sources.get(self.design, self.design))
 
     def variants(self) -> tuple[Variant, ...]:
         """Return copies of the proposed topology, each without one feature such as a third node."""

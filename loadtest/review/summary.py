@@ -143,10 +143,14 @@ class Outcome:
         return all(spread is None or spread.greatest <= limit for spread, limit in limits)
 
     @property
+    def resumed_safely(self) -> bool:
+        """Whether payments resumed by themselves, however late, and none was harmed."""
+        return self.ended_by is DowntimeEnd.ITSELF and self.services > 0 and self.safe
+
+    @property
     def tolerated(self) -> bool:
         """Whether payments resumed by themselves within the limits, and none was harmed."""
-        resumed = self.ended_by is DowntimeEnd.ITSELF and self.services > 0
-        return resumed and self.safe and self.is_within_limits
+        return self.resumed_safely and self.is_within_limits
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +237,8 @@ class Attribution:
 class Review:
     """`systems` holds the `columns` and the variants. `missing` counts measurements.
 
-    `derived` names the sizes and variants of the design.
+    `derived` names the sizes and variants of the design. The time limits count in every system's
+    tolerated failures, but decide the ruling only if the design `is_built_in` and unchanged.
     """
 
     design: str
@@ -247,6 +252,7 @@ class Review:
     chosen_scenarios: tuple[str, ...] = ()
     derived: tuple[str, ...] = ()
     earlier_procedure: bool = False
+    is_built_in: bool = True
 
     @property
     def runs(self) -> list[Run]:
@@ -275,13 +281,19 @@ class Review:
         Where an outage is expected, it is enough that the design stopped safely.
         """
         as_required = all(
-            outcome.stopped_safely if SCENARIOS[name].outage_expected else outcome.tolerated
+            self._is_as_required(name, outcome)
             for name, outcome in self.systems[self.design].failures.items()
         )
         if not as_required or self.check_failed:
             return Ruling.FAIL
         is_conclusive = self.systems[self.design].unplanned and not self.missing
         return Ruling.PASS if is_conclusive else Ruling.INCONCLUSIVE
+
+    def _is_as_required(self, scenario: str, outcome: Outcome) -> bool:
+        """Whether the design's outcome in a scenario allows a pass."""
+        if SCENARIOS[scenario].outage_expected:
+            return outcome.stopped_safely
+        return outcome.tolerated if self.is_built_in else outcome.resumed_safely
 
 
 def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
@@ -309,6 +321,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         chosen_scenarios=plan.chosen_scenarios,
         derived=tuple(name for name in systems if name not in plan.topologies),
         earlier_procedure=plan.earlier_procedure,
+        is_built_in=plan.is_design_built_in,
     )
 
 

@@ -51,9 +51,11 @@ def generate(settings: GameDaySettings) -> Drill:
     """
     steps = _StepGenerator(settings).generate()
     failover_s = _failover_limit_s(settings.topology)
-    thresholds = Thresholds(longest_gap_ms=_EMBEDDED_DOWNTIME_MS, scale=True)
-    if settings.topology.postgres:
-        thresholds = Thresholds(longest_gap_ms=1000 * failover_s)
+    thresholds = Thresholds(longest_gap_ms=1000 * failover_s)
+    if not settings.topology.postgres:
+        thresholds = Thresholds(
+            longest_gap_ms=1000 * failover_s, built_in_gap_ms=_EMBEDDED_DOWNTIME_MS, scale=True
+        )
     faults = sum(isinstance(step, Fault) for step in steps)
     return Drill(
         title=f"Random game day, seed {settings.seed}",

@@ -59,7 +59,7 @@ def test_built_in_drills_are_runnable_and_have_the_documented_thresholds(built_i
     assert drills["two-crashes"].copies_min == 1
     assert drills["two-crashes-two-copies"].copies_min == 2
     gaps = {"leader-crash": 800, "leader-pause": 1000, "site-loss": 3000, "site-pause": 3500}
-    assert {name: drills[name].thresholds.longest_gap_ms for name in gaps} == gaps
+    assert {name: drills[name].thresholds.built_in_gap_ms for name in gaps} == gaps
     waits = {"handover": 300, "site-switch": 500}
     assert {name: drills[name].thresholds.longest_wait_ms for name in waits} == waits
 

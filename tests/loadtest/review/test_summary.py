@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+import shutil
 
 import pytest
 from msgspec.structs import replace
 
+from deploy.topology import DEFAULT
 from loadtest.availability.assumptions import load_assumptions
 from loadtest.availability.estimate import estimate
 from loadtest.availability.measurements import SILENT
@@ -211,3 +213,18 @@ def test_a_drill_that_contradicts_the_yearly_model_is_reported(name, switch):
     assert not list(warnings(reviewed(name)))
     (warning,) = warnings(reviewed(name, switch=switch))
     assert f"yearly figure of {name}" in warning.en
+
+
+@pytest.mark.parametrize(
+    ("change", "ruling"), [({"downtime_ms": 5_001}, Ruling.PASS), ({"lost": 1}, Ruling.FAIL)]
+)
+def test_time_limits_do_not_decide_the_verdict_on_a_users_design(tmp_path, change, ruling):
+    own = shutil.copy(DEFAULT, tmp_path)
+    review = reviewed(own, switch=replace(IMPACT, **change))
+    assert review.ruling is ruling
+    assert not review.systems[review.design].failures["switch"].tolerated
+
+
+def test_design_that_an_option_changes_is_not_built_in():
+    assert plan_of("renewed-3node").is_design_built_in
+    assert not plan_of("renewed-3node", rtt_ms=30).is_design_built_in
