@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import secrets
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Final
 
@@ -24,6 +24,7 @@ from coordinator.keyvalue import (
 )
 from coordinator.records import EventRecord, Keys
 from coordinator.runtime.clocks import wait_for_event
+from coordinator.runtime.structured_log import NO_FACTS
 
 EVENTS_KEPT: Final = 500
 """How many events etcd keeps; a few more for a moment."""
@@ -71,13 +72,20 @@ class EventRecorder:
         self._empty.set()
         self._written = _PRUNE_EVERY - 1  # prune after the first event too
 
-    def record(self, kind: str, why: str, epoch: int = 0, index: int = 0) -> None:
+    def record(
+        self,
+        kind: str,
+        why: str,
+        epoch: int = 0,
+        index: int = 0,
+        facts: Mapping[str, int | str] = NO_FACTS,
+    ) -> None:
         """Queue an event without blocking. If the queue is full, drop and count it."""
         if len(self._waiting) >= WAITING_MAX:
             self._dropped += 1
             return
         self._report_dropped()
-        self._queue(kind, why, epoch, index)
+        self._queue(kind, why, epoch, index, facts)
 
     async def run(self) -> None:
         """Write queued events to etcd in batches until cancelled."""
@@ -115,14 +123,23 @@ class EventRecorder:
             why = f"{dropped} events of {self._source} were dropped: etcd was unreachable"
             self._queue("events-dropped", why, 0, 0)
 
-    def _queue(self, kind: str, why: str, epoch: int, index: int) -> None:
+    def _queue(
+        self, kind: str, why: str, epoch: int, index: int, facts: Mapping[str, int | str] = NO_FACTS
+    ) -> None:
         """Timestamp an event and add it to the write queue."""
         # A clock that is set back must not turn the order round.
         self._last_ms = max(self._last_ms, self._clock_ms())
         self._serial += 1
         key = self._keys.event(self._last_ms, self._source, f"{self._serial:08d}")
         record = EventRecord(
-            self._last_ms, self._source, self._site, kind, epoch, index, why[:WHY_MAX]
+            at_ms=self._last_ms,
+            source=self._source,
+            site=self._site,
+            kind=kind,
+            epoch=epoch,
+            index=index,
+            why=why[:WHY_MAX],
+            facts=dict(facts),
         )
         self._waiting.append(Put(key, record.to_json()))
         self._has_events.set()

@@ -138,11 +138,12 @@ class NodeRecord(Record, frozen=True):
     """The cluster id and index of a disk that was restored, and unused when the node started."""
 
 
-class EventRecord(Record, frozen=True):
+class EventRecord(Record, frozen=True, omit_defaults=True):
     """An entry of the cluster's event log, such as a failover, membership change or alarm.
 
     `at_ms` is the source's wall clock (Unix milliseconds) and `site` its location. `why` is the
-    description. `epoch` and `index` are 0 if they do not apply.
+    description. `epoch` and `index` are 0 if they do not apply. `facts` are for programs, as in
+    the source's log; releases up to 0.3.0 record none.
     """
 
     at_ms: int
@@ -152,6 +153,7 @@ class EventRecord(Record, frozen=True):
     epoch: int
     index: int
     why: str
+    facts: dict[str, int | str] = {}
 
 
 class RebuildRecord(Record, frozen=True):
@@ -182,7 +184,10 @@ LEADER_SILENT_KEY: Final = "leader_silent_ms"
 """The ErrorInfo metadata in which a follower tells a probe how long its leader has been silent."""
 
 NO_RESPONSE: Final = "leadership check timed out"
-"""The reason for STALLS when a node accepts connections but does not respond to the probe."""
+"""The reason for STALLS when a node accepts connections but does not respond to the probe.
+
+It is a code that coordinators of different releases compare, so it must not be reworded.
+"""
 
 
 class NodeObservation(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -28,6 +28,7 @@ from coordinator.keyvalue import (
     OutcomeUnknown,
 )
 from coordinator.records import Keys, NodeRecord, parse_author_and_time
+from coordinator.runtime.structured_log import NO_FACTS
 
 RETRY_S: Final = 0.2
 """Delay before retrying a failed write of the node's record."""
@@ -215,9 +216,11 @@ class Session:
         """Update this node's log index and health in etcd. Each change costs an etcd write."""
         self._publisher.update(last_index, health)
 
-    def record(self, kind: str, why: str, epoch: int, index: int) -> None:
+    def record(
+        self, kind: str, why: str, epoch: int, index: int, facts: Mapping[str, int | str] = NO_FACTS
+    ) -> None:
         """Queue an event for the cluster's event log in etcd, without blocking."""
-        self._recorder.record(kind, why, epoch, index)
+        self._recorder.record(kind, why, epoch, index, facts)
 
     # --- Election requests ---- ---------------------------------------------------------------
 

@@ -28,6 +28,7 @@ from coordinator.monitor.failover_policy import (
     decide,
     describe_outage,
     failover_delay_ms,
+    site_silence_ms,
 )
 from coordinator.monitor.probe import Probe, ProbeChannel
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
@@ -348,7 +349,7 @@ class Monitor:
     ) -> None:
         """Write an event to the log, and to the operators' events in etcd."""
         self._log(kind, why, facts)
-        self._recorder.record(kind, why, epoch)
+        self._recorder.record(kind, why, epoch, facts=facts)
 
     def _record_outage_change(
         self, mine: ReportRecord, configuration: Configuration | None, epoch: int
@@ -362,7 +363,11 @@ class Monitor:
             description := describe_outage(mine, configuration, self._switching)
         ):
             kind, what = "unserved", f"unavailable from this location for {description}"
-            facts = {"patience_ms": int(failover_delay_ms(mine, configuration, self._switching))}
+            facts = {
+                "site": mine.active_site,
+                "outage_ms": max(mine.unserved_ms, site_silence_ms(mine, configuration)),
+                "patience_ms": int(failover_delay_ms(mine, configuration, self._switching)),
+            }
         else:
             return
         self._outage_reported = not self._outage_reported

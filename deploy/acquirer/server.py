@@ -9,6 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, cast
 
+import msgspec
+
 from coordinator.runtime.addresses import split_address
 from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.settings import SettingsError
@@ -43,7 +45,7 @@ LOG_INTERVAL_S: Final = 1.0
 class AcquirerServer:
     """Serves one folder's books while `run` runs. Event loop only."""
 
-    def __init__(self, settings: Settings, log: Callable[[str, str], None]) -> None:
+    def __init__(self, settings: Settings, log: Callable[..., None]) -> None:
         self.connections: set[NodeConnection] = set()
         self.table = FieldTable(settings.profile)
         self._loop = asyncio.get_running_loop()
@@ -125,7 +127,9 @@ class AcquirerServer:
         self._books.is_in_cutover = behaviour.cutover
         self._books.defer_rate = behaviour.defer_rate
         self._books.reject_rate = behaviour.reject_rate
-        self._log("behaviour", repr(behaviour))
+        self._log(
+            "behaviour", repr(behaviour), {"settings": msgspec.json.encode(behaviour).decode()}
+        )
         for connection in tuple(self.connections):
             connection.apply_cuts(behaviour)
 

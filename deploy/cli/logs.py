@@ -100,7 +100,7 @@ def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventR
     reachable = True
     while True:
         time.sleep(_FOLLOW_INTERVAL_S)
-        seen = set(known)
+        seen = {event.to_json() for event in known}
         try:
             known = _read_events(topology)
         except EtcdRequestError as problem:
@@ -109,7 +109,7 @@ def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventR
             reachable = False
         else:
             reachable = True
-            yield from (event for event in known if event not in seen)
+            yield from (event for event in known if event.to_json() not in seen)
 
 
 def _format_event(event: EventRecord) -> str:

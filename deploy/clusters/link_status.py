@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any, Self
+
+from kessai_wire import control_pb2
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +43,19 @@ class AcquirerStatus:
     matched_reversals: int = 0
     unmatched_reversals: int = 0
     holds_rejections: bool = False
+    is_connecting: bool = False
+
+    @classmethod
+    def from_message(cls, message: control_pb2.AcquirerStatus, values: dict[str, Any]) -> Self:
+        """Build a status from the converted `values` of a message of any release."""
+        if not message.HasField("is_connecting"):  # up to 0.3.0, only the text says so
+            values = values | {"is_connecting": message.detail == "connecting"}
+        return cls(**values)
 
     @property
     def failed(self) -> bool:
         """Whether the node declines this acquirer's payments. At first, they wait for it."""
-        return self.state in ("down", "not-responding") and self.detail != "connecting"
+        return self.state in ("down", "not-responding") and not self.is_connecting
 
 
 @dataclass(frozen=True, slots=True)

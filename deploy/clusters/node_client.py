@@ -217,7 +217,7 @@ def _from_protobuf_value(value: Any) -> Any:
         case control_pb2.LinkStatus():
             return LinkStatus(**_field_values(LinkStatus, value))
         case control_pb2.AcquirerStatus():
-            return AcquirerStatus(**_field_values(AcquirerStatus, value))
+            return AcquirerStatus.from_message(value, _field_values(AcquirerStatus, value))
         case control_pb2.DatabaseAlarm():
             return DatabaseAlarm(value.code, value.message)
         case control_pb2.Member():

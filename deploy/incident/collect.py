@@ -155,6 +155,7 @@ def assemble(
                     event=clean(each.event),
                     message=clean(each.message),
                     logged_ms=min(max(0, each.logged_ms), _MAX_TIME_MS),
+                    silence=None,
                 )
 
     hosts = processes_by_host(topology)

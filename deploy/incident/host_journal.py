@@ -51,8 +51,8 @@ def read_first_record(*matches: str) -> Record | None:
         return next(records, None)
 
 
-def describe_boot(first: Record) -> tuple[str, str] | None:
-    """Return the origin and text of a line for the boot that starts with the record `first`.
+def describe_boot(first: Record) -> tuple[str, str, int] | None:
+    """Return a `Line`'s origin, text and `silent_ms` for the boot whose first record is given.
 
     Return None if the journal has nothing from before it.
     """
@@ -65,10 +65,11 @@ def describe_boot(first: Record) -> tuple[str, str] | None:
         if record.get("MESSAGE_ID") == JOURNAL_STARTED_ID:
             break  # anything earlier is another boot, or a restart of journald
         if record.get("MESSAGE_ID") in (SHUTDOWN_ID, _JOURNAL_STOPPED_ID):
-            return "boot", "the host booted after a shutdown"
-    silent_s = max(0, stamped_ms(first) - stamped_ms(last[0])) / 1000
+            return "boot", "the host booted after a shutdown", 0
+    silent_ms = max(0, stamped_ms(first) - stamped_ms(last[0]))
+    silent_s = silent_ms / 1000
     text = f"the host restarted without shutting down; its log ends {silent_s:.1f} s earlier"
-    return "unclean-boot", text
+    return "unclean-boot", text, silent_ms
 
 
 def parse_package_change(line: str) -> tuple[int, str] | None:

@@ -21,12 +21,14 @@ class Line(NamedTuple):
     """A log line. `at_ms` is Unix time on its host's clock, and `origin` is what wrote it.
 
     `stamped_ms` is the time that the log has, which differs if the clock was set since.
+    For an unclean boot, `silent_ms` is the time since the host's last line before it.
     """
 
     at_ms: int
     stamped_ms: int
     origin: str
     text: str
+    silent_ms: int = 0
 
 
 class _HeadAndTail:

@@ -37,11 +37,20 @@ class Kind(StrEnum):
     LOG = "log"
 
 
-class Entry(msgspec.Struct, frozen=True, gc=False):
+class Silence(msgspec.Struct, frozen=True, gc=False):
+    """For how long nothing had been heard from a node, site or host when an entry was logged."""
+
+    name: str
+    for_ms: int
+    is_site: bool = False
+
+
+class Entry(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """One line of the timeline.
 
     `at_ms` is Unix time on the collecting machine's clock, and `logged_ms` the time that its source
     wrote. `origin` is that source, such as "process", "systemd", "etcd", "drill" or "inferred".
+    `silence` is only used to infer faults, and is not archived.
     """
 
     at_ms: int
@@ -52,6 +61,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
     message: str
     origin: str
     logged_ms: int
+    silence: Silence | None = None
 
 
 class Gap(msgspec.Struct, frozen=True):

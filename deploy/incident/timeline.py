@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from msgspec.structs import replace
 
 from coordinator.records import EventRecord
-from deploy.incident.log_lines import KIND_OF_EVENT
-from deploy.incident.model import OPERATOR_HOST, Clock, Entry, Kind
+from deploy.incident.log_lines import KIND_OF_EVENT, read_silence
+from deploy.incident.model import OPERATOR_HOST, Clock, Entry, Kind, Silence
 
 INFERRED: Final = "inferred"
 
 _SAME_EVENT_MS: Final = 1000
 _SAME_MOMENT_MS: Final = 10_000
 _FAULT_BEFORE_DETECTION_MS: Final = 60_000
-_OUTAGE: Final = re.compile(r"(site \S+) is unavailable from this location for (\d{1,9}\.\d) s")
-_SILENCE: Final = re.compile(r"(\S+) to \S+: .*; serving (\d{1,12}) ms after last contact")
-_UNCLEAN_BOOT: Final = re.compile(r"the host restarted without .* ends (\d{1,12}\.\d) s earlier")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +79,17 @@ def _entry_of_event(
     host = hosts.get(event.source, OPERATOR_HOST)
     kind = KIND_OF_EVENT.get(event.kind.removeprefix("coordinator-"), Kind.CHANGE)
     at_ms = event.at_ms - (clocks[host].offset_ms if host in clocks else 0)
-    return Entry(at_ms, host, event.source, kind, event.kind, event.why, "etcd", event.at_ms)
+    return Entry(
+        at_ms,
+        host,
+        event.source,
+        kind,
+        event.kind,
+        event.why,
+        origin="etcd",
+        logged_ms=event.at_ms,
+        silence=read_silence(event.kind, event.why, event.facts),
+    )
 
 
 def _infer_faults(
@@ -95,52 +101,56 @@ def _infer_faults(
     """
     faults_ms = [entry.at_ms for entry in entries if entry.kind is Kind.FAULT]
     inferred = []
-    for entry in sorted(_find_silences(entries), key=lambda each: each.at_ms):
-        if not any(abs(entry.at_ms - each) <= _SAME_MOMENT_MS for each in faults_ms):
-            inferred.append(_explain_silence(entry, entries, hosts, sites))
-            faults_ms.append(entry.at_ms)
+    reports = [
+        (entry.at_ms - entry.silence.for_ms, entry, entry.silence)
+        for entry in entries
+        if entry.silence and entry.origin != "unclean-boot"
+    ]
+    for at_ms, entry, silence in sorted(reports, key=lambda each: each[0]):
+        if not any(abs(at_ms - each) <= _SAME_MOMENT_MS for each in faults_ms):
+            fault = _estimate_fault(entry, silence)
+            site = silence.name if silence.is_site else ""
+            inferred.append(_explain_silence(fault, site, entries, hosts, sites))
+            faults_ms.append(at_ms)
     return inferred
 
 
-def _find_silences(entries: Iterable[Entry]) -> Iterator[Entry]:
-    """Yields an estimated fault entry for each log message saying a node or site went silent.
-
-    Its `process` is that node or site.
-    """
-    for entry in entries:
-        pattern, unit_ms = (_OUTAGE, 1000) if entry.event == "unserved" else (_SILENCE, 1)
-        if entry.event in ("unserved", "failover") and (found := pattern.match(entry.message)):
-            yield replace(
-                entry,
-                at_ms=entry.at_ms - round(float(found[2]) * unit_ms),
-                kind=Kind.FAULT,
-                event="silent",
-                process=found[1],
-                message=f"{found[1]} stopped responding to {entry.process} at about this time",
-                origin=INFERRED,
-            )
+def _estimate_fault(entry: Entry, silence: Silence) -> Entry:
+    """Return a fault entry for the start of a silence. Its `process` is the silent node or site."""
+    subject = f"site {silence.name}" if silence.is_site else silence.name
+    return replace(
+        entry,
+        at_ms=entry.at_ms - silence.for_ms,
+        kind=Kind.FAULT,
+        event="silent",
+        process=subject,
+        message=f"{subject} stopped responding to {entry.process} at about this time",
+        origin=INFERRED,
+    )
 
 
 def _explain_silence(
     silence: Entry,
+    site: str,
     entries: Iterable[Entry],
     hosts: Mapping[str, str],
     sites: Mapping[str, Sequence[str]],
 ) -> Entry:
-    """Returns an inferred fault with its host, and with the site's hosts that crashed by then."""
-    site = silence.process.removeprefix("site ")
-    is_site = site != silence.process
+    """Returns an inferred fault with its host, and with the site's hosts that crashed by then.
+
+    `site` is the silent site, or empty for a node.
+    """
     own_site = next((each for each in sites.values() if silence.process in each), [silence.process])
-    candidates = {hosts.get(name) for name in (sites.get(site, ()) if is_site else own_site)}
+    candidates = {hosts.get(name) for name in (sites.get(site, ()) if site else own_site)}
     crashed = set()
     for boot in entries:
-        if boot.host in candidates and (found := _UNCLEAN_BOOT.match(boot.message)):
-            last_line_ms = boot.at_ms - 1000 * float(found[1])
+        if boot.host in candidates and boot.origin == "unclean-boot" and boot.silence:
+            last_line_ms = boot.at_ms - boot.silence.for_ms
             if last_line_ms - _SAME_MOMENT_MS <= silence.at_ms <= boot.at_ms:
                 crashed.add(boot.host)
-    host = silence.process if is_site else hosts.get(silence.process, silence.host)
+    host = silence.process if site else hosts.get(silence.process, silence.host)
     cause = "no log has the cause"
-    if crashed and (is_site or host in crashed):
+    if crashed and (site or host in crashed):
         cause = f"{', '.join(sorted(crashed))} restarted without shutting down"
     return replace(silence, host=host, message=f"{silence.message}; {cause}")
 

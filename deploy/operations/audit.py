@@ -25,12 +25,6 @@ _STATUS_EVERY_S: Final = 0.5
 _MAX_ATTEMPTS: Final = 5
 _PASSED_CODES: Final = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.OUT_OF_RANGE)
 
-# The reasons for a missing audit that slowness alone can explain.
-_NO_STATUS: Final = "did not answer in time"
-_STOPPED: Final = "stopped answering during the audit"
-_BEHIND: Final = "is at"
-_NO_INDEX: Final = "could not be audited at a common index"
-
 ShowProgress = Callable[[Mapping[str, str]], None]
 """Receives the progress of each node that is still auditing, such as {"a1": "full 37%"}."""
 
@@ -40,13 +34,14 @@ class ClusterAudit:
     """The result of comparing all replicas at one log index.
 
     `problems` lists differences between replicas and inconsistencies within one. `silent` maps each
-    node that could not be compared to the reason.
+    node that could not be compared to the reason. `late` names those that may only be slow.
     """
 
     index: int
     replicas: tuple[NodeAudit, ...]
     problems: tuple[str, ...]
     silent: Mapping[str, str]
+    late: tuple[str, ...] = ()
 
     @property
     def ok(self) -> bool:
@@ -56,9 +51,28 @@ class ClusterAudit:
     @property
     def timed_out(self) -> bool:
         """Whether the audit failed only because nodes were late, and not with an error."""
-        reasons = (_NO_STATUS, _STOPPED, _BEHIND, _NO_INDEX)
-        all_late = all(why.startswith(reasons) for why in self.silent.values())
-        return bool(self.silent) and all_late and not self.problems
+        return bool(self.silent) and set(self.late) == set(self.silent) and not self.problems
+
+
+@dataclass(frozen=True, slots=True)
+class _Missing:
+    """Why a node has no audit, and whether slowness alone can explain that."""
+
+    reason: str
+    is_late: bool = False
+
+
+def _build_result(
+    index: int, found: Mapping[str, NodeAudit], missing: Mapping[str, _Missing]
+) -> ClusterAudit:
+    """Compare the audits that were found, and list the nodes without one."""
+    return ClusterAudit(
+        index,
+        replicas=tuple(found.values()),
+        problems=compare(found),
+        silent={name: each.reason for name, each in missing.items()},
+        late=tuple(name for name, each in missing.items() if each.is_late),
+    )
 
 
 def audit(
@@ -76,7 +90,7 @@ def audit(
         controls = {
             name: stack.enter_context(Control(endpoint)) for name, endpoint in endpoints.items()
         }
-        silent: dict[str, str] = {}
+        silent: dict[str, _Missing] = {}
         statuses = _statuses(controls, silent)
         if any(each.role == WRITER for each in statuses.values()):
             return _audit_database(controls, statuses, show_progress)
@@ -95,9 +109,9 @@ def audit(
             if len({each.incremental for each in found.values()}) > 1:
                 full = True  # a rolling upgrade: earlier releases only have the full audit
                 continue
-            return ClusterAudit(index, tuple(found.values()), compare(found), silent | failed)
-        missed = dict.fromkeys(controls, _NO_INDEX)
-        return ClusterAudit(0, (), (), {**silent, **missed})
+            return _build_result(index, found, silent | failed)
+        no_index = _Missing("could not be audited at a common index", is_late=True)
+        return _build_result(0, {}, silent | dict.fromkeys(controls, no_index))
 
 
 def _audit_database(
@@ -107,14 +121,15 @@ def _audit_database(
 
     All nodes of the PostgreSQL engine read one primary, so one node's audit covers it.
     """
-    errors = {name: each.reason for name, each in statuses.items() if not each.serving}
+    errors = {name: _Missing(each.reason) for name, each in statuses.items() if not each.serving}
     for name in [name for name in statuses if name not in errors]:
         calls = {name: controls[name].begin_audit(0)}
-        found, failed = _gather(controls, calls, 0, show_progress) or ({}, {name: "refused"})
+        gathered = _gather(controls, calls, 0, show_progress)
+        found, failed = gathered or ({}, {name: _Missing("refused")})
         if found:
-            return ClusterAudit(found[name].index, (found[name],), compare(found), {})
+            return _build_result(found[name].index, found, {})
         errors |= failed
-    return ClusterAudit(0, (), (), errors)
+    return _build_result(0, {}, errors)
 
 
 def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:
@@ -133,7 +148,9 @@ def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:
     return tuple(problems)
 
 
-def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[str, NodeStatus]:
+def _statuses(
+    controls: Mapping[str, Control], silent: dict[str, _Missing]
+) -> dict[str, NodeStatus]:
     """Fetch each node's status for an audit, and record the errors of unresponsive nodes."""
     statuses = {}
     pool = ThreadPoolExecutor(len(controls) or 1)
@@ -144,7 +161,8 @@ def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[s
             statuses[name] = call.result()
         except ControlError as problem:
             is_late = problem.code is grpc.StatusCode.DEADLINE_EXCEEDED
-            silent[name] = f"{_NO_STATUS}: {problem}" if is_late else str(problem)
+            reason = f"did not answer in time: {problem}" if is_late else str(problem)
+            silent[name] = _Missing(reason, is_late=is_late)
     return statuses
 
 
@@ -170,13 +188,13 @@ def _gather(
     calls: Mapping[str, Any],
     index: int,
     show_progress: ShowProgress,
-) -> tuple[dict[str, NodeAudit], dict[str, str]] | None:
+) -> tuple[dict[str, NodeAudit], dict[str, _Missing]] | None:
     """Waits for the nodes' audit replies, and returns them with the reason for each missing one.
 
     None if another index must be chosen, because a node had passed this one or none reached it.
     """
     found: dict[str, NodeAudit] = {}
-    failed: dict[str, str] = {}
+    failed: dict[str, _Missing] = {}
     deadlines = dict.fromkeys(calls, time.monotonic() + _NODE_TIMEOUT_S)
     next_status, reached = 0.0, False
     try:
@@ -187,7 +205,7 @@ def _gather(
                 except ControlError as problem:
                     if problem.code in _PASSED_CODES:
                         return None
-                    failed[done] = str(problem)
+                    failed[done] = _Missing(str(problem))
             elif (now := time.monotonic()) < next_status:
                 time.sleep(_POLL_INTERVAL_S / 5)
             else:
@@ -200,11 +218,12 @@ def _gather(
                         deadlines[name], reached = time.monotonic() + _NODE_TIMEOUT_S, True
                     elif now > deadlines[name]:
                         if status is None:
-                            failed[name] = _STOPPED
+                            reason = "stopped answering during the audit"
                         elif reached or found:
-                            failed[name] = f"{_BEHIND} {status.applied_index}, not at {index}"
+                            reason = f"is at {status.applied_index}, not at {index}"
                         else:
                             return None
+                        failed[name] = _Missing(reason, is_late=True)
     finally:
         for call in calls.values():
             call.cancel()

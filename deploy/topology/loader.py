@@ -36,6 +36,10 @@ class TopologyError(ValueError):
     """A topology that cannot be used; the message names the file, and what was expected."""
 
 
+class ThreeSitesError(TopologyError):
+    """A topology with three sites, which can be modelled but not run."""
+
+
 def load(path: Path) -> Topology:
     """Read and check a topology file (docs/topology.md). Raises `TopologyError`."""
     try:
@@ -154,4 +158,5 @@ def with_test_acquirers(
 def check(topology: Topology, path: Path) -> None:
     """Raise `TopologyError`, prefixed with `path`, for the first rule that `topology` violates."""
     for expected in rules.broken(topology):
-        raise TopologyError(f"{path}: {expected}")
+        error = ThreeSitesError if len(topology.sites) == 3 else TopologyError
+        raise error(f"{path}: {expected}")

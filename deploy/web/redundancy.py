@@ -163,11 +163,16 @@ def _entries_missing_from_standby(
             if serving_site not in ("", event.site):
                 in_sync_index = event.index
             serving_site = event.site
-        elif event.why.startswith("completed: evict") and any(
-            f" {peer.node}/" in event.why for peer in standby
-        ):
+        elif any(_has_evicted(event, peer.node) for peer in standby):
             in_sync_index = event.index
     return leader.last_index - in_sync_index if in_sync_index else None
+
+
+def _has_evicted(event: EventRecord, node: str) -> bool:
+    """Whether an event completed a node's eviction. Up to 0.3.0, only its text says so."""
+    if event.facts:
+        return node in str(event.facts.get("evicted_nodes", "")).split()
+    return event.why.startswith("completed: evict") and f" {node}/" in event.why
 
 
 def measured_downtime_ms(drill: str, topology: Topology) -> float | None:

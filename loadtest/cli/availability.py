@@ -15,6 +15,7 @@ from deploy.cli.extras import require
 from deploy.cli.json_output import json_option, print_result
 from deploy.inputs.values import InputError
 from deploy.topology import TopologyError, find, inherit_defaults
+from deploy.topology.loader import ThreeSitesError
 from loadtest.availability import labels, majority
 from loadtest.availability.assumptions import DEFAULTS, Assumptions, load_assumptions
 from loadtest.availability.comparison import assumptions_for, majority_alternative, unused_overrides
@@ -101,9 +102,7 @@ def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
         return majority_alternative(majority.name_of(layout), layout, stored)
     try:
         topology = find(name)
-    except TopologyError as problem:
-        if "two sites, not 3" not in str(problem):
-            raise
+    except ThreeSitesError as problem:
         hint = f"to model a majority quorum over three locations, use -t {majority.DEFAULT_NAME}"
         raise TopologyError(f"{problem}; {hint}") from problem
     for each in stored:

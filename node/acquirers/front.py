@@ -261,6 +261,7 @@ class AcquirerFront:
                 continue
             connected = "not-responding" if link.breaker.is_open else "up"
             added.state, added.detail = "down" if link.problem else connected, link.detail
+            added.is_connecting = link.is_connecting
             added.address = self._addresses[name].in_use or link.settings.address
             added.is_at_backup = added.address != link.settings.address
             added.in_flight = link.payments_in_flight

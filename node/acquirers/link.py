@@ -177,6 +177,11 @@ class Link:
         return self._session is not None and self._session.liveness.is_suspect
 
     @property
+    def is_connecting(self) -> bool:
+        """Whether the link's first attempt to connect has not ended yet."""
+        return self.problem == CONNECTING
+
+    @property
     def detail(self) -> str:
         """Why the link is down or, if it is up, why it has recently ignored a message."""
         is_recent = self._loop.time() - self._ignored_at < IGNORED_REPORT_S
@@ -199,7 +204,7 @@ class Link:
 
     def reason_to_refuse(self) -> str:
         """Return why a new payment cannot be sent now, or else "" (Q7)."""
-        if self.problem not in ("", CONNECTING):
+        if self.problem and not self.is_connecting:
             return "the link to the acquirer is down"
         if self.payments_in_flight >= self.settings.max_in_flight:
             return "too many payments await the acquirer"

@@ -22,6 +22,10 @@ from node.storage.snapshot import release
 LOG_BYTES: Final = 2 * 1024 * 1024
 """Maximum payload bytes per call; the service calls again for more."""
 
+LOG_PRUNED: Final = ("kessai-log", "pruned")
+LOG_DIVERGED: Final = ("kessai-log", "diverged")
+"""The trailers that say why a call failed with OUT_OF_RANGE."""
+
 _CHUNK_BYTES: Final = 1024 * 1024
 _IDLE_TIMEOUT_S: Final = 300.0
 """A snapshot's disk space is released if its client reads nothing for this long."""
@@ -82,9 +86,13 @@ class BackupHandler:
                 grpc.StatusCode.UNAVAILABLE, f"the log ends at {committed}, before entry {after}"
             )
         if not entries:
-            await context.abort(grpc.StatusCode.OUT_OF_RANGE, f"entry {after} was pruned")
+            await context.abort(
+                grpc.StatusCode.OUT_OF_RANGE, f"entry {after} was pruned", (LOG_PRUNED,)
+            )
         if after is not None and entries[0].hash != request.after_hash:
-            await context.abort(grpc.StatusCode.OUT_OF_RANGE, f"entry {after} has another hash")
+            await context.abort(
+                grpc.StatusCode.OUT_OF_RANGE, f"entry {after} has another hash", (LOG_DIVERGED,)
+            )
         chunk = self._header_chunk(committed)
         chunk.data = msgspec.msgpack.encode(entries)
         chunk.revocations = msgspec.json.encode(

@@ -331,7 +331,7 @@ class Wiring:
         self.telemetry.payments.observe_event(event.kind)
         if event.kind in RECORDED:
             state = self.driver.replica.state
-            self.session.record(event.kind, event.detail, state.promised, state.commit)
+            self.session.record(event.kind, event.detail, state.promised, state.commit, event.facts)
         self._environment.on_event(event)
 
     def _on_election(self, event: ElectionEvent) -> None:

@@ -531,6 +531,9 @@ class Leader(msgspec.Struct):
                 peer.punctuality.admitted_at = now
         self.configuration, self.revision, self.change = target, revision, None
         self.state.update_configuration(target, revision)
-        self.state.emit_event("set-change", f"completed: {why}", evicted=len(evicted))
+        names = " ".join(sorted(each.node for each in evicted))
+        self.state.emit_event(
+            "set-change", f"completed: {why}", evicted=len(evicted), evicted_nodes=names
+        )
         self.advance_commit(now)
         self._release_reads()

@@ -75,6 +75,10 @@ class SnapshotUnreadable(SnapshotFailed, OSError):
         self.path = path
 
 
+class NoRoom(OSError):
+    """`check_room` found too little space. The message says how much is needed."""
+
+
 class InvalidWrite(Exception):
     """A write would violate the protocol, such as by dropping a committed entry (M2).
 
@@ -113,7 +117,7 @@ def check_room(folder: Path, needed_bytes: int, what: str) -> None:
     """Raise `OSError` (ENOSPC) unless `folder` has `needed_bytes` free beyond the log's reserve."""
     free = free_bytes(folder)
     if free < needed_bytes + LOG_BYTES:
-        raise OSError(
+        raise NoRoom(
             errno.ENOSPC,
             f"{FULL}: {folder} has {free >> 20} MiB left, {what} needs "
             f"{(needed_bytes + LOG_BYTES) >> 20} MiB: free disk space",
@@ -222,7 +226,7 @@ def as_store_refused(file: Path, what: str) -> Iterator[None]:
         message = (problem.strerror if isinstance(problem, OSError) else "") or str(problem)
         if not is_full(problem, file if file.is_dir() else file.parent):
             raise StoreRefused(file, f"{what}: {message}") from problem
-        if not message.startswith(FULL):
+        if not isinstance(problem, NoRoom):
             message = f"{FULL}: free disk space; the data is intact ({message})"
         raise StoreFull(file, f"{what}: {message}") from problem
 

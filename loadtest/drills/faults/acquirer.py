@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from typing import Annotated, Final, Literal
 
@@ -14,6 +13,7 @@ from deploy.topology import Topology
 from deploy.topology.acquirers import Simulation
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind, within
+from loadtest.evidence.events import parse_process_log
 
 _WAITED_MS: Final = 1_000
 """A message that is queued for this long, beyond the latency, was not accepted at once."""
@@ -41,7 +41,7 @@ class SlowAcquirer(Fault, frozen=True, tag="slow-acquirer"):
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         """Whether the target has handled a message with the longer latency."""
         latency_ms = _simulation(cluster, name).latency_ms + self.delay_ms
-        return _logged_behaviour(cluster, name).get("latency_ms") == str(float(latency_ms))
+        return _logged_behaviour(cluster, name).get("latency_ms") == latency_ms
 
 
 class SilentAcquirer(Fault, frozen=True, tag="silent-acquirer"):
@@ -94,7 +94,7 @@ class LossyAcquirer(Fault, frozen=True, tag="lossy-acquirer"):
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         """Whether the target loses messages, and a node has repeated or given up a payment."""
-        if _logged_behaviour(cluster, name).get(f"lost_{self.loses}") != str(float(self.share)):
+        if _logged_behaviour(cluster, name).get(f"lost_{self.loses}") != self.share:
             return False
         links = (link for node in cluster.statuses().values() if node for link in node.acquirers)
         return any(link.repeats or link.timeouts for link in links if link.name == name)
@@ -118,7 +118,7 @@ class AcquirerCutover(Fault, frozen=True, tag="acquirer-cutover"):
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         """Whether the cutover has begun, and an advice or reversal has had to wait for it."""
-        if _logged_behaviour(cluster, name).get("cutover") != "True":
+        if not _logged_behaviour(cluster, name).get("cutover"):
             return False
         links = (link for node in cluster.statuses().values() if node for link in node.acquirers)
         least_ms = 2 * _simulation(cluster, name).latency_ms + _WAITED_MS
@@ -182,7 +182,9 @@ def _simulation(cluster: Cluster, name: str) -> Simulation:
     return next(each.simulation for each in cluster.topology.acquirers if each.name == name)
 
 
-def _logged_behaviour(cluster: Cluster, name: str) -> dict[str, str]:
+def _logged_behaviour(cluster: Cluster, name: str) -> dict[str, object]:
     """Return the behaviour that a test acquirer last logged, on the first message that it met."""
-    logged = re.findall(r"Behaviour\((.*?)\)", cluster.read_log(name).decode(errors="replace"))
-    return dict(re.findall(r"(\w+)='?([^,']+)", logged[-1])) if logged else {}
+    for entry in reversed(list(parse_process_log(cluster.read_log(name)))):
+        if entry.event == "behaviour" and "settings" in entry.facts:
+            return msgspec.json.decode(str(entry.facts["settings"]), type=dict[str, object])
+    return {}

@@ -58,7 +58,7 @@ async def connect(folder, **behaviour):
     """Run a test acquirer in this process, and yield a connection to it."""
     (address,), events = free_addresses(1), []
     settings = Settings("bank", address, str(folder), Behaviour(**behaviour), seed=1)
-    server = AcquirerServer(settings, lambda kind, detail: events.append(kind))
+    server = AcquirerServer(settings, lambda kind, *_: events.append(kind))
     async with run_in_background(server.run()) as serving:
         await until_async(lambda: "listening" in events or serving.done())
         reader, writer = await asyncio.open_connection(*address.split(":"))
@@ -162,7 +162,7 @@ async def test_server_sends_keep_alives_and_signs_off(tmp_path):
 async def test_server_speaks_the_profile_of_its_link(tmp_path, seed):
     (address,), events, profile = free_addresses(1), [], random_profile(random.Random(seed))
     settings = Settings("bank", address, str(tmp_path), profile=profile)
-    server = AcquirerServer(settings, lambda kind, detail: events.append(kind))
+    server = AcquirerServer(settings, lambda kind, *_: events.append(kind))
     async with run_in_background(server.run()):
         await until_async(lambda: "listening" in events)
         async with run_link(address, **asdict(profile)) as link:

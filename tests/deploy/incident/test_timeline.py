@@ -139,7 +139,9 @@ def test_decline_that_an_earlier_release_logged_does_not_end_an_outage():
 def test_inferred_fault_names_the_hosts_that_crashed_at_that_time(report, source):
     def boot(host, at_s, silent_s):
         text = f"the host restarted without shutting down; its log ends {silent_s:.1f} s earlier"
-        return parse_line(Line(1000 * at_s, 0, "unclean-boot", text), host, "system")
+        return parse_line(
+            Line(1000 * at_s, 0, "unclean-boot", text, 1000 * silent_s), host, "system"
+        )
 
     hosts = {"a1": "h1", "a2": "h2", "a3": "h3", "b2": "h4"}
     boots = [boot("h1", 150, 55), boot("h2", 150, 90), boot("h3", 900, 50), boot("h4", 150, 55)]
@@ -147,3 +149,17 @@ def test_inferred_fault_names_the_hosts_that_crashed_at_that_time(report, source
         fault = merge([report, *known], [], hosts, {}, {"a": ("a1", "a2", "a3")})[0]
         assert (fault.host, fault.process) == source
         assert cause in fault.message
+
+
+@pytest.mark.parametrize(
+    ("event", "facts", "subject"),
+    [
+        ("unserved", {"site": "a", "outage_ms": 900}, "site a"),
+        ("failover", {"previous": "a1", "took_ms": 900}, "a1"),
+    ],
+)
+def test_fault_is_inferred_from_facts_whatever_the_message_says(event, facts, subject):
+    logged = entry(5_000, event, "reworded", **facts)
+    recorded = EventRecord(5_000, "b1", "b", event, 1, 1, "reworded", facts=facts)
+    for fault, _ in (merge([logged], [], {}, {}), merge([], [recorded], {}, {})):
+        assert (fault.kind, fault.at_ms, fault.process) == (Kind.FAULT, 4_100, subject)

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from deploy.cli import view
+from deploy.clusters import node_client
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import AcquirerStatus, Member
 from deploy.operations.alarms import alarms, faults
@@ -39,7 +40,7 @@ def cluster(a1=(UP,), a2=(UP,), a3=(UP,), *, log_format=6, topology=TOPOLOGY):
         ({}, []),
         ({"a1": [DOWN], "a2": [DOWN]}, ["acquirer-down"]),
         ({"a1": [replace(UP, state="not-responding")]}, ["acquirer-down"]),
-        ({"a1": [replace(DOWN, detail="connecting")]}, []),
+        ({"a1": [replace(DOWN, is_connecting=True)]}, []),
         ({"a2": [DOWN]}, ["acquirer-unreachable"]),
         ({"a2": [replace(UP, state="not-responding")]}, []),
         ({"a1": [replace(UP, queued=1, oldest_queued_ms=299_000)]}, []),
@@ -146,3 +147,17 @@ def test_card_payment_that_the_ledger_decided_is_an_alarm_beside_a_real_acquirer
     statuses = dict(cluster().statuses)
     statuses["a2"] = replace(statuses["a2"], unrouted_services=("UNIONPAY",))
     assert [each.kind for each in alarms(ClusterStatus(topology, statuses))] == expected
+
+
+@pytest.mark.parametrize(
+    ("reported", "failed"),
+    [
+        ({"detail": "reworded", "is_connecting": True}, False),
+        ({"detail": "connecting", "is_connecting": False}, True),
+        ({"detail": "connecting"}, False),
+        ({"detail": "refused"}, True),
+    ],
+)
+def test_detail_of_a_link_decides_only_for_an_earlier_release(reported, failed):
+    link = control_pb2.AcquirerStatus(state="down", **reported)
+    assert node_client._from_protobuf_value(link).failed is failed

@@ -16,7 +16,7 @@ def test_cutover_reports_a_replica_mismatch_only_if_the_audit_found_one(
     problems, message, monkeypatch
 ):
     """A migration does not claim that replicas differ if its audit merely could not finish."""
-    result = ClusterAudit(7, (), problems, {"a1": "stopped answering during the audit"})
+    result = ClusterAudit(7, (), problems, {"a1": "is slow"}, late=("a1",))
     monkeypatch.setattr(cutover_steps, "audit", lambda *_, **__: result)
     with pytest.raises(ClusterError, match=f"{message}: .*a1") as raised:
         cutover_steps.CutoverRunner._compare(MagicMock(), MagicMock(), rounds=1)

@@ -85,8 +85,8 @@ def test_console_headline_shows_severity_and_remaining_fault_tolerance(
     assert [each["what"].ja for each in told["alarms"]][:1] == ([alarm] if alarm else [])
 
 
-def event(kind, site, index, why=""):
-    return EventRecord(NOW_MS, f"{site}1", site, kind, 1, index, why)
+def event(kind, site, index, why="", **facts):
+    return EventRecord(NOW_MS, f"{site}1", site, kind, 1, index, why, facts)
 
 
 @pytest.mark.parametrize(
@@ -96,6 +96,8 @@ def event(kind, site, index, why=""):
         ((1080, 1080), (event("serving", "b", 1), event("serving", "a", 560)), "520 entries"),
         ((1080, 1080), (event("set-change", "a", 900, "completed: evict b1/db1"),), "180 entries"),
         ((1080, 1080), (event("set-change", "a", 900, "completed: evict a2/da2"),), "recent"),
+        ((1080, 1080), (event("set-change", "a", 900, evicted_nodes="a2 b1"),), "180 entries"),
+        ((1080, 1080), (event("set-change", "a", 900, evicted_nodes="b10"),), "recent"),
     ],
 )
 def test_console_counts_entries_the_standby_site_lacks_as_possible_data_loss(lags, events, note):

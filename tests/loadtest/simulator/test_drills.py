@@ -54,7 +54,7 @@ def test_built_in_drill_passes_with_relaxed_timings(tmp_path):
     relaxed = Overrides(timings={"suspicion_ms": 1500, "eviction_ms": 3000})
     drill = replace(find("leader-pause"), overrides=relaxed)
     verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
-    assert verdict.figures.longest_gap_ms > drill.thresholds.longest_gap_ms
+    assert verdict.figures.longest_gap_ms > drill.thresholds.built_in_gap_ms
     assert verdict.ruling is Ruling.PASS
 
 

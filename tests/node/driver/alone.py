@@ -86,7 +86,7 @@ class _Elections:
     def set_health_checks(self, enabled: bool) -> None:
         """Ignore the health checks, because this fake has no etcd session."""
 
-    def record(self, kind: str, why: str, epoch: int, index: int) -> None:
+    def record(self, kind: str, why: str, epoch: int, index: int, facts: object = None) -> None:
         """Ignore an event for the cluster's event log."""
 
     async def promotion_epoch(self) -> int:
