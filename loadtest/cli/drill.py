@@ -17,7 +17,13 @@ from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
 from loadtest.cli.drill_batch import drill_junit_option, run_batch, runnable_drills
-from loadtest.cli.drill_execution import localize_title, run_and_print, runs_as_json, with_load
+from loadtest.cli.drill_execution import (
+    localize_title,
+    make_strict,
+    run_and_print,
+    runs_as_json,
+    with_load,
+)
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
 from loadtest.cli.drill_options import (
@@ -31,7 +37,7 @@ from loadtest.cli.drill_options import (
 from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
-from loadtest.cli.load_options import check_connections, connections_option
+from loadtest.cli.load_options import check_connections, connections_option, strict_option
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import (
     explain_option,
@@ -97,10 +103,17 @@ def demo(rate: float | None, seed: int, as_json: bool) -> None:
     help="The HTML report.",
 )
 @file_options
+@strict_option
 @json_option
 @verbose_option
 def capacity(
-    peak: float, topology: str, seed: int, out: Path, files: TrafficFiles, as_json: bool
+    peak: float,
+    topology: str,
+    seed: int,
+    out: Path,
+    files: TrafficFiles,
+    strict: bool,
+    as_json: bool,
 ) -> None:
     """Measure throughput when healthy, without a node and without a site.
 
@@ -112,6 +125,8 @@ def capacity(
     # Not an exact rate: a system that cannot carry the peak is measured, and fails.
     terminals = terminals_for_capacity(peak)
     planned = with_load(find("capacity", topology), rate=peak, terminals=terminals, mix=mix)
+    if strict:
+        planned = make_strict(planned)
     if len(find_topology(planned.topology).sites) == 1:
         console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
         before_site_loss = planned.steps[: planned.steps.index(Kill("active-site"))]
@@ -152,6 +167,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
     help="Cluster backend. Default: the first local one that supports the drill's faults.",
 )
 @host_options
+@strict_option
 @json_option
 @verbose_option
 @explain_option
@@ -171,6 +187,7 @@ def run(
     topology: str,
     on: str | None,
     on_hosts: HostOptions,
+    strict: bool,
     as_json: bool,
     watch: bool,
 ) -> None:
@@ -184,7 +201,7 @@ def run(
     Exit status (of several drills: the first of 1, 3, 2, 0 that applies):
       0    every run passed
       1    failed: a threshold was missed or a checker found a violation
-      2    inconclusive: --rate not reached, a fault had no effect, or no data
+      2    inconclusive: measured delay explains a miss, or it did not run as written
       3    not run: usage error, unknown drill, or unsupported on this machine
       130  interrupted; faults are removed and a temporary cluster is stopped
     """
@@ -207,6 +224,8 @@ def run(
     }
     terminals = min(each.load.terminals for each in found.values())
     check_connections(connections, traffic.file.profile.terminals if traffic else terminals)
+    if strict:
+        found = {name: make_strict(each) for name, each in found.items()}
     if settled is not None:
         found = {name: msgspec.structs.replace(it, settled=settled) for name, it in found.items()}
     if traffic:
@@ -229,6 +248,7 @@ def run(
         }
         options = [f"--{key}={value}" for key, value in values.items() if value is not None]
         options += [f"--map={each}" for each in files.map_rules]
+        options += ["--strict"] if strict else []
         options += ["--verbose"] if is_verbose() else []
         options += ["--explain"] if is_explaining() else []
         options += hosts.child_flags if hosts else []

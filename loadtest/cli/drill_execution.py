@@ -145,6 +145,12 @@ def with_load(drill: Drill, **changes: object) -> Drill:
     return msgspec.structs.replace(drill, load=msgspec.structs.replace(drill.load, **given))
 
 
+def make_strict(drill: Drill) -> Drill:
+    """Return the drill with thresholds that allow for no delay."""
+    thresholds = msgspec.structs.replace(drill.thresholds, strict=True)
+    return msgspec.structs.replace(drill, thresholds=thresholds)
+
+
 def localize_title(drill: Drill) -> str:
     """Return the drill's title in the user's language."""
     return tr(drill.title, drill.title_ja)

@@ -27,10 +27,11 @@ from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import Topology
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
-from loadtest.cli.drill_execution import localize_title, run_and_print, runs_as_json
+from loadtest.cli.drill_execution import localize_title, make_strict, run_and_print, runs_as_json
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options
 from loadtest.cli.drill_options import rate_option
+from loadtest.cli.load_options import strict_option
 from loadtest.cli.output import verbose_option
 from loadtest.cli.params import refuse_options
 from loadtest.cli.verdict_status import EXIT_CODES
@@ -84,6 +85,7 @@ _REPAIR_MARGIN_S: Final = 45.0  # for the gaps, the service check and the repair
     help="Cluster backend. Default: processes, or netns if the topology sets rtt_ms.",
 )
 @host_options
+@strict_option
 @json_option
 @verbose_option
 @watch_option
@@ -97,6 +99,7 @@ def random_(
     topology: str,
     on: str | None,
     on_hosts: HostOptions,
+    strict: bool,
     as_json: bool,
     watch: bool,
 ) -> None:
@@ -132,7 +135,7 @@ def random_(
         load=Load(rate or _DEFAULT_RATE),
     )
     path = out or _default_path(generated, seed)
-    save_drill(generated, path)
+    save_drill(make_strict(generated) if strict else generated, path)
     drill = load(path)  # run exactly what a replay will read
     replay = _replay_command(path, seed, rate, source if hosts else None)
     console.print(f"{localize_title(drill)}\nSaved. To replay it: {replay}", soft_wrap=True)

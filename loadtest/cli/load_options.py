@@ -224,6 +224,10 @@ traffic_options: Final = option_group(
     *FILE_OPTIONS,
 )
 
+strict_option: Final = click.option(
+    "--strict", is_flag=True, help="Fail a missed threshold even if a slow machine explains it."
+)
+
 threshold_options: Final = option_group(
     "limits",
     LoadThresholds,
@@ -252,6 +256,7 @@ threshold_options: Final = option_group(
         type=Number(min=0),
         help=f"Tolerance of --baseline.  [default: {DEFAULT_REGRESSION_PERCENT:g}]",
     ),
+    strict_option,
 )
 
 

@@ -21,13 +21,13 @@ from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import OUTSIDE_SHARE
-from loadtest.gate.criteria import LIMIT_CHECK
 from loadtest.gate.result import LoadResult
 from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
+from loadtest.verdicts.checks import Status
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
@@ -119,13 +119,14 @@ def explain(
 def load_verdict_lines(result: LoadResult) -> list[str]:
     """Format a load test's checks, and last its verdict.
 
-    The check that explains an inconclusive verdict moves to the last line, so it appears once.
+    An inconclusive verdict's reason has the checks without a result, so they appear only there.
     """
     if result.interrupted:
         return ["interrupted: the results cover the run so far, and no threshold was checked"]
     checks = list(result.checks)
     if result.reason:
-        checks = [e for e in checks if e.name != LIMIT_CHECK and e.text not in result.reason]
+        pairs = zip(checks, result.measured_checks, strict=True)
+        checks = [shown for shown, each in pairs if each.status is not Status.UNKNOWN]
     verdict = result.ruling.name + (f": {result.reason}" if result.reason else "")
     return [*(f"{_MARKS[each.ruling]:4}{each.text}" for each in checks), verdict]
 

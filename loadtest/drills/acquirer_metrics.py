@@ -14,16 +14,26 @@ from loadtest.checkers import acquirer_books
 from loadtest.checkers.acquirer_books import WITHOUT_SALE, Discrepancy
 from loadtest.client.history import Result, ResultRecord
 from loadtest.evidence.books import responsible_acquirer
-from loadtest.evidence.events import AnyEvent, Healed, Injected
+from loadtest.evidence.events import (
+    AnyEvent,
+    CapacityMeasured,
+    Healed,
+    Injected,
+    LoadFitted,
+    Steady,
+)
 from loadtest.evidence.latency import Latency, latency_between
 from loadtest.evidence.ledger import Evidence, InsufficientEvidence
+from loadtest.evidence.outcomes import is_undecided
 from loadtest.evidence.payments import Payment
-from loadtest.load.verdict import is_undecided
 
 _RECOVERY_MS: Final = 5_000.0
 """How long after an acquirer's repair a link may still be reconnecting, or its breaker open."""
 
 _CLOCK_STEP_MS: Final = 2.0  # the books have whole milliseconds
+
+_ACQUIRER_STRESS: Final = ("cut-acquirer-line", "overload")
+"""The faults that keep acquirers from deciding, although their target is not an acquirer."""
 
 _Period = tuple[float, float]
 
@@ -41,6 +51,13 @@ class AcquirerLatency:
     overall: Latency | None
     before: Latency | None
     during: Latency | None
+
+    @property
+    def p99_ratio(self) -> float | None:
+        """The p99 during the faults as a multiple of that before them, if both are known."""
+        if self.before and self.during and self.before.p99_ms > 0:
+            return self.during.p99_ms / self.before.p99_ms
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,30 +120,70 @@ def measure_acquirers(
         failover_declines=declines,
         latencies=tuple(latencies),
         unchecked=tuple(each.name for each in evidence.acquirers if not each.is_simulated),
-        approval_gap_ms=_longest_approval_gap(payments, first_ms, repaired_ms),
+        approval_gap_ms=max(
+            (end - start for start, end in find_approval_gaps(evidence, events)), default=None
+        ),
     )
 
 
-def _longest_approval_gap(
-    payments: dict[str, list[ResultRecord]], from_ms: float, until_ms: float
-) -> float | None:
-    """Return the longest time in a period, while the load ran, in which an acquirer approved none.
+def find_approval_gaps(evidence: Evidence, events: Sequence[AnyEvent]) -> Iterator[_Period]:
+    """Yield each period without an approval by one acquirer, while faults and the load lasted.
 
     An acquirer to which the load sent nothing is left out.
     """
+    payments = _payments_by_acquirer(evidence)
+    periods = [period for _, period in _fault_periods(events)]
     sent = [each.sent_ms for lines in payments.values() for each in lines]
-    until_ms = min(until_ms, max(sent, default=-math.inf))
+    if not periods or not sent:
+        return
+    from_ms = min(start for start, _ in periods)
+    until_ms = min(max(end for _, end in periods), max(sent))
     if until_ms <= from_ms:
-        return None
-    gaps: list[float] = []
+        return
     for lines in filter(None, payments.values()):
         approved = (each.heard_ms for each in lines if each.result is Result.OK)
-        times = (from_ms, *sorted(at for at in approved if from_ms < at < until_ms), until_ms)
-        gaps += (later - earlier for earlier, later in pairwise(times))
-    return max(gaps)
+        within = sorted(at for at in approved if from_ms < at < until_ms)
+        yield from pairwise((from_ms, *within, until_ms))
 
 
-def _payments_by_acquirer(evidence: Evidence) -> dict[str, list[ResultRecord]]:
+def count_expected_undecided(
+    evidence: Evidence, events: Sequence[AnyEvent], counts_failover: bool
+) -> int:
+    """Count the declines without an acquirer's decision that a drill's own steps provoked.
+
+    These are faults on that acquirer or its line, and deliberate overload. With `counts_failover`,
+    the declines after other faults are included, because they have a threshold of their own.
+    """
+    faults = list(_fault_periods(events))
+    stress = [period for _, period in _fault_periods(events, _ACQUIRER_STRESS)]
+    steady_ms = -math.inf
+    for each in events:
+        if isinstance(each, Steady):
+            steady_ms = each.at_ms
+        elif isinstance(each, CapacityMeasured):
+            stress.append((steady_ms, each.at_ms))
+        elif isinstance(each, LoadFitted) and each.served != each.played:
+            stress.append((-math.inf, each.at_ms - _RECOVERY_MS))
+    if counts_failover:
+        names = {each.name for each in evidence.acquirers}
+        stress += [(start, math.inf) for target, (start, _) in faults if target not in names]
+    count = 0
+    for name, lines in _payments_by_acquirer(evidence, repeats=True).items():
+        periods = stress + [period for target, period in faults if target == name]
+        count += sum(is_undecided(each) and _overlaps(each, periods) for each in lines)
+    return count
+
+
+def _overlaps(payment: ResultRecord, faults: Sequence[_Period]) -> bool:
+    """Whether a payment was in flight during one of these faults, or the recovery from it."""
+    return any(
+        start <= payment.heard_ms and payment.sent_ms <= end + _RECOVERY_MS for start, end in faults
+    )
+
+
+def _payments_by_acquirer(
+    evidence: Evidence, *, repeats: bool = False
+) -> dict[str, list[ResultRecord]]:
     """Return the final result of each new payment, by the acquirer that must decide it.
 
     A decline with a test card's code is included, although the ledger may have made it by itself.
@@ -139,16 +196,18 @@ def _payments_by_acquirer(evidence: Evidence) -> dict[str, list[ResultRecord]]:
         name = responsible_acquirer(
             evidence.acquirers, request.service, request.type, request.brand
         )
-        if name and last and not intent.again:
+        if name and last and (repeats or not intent.again):
             # The retries after the load have their own first attempt.
             payments[name].append(msgspec.structs.replace(last, sent_ms=first[intent.ask].sent_ms))
     return payments
 
 
-def _fault_periods(events: Sequence[AnyEvent]) -> Iterator[tuple[str, _Period]]:
-    """Yield the target, start and end of each fault. One that is never repaired has no end."""
+def _fault_periods(
+    events: Sequence[AnyEvent], kinds: Sequence[str] = ()
+) -> Iterator[tuple[str, _Period]]:
+    """Yield the target, start and end of each fault, or of these `kinds`. It may have no end."""
     for number, fault in enumerate(events):
-        if isinstance(fault, Injected):
+        if isinstance(fault, Injected) and (not kinds or fault.fault in kinds):
             repairs = [each for each in events[number:] if isinstance(each, Healed)]
             for target in fault.targets:
                 own = (
@@ -187,10 +246,7 @@ def _is_failover_decline(
     """Whether a payment was given up after a fault in the cluster, while its acquirer had none."""
     if not is_undecided(payment):
         return False
-    return payment.heard_ms >= cluster_fault_ms and not any(
-        start <= payment.heard_ms and payment.sent_ms <= end + _RECOVERY_MS
-        for start, end in acquirer_faults
-    )
+    return payment.heard_ms >= cluster_fault_ms and not _overlaps(payment, acquirer_faults)
 
 
 def _find_charges_without_sale(evidence: Evidence) -> tuple[Discrepancy, ...] | None:

@@ -98,7 +98,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Pass criteria in addition to the checkers. Only `refused_percent` applies by default.
+    """Pass criteria in addition to the checkers. `DEFAULT_LIMITS` apply where none is given.
 
     `longest_gap_ms`: downtime. `p99_ms`: payment latency. `longest_wait_ms`: maximum latency from
     the first fault to the last steady state. `failed`: requests that timed out. `unserved`:
@@ -117,6 +117,9 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `failover_declines` a maximum. `acquirer_p99_ms` limits each acquirer's latency.
     `healthy_p99_ratio`: the p99 of each acquirer without a fault, during faults against before.
     `approval_gap_ms`: any acquirer's longest time without an approval while the faults last.
+    `undecided_percent`: declines with code 68 or 91 that the drill did not provoke.
+
+    `strict`: a miss fails even if measured delay explains it.
 
     `scale`: the time limits are meant for the default timings, and grow with a slower topology.
     `built_in_gap_ms` and `built_in_p50_ms` tighten `longest_gap_ms` and `steady_p50_ms` on an
@@ -144,6 +147,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     approval_gap_ms: float | None = None
     steady_p50_ms: float | None = None
     scale: bool = False
+    undecided_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
+    strict: bool = False
     built_in_gap_ms: float | None = None
     built_in_p50_ms: float | None = None
 

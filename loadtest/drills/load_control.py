@@ -11,22 +11,19 @@ from typing import Final, Protocol
 from deploy.clusters.interface import Cluster
 from loadtest.client.history import MachineSample
 from loadtest.client.request import following
+from loadtest.drills.capacity import CapacitySearch
 from loadtest.evidence.events import EventLog, LoadFitted, Steady
-from loadtest.evidence.interference import LIMITING_SHARE
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
-from loadtest.evidence.usage import Limit, crowded_by
+from loadtest.evidence.usage import Limit
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import MAX_TERMINALS
-from loadtest.runs.watch import DrillFailed, WaitTimeout
+from loadtest.runs.watch import DrillFailed, MachineTooSlow, WaitTimeout
 
 STEADY_SHARE: Final = 0.8
 """A steady state is two consecutive seconds at this share of the rate, without a backlog."""
 
 DEFAULT_MIN_RATE: Final = 20.0
 """Default for the lowest rate, in requests/s, to which a drill's load may be reduced."""
-
-TOO_BUSY: Final = "this machine is too busy or slow"
-"""Begins the reason of a drill that could not sustain its minimum rate."""
 
 _EXACT_SHARE: Final = 0.95
 """Replaces `STEADY_SHARE` when checking that a rate chosen by the user is reached."""
@@ -42,7 +39,6 @@ HEADROOM: Final = 3.0
 
 _MIN_CAPACITY_TERMINALS: Final = 200
 _RAMP_S: Final = 6.0
-_RAMP_FACTOR: Final = 1.1
 _BAD_SECONDS: Final = 2  # a single one may be a hiccup
 _CAUGHT_UP_MS: Final = 2000.0
 _POLL_INTERVAL_S: Final = 0.05
@@ -79,7 +75,7 @@ class LoadControl:
     `rate`: the target in requests/s. `greatest`: the drill's highest multiple of it. `fitted`: skip
     the capacity measurement. `exact`: never reduce the rate. `min_rate`: never reduce it below
     this. The attribute `first` is the starting rate. `added` describes a second generator's load.
-    `limited_by`: what ended the last ramp, unless it was the cluster.
+    `limited_by`: what ended the last capacity measurement, unless it was the cluster.
     """
 
     generator: Load
@@ -113,7 +109,7 @@ class LoadControl:
         self._log = log
         self._lock = threading.Lock()
         self._recent: deque[Progress] = deque(maxlen=3)
-        self._crowding: deque[Limit | None] = deque(maxlen=2)
+        self._machine: MachineSample | None = None
         self._lagged_ms = -math.inf
 
     def record_progress(self, progress: Progress) -> None:
@@ -123,8 +119,7 @@ class LoadControl:
 
     def record_machine(self, sample: MachineSample) -> None:
         """Record one second of the machine's processor time. Called on the sampler's thread."""
-        with self._lock:
-            self._crowding.append(crowded_by(sample))
+        self._machine = sample
 
     def mark_added_load_lagging(self) -> None:
         """Note the current time as the last at which the traffic file's requests were slow.
@@ -193,8 +188,8 @@ class LoadControl:
 
     def _too_slow_error(self, measured: str) -> DrillFailed:
         """Build the error for a machine that cannot sustain the minimum rate."""
-        return DrillFailed(
-            f"{TOO_BUSY} ({measured}): a drill needs {self._min_rate:g} "
+        return MachineTooSlow(
+            f"this machine is too busy or slow ({measured}): a drill needs {self._min_rate:g} "
             "requests/s and as much again in reserve; stop other programs, or set a lower --rate"
         )
 
@@ -216,13 +211,17 @@ class LoadControl:
         return served
 
     def measure_capacity(self) -> float:
-        """Measure the highest throughput with acceptable latency."""
-        served = self._ramp_up(self._fitted_rate, _RAMP_FACTOR, math.inf)
+        """Raise the rate each second, and return the highest throughput that was sustained."""
+        search = CapacitySearch(self._terminals)
+        for rate in search.list_rates(self._fitted_rate):
+            self._set_rate(rate)
+            search.record(rate, self._next_second(), self._machine)
+        self.limited_by = search.limited_by
         self.change_rate(1.0)
-        return served
+        return search.highest
 
     def _ramp_up(self, rate: float, times: float, top: float) -> float:
-        """Raise the request rate each second, and return the best throughput served in time.
+        """Raise the request rate each second, and return the best throughput answered in time.
 
         Multiplies the rate by `times` until latency degrades or `top` is reached.
         """
@@ -232,21 +231,10 @@ class LoadControl:
             second = self._next_second()
             healthy = second.p99_ms <= SLOW_MS and not _is_refusing(second)
             in_time = healthy and second.waiting < self._terminals / 2
-            if not bad:  # later seconds show the backlog of the first bad one
-                out_of_terminals = healthy and second.rate >= STEADY_SHARE * rate and not in_time
-                self.limited_by = Limit.TERMINALS if out_of_terminals else None
-            if not in_time and not _is_refusing(second):
-                self.limited_by = self._outside_limit(second) or self.limited_by
-            best = max(best, second.rate) if in_time else best
+            best = max(best, second.rate + second.undecided) if in_time else best
             bad = 0 if in_time else bad + 1
             rate = min(top, rate * times)
         return best
-
-    def _outside_limit(self, second: Progress) -> Limit | None:
-        """Return the generator or the machine if it held back this second's requests."""
-        with self._lock:
-            crowding = next((each for each in self._crowding if each), None)
-        return crowding or (Limit.GENERATOR if second.generator_share >= LIMITING_SHARE else None)
 
     def _set_rate(self, rate: float) -> None:
         """Set the load generator's target to `rate` requests per second."""
@@ -281,7 +269,7 @@ class LoadControl:
             with self._lock:
                 last = list(self._recent)[-2:]
             caught_up = self._cluster.now_ms() > self._lagged_ms + _CAUGHT_UP_MS
-            served = caught_up and any(each.rate for each in last)
+            served = caught_up and any(each.rate or each.undecided for each in last)
             if len(last) == 2 and served and all(map(is_steady or self._is_steady, last)):
                 return True
         return False
@@ -297,9 +285,10 @@ class LoadControl:
         """Whether one second's throughput reached `share` of the target rate without a backlog."""
         # With most terminals waiting the cluster is not keeping up, whatever it answers.
         # Arrivals are Poisson, so allow one standard deviation below the rate.
-        # A site with limited services refuses the others by design; the verdict counts those.
+        # A site with limited services refuses the others by design. The verdict counts those,
+        # and the declines that no acquirer decided.
         limited = any(site.services for site in self._cluster.topology.sites)
-        handled = progress.rate + (progress.refused if limited else 0)
+        handled = progress.rate + progress.undecided + (progress.refused if limited else 0)
         enough = handled >= share * self._rate - math.sqrt(self._rate)
         return enough and progress.waiting < self._terminals / 2
 
@@ -307,7 +296,7 @@ class LoadControl:
     def is_stalled(self) -> bool:
         """Whether throughput was zero in the latest second."""
         with self._lock:
-            return bool(self._recent) and self._recent[-1].rate == 0
+            return bool(self._recent) and not self._recent[-1].rate + self._recent[-1].undecided
 
 
 def _is_refusing(second: Progress) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import math
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -16,28 +15,28 @@ import msgspec
 from deploy.clusters.interface import Cluster
 from deploy.topology import Topology
 from deploy.topology import decode as decode_topology
-from loadtest.checkers import run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.history_file import HistoryError
+from loadtest.drills import delays, format5, survey, verdict
 from loadtest.drills import drill as drills
-from loadtest.drills import halts, survey, verdict
 from loadtest.drills import old_evidence as old_layout
-from loadtest.drills.acquirer_metrics import measure_acquirers
 from loadtest.drills.drill import Drill, Thresholds
-from loadtest.drills.excuses import excuse, find_decisive_start_ms
+from loadtest.drills.halts import Halts, find_halts
+from loadtest.drills.measurement import RecordedDrill
 from loadtest.drills.verdict import DrillVerdict, RunSummary, summarise_events
-from loadtest.evidence import bundle, events, format1, format2, latency, metrics
+from loadtest.evidence import bundle, events, latency, metrics
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import AnyEvent, Entry
-from loadtest.evidence.interference import FIRST_FORMAT, Interference
 from loadtest.evidence.ledger import Evidence
-from loadtest.evidence.metrics import Figures, NothingMeasured
+from loadtest.evidence.metrics import NothingMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import summarise_usage
 from loadtest.load.replay.row_index import name_rows
 from loadtest.runs.seal import EVENTS, VERDICT, versions, write_json
+from loadtest.verdicts.decide import WithoutDelay
+from loadtest.verdicts.formats import rules_of
 
 DRILL: Final = "drill.json"
 TOPOLOGY: Final = "topology.json"
@@ -180,6 +179,7 @@ def evaluate_folder(
 
     `evidence_format` selects the version of the rules.
     """
+    rules = rules_of(evidence_format)
     logged = read_events(folder)
     summary = summarise_events(logged)
     if old_layout.is_first_release(folder):
@@ -187,19 +187,16 @@ def evaluate_folder(
     try:
         summary = replace(summary, services=survey.min_services_available(folder))
         evidence = bundle.read(folder)
-        evaluated = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged)
+        halts = None
+        if rules.checks_halts:
+            nodes = bundle.read_json(folder / bundle.REPLICAS, bundle.Replicas).states
+            unlogged = [name for name in nodes if not _log_path(folder, name).exists()]
+            halts = find_halts(logged, _read_process_logs(folder, evidence.history), unlogged)
+        evaluated = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged, halts)
     except (EvidenceError, HistoryError, NothingMeasured) as problem:
         summary = replace(summary, unplayed=summary.unplayed or str(problem))
-        unmeasured = verdict.compute_verdict(thresholds, None, summary, ())
-        with suppress(EvidenceError):  # a halt may be the reason why nothing was measured
-            if evidence_format >= halts.FIRST_FORMAT and (history := _read_history(folder)).headers:
-                judged = _judge_halts(unmeasured, folder, logged, history, ())
-                return judged if judged.ruling is Ruling.FAIL else unmeasured
-        return unmeasured
-    if evidence_format >= halts.FIRST_FORMAT:
-        nodes = bundle.read_json(folder / bundle.REPLICAS, bundle.Replicas).states
-        evaluated = _judge_halts(evaluated, folder, logged, evidence.history, nodes)
-    if evidence_format == 1 or evaluated.figures is None:
+        return _evaluate_incomplete(folder, thresholds, summary, evidence_format, logged)
+    if not rules.needs_payments or evaluated.figures is None:
         return evaluated
     payments, stopped_ms = metrics.payments_of(evidence.history), evaluated.figures.stopped_ms
     began_ms = evaluated.figures.began_ms
@@ -211,16 +208,26 @@ def evaluate_folder(
     )
 
 
-def _judge_halts(
-    evaluated: DrillVerdict,
+def _evaluate_incomplete(
     folder: Path,
+    thresholds: Thresholds,
+    summary: RunSummary,
+    evidence_format: int,
     logged: Sequence[AnyEvent],
-    history: History,
-    nodes: Iterable[str],
 ) -> DrillVerdict:
-    """Apply `judge_halts` to the logs in `folder`, which should have one for each of `nodes`."""
-    unlogged = [name for name in nodes if not _log_path(folder, name).exists()]
-    return halts.judge_halts(evaluated, logged, _read_process_logs(folder, history), unlogged)
+    """Judge a drill without ledgers or load. It fails if a halt or an outage is the reason."""
+    rules = rules_of(evidence_format)
+    judged = unmeasured = verdict.compute_verdict(thresholds, None, summary, (), evidence_format)
+    with suppress(EvidenceError, NothingMeasured):
+        if rules.checks_halts and (history := _read_history(folder)).headers:
+            halts = find_halts(logged, _read_process_logs(folder, history))
+            judged = verdict.compute_verdict(
+                thresholds, None, summary, (), evidence_format, halts=halts
+            )
+            if rules.is_unified and judged.ruling is not Ruling.FAIL:
+                evidence = Evidence(history, (), ())
+                judged = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged)
+    return judged if judged.ruling is Ruling.FAIL else unmeasured
 
 
 def evaluate_evidence(
@@ -229,38 +236,33 @@ def evaluate_evidence(
     evidence: Evidence,
     evidence_format: int = bundle.FORMAT,
     logged: Sequence[AnyEvent] = (),
+    halts: Halts | None = None,
 ) -> DrillVerdict:
     """Compute a drill's verdict from evidence in memory. Raises `NothingMeasured`.
 
     The metrics about acquirers take the times of faults from the event log `logged`.
     """
-    measure = {1: format1.measure, 2: format2.measure}.get(evidence_format, metrics.measure)
-    resumed = format1.resumed if evidence_format == 1 else metrics.resumed
-    disturbed = summary.disturbed
-    if summary.disturbed_from_ms is None and evidence_format > 1:
-        disturbed = (-math.inf, math.inf)  # without a fault, the longest wait is that of the run
-    figures = measure(evidence.history, summary.steady_ms, disturbed)
-    summary = replace(summary, resumed_ms=resumed(evidence.history, summary.healed_ms))
-    if thresholds.p50_ratio is not None or thresholds.steady_p50_ms is not None:
-        payments, after_ms = metrics.payments_of(evidence.history), thresholds.p50_after_ms
-        summary = verdict.with_fault_medians(summary, payments, after_ms, figures.stopped_ms)
-    findings = run_checkers(replace(evidence, before_format_3=evidence_format < 3))
-
-    def judge(figures: Figures, history: History) -> DrillVerdict:
-        """Compute the verdict that these figures and this history's acquirer metrics would get."""
-        acquirers = measure_acquirers(replace(evidence, history=history), logged, summary.steady_ms)
-        return verdict.compute_verdict(
-            thresholds, figures, summary, findings, evidence_format, acquirers
-        )
-
-    judged = judge(figures, evidence.history)
-    if judged.ruling is Ruling.FAIL and evidence_format >= FIRST_FORMAT:
-        decisive_ms = find_decisive_start_ms(logged, summary.steady_ms)
-        interference = Interference.find(evidence.history, evidence.acquirers, decisive_ms)
-        best = interference.measure_best(lambda it: measure(it, summary.steady_ms, disturbed))
-        judged = excuse(judged, judge(best, interference.history).rows, interference, logged)
+    drill = RecordedDrill(thresholds, summary, evidence, logged, rules_of(evidence_format))
+    measured = drill.measure()
+    estimates: Iterable[WithoutDelay] = ()
+    if drill.rules.is_unified:
+        estimates = delays.estimate(drill, measured)
+    elif drill.rules.excuses_crowding:
+        estimates = format5.estimate(drill, measured)
+    figures = measured.figures
+    assert figures is not None
     from_ms = figures.began_ms if summary.steady_ms is None else summary.steady_ms
-    return replace(judged, usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms))
+    return verdict.compute_verdict(
+        thresholds,
+        figures,
+        measured.summary,
+        measured.findings,
+        evidence_format,
+        measured.acquirers,
+        halts=halts,
+        estimates=estimates,
+        usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
+    )
 
 
 def begin(folder: Path, drill: Drill, topology: Topology) -> None:

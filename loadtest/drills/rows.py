@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from loadtest.evidence.thresholds import is_at_most
+from loadtest.verdicts.checks import MINIMUMS, MeasuredCheck, Metric, Status
+from loadtest.verdicts.text import unit_of
 
 _LABELS: Final = {
     "time terminals could not settle": "downtime (RTO)",
@@ -49,10 +51,44 @@ def row_label(what: str) -> str:
     return _LABELS.get(metric, metric) + comma + state
 
 
-def check_limit(
-    value: float | None, limit: float | None, unit: str = ""
-) -> tuple[str, bool | None]:
-    """Return (`limit` as text, whether `value` is at most `limit`); ("", None) without a limit."""
-    if limit is None:
-        return "", None
-    return f"<= {limit:,.0f}{unit}" if limit else "0", is_at_most(value, limit)
+class RowMaker:
+    """Fills in the threshold and result of rows from a drill's decided checks."""
+
+    def __init__(self, checks: Iterable[MeasuredCheck], *, shows_void: bool) -> None:
+        """`shows_void` marks a miss that does not count as a miss, as older evidence did."""
+        self.checks = {each.key: each for each in checks}
+        self._good = {Status.MET: True, Status.MISSED: False}
+        if shows_void:
+            self._good[Status.VOID] = False
+        self.delayed: list[Row] = []
+
+    def make(
+        self,
+        metric: Metric,
+        what: str,
+        what_ja: str,
+        value: str,
+        limit: str = "",
+        subject: str = "",
+    ) -> Row:
+        """Return the row of a metric, with a threshold if it has a check. `limit` rewords that."""
+        check = self.checks.get((metric, subject))
+        if check is None:
+            return Row(what, what_ja, value)
+        row = Row(
+            what, what_ja, value, limit or _describe_limit(check), self._good.get(check.status)
+        )
+        if check.status is Status.DELAYED:
+            self.delayed.append(row)
+        return row
+
+
+def _describe_limit(check: MeasuredCheck) -> str:
+    """Format a check's limit, such as "<= 800 ms"."""
+    sign = ">=" if check.metric in MINIMUMS else "<="
+    unit = unit_of(check.metric)
+    if unit in ("%", " x"):
+        return f"{sign} {check.limit:g}{unit}"
+    if not check.limit and check.metric not in MINIMUMS:
+        return "0"
+    return f"{sign} {check.limit:,.0f}{unit.removesuffix('/s')}"

@@ -48,6 +48,7 @@ from loadtest.evidence.events import (
     ServicesProbed,
     Stopped,
 )
+from loadtest.evidence.usage import Limit
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.runs.aged_ledger import AgedLedger, prepare
@@ -59,6 +60,7 @@ from loadtest.runs.watch import (
     POLL_INTERVAL_S,
     ClusterObserver,
     DrillFailed,
+    MachineTooSlow,
     StepCheckFailed,
     StepCheckTimedOut,
     WaitTimeout,
@@ -142,6 +144,8 @@ def _run_steps(
         disturbed = any(isinstance(each, Injected | RateChanged) for each in context.log.events)
         why = str(timeout)
         context.log.add(CheckFailed(why, timed_out=True) if disturbed else Stopped(why))
+    except MachineTooSlow as problem:
+        context.log.add(Stopped(str(problem), Limit.MACHINE))
     except (NoTarget, DrillFailed, ClusterError) as problem:
         context.log.add(Stopped(str(problem)))
 

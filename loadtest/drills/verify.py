@@ -8,17 +8,17 @@ The manifest is not signed. To detect a rewritten one, store its hash elsewhere.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import asdict, replace
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
-from loadtest.checkers import Finding
 from loadtest.drills import record
-from loadtest.drills.verdict import DrillVerdict, Row
+from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
-from loadtest.runs.seal import Difference, VerificationResult, check_seal, describe_value, differing
+from loadtest.runs.seal import Difference, VerificationResult, check_seal, differing
+from loadtest.verdicts.formats import Rules, rules_of
+from loadtest.verdicts.verify import Shown, list_facts
 
 
 def verify(folder: Path) -> VerificationResult:
@@ -37,81 +37,36 @@ def verify(folder: Path) -> VerificationResult:
         if not found.altered:
             raise
         return replace(found, notes=(str(problem),))
-    compared = (
-        map(_without_commentary, (sealed, again)) if manifest.format == 1 else (sealed, again)
-    )
     return replace(
         found,
         notes=() if again.findings else (again.course.unplayed,),
         sealed=sealed.ruling,
         now=again.ruling,
         findings=again.findings,
-        differences=tuple(_differences(*compared)),
+        differences=tuple(_differences(sealed, again, rules_of(manifest.format))),
     )
 
 
-def _without_commentary(verdict: DrillVerdict) -> DrillVerdict:
-    """Strip release-specific wording from an old (format 1) drill verdict, for comparison.
-
-    Rows without a threshold, questions and notes are dropped. Of each problem, the words with a
-    digit remain: its keys, nodes, indexes and amounts.
-    """
-    return replace(
-        verdict,
-        figures=verdict.figures and replace(verdict.figures, slow=0),  # not always stored
-        rows=tuple(
-            replace(row, value=row.value.replace(" a second, ", " requests/s, "))
-            for row in verdict.rows
-            if row.good is not None
-        ),
-        findings=tuple(
-            replace(
-                each,
-                question="",
-                notes=(),
-                problems=tuple(map(_extract_numbers_and_ids, each.problems)),
-            )
-            for each in verdict.findings
-        ),
-    )
-
-
-def _extract_numbers_and_ids(problem: str) -> str:
-    """Keep only the words with a digit in a checker's message, so that wording is ignored."""
-    words = re.findall(r"[\w.-]+", problem)
-    return " ".join(word for word in words if any(map(str.isdigit, word)))
-
-
-def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Difference]:
+def _differences(sealed: DrillVerdict, again: DrillVerdict, rules: Rules) -> Iterator[Difference]:
     """Yield each value that differs between a drill's stored and recomputed verdicts."""
-    acquirers = again.acquirers
-    if acquirers and sealed.acquirers and sealed.acquirers.approval_gap_ms is None:
-        acquirers = replace(acquirers, approval_gap_ms=None)  # earlier evidence has none
-    pairs: tuple[tuple[Mapping[str, object], Mapping[str, object]], ...] = (
-        ({"the verdict": sealed.ruling}, {"the verdict": again.ruling}),
-        (_by_checker(sealed.findings), _by_checker(again.findings)),
-        (_figures(sealed), _figures(again)),
-        ({"acquirers": sealed.acquirers}, {"acquirers": acquirers}),
-        ({row.what: row for row in sealed.rows}, {row.what: row for row in again.rows}),
-    )
-    if sealed.latencies:  # earlier evidence has none
-        pairs += (({"fault latency": sealed.latencies}, {"fault latency": again.latencies}),)
-    for before, after in pairs:
-        yield from differing(before, after, _format_value)
+    # Earlier evidence lacks these two.
+    if again.acquirers and sealed.acquirers and sealed.acquirers.approval_gap_ms is None:
+        again = replace(again, acquirers=replace(again.acquirers, approval_gap_ms=None))
+    if not sealed.latencies:
+        again = replace(again, latencies=())
+    return differing(_list_facts(sealed, rules), _list_facts(again, rules))
 
 
-def _figures(verdict: DrillVerdict) -> dict[str, object]:
-    """Return a verdict's metrics by name; empty if it has none."""
-    return asdict(replace(verdict.figures, undecided=0)) if verdict.figures else {}
-
-
-def _by_checker(findings: Iterable[Finding]) -> dict[str, Finding]:
-    """Return the invariant checkers' findings, keyed by checker name."""
-    return {finding.checker: finding for finding in findings}
-
-
-def _format_value(value: object) -> str:
-    """Format a drill verdict's row or other value for the evidence verification report."""
-    if isinstance(value, Row):
-        return f"{value.value} (threshold {value.limit})" if value.limit else value.value
-    return describe_value(value)
+def _list_facts(verdict: DrillVerdict, rules: Rules) -> dict[str, object]:
+    """Flatten a verdict into named values. Format 1 varied in its rows without a threshold."""
+    facts = {
+        "the verdict": verdict.ruling,
+        **list_facts(verdict.figures, verdict.findings, verdict.measured_checks, rules),
+        "acquirers": verdict.acquirers,
+        "fault latency": verdict.latencies,
+    }
+    for row in verdict.rows:
+        if rules.needs_payments or row.good is not None:
+            text = f"{row.value} (threshold {row.limit})" if row.limit else row.value
+            facts[f"row {row.what}" if row.what in facts else row.what] = Shown.of(row.good, text)
+    return facts

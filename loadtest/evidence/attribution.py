@@ -16,6 +16,8 @@ from typing import Final, NamedTuple
 from kessai_client.stages import NodeStages
 from loadtest.client.history import History, MachineSample, Result, ResultRecord
 from loadtest.evidence.books import AcquirerBooks, responsible_acquirer
+from loadtest.evidence.delay import LOOP_TURNS as LOOP_TURNS
+from loadtest.evidence.delay import MeasuredDelay
 from loadtest.evidence.usage import crowded_by
 
 
@@ -63,9 +65,6 @@ QUEUED_BATCHES: Final = 2.0
 
 TURNAROUND_MS: Final = 20.0
 """The time that a busy terminal may need between a response and its next request."""
-
-LOOP_TURNS: Final = 6
-"""The turns of an event loop that a request needs. Each can delay it by the loop's lag."""
 
 STARVED_MS: Final = 20.0
 """A process whose event loop lags this much is short of CPU."""
@@ -159,7 +158,7 @@ _HEALTHY_SERVICE: Final = {Cause.TERMINALS: 1.0}
 
 
 class _Crowding:
-    """When work outside the cluster took processor time from it, and which work that was."""
+    """When outside work filled the machine, for evidence without measured waits for a core."""
 
     def __init__(self, machine: Sequence[MachineSample]) -> None:
         ends_ms = [each.at_ms for each in machine]
@@ -185,9 +184,11 @@ class _Crowding:
 class _Attributor:
     """Attributes results in the order of their arrival, with constant state per terminal."""
 
-    def __init__(self, acquired_calls: Container[str], machine: Sequence[MachineSample]) -> None:
+    def __init__(self, acquired_calls: Container[str], history: History) -> None:
         self._acquired_calls = acquired_calls
-        self._crowding = _Crowding(machine)
+        has_waits = any(each.waits is not None for each in history.machine)
+        self._delay = MeasuredDelay(history) if has_waits else None
+        self._crowding = _Crowding(() if has_waits else history.machine)
         self._terminals: dict[str, _Terminal] = {}
         self._last_slow: dict[str, tuple[float, Cause]] = {}  # by node
         self._starved_since_ms: dict[str, float] = {}  # by node
@@ -202,7 +203,10 @@ class _Attributor:
         crowding, share = self._crowding.during(record.sent_ms, record.heard_ms)
         wait = terminal.attribute_wait(record, crowding or Cause.GENERATOR)
         stages, service, is_slow = self._split_service(record, terminal.node)
-        if crowding and _may_be_crowding(record, service):
+        if self._delay:
+            service = _split_off_delay(self._delay, record, service)
+            is_slow |= service[Cause.MACHINE] >= STARVED_MS
+        elif crowding and _may_be_crowding(record, service):
             service = _charge_to(crowding, share, service)
             is_slow |= service[crowding] >= STARVED_MS
         terminal.free_at_ms, terminal.wait = record.heard_ms, wait
@@ -281,7 +285,7 @@ def attribute(
             for ask, it in requests
             if responsible_acquirer(acquirers, it.service, it.type, it.brand)
         },
-        history.machine,
+        history,
     )
     timed_out: dict[str, Causes] = {}
     for record in history.heard:
@@ -324,6 +328,18 @@ def _node_causes(
     # A node reports the wait for an acquirer as time in its queue.
     causes[Cause.ACQUIRER if is_acquired else Cause.QUEUE] = queue_ms
     return causes, bottleneck
+
+
+def _split_off_delay(measured: MeasuredDelay, record: ResultRecord, service: Causes) -> Causes:
+    """Charge the generator and the machine with no more of a response time than was measured."""
+    delay = measured.of_response(record)
+    causes = dict(service)
+    if (excess_ms := causes[Cause.GENERATOR] - sum(delay)) > 0:
+        causes[Cause.GENERATOR] -= excess_ms
+        cause = Cause.RETRIES if record.attempts > 1 else Cause.NETWORK
+        causes[cause] = causes.get(cause, 0.0) + excess_ms
+    share = delay.machine_ms / (sum(causes.values()) or 1.0)
+    return _charge_to(Cause.MACHINE, share if _may_be_crowding(record, causes) else 0.0, causes)
 
 
 def _may_be_crowding(record: ResultRecord, service: Causes) -> bool:

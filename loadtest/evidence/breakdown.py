@@ -47,8 +47,8 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
         "コアを増やすか、専用のマシンで実行してください",
     ),
     Cause.MACHINE: (
-        "other programs, which filled the machine. Stop them and run again",
-        "他のプログラムによるマシンの占有。停止してから再実行してください",
+        "waiting for a core. Stop other programs, raise a CPU quota, or use more cores",
+        "CPU の割り当て待ち。他のプログラムを停止するか、CPU クォータやコアを増やしてください",
     ),
     Cause.RETRIES: (
         "failed attempts, as during a failover, load shedding or the loss of a connection",

@@ -47,7 +47,7 @@ from loadtest.evidence.ledger import (
 MANIFEST: Final = "manifest.json"
 ACQUIRERS: Final = "acquirers.json"
 REPLICAS: Final = "replicas.json"
-FORMAT: Final = 5
+FORMAT: Final = 6
 """The evidence format that this release writes; docs/evidence.md lists the differences."""
 _LEDGER_FORMAT: Final = 1
 

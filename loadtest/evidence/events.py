@@ -190,9 +190,10 @@ class CheckFailed(Event, frozen=True, tag="broken"):
 
 
 class Stopped(Event, frozen=True, tag="stopped"):
-    """Event: the drill could not be completed."""
+    """Event: the drill could not be completed, possibly because it was `limited_by` something."""
 
     why: str
+    limited_by: Limit | None = None
 
 
 AnyEvent = (

@@ -1,6 +1,6 @@
-"""Decides whether a missed threshold is the cluster's, or can be explained by something else.
+"""How evidence format 5 decided whether a missed threshold was the cluster's.
 
-These rules are part of the evidence format, because verdicts depend on them (docs/load.md).
+It is kept to verify that evidence. Later formats allow only for `loadtest.evidence.delay`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from loadtest.evidence.metrics import Figures
 from loadtest.evidence.usage import Limit, crowded_by
 
 FIRST_FORMAT: Final = 5
-"""The first evidence format whose verdicts use these rules."""
+"""The evidence format whose verdicts use these rules."""
 
 LIMITING_SHARE: Final = 0.25
 """Something limited a run if it caused this share of the latency."""

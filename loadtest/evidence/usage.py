@@ -1,4 +1,4 @@
-"""What a run used of its machine, and what other than the cluster can limit it (docs/load.md)."""
+"""What a run used of its machine, and what other than the cluster can limit it."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
         "負荷生成側で要求が遅れました。コアを増やすか、専用のマシンで実行してください",
     ),
     Limit.MACHINE: (
-        "other programs filled the machine; stop them and run again",
-        "他のプログラムがマシンを占有していました。停止してから再実行してください",
+        "the machine was short of CPU time; stop other programs, or use more cores",
+        "マシンの CPU 時間が不足しました。他のプログラムを停止するか、コアを増やしてください",
     ),
     Limit.TERMINALS: (
         "there were too few terminals for the rate; use more",
@@ -46,7 +46,7 @@ REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
 def crowded_by(sample: MachineSample) -> Limit | None:
     """Return what took processor time from the cluster in this sample, if anything did.
 
-    A cluster on other machines is not affected, and the generator measures its own delay.
+    Only evidence format 5 is judged by this. A cluster on other machines is not affected.
     """
     own_share = (sample.generator_cores + sample.runner_cores) / sample.cores
     is_full = sample.busy_share >= FULL_SHARE

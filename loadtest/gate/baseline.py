@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from deploy.downtime import OUTAGE_MS
 from deploy.inputs import files
 from deploy.inputs.values import InputError
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
-from loadtest.evidence.thresholds import is_at_least
-from loadtest.evidence.usage import REMEDIES, Limit
-from loadtest.load.verdict import Check, at_most, declined_percent, error_percent
+from loadtest.evidence.usage import Limit
+from loadtest.gate.sampling_error import PERCENTILES, STANDARD_ERRORS, Ranges
+from loadtest.load.verdict import LoadThresholds, check_downtime, declined_percent, error_percent
 from loadtest.runs.seal import VERDICT
+from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, compare
+from loadtest.verdicts.text import BASELINE, describe_comparison, unit_of
 
 DEFAULT_REGRESSION_PERCENT: Final = 20.0
 _LATENCY_NOISE_MS: Final = 5.0
 _ERROR_NOISE_PERCENT: Final = 0.1
 _DECLINE_NOISE_PERCENT: Final = 1.0
+_NOTICEABLE_MS: Final = 100.0
+_FEWEST_SLOWER_PAYMENTS: Final = 3
+_TOO_SHORT: Final = "the run is too short to tell a change of this size from chance"
 _MAX_BYTES: Final = 64 * 1024 * 1024
 
 
@@ -46,13 +53,14 @@ class Baseline:
     interrupted: bool = False
     ruling: Ruling = Ruling.PASS
     limited_by: Limit | None = None
+    latency_ranges: Ranges = field(default_factory=dict)
 
 
 def read_baseline(path: Path, workload: Workload) -> Baseline:
     """Read a baseline run's directory or `--json` output.
 
     Raises `InputError` unless it is comparable.
-    It must have passed: the figures of a failed run would make a bad result the standard.
+    It must have passed without an outage, or it would make a bad result the standard.
     """
     text = files.read_text(path / VERDICT if path.is_dir() else path, _MAX_BYTES)
     try:
@@ -70,12 +78,18 @@ def read_baseline(path: Path, workload: Workload) -> Baseline:
             f"{path}: the verdict of this run was {baseline.ruling.upper()}; "
             "only a run that passed can be a baseline"
         )
-    if baseline.limited_by:
+    figures = baseline.figures
+    if figures.longest_gap_ms > _find_outage_threshold_ms(figures):
         raise InputError(
-            f"{path}: the rate of this ramp is only a lower bound, which would hide a regression "
-            f"({REMEDIES[baseline.limited_by][0]}). To require that rate, use --min-rate"
+            f"{path}: this run had an outage of {figures.longest_gap_ms / 1000:,.1f} s, which "
+            "would hide a regression; record a baseline without one"
         )
     return baseline
+
+
+def _find_outage_threshold_ms(figures: Figures) -> float:
+    """Return the downtime above which a run had an outage, and not only its usual latency."""
+    return round(OUTAGE_MS + min(figures.p50_ms, OUTAGE_MS))
 
 
 def _describe_changes(before: Workload, current: Workload) -> list[str]:
@@ -101,46 +115,81 @@ def _describe_changes(before: Workload, current: Workload) -> list[str]:
     return changes
 
 
-def compare(
-    baseline: Baseline, figures: Figures, sustained_rate: float | None, percent: float | None
-) -> Iterator[Check]:
-    """Check that no metric is more than `percent` worse than in the baseline run.
+def check_regressions(
+    baseline: Baseline,
+    figures: Figures,
+    sustained_rate: float | None,
+    limits: LoadThresholds,
+    ranges: Ranges | None,
+) -> Iterator[MeasuredCheck]:
+    """Check that no metric is worse than the baseline's by more than tolerance and sampling error.
 
-    Ramps compare their sustained rate.
+    Ramps compare their sustained rate. `ranges` is None before evidence format 6, which allowed for
+    no sampling error and did not compare downtime.
     """
+    percent = limits.max_regression_percent
     share = (DEFAULT_REGRESSION_PERCENT if percent is None else percent) / 100
     then = baseline.figures
-    if baseline.sustained_rate is not None:
-        yield _check_rate_not_lower(
-            "sustained rate", sustained_rate or 0, baseline.sustained_rate, share
-        )
-        return
-    yield _check_rate_not_lower("throughput", figures.payments_per_s, then.payments_per_s, share)
+    if baseline.sustained_rate is None:
+        yield from _check_figures(baseline, figures, share, ranges)
+    else:
+        rate = _check_rate(Metric.SUSTAINED_RATE, sustained_rate, baseline.sustained_rate, share)
+        bound = "; the baseline is a lower bound" if baseline.limited_by else ""
+        yield replace(rate, detail=rate.detail + bound)
+    if ranges is not None and limits.max_gap_ms is None:
+        limit_ms = max(_find_outage_threshold_ms(then), round(then.longest_gap_ms * (1 + share)))
+        yield check_downtime(figures, limit_ms, BASELINE)
+
+
+def _check_figures(
+    baseline: Baseline, figures: Figures, share: float, ranges: Ranges | None
+) -> Iterator[MeasuredCheck]:
+    """Compare throughput, latency, errors and declines, with the tolerance `share`."""
+    then = baseline.figures
+    # The relative error of the difference between two counts of this size.
+    error = 0.0 if ranges is None else STANDARD_ERRORS * math.sqrt(2 / max(1, then.payments))
+    yield _check_rate(
+        Metric.THROUGHPUT, figures.payments_per_s, then.payments_per_s, max(share, error)
+    )
     if not figures.payments:
         return
-    for name, value, before, noise, unit in (
-        ("p50", figures.p50_ms, then.p50_ms, _LATENCY_NOISE_MS, " ms"),
-        ("p95", figures.p95_ms, then.p95_ms, _LATENCY_NOISE_MS, " ms"),
-        ("p99", figures.p99_ms, then.p99_ms, _LATENCY_NOISE_MS, " ms"),
-        ("error rate", error_percent(figures), error_percent(then), _ERROR_NOISE_PERCENT, "%"),
-        (
-            "declined",
-            declined_percent(figures),
-            declined_percent(then),
-            _DECLINE_NOISE_PERCENT,
-            "%",
-        ),
+    for metric, percentile in PERCENTILES.items():
+        value, before = getattr(figures, metric), getattr(then, metric)
+        limit = before + max(_LATENCY_NOISE_MS, before * share)
+        if ranges is None:
+            yield _check_increase(metric, value, before, limit, 0.0)
+            continue
+        highest_before = baseline.latency_ranges.get(metric, (before, before))[1]
+        error_ms = highest_before - before + value - ranges[metric][0]
+        checked = _check_increase(metric, value, before, limit, error_ms)
+        is_large = value > limit + max(before, _NOTICEABLE_MS)
+        has_few = figures.payments * (1 - percentile) < _FEWEST_SLOWER_PAYMENTS
+        if checked.status is Status.MET and (value > limit or has_few):
+            status = Status.UNKNOWN if is_large else Status.MET
+            checked = replace(checked, status=status, detail=f"{checked.detail}; {_TOO_SHORT}")
+        yield checked
+    for metric, measure, noise in (
+        (Metric.ERROR_PERCENT, error_percent, _ERROR_NOISE_PERCENT),
+        (Metric.DECLINED_PERCENT, declined_percent, _DECLINE_NOISE_PERCENT),
     ):
-        limit = round(before + max(noise, before * share), 2)
-        checked = at_most(f"{name} against the baseline", value, limit, unit)
-        yield Check(checked.ruling, f"{checked.text} (was {before:,.2f}{unit})")
+        before = measure(then)
+        limit = before + max(noise, before * share)
+        margin = error * math.sqrt(before * max(0.0, 100 - before))
+        yield _check_increase(metric, measure(figures), before, limit, margin)
 
 
-def _check_rate_not_lower(name: str, value: float, before: float, share: float) -> Check:
-    """Check that a load test's rate is at most the fraction `share` below the baseline run's."""
+def _check_increase(
+    metric: Metric, value: float, before: float, limit: float, sampling_error: float
+) -> MeasuredCheck:
+    """Check a figure against a limit that is derived from the baseline's."""
+    limit = round(limit + sampling_error, 2)
+    unit = unit_of(metric)
+    detail = f"{describe_comparison(value, limit, unit)} (was {before:,.2f}{unit})"
+    return compare(metric, value, limit, BASELINE, detail)
+
+
+def _check_rate(metric: Metric, value: float | None, before: float, share: float) -> MeasuredCheck:
+    """Check that a rate is above zero, and at most the fraction `share` below the baseline's."""
     minimum = max(0, before * (1 - share))
-    return Check(
-        Ruling.PASS if is_at_least(value or None, minimum) else Ruling.FAIL,
-        f"{name} against the baseline: {value:,.1f}/s, minimum {minimum:,.1f}/s "
-        f"(was {before:,.1f}/s)",
-    )
+    detail = f"{value or 0:,.1f}/s, minimum {minimum:,.1f}/s (was {before:,.1f}/s)"
+    return compare(metric, value or None, minimum, BASELINE, detail)

@@ -1,27 +1,21 @@
-"""What a load test must meet, and whether a miss is the cluster's (docs/load.md)."""
+"""What a load test must meet, and the checks that its measurements get."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Final
 
 from loadtest.client.history import History, Result
-from loadtest.evidence.attribution import attribute
-from loadtest.evidence.books import AcquirerBooks
-from loadtest.evidence.interference import FIRST_FORMAT, Interference, find_limit
-from loadtest.evidence.metrics import Figures, measure
-from loadtest.evidence.ruling import Ruling
-from loadtest.evidence.usage import REMEDIES, Limit
+from loadtest.evidence.metrics import Figures
 from loadtest.gate import ramp
-from loadtest.gate.baseline import Baseline, Workload, compare
+from loadtest.gate.baseline import Baseline, Workload, check_regressions
+from loadtest.gate.sampling_error import Ranges, estimate_ranges
 from loadtest.load.replay.compiler import Totals, add_to
 from loadtest.load.replay.script import SETUP_PREFIX
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import Check, LoadThresholds, check, check_undecided, served_share
-
-LIMIT_CHECK: Final = "limit of the run"
+from loadtest.load.verdict import LoadThresholds, list_checks, list_undecided_checks, served_share
+from loadtest.verdicts.checks import MeasuredCheck, Metric, compare
+from loadtest.verdicts.formats import Rules
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,81 +31,60 @@ class Criteria:
     baseline: Baseline | None = None
     interrupted: bool = False
 
-
-@dataclass(frozen=True, slots=True)
-class TrafficChecks:
-    """The checks that need only the history, with what they measured."""
-
-    checks: tuple[Check, ...]
-    steps: tuple[ramp.RampStep, ...]
-    sustained_rate: float | None
-    totals: Totals | None
-    limited_by: Limit | None
+    @property
+    def is_ramp(self) -> bool:
+        """Whether the load rises until saturation."""
+        return self.profile.name == ramp.RAMP.name
 
 
-def check_traffic(
-    history: History,
-    figures: Figures,
-    criteria: Criteria,
-    acquirers: Sequence[AcquirerBooks],
-    evidence_format: int,
-) -> TrafficChecks:
-    """Check a load test's rate, thresholds, replay totals and baseline.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Measurements:
+    """What a load test's checks are about. What does not apply to it is None or empty."""
 
-    A miss that the generator or other programs can explain is inconclusive.
-    """
-    profile, limits = criteria.profile, criteria.thresholds
-    knows_limits = evidence_format >= FIRST_FORMAT
+    figures: Figures
     steps: tuple[ramp.RampStep, ...] = ()
-    sustained = served = limit = None
-    if profile.name == ramp.RAMP.name:
-        steps = tuple(ramp.measure_steps(history, figures, profile, limits))
-        sustained = ramp.sustained_rate(steps)
-        if knows_limits:
-            steps = ramp.without_sliver(steps, figures, profile)
-            limit = ramp.find_ramp_limit(history, figures, profile, limits, acquirers)
-    elif criteria.exact_rate:
-        served = served_share(history, figures, profile)
-    totals = None if criteria.totals is None else _approved_totals(history)
-
-    def judge(figures: Figures, totals: Totals | None, sustained: float | None) -> list[Check]:
-        """Return the checks that these measurements would get."""
-        if profile.name == ramp.RAMP.name:
-            checks = list(ramp.check_ramp(steps, figures, limits, limit))
-        else:
-            checks = [*check(figures, limits, served), *check_undecided(history, figures, limits)]
-        if totals is not None and criteria.totals is not None:
-            checks += _check_totals(totals, criteria.totals)
-        if criteria.baseline:
-            checks += compare(criteria.baseline, figures, sustained, limits.max_regression_percent)
-        return checks
-
-    checks = judge(figures, totals, sustained)
-    if not knows_limits or all(each.ruling is Ruling.PASS for each in checks):
-        return TrafficChecks(tuple(checks), steps, sustained, totals, limit)
-    interference = Interference.find(history, acquirers)
-    best_totals = totals
-    if interference.is_limiting and totals is not None and criteria.totals:
-        best_totals = _with_unserved(totals, criteria.totals, figures.unserved)
-    best = judge(interference.measure_best(measure), best_totals, math.inf if limit else sustained)
-    passing = {each.name for each in best}  # two checks can have the same name
-    passing -= {each.name for each in best if each.ruling is not Ruling.PASS}
-    excused = [each for each in checks if each.ruling is Ruling.FAIL and each.name in passing]
-    checks = [replace(e, ruling=Ruling.INCONCLUSIVE) if e in excused else e for e in checks]
-    if not limit and (excused or not steps):
-        limit = interference.source if excused else _find_rate_limit(history, checks, acquirers)
-        if limit:
-            checks.append(Check(Ruling.INCONCLUSIVE, f"{LIMIT_CHECK}: {REMEDIES[limit][0]}"))
-    return TrafficChecks(tuple(checks), steps, sustained, totals, limit)
+    sustained_rate: float | None = None
+    served_share: float | None = None
+    totals: Totals | None = None
+    ranges: Ranges | None = None
 
 
-def _find_rate_limit(
-    history: History, checks: Sequence[Check], acquirers: Sequence[AcquirerBooks]
-) -> Limit | None:
-    """Return what kept a run from reaching its rate; None if it did, or if the cluster did."""
-    if any(each.ruling is Ruling.INCONCLUSIVE for each in checks):
-        return find_limit(attribute(history, acquirers), terminals=True)
-    return None
+def measure_traffic(
+    history: History, figures: Figures, criteria: Criteria, rules: Rules, *, only_sent: bool = False
+) -> Measurements:
+    """Measure what the criteria need beyond the figures. `only_sent` is for a ramp's steps."""
+    profile, limits = criteria.profile, criteria.thresholds
+    measured = Measurements(
+        figures=figures,
+        totals=None if criteria.totals is None else _approved_totals(history),
+        ranges=estimate_ranges(history) if rules.is_unified else None,
+    )
+    if criteria.is_ramp:
+        steps = tuple(ramp.measure_steps(history, figures, profile, limits, only_sent=only_sent))
+        # The rate at which a cluster died is not its capacity.
+        has_died = rules.is_unified and figures.downtime_ongoing
+        rate = 0.0 if has_died else ramp.sustained_rate(steps)
+        return replace(measured, steps=steps, sustained_rate=rate)
+    if criteria.exact_rate:
+        return replace(measured, served_share=served_share(history, figures, profile, rules))
+    return measured
+
+
+def check_traffic(measured: Measurements, criteria: Criteria, rules: Rules) -> list[MeasuredCheck]:
+    """Check a load test's rate, thresholds, replay totals and baseline. A ramp's rate is first."""
+    figures = measured.figures
+    limits = criteria.thresholds
+    rate = measured.sustained_rate
+    if rate is not None:
+        checks = list(ramp.check_ramp(rate, figures, limits, rules))
+    else:
+        checks = list_checks(figures, limits, measured.served_share, rules)
+        checks += list_undecided_checks(figures, limits)
+    if measured.totals is not None and criteria.totals is not None:
+        checks += _check_totals(measured.totals, criteria.totals)
+    if criteria.baseline:
+        checks += check_regressions(criteria.baseline, figures, rate, limits, measured.ranges)
+    return checks
 
 
 def _approved_totals(history: History) -> Totals:
@@ -125,19 +98,19 @@ def _approved_totals(history: History) -> Totals:
     return dict(sorted(totals.items()))
 
 
-def _with_unserved(approved: Totals, expected: Totals, unserved: int) -> Totals:
+def with_unserved(approved: Totals | None, expected: Totals | None, unserved: int) -> Totals | None:
     """Return a replay's totals with what is missing, if that many requests were not served."""
+    if approved is None or expected is None:
+        return None
     missing = {label: each[0] - approved.get(label, (0, 0))[0] for label, each in expected.items()}
     short = {label: expected[label] for label, count in missing.items() if count > 0}
     return approved | short if sum(missing[label] for label in short) <= unserved else approved
 
 
-def _check_totals(approved: Totals, expected: Totals) -> Iterator[Check]:
+def _check_totals(approved: Totals, expected: Totals) -> Iterator[MeasuredCheck]:
     """Yield checks that the approved counts and amounts match the replayed traffic file."""
     for label in expected | approved:
         got, wanted = approved.get(label, (0, 0)), expected.get(label, (0, 0))
-        yield Check(
-            Ruling.PASS if got == wanted else Ruling.FAIL,
-            f"replayed {label}: {got[0]:,} of {wanted[0]:,} approved, "
-            f"amount {got[1]:,} of {wanted[1]:,}",
-        )
+        detail = f"{got[0]:,} of {wanted[0]:,} approved, amount {got[1]:,} of {wanted[1]:,}"
+        difference = abs(got[0] - wanted[0]) + abs(got[1] - wanted[1])
+        yield compare(Metric.REPLAY_DIFFERENCE, difference, 0, label, detail)

@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from loadtest.checkers import Finding, Verdict, run_checkers
+from loadtest.checkers import Finding, run_checkers
 from loadtest.client import history_file
-from loadtest.evidence import bundle, events, format2
+from loadtest.evidence import bundle, events
 from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import Stopped
-from loadtest.evidence.metrics import Figures, NothingMeasured, measure
-from loadtest.evidence.ruling import Ruling, worst
-from loadtest.evidence.usage import REMEDIES, Limit, Usage, summarise_usage
-from loadtest.gate import ramp
+from loadtest.evidence.metrics import Figures, NothingMeasured
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import Limit, Usage, summarise_usage
+from loadtest.gate import delays, old_formats, ramp
 from loadtest.gate.baseline import Workload
-from loadtest.gate.criteria import LIMIT_CHECK, check_traffic
 from loadtest.gate.criteria import Criteria as Criteria
+from loadtest.gate.criteria import measure_traffic
+from loadtest.gate.sampling_error import Ranges
 from loadtest.load.replay.compiler import Totals
 from loadtest.load.replay.row_index import name_rows
-from loadtest.load.verdict import (
-    RATE_CHECK,
-    Check,
-    error_percent,
-)
+from loadtest.load.verdict import Check, display, error_percent
 from loadtest.runs.seal import (
     EVENTS,
     VERDICT,
@@ -37,14 +34,14 @@ from loadtest.runs.seal import (
     differing,
     write_json,
 )
+from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, check_finding, without_result
+from loadtest.verdicts.decide import rule
+from loadtest.verdicts.formats import Rules, rules_of
+from loadtest.verdicts.text import describe_check, describe_source
+from loadtest.verdicts.verify import Shown, list_facts
 
 CRITERIA: Final = "load-test.json"
 HISTORY: Final = "history-load.ndjson"
-_RULINGS: Final = {
-    Verdict.PASS: Ruling.PASS,
-    Verdict.FAIL: Ruling.FAIL,
-    Verdict.UNKNOWN: Ruling.INCONCLUSIVE,
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +49,7 @@ class LoadResult:
     """The content of `verdict.json`. `totals` are those that a replay had approved.
 
     `reason` says why the test is inconclusive. `limited_by` is what limited it instead of the
-    cluster; a ramp's `sustained_rate` is then a lower bound.
+    cluster; a ramp's `sustained_rate` is then a lower bound. `checks` displays `measured_checks`.
     """
 
     ruling: Ruling
@@ -71,6 +68,8 @@ class LoadResult:
     reason: str = ""
     limited_by: Limit | None = None
     usage: Usage | None = None
+    measured_checks: tuple[MeasuredCheck, ...] = ()
+    latency_ranges: Ranges = field(default_factory=dict)
 
 
 def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
@@ -79,67 +78,77 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
     Applies the rules of `evidence_format`.
     Raises `EvidenceError` if the directory has no measurable history.
     """
+    rules = rules_of(evidence_format)
     verify = criteria.verify and not criteria.interrupted
-    findings, ledger_checks = _check_ledgers(folder, evidence_format) if verify else ((), [])
+    findings, ledger_checks = _check_ledgers(folder, rules) if verify else ((), [])
     try:
         history = history_file.read(sorted(folder.glob("history-*.ndjson")))
-        figures = format2.measure(history) if evidence_format == 2 else measure(history)
+        figures = rules.measure(history)
     except (NothingMeasured, history_file.HistoryError, OSError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
     acquirers = bundle.list_acquirers(folder)
-    checked = check_traffic(history, figures, criteria, acquirers, evidence_format)
-    checks = list(checked.checks)
+    usage = summarise_usage(history, figures.began_ms, figures.stopped_ms)
+    measured = measure_traffic(history, figures, criteria, rules)
+    if rules.is_unified:
+        checks, limit = delays.decide_checks(history, measured, criteria, usage, rules)
+    else:
+        checks, limit = old_formats.decide_checks(history, measured, criteria, acquirers, rules)
     checks += ledger_checks
     if verify and figures.unknown_at_end:
-        text = f"ledger check: {figures.unknown_at_end:,} outcomes are still unknown"
-        checks.append(Check(Ruling.INCONCLUSIVE, text))
-    ruling = Ruling.INCONCLUSIVE if criteria.interrupted else worst(c.ruling for c in checks)
+        detail = f"{figures.unknown_at_end:,} outcomes are still unknown"
+        checks.append(without_result(Metric.LEDGER_CHECK, detail))
+    if criteria.interrupted:
+        checks = []
+    steps = measured.steps
+    if rules.names_limits:
+        steps = ramp.without_sliver(steps, figures, criteria.profile)
+    ruling = rule(checks)
     is_inconclusive = ruling is Ruling.INCONCLUSIVE
     return LoadResult(
         ruling=ruling,
-        checks=() if criteria.interrupted else tuple(checks),
+        checks=tuple(map(display, checks)),
         requests=figures.slots,
         outcomes=figures.outcomes,
         error_percent=error_percent(figures),
         figures=figures,
         workload=criteria.workload,
         findings=findings,
-        steps=checked.steps,
-        sustained_rate=checked.sustained_rate,
-        totals=checked.totals,
+        steps=steps,
+        sustained_rate=measured.sustained_rate,
+        totals=measured.totals,
         interrupted=criteria.interrupted,
         latency_breakdown=name_rows(break_down(history, figures.began_ms, None, acquirers), folder),
-        reason=_explain(checks, checked.limited_by, criteria) if is_inconclusive else "",
-        limited_by=checked.limited_by,
-        usage=summarise_usage(history, figures.began_ms, figures.stopped_ms),
+        reason=_explain(checks, limit, usage) if is_inconclusive else "",
+        limited_by=limit,
+        usage=usage,
+        measured_checks=tuple(checks),
+        latency_ranges=measured.ranges or {},
     )
 
 
-def _explain(checks: Sequence[Check], limit: Limit | None, criteria: Criteria) -> str:
+def _explain(checks: Sequence[MeasuredCheck], limit: Limit | None, usage: Usage | None) -> str:
     """Say in one sentence why a load test is inconclusive, with the remedy if there is one."""
-    if criteria.interrupted:
-        return "the test was interrupted"
-    doubts = {each.name: each.text for each in checks if each.ruling is Ruling.INCONCLUSIVE}
-    remedy = REMEDIES[limit][0] if limit else ""
-    if LIMIT_CHECK in doubts:
-        return f"the cluster may not be to blame for what was missed, because {remedy}"
-    if RATE_CHECK in doubts:
-        option = "--speed" if criteria.profile.name in ("replay", "table") else "--rate"
-        return f"{doubts[RATE_CHECK]}; the cluster did not keep up, so lower {option}"
-    text = doubts.get(ramp.SUSTAINED_RATE) or "; ".join(doubts.values())
-    return f"{text}; {remedy}" if remedy not in text else text
+    reasons = [
+        describe_check(each)
+        for each in checks
+        if each.status is Status.UNKNOWN and each.metric is not Metric.OUTSIDE_LIMIT
+    ]
+    if limit and any(each.status is Status.DELAYED for each in checks):
+        reasons.append(f"measured delay explains what was missed: {describe_source(limit, usage)}")
+    return "; ".join(reasons) or "the test was interrupted"
 
 
-def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, ...], list[Check]]:
-    """Run the ledger consistency checkers; return their findings and a pass/fail check for each."""
+def _check_ledgers(folder: Path, rules: Rules) -> tuple[tuple[Finding, ...], list[MeasuredCheck]]:
+    """Run the ledger consistency checkers; return their findings and a check for each."""
     gaps = [each.why for each in _read_events(folder) if isinstance(each, Stopped)]
     try:
-        findings = run_checkers(replace(bundle.read(folder), before_format_3=evidence_format < 3))
+        evidence = replace(bundle.read(folder), before_format_3=rules.has_early_checkers)
+        findings = run_checkers(evidence)
     except EvidenceError as problem:
         findings, gaps = (), gaps or [str(problem)]
-    checks = [Check(_RULINGS[each.verdict], _describe(each)) for each in findings]
+    checks = list(map(check_finding, findings))
     if gaps:
-        checks.append(Check(Ruling.INCONCLUSIVE, f"evidence: {'; '.join(gaps)}"))
+        checks.append(without_result(Metric.EVIDENCE, "; ".join(gaps)))
     return findings, checks
 
 
@@ -149,12 +158,6 @@ def _read_events(folder: Path) -> tuple[events.AnyEvent, ...]:
         return events.read(folder / EVENTS)
     except (OSError, msgspec.MsgspecError) as problem:
         raise EvidenceError(f"{folder / EVENTS}: {problem}") from problem
-
-
-def _describe(finding: Finding) -> str:
-    """Summarise a checker's finding on one line."""
-    counts = f"{finding.checker}: {finding.affected:,} found, {finding.looked_at:,} compared"
-    return "; ".join((counts, *finding.problems[:1], *finding.notes))
 
 
 def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifest) -> None:
@@ -172,10 +175,12 @@ def is_load_test(folder: Path) -> bool:
 def recheck(folder: Path) -> VerificationResult:
     """Check a load test's evidence hashes and recompute its result. Raises `EvidenceError`."""
     found = check_seal(folder)
+    evidence_format = bundle.read_manifest(folder).format
+    rules = rules_of(evidence_format)
     try:
         sealed = bundle.read_json(folder / VERDICT, LoadResult)
         criteria = bundle.read_json(folder / CRITERIA, Criteria)
-        again = evaluate(folder, criteria, bundle.read_manifest(folder).format)
+        again = evaluate(folder, criteria, evidence_format)
     except EvidenceError as problem:
         if not found.altered:
             raise
@@ -186,14 +191,17 @@ def recheck(folder: Path) -> VerificationResult:
         sealed=sealed.ruling,
         now=again.ruling,
         findings=again.findings,
-        differences=tuple(differing(_flatten_result(sealed), _flatten_result(again))),
+        differences=tuple(differing(_list_facts(sealed, rules), _list_facts(again, rules))),
     )
 
 
-def _flatten_result(result: LoadResult) -> dict[str, object]:
+def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     """Flatten a load test's result into named values, to compare it with the stored result."""
     # The breakdown and the reason decide nothing, and may improve between releases.
-    values = asdict(replace(result, checks=(), findings=(), latency_breakdown=None, reason=""))
-    figures = values.pop("figures") | {"undecided": 0}  # earlier evidence has none
-    checks = {f"check {n}": f"{c.ruling}, {c.text}" for n, c in enumerate(result.checks, 1)}
-    return {**values, **figures, **checks, **{each.checker: each for each in result.findings}}
+    values = asdict(replace(result, latency_breakdown=None, reason=""))
+    for name in ("figures", "findings", "checks", "measured_checks"):
+        del values[name]
+    for number, each in enumerate(result.checks, 1):
+        shown = Shown.of(each.ruling, each.text.removeprefix(each.name))
+        values[f"check {number}"] = replace(shown, text=f"{each.ruling}, {each.text}")
+    return values | list_facts(result.figures, result.findings, result.measured_checks, rules)

@@ -14,7 +14,7 @@ from deploy.clusters.interface import Cluster
 from loadtest.client.request import JST
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import EventLog
-from loadtest.gate.ramp import RAMP, SaturationDetector
+from loadtest.gate.ramp import SaturationDetector
 from loadtest.gate.result import Criteria, LoadResult, evaluate, seal
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
@@ -46,6 +46,8 @@ def run_load_test(
             log = EventLog(folder / EVENTS, reporter.log)
             log.note("exporting and auditing the ledgers")
             collect.gather(folder, open_cluster(), log, plan.seed, start_index)
+        elif criteria.is_ramp:  # saturation leaves outcomes open, which a living cluster can tell
+            collect.resolve(folder, open_cluster().topology, plan.seed)
     except KeyboardInterrupt:
         criteria = replace(criteria, interrupted=True)
     try:
@@ -72,7 +74,7 @@ def _generate(
     def on_progress(second: Progress) -> None:
         """Report a second of load, and stop a ramp once it is saturated."""
         reporter.progress(second)
-        if criteria.profile.name == RAMP.name and detector.is_saturated(second):
+        if criteria.is_ramp and detector.is_saturated(second):
             generator.stop()
 
     folder = Path(plan.history).parent

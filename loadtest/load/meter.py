@@ -12,6 +12,7 @@ from loadtest.client.request import Request, Type
 from loadtest.evidence.attribution import split_response_time
 from loadtest.evidence.interference import BEHIND_MS
 from loadtest.evidence.metrics import quantile
+from loadtest.evidence.outcomes import is_served, is_undecided
 from loadtest.load.plan import Progress
 from node.loop_lag import LoopLag
 
@@ -34,7 +35,7 @@ class Meter:
     def _reset(self) -> None:
         """Begin a new interval of statistics."""
         self._latencies_ms: list[float] = []
-        self._served = self._refused = 0
+        self._served = self._refused = self._undecided = 0
         self._own_ms = self._total_ms = 0.0
 
     def start(self) -> None:
@@ -55,12 +56,12 @@ class Meter:
 
     def count(self, request: Request, last: ResultRecord, ready_ms: float) -> None:
         """Count a response or timeout. Its terminal could have sent the request from `ready_ms`."""
-        is_answered = last.result is not Result.UNKNOWN
-        self._responses += is_answered
+        self._responses += last.result is not Result.UNKNOWN
         if last.result is Result.REFUSED:
             self._refused += 1
         elif request.type != Type.REVERSAL:
-            self._served += is_answered
+            self._served += is_served(last)
+            self._undecided += is_undecided(last)
             self._latencies_ms.append(last.heard_ms - last.intended_ms)
             late_ms = max(0.0, last.sent_ms - ready_ms)
             self._own_ms += late_ms + split_response_time(last).generator_ms
@@ -84,6 +85,7 @@ class Meter:
             waiting=waiting,
             refused=self._refused,
             generator_share=round(self._own_ms / self._total_ms, 3) if is_behind else 0.0,
+            undecided=self._undecided,
         )
         self._taken_ms, self._cpu_s = now_ms, cpu_s
         self._reset()

@@ -1,29 +1,43 @@
-"""The verdict of `kessai load`: thresholds, and whether the requested rate was reached."""
+"""Turns the thresholds and the requested rate of `kessai load` into checks."""
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from kessai_client.call import describe_resolution
-from loadtest.client.history import SETTLED, History, Result, ResultRecord
-from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS, Figures
+from loadtest.client.history import History, Result
+from loadtest.evidence.metrics import SLOW_MS, Figures
+from loadtest.evidence.outcomes import is_answered, is_served
+from loadtest.evidence.outcomes import is_undecided as is_undecided
 from loadtest.evidence.ruling import Ruling
-from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_least, is_at_most
+from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_most
 from loadtest.load.schedule import Profile
+from loadtest.verdicts.capacity import MIN_RATE_SHARE as MIN_RATE_SHARE
+from loadtest.verdicts.checks import (
+    MeasuredCheck,
+    Metric,
+    Status,
+    compare,
+    compare_limited,
+    limit_or_default,
+)
+from loadtest.verdicts.formats import CURRENT_RULES, Rules, rules_of
+from loadtest.verdicts.text import LABELS, describe_check, describe_comparison
 
-MIN_RATE_SHARE: Final = 0.9
-RATE_CHECK: Final = "requested rate"
-_UNDECIDED_CODES: Final = ("68", "91")
+RATE_CHECK: Final = LABELS[Metric.SERVED_SHARE]
 _PEAK_SPANS_MS: Final = (5_000, 60_000, math.inf)
 
 
 @dataclass(frozen=True, slots=True)
 class LoadThresholds:
-    """The inclusive thresholds that the user gave; None selects the default."""
+    """The inclusive thresholds that the user gave; None selects the default.
+
+    `strict`: a miss fails even if measured delay explains it.
+    """
 
     max_p99_ms: float | None = None
     max_wait_ms: float | None = None
@@ -38,11 +52,12 @@ class LoadThresholds:
     max_regression_percent: float | None = None
     min_rate: float | None = None
     max_declined_percent: float | None = None
+    strict: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One threshold check in a load test's verdict."""
+    """A check as a load test displays it."""
 
     ruling: Ruling
     text: str
@@ -69,32 +84,15 @@ def declined_percent(figures: Figures) -> float:
     return 100.0 * (figures.payments - figures.payments_approved) / max(1, figures.payments)
 
 
-def is_undecided(last: ResultRecord) -> bool:
-    """Whether a request was declined only because its acquirer was down, full or silent."""
-    code = last.reply.response_code if last.reply else ""
-    return last.result is Result.DECLINED and code in _UNDECIDED_CODES
-
-
-def check_undecided(history: History, figures: Figures, limits: LoadThresholds) -> Iterator[Check]:
-    """Yield a check of the requests that no acquirer decided, if there are any.
-
-    They are errors, although the ledger stores them as declines.
-    """
-    undecided = sum(map(is_undecided, history.final().values()))
-    if undecided and limits.max_declined_percent is None:
-        limit = (
-            MAX_REFUSED_PERCENT if limits.max_error_percent is None else limits.max_error_percent
-        )
-        percent = 100.0 * undecided / max(1, figures.slots)
-        yield at_most("declined without an acquirer's decision", percent, limit, "%")
-
-
-def served_share(history: History, figures: Figures, profile: Profile) -> float:
-    """Return the fraction of the busiest period's requests that were answered without backlog.
+def served_share(
+    history: History, figures: Figures, profile: Profile, rules: Rules = CURRENT_RULES
+) -> float:
+    """Return the fraction of the busiest period's requests that were served without backlog.
 
     A backlog that is worked off after the peak, or after the run, does not count. A file has no
     single peak, so its share is the lowest of several periods.
     """
+    counts = is_served if rules.is_unified else is_answered
     final = history.final()
     intents = sorted(history.customers(), key=lambda each: each.intended_ms)
     due_ms = [each.intended_ms for each in intents]
@@ -106,7 +104,7 @@ def served_share(history: History, figures: Figures, profile: Profile) -> float:
     for from_ms, to_ms in periods:
         due = intents[bisect_left(due_ms, from_ms) : bisect_right(due_ms, to_ms)]
         served = sum(
-            last.result in (*SETTLED, Result.READ) and last.heard_ms <= to_ms + SLOW_MS
+            counts(last) and last.heard_ms <= to_ms + SLOW_MS
             for each in due
             if (last := final.get(each.ask))
         )
@@ -124,23 +122,97 @@ def _busiest(times_ms: Sequence[float], span_ms: float) -> tuple[float, float]:
     return times_ms[last] - span_ms, times_ms[last]
 
 
-def check(figures: Figures, limits: LoadThresholds, served: float | None = None) -> list[Check]:
+def list_checks(
+    figures: Figures, limits: LoadThresholds, served: float | None, rules: Rules
+) -> list[MeasuredCheck]:
     """Check a load test's approvals, thresholds and achieved rate.
 
     `served` is the `served_share`, if the user asked for a specific rate.
     """
     approved = figures.payments_approved
-    rate_missed = served is not None and not is_at_least(served, MIN_RATE_SHARE)
-    # Without an outage, a backlog only shows that the rate is too high for generator or cluster.
-    saturated = rate_missed and figures.longest_gap_ms <= SLOW_MS and not figures.downtime_ongoing
-    checks = [
-        Check(Ruling.PASS if approved else Ruling.FAIL, f"payments approved: {approved:,}"),
-        *check_thresholds(figures, limits, Ruling.INCONCLUSIVE if saturated else Ruling.FAIL),
-    ]
-    if served is not None:
-        text = f"{RATE_CHECK}: {served:.1%} served, minimum {MIN_RATE_SHARE:.0%}"
-        checks.append(Check(Ruling.INCONCLUSIVE if rate_missed else Ruling.PASS, text))
-    return checks
+    minimum = limit_or_default(Metric.APPROVED)
+    checks = [compare(Metric.APPROVED, approved, minimum, detail=f"{approved:,}")]
+    if served is None:
+        return [*checks, *list_threshold_checks(figures, limits)]
+    detail = f"{served:.1%} served, minimum {MIN_RATE_SHARE:.0%}"
+    rate = compare(Metric.SERVED_SHARE, served, MIN_RATE_SHARE, detail=detail)
+    on_backlog = Status.MISSED
+    if rate.status is Status.MISSED and not rules.is_unified:
+        rate = replace(rate, status=Status.UNKNOWN)
+        if is_at_most(bounded_downtime_ms(figures), SLOW_MS):
+            on_backlog = Status.UNKNOWN
+    return [*checks, *list_threshold_checks(figures, limits, on_backlog), rate]
+
+
+def list_threshold_checks(
+    figures: Figures,
+    limits: LoadThresholds,
+    on_backlog: Status = Status.MISSED,
+    *,
+    defaults: bool = True,
+) -> Iterator[MeasuredCheck]:
+    """Yield a check for each threshold that is set. One for the error rate replaces `defaults`."""
+    for metric, value, limit in (
+        (Metric.P50, figures.p50_ms, limits.max_p50_ms),
+        (Metric.P95, figures.p95_ms, limits.max_p95_ms),
+        (Metric.P99, figures.p99_ms, limits.max_p99_ms),
+        (Metric.MAX_LATENCY, figures.longest_wait_ms, limits.max_wait_ms),
+    ):
+        yield from compare_limited((metric, value if figures.payments else None, limit))
+    if limits.max_gap_ms is not None:
+        yield check_downtime(figures, limits.max_gap_ms)
+    defaults = defaults and limits.max_error_percent is None
+    max_refused_percent = limits.max_refused_percent
+    if defaults and limits.max_refused is None:
+        max_refused_percent = limit_or_default(Metric.REFUSED_PERCENT, max_refused_percent)
+    yield from compare_limited(
+        (Metric.DECLINED_PERCENT, declined_percent(figures), limits.max_declined_percent),
+        (Metric.ERROR_PERCENT, error_percent(figures), limits.max_error_percent),
+        (Metric.REFUSED, figures.refused, limits.max_refused),
+        (Metric.REFUSED_PERCENT, figures.refused_percent, max_refused_percent),
+    )
+    for metric, value, limit in (
+        (Metric.UNKNOWN, figures.unknown_at_end, limits.max_unknown),
+        (Metric.UNSENT, figures.unsent, limits.max_unsent),
+    ):
+        if limit is not None:
+            yield compare(metric, value, limit)
+        elif defaults:
+            checked = compare(metric, value, limit_or_default(metric))
+            yield checked if checked.status is Status.MET else replace(checked, status=on_backlog)
+
+
+def check_downtime(figures: Figures, limit_ms: float, subject: str = "") -> MeasuredCheck:
+    """Check the longest downtime. An outage that never ended misses every limit."""
+    if not figures.payments:
+        return compare(Metric.DOWNTIME, None, limit_ms, subject)
+    unbounded = f"at least {figures.longest_gap_ms:,.0f} ms; payments did not resume"
+    detail = unbounded if figures.downtime_ongoing else ""
+    return compare(Metric.DOWNTIME, bounded_downtime_ms(figures), limit_ms, subject, detail)
+
+
+def list_undecided_checks(figures: Figures, limits: LoadThresholds) -> Iterator[MeasuredCheck]:
+    """Yield a check of the requests that no acquirer decided, if there are any.
+
+    They are errors, although the ledger stores them as declines.
+    """
+    if figures.undecided and limits.max_declined_percent is None:
+        limit = limit_or_default(Metric.UNDECIDED_PERCENT, limits.max_error_percent)
+        percent = 100.0 * figures.undecided / max(1, figures.slots)
+        yield compare(Metric.UNDECIDED_PERCENT, percent, limit)
+
+
+def display(measured: MeasuredCheck) -> Check:
+    """Return a check as a load test displays it."""
+    return Check(measured.status.ruling, describe_check(measured))
+
+
+# The released functions, which return displayed checks.
+
+
+def check(figures: Figures, limits: LoadThresholds, served: float | None = None) -> list[Check]:
+    """Display `list_checks`. A missed rate is inconclusive, as figures do not show its cause."""
+    return list(map(display, list_checks(figures, limits, served, rules_of(5))))
 
 
 def check_thresholds(
@@ -150,50 +222,20 @@ def check_thresholds(
     *,
     defaults: bool = True,
 ) -> Iterator[Check]:
-    """Yield a check of a load test's metrics for each threshold that is set.
+    """Display `list_threshold_checks`."""
+    status = next(each for each in Status if each.ruling == on_backlog)
+    return map(display, list_threshold_checks(figures, limits, status, defaults=defaults))
 
-    An error-rate threshold replaces the `defaults`.
-    """
-    for name, value, limit in (
-        ("p50", figures.p50_ms, limits.max_p50_ms),
-        ("p95", figures.p95_ms, limits.max_p95_ms),
-        ("p99 from the intended start", figures.p99_ms, limits.max_p99_ms),
-        ("max latency", figures.longest_wait_ms, limits.max_wait_ms),
-        ("downtime", figures.longest_gap_ms, limits.max_gap_ms),
-    ):
-        if limit is None:
-            continue
-        if not figures.payments:
-            yield Check(Ruling.FAIL, f"{name}: no payment completed")
-        elif name == "downtime" and bounded_downtime_ms(figures) is None:
-            yield Check(Ruling.FAIL, f"{name}: at least {value:,.0f} ms; payments did not resume")
-        else:
-            yield at_most(name, value, limit, " ms")
-    if limits.max_declined_percent is not None:
-        yield at_most("declined", declined_percent(figures), limits.max_declined_percent, "%")
-    defaults = defaults and limits.max_error_percent is None
-    if limits.max_error_percent is not None:
-        yield at_most("error rate", error_percent(figures), limits.max_error_percent, "%")
-    percent = limits.max_refused_percent
-    if limits.max_refused is not None:
-        yield at_most("refused", figures.refused, limits.max_refused)
-    elif percent is None and defaults:
-        percent = MAX_REFUSED_PERCENT
-    if percent is not None:
-        yield at_most("refused", figures.refused_percent, percent, "%")
-    for name, value, limit in (
-        ("results unknown at the end", figures.unknown_at_end, limits.max_unknown),
-        ("requests never sent", figures.unserved - figures.unknown_at_end, limits.max_unsent),
-    ):
-        if limit is not None:
-            yield at_most(name, value, limit)
-        elif defaults:
-            yield at_most(name, value, 0, missed=on_backlog)
+
+def check_undecided(history: History, figures: Figures, limits: LoadThresholds) -> Iterator[Check]:
+    """Display `list_undecided_checks` for the requests of a history."""
+    undecided = sum(map(is_undecided, history.final().values()))
+    return map(display, list_undecided_checks(replace(figures, undecided=undecided), limits))
 
 
 def at_most(
     name: str, value: float, limit: float, unit: str = "", missed: Ruling = Ruling.FAIL
 ) -> Check:
     """Return a check that passes if `value` is at most `limit`."""
-    text = f"{name}: {round(value, 2):,.10g}{unit}, limit {limit:,.10g}{unit}"
+    text = f"{name}: {describe_comparison(value, limit, unit)}"
     return Check(Ruling.PASS if is_at_most(value, limit) else missed, text)

@@ -12,7 +12,6 @@ import msgspec
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.drills.etcd_leader import ETCD_LEADER_NOTE
-from loadtest.drills.load_control import TOO_BUSY
 from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import summarise_events
 from loadtest.evidence.downtime import (
@@ -32,16 +31,12 @@ from loadtest.evidence.events import (
     Steady,
 )
 from loadtest.evidence.latency import FaultLatency, Latency, around_faults, latency_between
-from loadtest.evidence.metrics import (
-    longest_wait,
-    measure,
-    payments_of,
-)
+from loadtest.evidence.metrics import longest_wait, measure, payments_of
 from loadtest.evidence.payments import Payment
-from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
 from loadtest.review.scenarios import CAPACITY, STEADY, STEADY_STATE_S, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
+from loadtest.verdicts.checks import Metric, Status
 
 _FORCED: Final = "--allow-data-loss"
 _ORDINARY_MS: Final = 2_000.0
@@ -157,7 +152,7 @@ class Run(msgspec.Struct, frozen=True):
     def is_starved(self) -> bool:
         """Whether this run is incomplete, and the machine was too busy or slow for it."""
         is_short_of_cpu = self.was_busy or self.limited_by in (Limit.GENERATOR, Limit.MACHINE)
-        return bool(self.problem) and (is_short_of_cpu or TOO_BUSY in self.problem)
+        return bool(self.problem) and is_short_of_cpu
 
 
 def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Observation]:
@@ -212,9 +207,9 @@ def failed_checks(evidence: DrillEvidence) -> str:
 
 
 def _are_checks_excused(evidence: DrillEvidence) -> bool:
-    """Whether the generator or other programs can explain every step that failed in a drill."""
-    verdict = evidence.verdict
-    return verdict.ruling is Ruling.INCONCLUSIVE and verdict.limited_by is not None
+    """Whether measured delay explains every step that failed in a drill."""
+    checks = evidence.verdict.measured_checks
+    return any(e.metric is Metric.FAILED_STEPS and e.status is Status.DELAYED for e in checks)
 
 
 def _ledgers_checked(evidence: DrillEvidence) -> bool:

@@ -6,7 +6,7 @@ import importlib.metadata
 import math
 import platform
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -78,23 +78,20 @@ def versions() -> dict[str, str]:
     }
 
 
-def describe_value(value: object) -> str:
+def _describe(value: object) -> str:
     """Format a stored or recomputed result value for the evidence verification report."""
-    if isinstance(value, Finding):
-        return "; ".join((f"{value.verdict}, {value.looked_at:,} compared", *value.problems[:1]))
     return "missing" if value is None else str(value)
 
 
 def differing(
     sealed: Mapping[str, object],
     recomputed: Mapping[str, object],
-    describe: Callable[[object], str] = describe_value,
 ) -> Iterator[Difference]:
     """Yield a `Difference` for each stored result value that differs from the recomputed one."""
     for name in {**sealed, **recomputed}:
         was, now = sealed.get(name), recomputed.get(name)
         if not _is_close(was, now):
-            yield Difference(name, describe(was), describe(now))
+            yield Difference(name, _describe(was), _describe(now))
 
 
 def _is_close(one: object, other: object) -> bool:

@@ -21,12 +21,16 @@ class DrillFailed(RuntimeError):
     """The drill could not run as written; the message gives the step and the reason."""
 
 
+class MachineTooSlow(DrillFailed):
+    """The drill could not sustain its minimum rate."""
+
+
 class StepCheckFailed(DrillFailed):
     """The cluster failed a step's check, which fails the drill."""
 
 
 class StepCheckTimedOut(StepCheckFailed):
-    """The cluster did not meet a step's check in time, which a busy machine may explain."""
+    """The cluster did not meet a step's check in time, which measured delay may explain."""
 
 
 class WaitTimeout(DrillFailed):

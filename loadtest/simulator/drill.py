@@ -12,7 +12,7 @@ from deploy.clusters import ClusterError
 from deploy.topology import find
 from loadtest.client.history import Mark, Result, ResultRecord
 from loadtest.drills.drill import Drill
-from loadtest.drills.halts import judge_halts
+from loadtest.drills.halts import find_halts
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import ScriptedOperator
@@ -58,13 +58,14 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
         offered = [len(each.offered) for each in log.events if isinstance(each, ServicesProbed)]
         summary = replace(summary, services=min(offered, default=None))
         evidence = final_checks.collect_evidence(cluster.world)
-        verdict = evaluate_evidence(scale_thresholds(drill, topology).thresholds, summary, evidence)
+        thresholds = scale_thresholds(drill, topology).thresholds
         node_logs = [
             msgspec.structs.replace(entry, at_ms=entry.at_ms - UNIX_AT_ZERO_MS)
             for name in cluster.world.nodes
             for entry in parse_process_log(cluster.read_log(name))
         ]
-        return judge_halts(verdict, log.events, node_logs), log
+        halts = find_halts(log.events, node_logs)
+        return evaluate_evidence(thresholds, summary, evidence, logged=log.events, halts=halts), log
 
 
 class SimLoadGenerator:

@@ -7,17 +7,17 @@ import pytest
 from msgspec.structs import replace
 
 from kessai_client.records import Reply
-from loadtest.client.history import Header, History, Intent, Mark, Result, ResultRecord
+from loadtest.client.history import Header, History, Intent, Mark, Result, ResultRecord, Stall
 from loadtest.client.request import Request
 from loadtest.drills.acquirer_metrics import measure_acquirers
-from loadtest.drills.acquirer_rows import acquirer_rows
 from loadtest.drills.drill import Thresholds
 from loadtest.drills.record import evaluate_evidence
-from loadtest.drills.verdict import RunSummary
+from loadtest.drills.verdict import RunSummary, compute_verdict
 from loadtest.evidence.books import AcquirerBooks, BookEntry
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.ledger import Evidence
 from node.ledger.commands import Service, Type
+from tests.loadtest.drills.test_verdict import PASSED, figures
 from tests.loadtest.sample_acquirers import generate_acquired_sample
 
 CARDS = AcquirerBooks("cards", ("CREDIT",), entries=())
@@ -45,7 +45,9 @@ def evidence_of(*payments, acquirers=(CARDS, DEBIT)):
 
 def missed(evidence, events, **thresholds):
     """Return the names of the rows that miss their threshold."""
-    rows = acquirer_rows(Thresholds(**thresholds), measure_acquirers(evidence, events, 0.0))
+    metrics = measure_acquirers(evidence, events, 0.0)
+    limits = Thresholds(**thresholds)
+    rows = compute_verdict(limits, figures(), RunSummary(), PASSED, acquirers=metrics).rows
     return [each.what for each in rows if each.good is False]
 
 
@@ -108,6 +110,7 @@ def test_acquirers_p99_is_not_missed_for_a_pause_of_the_generator(lag_ms, good):
         evidence.history,
         heard=tuple(replace(each, lag_ms=lag_ms) for each in evidence.history.heard),
         marks=(Mark("load began", 0), Mark("arrivals stopped", 3_000)),
+        stalls=(Stall(1_100, lag_ms),),
     )
     evidence = dataclasses.replace(evidence, history=history)
     summary = RunSummary(broken="another check failed")

@@ -1,4 +1,4 @@
-"""A drill on a crowded machine is inconclusive if it is only slow, and fails if it is wrong."""
+"""What excuses a drill: measured delay, and in evidence format 5 a crowded machine."""
 
 import dataclasses
 
@@ -21,7 +21,15 @@ from tests.loadtest.sample_drill import (
     seal,
     write_unsealed,
 )
-from tests.loadtest.timed_history import FULL_OF_OTHERS, QUIET, SLOW_LINK
+from tests.loadtest.timed_history import (
+    BUSY,
+    CONTENDED,
+    FULL_OF_OTHERS,
+    QUIET,
+    SLOW_LINK,
+    STARVED,
+    sample_at,
+)
 
 STRICT = replace(DRILL.thresholds, longest_gap_ms=100.0)
 LATE = CheckFailed("throughput did not reach 300 requests/s", timed_out=True, at_ms=15_000.0)
@@ -48,10 +56,62 @@ def judge(tmp_path):
         with Recorder(folder / "history-machine.ndjson") as history:
             for second in range(22):
                 sample = machine if second <= until_s else QUIET
-                history.write(replace(sample, at_ms=1000.0 * second))
+                history.write(sample_at(sample, 1000.0 * second))
         return record.evaluate_folder(folder, thresholds, evidence_format)
 
     return judge
+
+
+@pytest.mark.parametrize(
+    ("events", "limits"),
+    [
+        ((), {"longest_gap_ms": 300.0}),
+        ((), {"longest_wait_ms": 300.0}),
+        ((LATE,), {}),
+        (
+            (Overloaded(dataclasses.replace(COPED, recovery_s=3), at_ms=15_000),),
+            {"recovery_ms": 1000},
+        ),
+    ],
+)
+@pytest.mark.parametrize(
+    ("machine", "strict", "ruling"),
+    [
+        (BUSY, False, Ruling.FAIL),
+        (CONTENDED, False, Ruling.FAIL),
+        (STARVED, False, Ruling.INCONCLUSIVE),
+        (STARVED, True, Ruling.FAIL),
+    ],
+)
+def test_miss_is_excused_only_by_enough_measured_delay(
+    judge, events, limits, machine, strict, ruling
+):
+    thresholds = replace(DRILL.thresholds, strict=strict, **limits)
+    assert judge(machine, *events, thresholds=thresholds, evidence_format=6).ruling is ruling
+
+
+def test_delay_before_an_outage_does_not_excuse_it(judge):
+    assert judge(STARVED, thresholds=STRICT, evidence_format=6, until_s=7).ruling is Ruling.FAIL
+
+
+def test_delay_does_not_excuse_a_step_that_found_something_wrong(judge):
+    wrong = replace(LATE, timed_out=False)
+    assert judge(STARVED, LATE, wrong, evidence_format=6).ruling is Ruling.FAIL
+
+
+@pytest.mark.parametrize("has_ledgers", [True, False])
+@pytest.mark.parametrize(
+    ("limits", "ruling"),
+    [({"longest_gap_ms": 100.0}, Ruling.FAIL), ({"new_leader": False}, Ruling.INCONCLUSIVE)],
+)
+def test_unfinished_drill_fails_for_an_outage_but_not_for_what_it_left_out(
+    tmp_path, has_ledgers, limits, ruling
+):
+    folder = write_unsealed(tmp_path / "drill")
+    add_events(folder, Stopped("no leader", at_ms=15_000.0))
+    if not has_ledgers:
+        (folder / "replicas.json").unlink()
+    assert record.evaluate_folder(folder, replace(DRILL.thresholds, **limits)).ruling is ruling
 
 
 def test_missed_downtime_fails_on_a_quiet_machine(judge):
@@ -86,7 +146,7 @@ def test_crowding_excuses_a_failover_with_a_slow_commit_only_if_it_met_it(judge,
 
 
 def test_report_of_an_excused_drill_has_the_reason(judge, tmp_path):
-    verdict = judge(FULL_OF_OTHERS, thresholds=STRICT)
+    verdict = judge(STARVED, thresholds=STRICT, evidence_format=6)
     seal(tmp_path / "drill", replace(DRILL, thresholds=STRICT))
     assert build(record.read(tmp_path / "drill")).reason == verdict.reason
 

@@ -18,7 +18,7 @@ from loadtest.load.plan import Progress
 from loadtest.runs.watch import DrillFailed
 from tests.loadtest.drills.test_verdict import PASSED, figures
 from tests.loadtest.fake_cluster import FakeCluster
-from tests.loadtest.timed_history import FULL_OF_OTHERS, QUIET
+from tests.loadtest.timed_history import BUSY, QUIET, STARVED
 
 TERMINALS = 100
 
@@ -85,7 +85,7 @@ def test_drill_fails_to_start_if_capacity_is_below_the_minimum_rate() -> None:
 
 def test_capacity_is_the_highest_rate_served_within_the_latency_limit() -> None:
     cluster = LimitedCluster(500)
-    assert cluster.control.measure_capacity() == pytest.approx(300 * 1.1**5)
+    assert cluster.control.measure_capacity() == pytest.approx(100 * (1.1**3 + 1.1**4 + 1.1**5))
     assert cluster.due[-1] == 300
     assert cluster.control.limited_by is None
 
@@ -175,7 +175,12 @@ def test_capacity_is_a_lower_bound_if_the_ramp_runs_out_of_terminals(terminals, 
 
 @pytest.mark.parametrize(
     ("generator_share", "machine", "limit"),
-    [(0.1, QUIET, None), (0.6, QUIET, Limit.GENERATOR), (0.6, FULL_OF_OTHERS, Limit.MACHINE)],
+    [
+        (0.1, QUIET, None),
+        (0.6, QUIET, Limit.GENERATOR),
+        (0.1, BUSY, None),
+        (0.6, STARVED, Limit.MACHINE),
+    ],
 )
 def test_capacity_is_the_clusters_only_if_nothing_else_held_the_load_back(
     generator_share, machine, limit
@@ -183,12 +188,12 @@ def test_capacity_is_the_clusters_only_if_nothing_else_held_the_load_back(
     cluster = LimitedCluster(500, fitted=True)
     cluster.generator_share = generator_share
     cluster.control.record_machine(machine)
-    assert 450 < cluster.control.measure_capacity() <= 500
+    assert 430 < cluster.control.measure_capacity() <= 500
     assert cluster.control.limited_by is limit
 
 
 def test_ramp_that_ends_in_refusals_measures_the_cluster_on_a_crowded_machine_too():
     cluster = LimitedCluster(500, refusing=0.5, fitted=True)
-    cluster.control.record_machine(FULL_OF_OTHERS)
+    cluster.control.record_machine(STARVED)
     assert cluster.control.measure_capacity() == 0
     assert cluster.control.limited_by is None

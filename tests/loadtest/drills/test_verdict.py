@@ -326,9 +326,6 @@ def test_a_sale_that_was_refused_but_charged_is_a_duplicate_charge(tmp_path):
     assert (verdict.ruling, bad_rows(verdict)) == (Ruling.FAIL, ["double effects"])
 
 
-@pytest.mark.parametrize(
-    ("evidence_format", "words"),
-    [(4, "1 end-of-day mismatches, 1 inquiries,"), (5, "1 end-of-day mismatch, 1 inquiry,")],
-)
-def test_single_response_is_singular_except_in_earlier_evidence(evidence_format, words):
-    assert words in describe_responses(replace(figures(), mismatched=1, read=1), evidence_format)
+def test_single_response_is_singular():
+    counts = replace(figures(), mismatched=1, read=1)
+    assert "1 end-of-day mismatch, 1 inquiry," in describe_responses(counts)

@@ -18,11 +18,11 @@ from loadtest.evidence.events import EventLog, Stopped
 from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate import ramp
-from loadtest.gate.baseline import Workload, compare, read_baseline
+from loadtest.gate.baseline import Workload, check_regressions, read_baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import LoadThresholds
+from loadtest.load.verdict import LoadThresholds, display
 from tests.loadtest.load.test_load_results import queued
 from tests.loadtest.load.test_traffic_files import EXAMPLES
 
@@ -147,7 +147,12 @@ def test_baseline_error_suggests_the_speed_option_if_replay_durations_differ(run
 
 def test_load_test_fails_if_it_has_more_declines_than_the_baseline_run(run, tmp_path):
     declining = replace(run().figures, payments_approved=1)
-    checks = compare(read_baseline(tmp_path, WORKLOAD), declining, None, None)
+    checks = map(
+        display,
+        check_regressions(
+            read_baseline(tmp_path, WORKLOAD), declining, None, LoadThresholds(), None
+        ),
+    )
     assert [c.name for c in checks if c.ruling is Ruling.FAIL] == ["declined against the baseline"]
 
 

@@ -1,4 +1,4 @@
-"""A load test fails the cluster only for what the generator and other programs cannot explain."""
+"""A load test fails the cluster only for what measured delay cannot explain."""
 
 from dataclasses import replace
 
@@ -7,7 +7,15 @@ from msgspec.structs import replace as changed
 
 from deploy.inputs.values import InputError
 from loadtest.cli.output import load_verdict_lines
-from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, Unsent
+from loadtest.client.history import (
+    GeneratorSample,
+    Header,
+    Intent,
+    Mark,
+    Result,
+    ResultRecord,
+    Unsent,
+)
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.evidence.ruling import Ruling
@@ -15,11 +23,12 @@ from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.gate.baseline import Baseline, read_baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.verdict import LoadThresholds
+from loadtest.verdicts.text import describe_source
 from tests.loadtest.gate.test_gate import MANIFEST, RAMP, STEADY, WORKLOAD
-from tests.loadtest.timed_history import FULL_OF_OTHERS, HEALTHY, QUIET
+from tests.loadtest.timed_history import BUSY, CONTENDED, HEALTHY, IDLE, STARVED, sample_at
 
-SLOW_NODE = {"queue_ms": 900}
-LATE_GENERATOR = {"late_ms": 900}
+SLOW_NODE = {"queue_ms": 1100}
+LATE_GENERATOR = {"late_ms": 1100}
 UNANSWERED = {"queue_ms": 10_000, "result": Result.UNKNOWN}
 CUT_OFF = {"late_ms": 12_000, "result": Result.UNKNOWN}
 
@@ -30,10 +39,11 @@ def write_run(folder, profile, trouble, machine, unsent):
     with Recorder(folder / HISTORY) as history:
         for line in Header("run", 1, 0), Mark("load began", 0), Mark("arrivals stopped", 9000):
             history.write(line)
-        for second in range(1, 11):
-            history.write(changed(machine, at_ms=1000 * second))
+        for second in range(1, 23):
+            history.write(sample_at(machine, 1000 * second))
+            history.write(GeneratorSample(1000 * second, 0, 0.1, 1))
         if unsent:
-            history.write(Unsent("T", unsent))
+            history.write(Unsent("T8000", unsent))
         for start_s, end_s, share in profile.intervals:
             rate = round(profile.rate * share)
             for due in (
@@ -45,9 +55,11 @@ def write_run(folder, profile, trouble, machine, unsent):
                 sent = due + delays.get("late_ms", 0)
                 heard = sent + stages.queue_ms + 4
                 result = delays.get("result", Result.OK)
-                history.write(Intent(sale.key, sale.key, due, sent, sale))
+                history.write(Intent(f"T{due:.0f}/0", sale.key, due, sent, sale))
                 history.write(
-                    ResultRecord(sale.key, sale.key, result, due, sent, heard, 1, "", stages=stages)
+                    ResultRecord(
+                        f"T{due:.0f}/0", sale.key, result, due, sent, heard, 1, "", stages=stages
+                    )
                 )
 
 
@@ -55,18 +67,17 @@ def assert_printed_once(result):
     """The output has each check once, and ends with the verdict and an inconclusive one's limit."""
     *rows, last = load_verdict_lines(result)
     assert last.partition(":")[0] == result.ruling.name
-    remedy = REMEDIES[result.limited_by][0] if result.limited_by else ""
+    remedy = describe_source(result.limited_by, result.usage) if result.limited_by else ""
     for check in result.checks:
         text = remedy if check.name == "limit of the run" else check.text
         assert sum(text in line for line in (*rows, last)) == 1
     if result.ruling is Ruling.INCONCLUSIVE:
         assert remedy in last
-        assert len(rows) == len(result.checks) - 1
 
 
 @pytest.fixture
 def run(tmp_path):
-    def run(trouble, machine=QUIET, profile=STEADY, unsent=0, criteria=None, **limits):
+    def run(trouble, machine=IDLE, profile=STEADY, unsent=0, criteria=None, **limits):
         write_run(tmp_path, profile, trouble, machine, unsent)
         wanted = Criteria(WORKLOAD, profile, LoadThresholds(**limits), **criteria or {})
         result = evaluate(tmp_path, wanted)
@@ -82,15 +93,21 @@ def run(tmp_path):
 @pytest.mark.parametrize(
     ("delay", "machine", "ruling", "limit"),
     [
-        (SLOW_NODE, QUIET, Ruling.FAIL, None),
-        (LATE_GENERATOR, QUIET, Ruling.INCONCLUSIVE, Limit.GENERATOR),
-        (SLOW_NODE, FULL_OF_OTHERS, Ruling.INCONCLUSIVE, Limit.MACHINE),
+        (SLOW_NODE, IDLE, Ruling.FAIL, None),
+        (SLOW_NODE, BUSY, Ruling.FAIL, None),
+        (LATE_GENERATOR, IDLE, Ruling.INCONCLUSIVE, Limit.GENERATOR),
+        (SLOW_NODE, STARVED, Ruling.INCONCLUSIVE, Limit.MACHINE),
     ],
 )
 class TestOnlyTheClustersOwnDelayFails:
     def test_latency_threshold(self, run, delay, machine, ruling, limit):
         result = run(lambda at: delay, machine, max_p99_ms=100)
         assert (result.ruling, result.limited_by) == (ruling, limit)
+
+    @pytest.mark.parametrize("profile", [STEADY, RAMP])
+    def test_strict_run_fails_whatever_the_cause(self, run, profile, delay, machine, ruling, limit):
+        result = run(lambda at: delay, machine, profile, max_p99_ms=100, strict=True)
+        assert result.ruling is Ruling.FAIL
 
     def test_requests_that_were_never_sent(self, run, delay, machine, ruling, limit):
         result = run(lambda at: delay, machine, unsent=50)
@@ -127,7 +144,7 @@ def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
     result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, max_wait_ms=100)
     *rows, last = load_verdict_lines(result)
     assert rows[0].startswith("ok  highest sustained rate")
-    assert last.startswith("INCONCLUSIVE: max latency")
+    assert rows[2].startswith("??  max latency")
     assert last.endswith(REMEDIES[Limit.GENERATOR][0])
 
 
@@ -135,9 +152,9 @@ def test_generator_that_adds_little_does_not_excuse_a_slow_node(run):
     assert run(lambda at: SLOW_NODE | {"late_ms": 100}, max_p99_ms=100).ruling is Ruling.FAIL
 
 
-def test_run_that_the_generator_held_back_cannot_fail_on_latency(run):
+def test_late_generator_excuses_no_more_than_its_own_delay(run):
     result = run(lambda at: LATE_GENERATOR | {"queue_ms": 30}, max_p50_ms=15)
-    assert (result.ruling, result.limited_by) == (Ruling.INCONCLUSIVE, Limit.GENERATOR)
+    assert (result.ruling, result.limited_by) == (Ruling.FAIL, None)
 
 
 def test_ramp_that_reaches_its_minimum_passes_as_a_lower_bound(run):
@@ -147,17 +164,15 @@ def test_ramp_that_reaches_its_minimum_passes_as_a_lower_bound(run):
 
 @pytest.mark.parametrize("profile", [STEADY, RAMP])
 @pytest.mark.parametrize("result", [Result.REFUSED, Result.UNKNOWN])
-def test_crowded_machine_does_not_excuse_a_run_with_only_errors(run, profile, result):
-    failed = run(lambda at: LATE_GENERATOR | {"result": result}, FULL_OF_OTHERS, profile)
+def test_starved_machine_does_not_excuse_a_run_with_only_errors(run, profile, result):
+    failed = run(lambda at: LATE_GENERATOR | {"result": result}, STARVED, profile)
     assert failed.ruling is Ruling.FAIL
 
 
-def test_crowded_machine_does_not_excuse_refusals_or_wrong_totals(run):
-    refusing = run(
-        lambda at: {"result": Result.REFUSED} if at > 8000 else SLOW_NODE, FULL_OF_OTHERS
-    )
+def test_starved_machine_does_not_excuse_refusals_or_wrong_totals(run):
+    refusing = run(lambda at: {"result": Result.REFUSED} if at > 8000 else SLOW_NODE, STARVED)
     totals = {"totals": {"CREDIT SALE": (270, 1)}}
-    wrong = run(lambda at: SLOW_NODE, FULL_OF_OTHERS, criteria=totals)
+    wrong = run(lambda at: SLOW_NODE, STARVED, criteria=totals)
     assert refusing.ruling is wrong.ruling is Ruling.FAIL
 
 
@@ -166,15 +181,15 @@ def test_crowded_machine_does_not_excuse_refusals_or_wrong_totals(run):
     ("ending", "ruling"), [(UNANSWERED, Ruling.FAIL), (CUT_OFF, Ruling.INCONCLUSIVE)]
 )
 def test_held_back_run_fails_if_the_cluster_stops_answering(run, limits, ending, ruling):
-    result = run(lambda at: ending if at > 8700 else SLOW_NODE, FULL_OF_OTHERS, **limits)
+    result = run(lambda at: ending if at > 8700 else SLOW_NODE, CONTENDED, **limits)
     assert result.ruling is ruling
 
 
 def test_held_back_run_fails_for_timeouts_although_they_were_resolved(tmp_path):
-    write_run(tmp_path, STEADY, lambda at: UNANSWERED if at == 0 else SLOW_NODE, FULL_OF_OTHERS, 0)
+    write_run(tmp_path, STEADY, lambda at: UNANSWERED if at == 0 else LATE_GENERATOR, BUSY, 0)
     key = Request("M", "T", 1, 0, type=Type.SALE).key
     with Recorder(tmp_path / HISTORY) as history:
-        history.write(ResultRecord(key, key, Result.OK, 0, 0, 10_500, 9, ""))
+        history.write(ResultRecord("T0/0", key, Result.OK, 0, 0, 10_500, 9, ""))
     result = evaluate(tmp_path, Criteria(WORKLOAD, STEADY, LoadThresholds(max_error_percent=0)))
     assert (result.figures.unknown_at_end, result.ruling) == (0, Ruling.FAIL)
 
@@ -184,7 +199,7 @@ def test_downtime_from_refusals_at_the_end_is_not_excused(run):
         return {"result": Result.REFUSED} if at > 6000 else SLOW_NODE
 
     limits = {"max_refused_percent": 100, "max_gap_ms": 2000}
-    assert run(trouble, FULL_OF_OTHERS, **limits).ruling is Ruling.FAIL
+    assert run(trouble, CONTENDED, **limits).ruling is Ruling.FAIL
 
 
 def test_met_threshold_does_not_excuse_another_of_the_same_name(run):
@@ -203,28 +218,88 @@ def test_unsent_requests_excuse_only_as_much_of_a_replay_as_they_account_for(run
 
 def test_ramp_that_ends_in_refusals_has_reached_the_clusters_limit_on_any_machine(run):
     refusing = {"result": Result.REFUSED}
-    result = run(lambda at: at >= 6000 and refusing, FULL_OF_OTHERS, RAMP, min_rate=25)
+    result = run(lambda at: at >= 6000 and refusing, STARVED, RAMP, min_rate=25)
     assert (result.ruling, result.limited_by) == (Ruling.FAIL, None)
 
 
-def test_ramp_is_a_baseline_only_if_it_found_the_clusters_limit(run, tmp_path):
-    run(lambda at: at >= 6000 and SLOW_NODE, profile=RAMP)
-    assert read_baseline(tmp_path, WORKLOAD).sustained_rate == 20
-    run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP)
-    with pytest.raises(InputError, match="lower bound"):
+@pytest.mark.parametrize(("slow_from", "ruling"), [(6000, Ruling.PASS), (3000, Ruling.FAIL)])
+def test_ramp_is_compared_with_a_baseline_that_is_a_lower_bound(run, tmp_path, slow_from, ruling):
+    run(lambda at: at >= 6000 and {"late_ms": 900}, profile=RAMP)
+    baseline = {"baseline": read_baseline(tmp_path, WORKLOAD)}
+    result = run(lambda at: at >= slow_from and {"queue_ms": 900}, profile=RAMP, criteria=baseline)
+    assert result.ruling is ruling
+    assert any("lower bound" in each.text for each in result.checks)
+
+
+def frozen(from_ms, to_ms):
+    return lambda at: from_ms <= at < to_ms and {"queue_ms": to_ms - at}
+
+
+@pytest.mark.parametrize("machine", [IDLE, BUSY, CONTENDED])
+@pytest.mark.parametrize("limit", ["max_gap_ms", "max_wait_ms", "max_p99_ms"])
+def test_outage_fails_although_all_other_latency_is_measured_delay(run, machine, limit):
+    result = run(frozen(3000, 6000), machine, **{limit: 1000})
+    assert (result.ruling, result.limited_by) == (Ruling.FAIL, None)
+    assert result.latency_breakdown.cause != "machine"
+
+
+def test_quota_is_named_if_it_throttled_the_run(run):
+    throttled = changed(STARVED, quota_cores=0.5, throttled_share=0.6)
+    assert "quota of 0.5 cores" in run(lambda at: SLOW_NODE, throttled, max_p99_ms=100).reason
+
+
+@pytest.mark.parametrize("machine", [IDLE, STARVED])
+@pytest.mark.parametrize("limits", [{}, {"max_error_percent": 1}, {"max_unknown": 999}])
+@pytest.mark.parametrize("ending", [UNANSWERED, {"result": Result.REFUSED}])
+def test_ramp_fails_without_a_capacity_if_the_cluster_dies(run, machine, limits, ending):
+    result = run(lambda at: at >= 6000 and ending, machine, RAMP, min_rate=10, **limits)
+    assert (result.ruling, result.sustained_rate) == (Ruling.FAIL, 0)
+
+
+@pytest.mark.parametrize(("delay", "ruling"), [(UNANSWERED, Ruling.FAIL), (SLOW_NODE, Ruling.PASS)])
+def test_saturated_ramp_passes_only_if_every_outcome_is_known(run, delay, ruling):
+    assert run(lambda at: 7000 <= at < 8000 and delay, profile=RAMP, min_rate=20).ruling is ruling
+
+
+@pytest.mark.parametrize(
+    ("trouble", "ruling", "is_too_short"),
+    [
+        (lambda at: None, Ruling.PASS, False),
+        (frozen(3000, 3120), Ruling.PASS, True),
+        (frozen(3000, 3280), Ruling.INCONCLUSIVE, True),
+        (lambda at: {"queue_ms": 10}, Ruling.FAIL, False),
+        (lambda at: at % 200 == 0 and {"queue_ms": 30}, Ruling.FAIL, False),
+    ],
+)
+def test_baseline_tells_a_regression_from_one_hiccup(run, tmp_path, trouble, ruling, is_too_short):
+    profile = replace(STEADY, rate=50)
+    run(lambda at: None, profile=profile)
+    result = run(trouble, profile=profile, criteria={"baseline": read_baseline(tmp_path, WORKLOAD)})
+    assert result.ruling is ruling
+    assert any("too short" in each.text for each in result.checks) is is_too_short
+
+
+@pytest.mark.parametrize("profile", [STEADY, RAMP])
+def test_outage_fails_against_a_baseline_and_cannot_be_one(run, tmp_path, profile):
+    run(lambda at: None, profile=profile)
+    baseline = {"baseline": read_baseline(tmp_path, WORKLOAD)}
+    assert run(frozen(1000, 4000), profile=profile, criteria=baseline).ruling is Ruling.FAIL
+    assert run(frozen(1000, 4000), profile=profile).ruling is Ruling.PASS
+    with pytest.raises(InputError, match="outage"):
         read_baseline(tmp_path, WORKLOAD)
 
 
 def test_earlier_evidence_keeps_the_rules_of_its_format(tmp_path):
-    write_run(tmp_path, STEADY, lambda at: LATE_GENERATOR, QUIET, 0)
+    write_run(tmp_path, STEADY, lambda at: LATE_GENERATOR, IDLE, 0)
     criteria = Criteria(WORKLOAD, STEADY, LoadThresholds(max_p99_ms=100))
     assert evaluate(tmp_path, criteria, 4).ruling is Ruling.FAIL
     assert evaluate(tmp_path, replace(criteria, interrupted=True)).reason
 
 
-@pytest.mark.parametrize(("name", "option"), [("steady", "--rate"), ("replay", "--speed")])
-def test_rate_that_the_cluster_does_not_reach_names_the_option_to_lower(run, name, option):
+@pytest.mark.parametrize("name", ["steady", "replay"])
+@pytest.mark.parametrize(
+    ("where", "ruling"), [("queue_ms", Ruling.FAIL), ("late_ms", Ruling.INCONCLUSIVE)]
+)
+def test_missed_rate_fails_unless_the_generator_was_late(run, name, where, ruling):
     profile, exact = replace(STEADY, name=name), {"exact_rate": True}
-    result = run(lambda at: {"queue_ms": at}, profile=profile, criteria=exact)
-    assert (result.ruling, result.limited_by) == (Ruling.INCONCLUSIVE, None)
-    assert result.reason.endswith(f"lower {option}")
+    assert run(lambda at: {where: at}, profile=profile, criteria=exact).ruling is ruling

@@ -292,7 +292,7 @@ def test_live_page_does_not_show_a_threshold_without_a_verdict_as_missed(tmp_pat
     folder = write_sample_drill(tmp_path / "20261123-200000-leader-crash")
     (folder / "history-0.ndjson").rename(folder / "history-load.ndjson")
     add_events(folder, Stopped("no such node", at_ms=15_000.0))
-    seal(folder, msgspec.structs.replace(DRILL, thresholds=Thresholds(longest_gap_ms=100.0)))
+    seal(folder, msgspec.structs.replace(DRILL, thresholds=Thresholds(new_leader=False)))
     told = live.page(live.RecordingFinder(tmp_path).look())["d"]
     assert {tone for _, limit, ((tone, _),) in told["rows"] if limit} == {"good", "quiet"}
 

@@ -14,7 +14,6 @@ from loadtest.checkers import Verdict
 from loadtest.client.history import Result
 from loadtest.drills import record
 from loadtest.drills.etcd_leader import ETCD_LEADER_NOTE
-from loadtest.drills.load_control import TOO_BUSY
 from loadtest.evidence.events import (
     LAG_MAX,
     Admitted,
@@ -37,6 +36,7 @@ from loadtest.review.scenarios import LEADER, SITE, STEADY
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Outcome, summarise
 from loadtest.review.words import describe, problems, warnings
+from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 from tests.loadtest.review.results import FORCED, IMPACT, completed, plan_of, stored
 from tests.loadtest.sample_drill import KILLED_MS, write_sample_drill
 
@@ -193,6 +193,7 @@ def test_review_fails_without_a_retry_if_the_cluster_never_recovers(evidence, tm
 def test_timeout_that_a_busy_machine_explains_is_no_result(evidence, tmp_path):
     dead = never_recovered(evidence)
     excuse = {"ruling": Ruling.INCONCLUSIVE, "limited_by": Limit.MACHINE, "reason": "crowded"}
+    excuse["measured_checks"] = (MeasuredCheck(Metric.FAILED_STEPS, Status.DELAYED),)
     excused = replace(dead, verdict=replace(dead.verdict, **excuse))
     plan = plan_of("renewed-3node", attribution=False, chosen_scenarios=("leader",), repeat=3)
     store = stored(tmp_path, plan, [])
@@ -300,8 +301,9 @@ def crash(_):
 
 
 def too_slow(evidence):
-    course = replace(evidence.verdict.course, unplayed=f"{TOO_BUSY} (3 served)")
-    return replace(evidence, verdict=replace(evidence.verdict, course=course))
+    course = replace(evidence.verdict.course, unplayed="3 served")
+    verdict = replace(evidence.verdict, course=course, limited_by=Limit.MACHINE)
+    return replace(evidence, verdict=verdict)
 
 
 @pytest.mark.parametrize(

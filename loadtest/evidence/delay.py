@@ -1,0 +1,126 @@
+"""The delay that the machine and the load generator were measured to add to a run.
+
+While payments complete, a request passes through several threads and queues behind others that do,
+so their waits for a core add up. In a *silence*, when none completes, nothing is passed on. Only
+the server thread that waited longest, or one pause of the generator, can then have prolonged it.
+That is why a frozen or dead cluster gains nothing from a busy machine.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from loadtest.client.history import SETTLED, History, MachineSample, ResultRecord
+from loadtest.evidence.usage import Limit
+
+LOOP_TURNS: Final = 6
+"""The turns of an event loop that a request needs. Each can delay it by the loop's lag."""
+
+_SILENCE_MS: Final = 250.0
+
+
+class Delay(NamedTuple):
+    """The parts of a time that are due to waits for a core, and to the generator's event loop."""
+
+    machine_ms: float
+    generator_ms: float
+
+
+class _Timeline:
+    """Sums waits, each of which is known only to have ended in one sampling interval."""
+
+    def __init__(self, waits: Iterable[tuple[float, float, float]]) -> None:
+        """Take the start, end and wait of each interval, in order."""
+        self._starts_ms = array("d")
+        self._ends_ms = array("d")
+        self._sums_ms = array("d", [0.0])
+        for start_ms, end_ms, wait_ms in waits:
+            self._starts_ms.append(start_ms)
+            self._ends_ms.append(end_ms)
+            self._sums_ms.append(self._sums_ms[-1] + wait_ms)
+
+    def between(self, from_ms: float, to_ms: float) -> float:
+        """Return the most that the waits can have taken of a period."""
+        first = bisect_right(self._ends_ms, from_ms)
+        last = bisect_left(self._starts_ms, to_ms) - 1
+        if first > last or to_ms <= from_ms:
+            return 0.0
+        total_ms = self._sums_ms[last + 1] - self._sums_ms[first]
+        for edge in {first, last}:
+            overlap_ms = min(to_ms, self._ends_ms[edge]) - max(from_ms, self._starts_ms[edge])
+            total_ms -= max(0.0, self._sums_ms[edge + 1] - self._sums_ms[edge] - overlap_ms)
+        return min(total_ms, to_ms - from_ms)
+
+
+class MeasuredDelay:
+    """Says how much of any period of a run was measured delay."""
+
+    def __init__(self, history: History) -> None:
+        waits = [wait for sample in history.machine for wait in sample.waits or ()]
+        self._total = _Timeline((e.at_ms - e.span_ms, e.at_ms, e.total_ms) for e in waits)
+        self._longest = _Timeline((e.at_ms - e.span_ms, e.at_ms, e.longest_ms) for e in waits)
+        self._pauses = sorted((each.at_ms, each.at_ms + each.for_ms) for each in history.stalls)
+        self._longest_pause_ms = max((each.for_ms for each in history.stalls), default=0.0)
+        self._silences = [
+            (start_ms, end_ms)
+            for start_ms, end_ms in pairwise(_list_completions_ms(history))
+            if end_ms - start_ms >= _SILENCE_MS
+        ]
+
+    def of_wait(self, from_ms: float, to_ms: float) -> Delay:
+        """Return the delay in a wait for the cluster to do something, such as elect a leader."""
+        first = bisect_left(self._pauses, (from_ms - self._longest_pause_ms,))
+        pauses = self._pauses[first : bisect_left(self._pauses, (to_ms,))]
+        pause_ms = max((min(to_ms, end) - max(from_ms, start) for start, end in pauses), default=0)
+        machine_ms = self._longest.between(from_ms, to_ms)
+        return Delay(machine_ms, max(0.0, pause_ms - machine_ms))
+
+    def of_period(self, from_ms: float, to_ms: float, lag_ms: float = 0.0) -> Delay:
+        """Return the delay in a period in which a request was waiting.
+
+        `lag_ms` is what the generator's event loop can have added outside silences.
+        """
+        machine_ms = paused_ms = unexplained_ms = 0.0
+        for start_ms, end_ms in (*self._list_silences(from_ms, to_ms), (to_ms, to_ms)):
+            waited_ms = self._total.between(from_ms, start_ms)
+            machine_ms += waited_ms
+            unexplained_ms += start_ms - from_ms - waited_ms
+            if end_ms > start_ms:
+                silent = self.of_wait(start_ms, end_ms)
+                machine_ms += silent.machine_ms
+                paused_ms += silent.generator_ms
+            from_ms = end_ms
+        return Delay(machine_ms, paused_ms + max(0.0, min(lag_ms, unexplained_ms)))
+
+    def of_response(self, record: ResultRecord) -> Delay:
+        """Return the delay between a request's first attempt and this result."""
+        node = record.stages
+        in_node_ms = node.queue_ms + node.commit_ms + node.apply_ms if node else 0.0
+        lag_ms = min(LOOP_TURNS * record.lag_ms, record.heard_ms - record.sent_ms - in_node_ms)
+        return self.of_period(record.sent_ms, record.heard_ms, lag_ms)
+
+    def _list_silences(self, from_ms: float, to_ms: float) -> Iterator[tuple[float, float]]:
+        """Yield the parts of a period in which nothing completed for `_SILENCE_MS` or more."""
+        first = max(0, bisect_left(self._silences, (from_ms,)) - 1)
+        for start_ms, end_ms in self._silences[first : bisect_left(self._silences, (to_ms,))]:
+            if min(to_ms, end_ms) - max(from_ms, start_ms) >= _SILENCE_MS:
+                yield max(from_ms, start_ms), min(to_ms, end_ms)
+
+
+def _list_completions_ms(history: History) -> Iterator[float]:
+    """Yield the times at which transactions completed, between the two infinities."""
+    yield float("-inf")
+    yield from (each.heard_ms for each in history.heard if each.result in SETTLED)
+    yield float("inf")
+
+
+def name_source(delay: Delay, samples: Sequence[MachineSample]) -> Limit:
+    """Name the main source of a delay. A generator that is short of cores is the machine's case."""
+    others_cores = sum((e.others_share + e.throttled_share) * e.cores for e in samples)
+    is_shared = others_cores > sum(each.generator_cores for each in samples)
+    is_machine = delay.machine_ms > (0.0 if is_shared else delay.generator_ms)
+    return Limit.MACHINE if is_machine else Limit.GENERATOR

@@ -1,0 +1,78 @@
+"""Decides a load test's checks, allowing for the delay that was measured."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from functools import cache
+
+from loadtest.client.history import History
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import Limit, Usage
+from loadtest.gate import ramp
+from loadtest.gate.criteria import (
+    Criteria,
+    Measurements,
+    check_traffic,
+    measure_traffic,
+    with_unserved,
+)
+from loadtest.verdicts.checks import ABOUT_RATE, ABOUT_TIME, MeasuredCheck, Metric, without_result
+from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
+from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.text import describe_source
+from loadtest.verdicts.undelayed import UndelayedRun
+
+
+def decide_checks(
+    history: History, measured: Measurements, criteria: Criteria, usage: Usage | None, rules: Rules
+) -> tuple[list[MeasuredCheck], Limit | None]:
+    """Return the decided checks, and what limited the run if that was not the cluster."""
+
+    @cache
+    def estimate(spare_terminals: bool) -> tuple[WithoutDelay, float]:
+        """Return the checks without the delay, and the rate that a ramp might have sustained."""
+        run = UndelayedRun(history, spare_terminals=spare_terminals)
+        best = _measure_undelayed(run, measured, criteria, rules)
+        metrics = ABOUT_RATE if spare_terminals else ABOUT_TIME
+        checks = check_traffic(best, criteria, rules)
+        return WithoutDelay(run.source, checks, metrics), best.sustained_rate or 0.0
+
+    checks = check_traffic(measured, criteria, rules)
+    limit = None
+    if (rate := measured.sustained_rate) is not None:
+        bound = ""
+        if measured.figures.downtime_ongoing:
+            bound = "the cluster stopped serving"
+        elif ramp.find_deciding_step(measured.steps) is not None:
+            higher = (each for each, best in map(estimate, (False, True)) if best > rate)
+            limit = next((each.source for each in higher), None)
+            bound = describe_source(limit, usage) if limit else ""
+        checks[0] = ramp.qualify_rate(checks[0], measured.steps, bound)
+    if criteria.thresholds.strict:
+        return checks, limit
+    checks, source = allow_for_delay(checks, (estimate(each)[0] for each in (False, True)))
+    if source and not limit and rule(checks) is not Ruling.FAIL:
+        limit = source
+        checks.append(without_result(Metric.OUTSIDE_LIMIT, describe_source(limit, usage)))
+    return checks, limit
+
+
+def _measure_undelayed(
+    run: UndelayedRun, measured: Measurements, criteria: Criteria, rules: Rules
+) -> Measurements:
+    """Measure a run again without its delay.
+
+    A ramp that delay stopped might have reached any rate, unless the cluster stalled by itself.
+    """
+    figures = run.measure(measured.figures, rules.measure)
+    only_sent = run.unsent > 0 and not run.history.unsent
+    best = measure_traffic(run.history, figures, criteria, rules, only_sent=only_sent)
+    best = replace(best, totals=with_unserved(best.totals, criteria.totals, run.unsent))
+    deciding = ramp.find_deciding_step(measured.steps)
+    if criteria.is_ramp and measured.figures.downtime_ongoing:
+        return replace(best, sustained_rate=0.0)
+    max_ms, _ = ramp.step_limits(criteria.thresholds)
+    if deciding is not None and best.steps[deciding].sustained and figures.longest_gap_ms <= max_ms:
+        return replace(best, sustained_rate=math.inf)
+    return best

@@ -1,0 +1,55 @@
+"""The rules that differ between evidence formats, so that old evidence keeps its verdict."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from loadtest.client.history import History
+from loadtest.evidence import format1, format2, metrics
+from loadtest.evidence.bundle import FORMAT
+from loadtest.evidence.metrics import Figures
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rules:
+    """How one evidence format is measured and judged."""
+
+    measure: Callable[..., Figures]
+    measure_resumption: Callable[[History, float | None], float | None]
+
+    needs_payments: bool
+    """Missing data, refusals and a run without approvals fail. Faults have latency figures."""
+
+    has_early_checkers: bool
+    """The checkers apply their rules from before format 3."""
+
+    checks_halts: bool
+    """A drill fails if a node halted without an injected cause."""
+
+    names_limits: bool
+    """A run says what limited it, and shows no miss that does not count."""
+
+    excuses_crowding: bool
+    """A miss on a full machine is inconclusive (`loadtest.evidence.interference`)."""
+
+    is_unified: bool
+    """Drills and load tests share defaults and precedence, and only measured delay excuses."""
+
+
+def rules_of(evidence_format: int) -> Rules:
+    """Return the rules with which evidence of a format was sealed."""
+    return Rules(
+        measure={1: format1.measure, 2: format2.measure}.get(evidence_format, metrics.measure),
+        measure_resumption=format1.resumed if evidence_format == 1 else metrics.resumed,
+        needs_payments=evidence_format >= 2,
+        has_early_checkers=evidence_format < 3,
+        checks_halts=evidence_format >= 5,
+        names_limits=evidence_format >= 5,
+        excuses_crowding=evidence_format == 5,
+        is_unified=evidence_format >= 6,
+    )
+
+
+CURRENT_RULES: Final = rules_of(FORMAT)

@@ -1,0 +1,79 @@
+"""The wording of checks that drills and load tests share. Nothing is decided from it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from loadtest.evidence.usage import REMEDIES, Limit, Usage
+from loadtest.verdicts.checks import MeasuredCheck, Metric
+
+BASELINE: Final = "baseline"
+"""The subject of a check whose limit comes from an earlier run."""
+
+LABELS: Final = {
+    Metric.APPROVED: "payments approved",
+    Metric.DOWNTIME: "downtime",
+    Metric.P50: "p50",
+    Metric.P95: "p95",
+    Metric.P99: "p99 from the intended start",
+    Metric.MAX_LATENCY: "max latency",
+    Metric.UNKNOWN: "results unknown at the end",
+    Metric.UNSENT: "requests never sent",
+    Metric.REFUSED: "refused",
+    Metric.REFUSED_PERCENT: "refused",
+    Metric.UNDECIDED_PERCENT: "declined without an acquirer's decision",
+    Metric.DECLINED_PERCENT: "declined",
+    Metric.ERROR_PERCENT: "error rate",
+    Metric.SERVED_SHARE: "requested rate",
+    Metric.THROUGHPUT: "throughput",
+    Metric.SUSTAINED_RATE: "highest sustained rate",
+    Metric.FINAL_OUTAGES: "serving after the load",
+    Metric.REPLAY_DIFFERENCE: "replayed {}",
+    Metric.VIOLATIONS: "{}",
+    Metric.COMPLETED: "load test",
+    Metric.EVIDENCE: "evidence",
+    Metric.LEDGER_CHECK: "ledger check",
+    Metric.OUTSIDE_LIMIT: "limit of the run",
+}
+"""The names of a load test's checks, which are also its JUnit test cases."""
+
+_SHORT_LABELS: Final = LABELS | {Metric.P99: "p99", Metric.SUSTAINED_RATE: "sustained rate"}
+_UNITS: Final = {"_ms": " ms", "_percent": "%", "_per_s": "/s", "_ratio": " x"}
+
+
+def unit_of(metric: Metric) -> str:
+    """Return what follows a metric's number, such as " ms"."""
+    return next((unit for ending, unit in _UNITS.items() if metric.endswith(ending)), "")
+
+
+def describe_comparison(value: float, limit: float, unit: str) -> str:
+    """Format a value and its upper limit."""
+    return f"{round(value, 2):,.10g}{unit}, limit {limit:,.10g}{unit}"
+
+
+def describe_check(check: MeasuredCheck) -> str:
+    """Format a load test's check as its label, a colon and its result."""
+    label = LABELS[check.metric].format(check.subject)
+    if check.subject == BASELINE:
+        label = f"{_SHORT_LABELS[check.metric]} against the baseline"
+    text = f"{label}: {_describe_result(check)}"
+    if check.without_delay is not None and (unit := unit_of(check.metric)):
+        text += f"; {check.without_delay:,.0f}{unit} without the measured delay"
+    return text
+
+
+def _describe_result(check: MeasuredCheck) -> str:
+    """Return a check's own wording, or else its value and limit."""
+    if check.detail or check.value is None or check.limit is None:
+        return check.detail or "no payment completed"
+    return describe_comparison(check.value, check.limit, unit_of(check.metric))
+
+
+def describe_source(source: Limit, usage: Usage | None) -> str:
+    """Say where a run's delay came from, and what to do about it."""
+    if source is Limit.MACHINE and usage and usage.quota_cores and usage.throttled_share:
+        return (
+            f"a CPU quota of {usage.quota_cores:g} cores throttled the run; "
+            "raise the quota, or lower the rate"
+        )
+    return REMEDIES[source][0]

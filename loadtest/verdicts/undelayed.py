@@ -1,0 +1,106 @@
+"""Works out the history that a run would have had without its measured delay."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+
+from loadtest.client.history import History, Result, ResultRecord
+from loadtest.evidence.delay import Delay, MeasuredDelay, name_source
+from loadtest.evidence.metrics import SLOW_MS, Figures
+from loadtest.evidence.usage import Limit
+
+_QUICK_MS: Final = 50.0
+"""A cluster that responds this quickly is not the reason why terminals have a backlog."""
+
+_LEAST_MS: Final = 0.01  # a latency of 0 would read as "no data"
+
+
+class UndelayedRun:
+    """A run in which each terminal sent on time, and each response came earlier by its delay.
+
+    A request still waits for its terminal's previous one, so the backlog of an outage remains. With
+    `spare_terminals`, it does not wait for one that the cluster answered quickly.
+
+    What timed out or was never sent has no response to move. It counts as served if the terminal
+    was more than `SLOW_MS` behind, and would not have been. `history` leaves out the `unsent`
+    requests for which that holds.
+    """
+
+    def __init__(self, recorded: History, *, spare_terminals: bool = False) -> None:
+        self._recorded = recorded
+        self.delay = MeasuredDelay(recorded)
+        self._spare_terminals = spare_terminals
+        self._machine_ms = self._generator_ms = 0.0
+        self._was_only_delayed: dict[str, bool] = {}  # by terminal, at its latest request
+        heard = sorted(self._move_results(recorded), key=lambda each: each.heard_ms)
+        unsent = tuple(e for e in recorded.unsent if not self._was_only_delayed.get(e.terminal))
+        self.history = replace(recorded, heard=tuple(heard), unsent=unsent)
+        self.unsent = sum(e.slots for e in recorded.unsent) - sum(e.slots for e in unsent)
+        source = name_source(Delay(self._machine_ms, self._generator_ms), recorded.machine)
+        self.source = Limit.TERMINALS if spare_terminals else source
+
+    def measure(self, recorded: Figures, measure: Callable[[History], Figures]) -> Figures:
+        """Return the figures without the delay, given those with it."""
+        figures = measure(self.history)
+        return replace(
+            figures,
+            longest_gap_ms=max(self._shorten_downtime_ms(recorded), figures.longest_gap_ms),
+            payments_per_s=figures.payments_per_s * recorded.slots / max(1, figures.slots),
+        )
+
+    def _shorten_downtime_ms(self, recorded: Figures) -> float:
+        """Return the longest downtime less its own delay, as moved responses may fall into it."""
+        from_ms = recorded.longest_gap_at_ms
+        to_ms = from_ms + recorded.longest_gap_ms
+        sent_ms = (each.sent_ms for each in self._recorded.heard if each.heard_ms > from_ms)
+        from_ms = min(to_ms, max(from_ms, min(sent_ms, default=from_ms)))
+        delay = self.delay.of_period(from_ms, to_ms, recorded.generator_stall_ms)
+        return to_ms - from_ms - sum(delay)
+
+    def _move_results(self, recorded: History) -> Iterator[ResultRecord]:
+        """Yield each result at the time at which it would have arrived."""
+        free_at_ms: dict[str, tuple[float, float]] = {}  # by terminal: as recorded, and as moved
+        gained_ms: dict[str, float] = {}  # by call that timed out, and still does
+        served: set[str] = set()  # the calls that timed out, and no longer do
+        for record in recorded.heard:
+            if record.ask in gained_ms:
+                heard_ms = record.heard_ms - gained_ms[record.ask]
+                yield msgspec.structs.replace(record, heard_ms=heard_ms)
+            elif record.ask.endswith("/reversal"):
+                yield record
+            elif record.ask in served:
+                if record.result is Result.REFUSED:
+                    yield record
+            else:
+                moved = self._move_first_result(record, free_at_ms)
+                if moved.result is Result.UNKNOWN:
+                    gained_ms[record.ask] = record.heard_ms - moved.heard_ms
+                elif record.result is Result.UNKNOWN:
+                    served.add(record.ask)
+                yield moved
+
+    def _move_first_result(
+        self, record: ResultRecord, free_at_ms: dict[str, tuple[float, float]]
+    ) -> ResultRecord:
+        """Move the result that frees a terminal for its next request."""
+        terminal = record.ask.partition("/")[0]
+        due_ms = record.intended_ms
+        was_free_ms, is_free_ms = free_at_ms.get(terminal, (-math.inf, -math.inf))
+        delay = self.delay.of_response(record)
+        self._machine_ms += delay.machine_ms
+        self._generator_ms += delay.generator_ms + max(0, record.sent_ms - max(due_ms, was_free_ms))
+        took_ms = record.heard_ms - record.sent_ms
+        sent_ms = min(record.sent_ms, max(due_ms, is_free_ms))
+        heard_ms = sent_ms + max(_LEAST_MS, took_ms - sum(delay))
+        is_spared = self._spare_terminals and took_ms < _QUICK_MS
+        free_at_ms[terminal] = record.heard_ms, sent_ms if is_spared else heard_ms
+        was_only_delayed = heard_ms <= due_ms + SLOW_MS < record.heard_ms
+        self._was_only_delayed[terminal] = was_only_delayed
+        is_served = was_only_delayed and record.result is Result.UNKNOWN
+        result = Result.OK if is_served else record.result
+        return msgspec.structs.replace(record, result=result, sent_ms=sent_ms, heard_ms=heard_ms)

@@ -1,0 +1,74 @@
+"""Evidence keeps the verdict with which it was sealed, whatever the rules and labels are today.
+
+The archives hold real runs. In `drill-halt`, the fault that explains the halt was renamed.
+"""
+
+import json
+import shutil
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from loadtest.drills.verify import verify
+from loadtest.evidence import bundle
+from loadtest.gate.result import is_load_test, recheck
+from loadtest.verdicts.text import LABELS
+
+RULINGS = {
+    "5/drill-pass": "pass",
+    "5/drill-acquirers": "pass",
+    "5/drill-explained-halt": "pass",
+    "5/drill-halt": "fail",
+    "5/drill-outage": "fail",
+    "5/drill-outage-crowded": "inconclusive",
+    "5/drill-timeout": "fail",
+    "5/drill-timeout-crowded": "inconclusive",
+    "5/load-baseline": "fail",
+    "5/load-crowded": "inconclusive",
+    "5/load-ramp": "pass",
+    "5/load-ramp-missed": "fail",
+    "5/load-replay": "pass",
+}
+
+
+@pytest.fixture(scope="module")
+def corpus(tmp_path_factory):
+    root = tmp_path_factory.mktemp("corpus")
+    for number in {name.partition("/")[0] for name in RULINGS}:
+        with tarfile.open(Path(__file__).with_name(f"evidence-{number}.tar.xz")) as archive:
+            for member in filter(tarfile.TarInfo.isfile, archive):
+                path = root / number / member.name
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(archive.extractfile(member).read())
+    return root
+
+
+def check(folder):
+    return recheck(folder) if is_load_test(folder) else verify(folder)
+
+
+@pytest.mark.parametrize(("name", "ruling"), RULINGS.items())
+def test_evidence_verifies_with_reworded_labels(corpus, monkeypatch, name, ruling):
+    for metric, label in LABELS.items():
+        monkeypatch.setitem(LABELS, metric, label.upper())
+    verified = check(corpus / name)
+    assert verified.differences == ()
+    assert (verified.holds, verified.now) == (True, ruling)
+
+
+@pytest.mark.parametrize(
+    ("name", "key", "field", "forged"),
+    [
+        ("5/drill-outage", "rows", "value", "5 ms"),
+        ("5/drill-outage", "rows", "good", True),
+        ("5/load-ramp", "checks", "text", "highest sustained rate: 900 requests/s, minimum 10"),
+    ],
+)
+def test_forged_result_is_found_after_resealing(corpus, tmp_path, name, key, field, forged):
+    folder = shutil.copytree(corpus / name, tmp_path / "forged")
+    stored = json.loads((folder / "verdict.json").read_text())
+    stored[key][0][field] = forged
+    (folder / "verdict.json").write_text(json.dumps(stored))
+    bundle.seal(folder, bundle.read_manifest(folder))
+    assert len(check(folder).differences) == 1
