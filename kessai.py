@@ -46,7 +46,10 @@ def _run_command() -> None:
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (home, os.getenv("PYTHONPATH"))))
     # The availability model's matrices are small, and idle OpenBLAS threads spin on a busy machine.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    import_module("loadtest.cli.main").main(prog_name="kessai")
+    try:
+        import_module("loadtest.cli.main").main(prog_name="kessai")
+    finally:
+        import_module("deploy.ownership").hand_back()
 
 
 if TYPE_CHECKING:

@@ -27,6 +27,7 @@ CHECKOUT_ONLY = re.compile(
 # The files that may have such a string, with a pattern that it must match.
 ALLOWED = {
     "coordinator/runtime/installation.py": "docs/",
+    "deploy/ownership.py": ".venv",  # not a message
     "deploy/state.py": ".kessai",
     "deploy/operations/alarm_types.py": "docs/operations/",  # a stable JSON value
     "loadtest/reports/page.py": "deploy/web/static",  # not a message

@@ -7,6 +7,7 @@ import shutil
 import sysconfig
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -30,12 +31,24 @@ from deploy.local import etcd
 from deploy.local.etcd_record import EtcdRecord
 from deploy.local.folder import Folder
 from deploy.local.line_record import LineRecordFile
-from deploy.local.tools.wheels import PYTHON_VERSIONS
+from deploy.local.tools.wheels import PYTHON_VERSIONS, check_python
 from deploy.operations.etcd_advisories import access_control_warning
 from deploy.topology import Topology
 from deploy.topology.acquirers import likely_mistakes
 
 _EXISTING_FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
+
+
+class PythonVersion(params.Choice):
+    """A tested Python version, or a later one with a warning."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Return the version, or fail with the list of the tested ones."""
+        try:
+            check_python(str(value), partial(click.echo, err=True))
+        except ClusterError:
+            return super().convert(value, param, ctx)
+        return str(value)
 
 
 @click.command()
@@ -50,7 +63,7 @@ _EXISTING_FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
 )
 @click.option(
     "--python",
-    type=params.Choice(PYTHON_VERSIONS),
+    type=PythonVersion(PYTHON_VERSIONS),
     default=OWN_PYTHON,
     help="The hosts' Python version. Default: the one that runs this command.",
 )

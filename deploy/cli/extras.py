@@ -7,6 +7,7 @@ from typing import Final
 
 from coordinator.runtime.installation import install_advice
 from deploy.cli.errors import CannotRunError
+from deploy.packages import add_extra
 
 MODULES: Final = {
     "backup": ("obstore", "pyrage"),
@@ -18,6 +19,7 @@ MODULES: Final = {
 
 
 def require(extra: str) -> None:
-    """Raises `CannotRunError` with the install command if an optional dependency is missing."""
+    """Add an extra if it is missing, or else raise `CannotRunError` with the install command."""
+    add_extra(extra)
     if missing := [name for name in MODULES[extra] if find_spec(name) is None]:
         raise CannotRunError(f"this command needs {' and '.join(missing)}: {install_advice(extra)}")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from collections import UserDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from importlib import import_module
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
@@ -12,6 +13,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from deploy.cli.language import language_option, tr
+from deploy.ownership import permission_advice
 
 _FIRST_TITLE: Final = ("Start here", "はじめに")
 _LISTS_ALL: Final = "kessai.lists_all"
@@ -83,7 +85,8 @@ class RootGroup(click.Group):
         # From the raw arguments, because the error may be that they cannot be parsed.
         as_json = "--json" in takewhile(lambda argument: argument != "--", ctx.args)
         try:
-            return super().invoke(ctx)
+            with _explaining_permissions():
+                return super().invoke(ctx)
         except click.ClickException as problem:
             if as_json:
                 _print_json_error(problem.format_message(), problem.exit_code)
@@ -92,6 +95,21 @@ class RootGroup(click.Group):
             if as_json:
                 _print_json_error("aborted", 1)
             raise
+
+
+@contextmanager
+def _explaining_permissions() -> Iterator[None]:
+    """Add the remedy to an error that root's files in the state directory have caused."""
+    try:
+        yield
+    except click.ClickException as problem:
+        if advice := permission_advice(problem):
+            problem.message += f"\n{advice}"  # type: ignore[misc]  # keeps its exit status
+        raise
+    except PermissionError as problem:
+        if advice := permission_advice(problem):
+            raise click.ClickException(f"{problem}\n{advice}") from problem
+        raise
 
 
 def _print_full_help(context: click.Context, _: click.Parameter, is_given: bool) -> None:

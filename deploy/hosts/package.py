@@ -22,6 +22,7 @@ from deploy.clusters import ClusterError
 from deploy.local import etcd
 from deploy.local.tools import wheels
 from deploy.local.tools.tool import TOOLS
+from deploy.packages import with_dependencies
 from deploy.state import PROJECT
 from node.ledger.commands import newest_format
 
@@ -117,8 +118,8 @@ def build(
 
 def library_names() -> set[str]:
     """Returns the names of the Python dependencies that the Debian package includes."""
-    return wheels.with_dependencies(
-        re.split(r"[^\w-]", each)[0]
+    return with_dependencies(
+        each
         for each in metadata.requires("kessai") or ()
         if not re.search(r"extra == .(dev|hosts).", each)
     )

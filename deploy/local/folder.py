@@ -35,6 +35,7 @@ from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
 from deploy.local.acquirers import LocalAcquirer
 from deploy.operations.damage import DiskFull
+from deploy.packages import add_extra
 from deploy.tls import certificates
 from deploy.tls.checks import require_usable
 from deploy.topology import Topology, decode, inherit_defaults
@@ -171,6 +172,7 @@ class Folder:
         try:
             check_files(topology.acquirers)
             if topology.acquirers:
+                add_extra("acquirers")
                 require_codec()
         except (InputError, SettingsError) as problem:
             raise ClusterError(str(problem)) from problem

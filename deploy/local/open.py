@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
@@ -26,6 +26,8 @@ from deploy.local.postgres import patroni, programs
 from deploy.local.postgres.cluster import NetnsPatroniCluster, PatroniCluster
 from deploy.local.processes import ProcessCluster
 from deploy.local.tools import faketime, nft
+from deploy.ownership import take_over
+from deploy.packages import add_extra
 from deploy.topology import Topology, rules
 from deploy.topology.acquirers import simulate_all
 
@@ -79,8 +81,11 @@ def enter(
     topologies = list(topologies)
     for each in topologies if kind is Kind.DOCKER else ():
         compose.refuse_acquirers(each)
+    if any(each.acquirers for each in topologies):
+        add_extra("acquirers")
     if any(each.postgres for each in topologies):
         _patroni_backend(kind)
+        add_extra("postgres")
         programs.find(report)
         patroni.find(report)
     if kind is Kind.DOCKER and NETWORK & set(needs):
@@ -130,9 +135,12 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
     backend = KINDS[kind]
     if topology.postgres:
         backend, topology = _patroni_backend(kind), _with_own_database(topology)
-    relocated = on_free_loopback(topology) if kind is Kind.PROCESSES else topology
-    with backend(relocated, root, owned=True, **options) as cluster:
+    with (
+        on_free_loopback(topology) if kind is Kind.PROCESSES else nullcontext(topology) as moved,
+        backend(moved, root, owned=True, **options) as cluster,
+    ):
         cluster.clear()
+        take_over(root)
         yield cluster
 
 

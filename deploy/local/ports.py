@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import itertools
+import re
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Final, TypeVar
 
 import msgspec
@@ -16,6 +18,8 @@ from deploy.clusters import ClusterError
 from deploy.topology import EtcdMember, Node, Topology, listen_host
 
 _SHOWN: Final = 3
+_PORT_SHIFTS: Final = (0, 10_000, 15_000, 20_000)
+_HIGHEST_PORT: Final = 65_535
 _Server = TypeVar("_Server", Node, EtcdMember)
 
 
@@ -84,20 +88,52 @@ def without_hosts(topology: Topology) -> Topology:
     return replace(topology, sites=sites, etcd=members, hosts=(), ssh_config="")
 
 
-def on_free_loopback(topology: Topology) -> Topology:
-    """Moves the topology to a loopback address where its ports are free. Raises `PortBusy`."""
-    for last in range(2, 255):
-        moved = msgspec.json.encode(topology).replace(b'"127.0.0.1:', f'"127.0.0.{last}:'.encode())
-        found = msgspec.json.decode(moved, type=Topology)
-        try:
-            check_free(address for node in found.nodes for address in node.addresses())
-            check_free(address for member in found.etcd for address in member.addresses())
-            check_free(address for each in found.database_servers for address in each.addresses())
-            check_free(pair for each in found.simulated_acquirers for pair in each.addresses())
-        except PortBusy:
-            continue
-        return found
-    raise PortBusy("the ports of this topology are busy on every loopback address")
+@contextmanager
+def on_free_loopback(topology: Topology) -> Iterator[Topology]:
+    """Move the topology to a loopback address that no other run uses until the block ends.
+
+    If a program holds one of its ports on every address, the ports move too. Raises `PortBusy`.
+    """
+    highest = max(split_address(address)[1] for _, address in _listen_addresses(topology))
+    shifts = [shift for shift in _PORT_SHIFTS if highest + shift <= _HIGHEST_PORT]
+    for shift, last in itertools.product(shifts, range(2, 255)):
+        host = f"127.0.0.{last}"
+        with socket.socket(socket.AF_UNIX) as reservation:
+            try:
+                # Like a port, an abstract name belongs to the network and ends with its process.
+                reservation.bind(f"\0kessai-{host}")
+            except OSError:
+                continue
+            moved = _moved(topology, host, shift)
+            if all(_is_free(address) for _, address in _listen_addresses(moved)):
+                yield moved
+                return
+    check_free(_listen_addresses(topology))
+    raise PortBusy("other runs or programs use every loopback address")
+
+
+def _moved(topology: Topology, host: str, shift: int) -> Topology:
+    """Return the topology with `host` in place of 127.0.0.1, and those ports `shift` higher."""
+    text = re.sub(
+        r'"127\.0\.0\.1:(\d+)',
+        lambda address: f'"{host}:{int(address[1]) + shift}',
+        msgspec.json.encode(topology).decode(),
+    )
+    return msgspec.json.decode(text, type=Topology)
+
+
+def _listen_addresses(topology: Topology) -> Iterator[tuple[str, str]]:
+    """Yield the description and address of everything that listens in a local cluster."""
+    groups = topology.nodes, topology.etcd, topology.database_servers, topology.simulated_acquirers
+    for servers in groups:
+        for server in servers:
+            yield from server.addresses()
+
+
+def _is_free(address: str) -> bool:
+    """Whether no program holds the address. One that this machine lacks is for `check_local`."""
+    problem = _bind_error(*split_address(address))
+    return problem is None or problem.errno == errno.EADDRNOTAVAIL
 
 
 def _holder(host: str, port: int) -> str:

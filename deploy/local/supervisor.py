@@ -21,6 +21,8 @@ from typing import Final
 
 import psutil
 
+from deploy.ownership import hand_back
+
 _SECOND: Final = "--second"
 _ADOPT_ORPHANS: Final = 36  # PR_SET_CHILD_SUBREAPER: orphans are reparented to this process
 
@@ -32,7 +34,9 @@ def main(command: Sequence[str]) -> int:
     folder = tempfile.mkdtemp(prefix="kessai-")
     Path(folder).chmod(0o711)  # the command may switch to another user
     second = [sys.executable, "-m", "deploy.local.supervisor", _SECOND, folder]
-    return supervise([*second, *command], folder)
+    status = supervise([*second, *command], folder)
+    hand_back()
+    return status
 
 
 def supervise(command: Sequence[str], folder: str) -> int:

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 
 from coordinator.runtime.installation import install_advice
 from deploy.clusters import ClusterError
+from deploy.packages import add_extra
 from deploy.topology import Topology
 from node.postgres.errors import DatabaseError
 
@@ -34,7 +35,8 @@ def has_schema(topology: Topology) -> bool:
 
 
 def require_psycopg() -> None:
-    """Raises `ClusterError` unless the optional driver is installed."""
+    """Raises `ClusterError` unless the optional driver is installed, or can be added."""
+    add_extra("postgres")
     if find_spec("psycopg") is None:
         raise ClusterError(f"[postgres] needs psycopg: {install_advice('postgres')}")
 

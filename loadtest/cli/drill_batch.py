@@ -19,6 +19,7 @@ import click
 
 from deploy.cli.json_output import print_result, progress_printer
 from deploy.cli.language import tr
+from deploy.packages import add_extra
 from deploy.state import PROJECT
 from deploy.topology import find as find_topology
 from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN, junit_option
@@ -30,6 +31,8 @@ COMMAND: Final = (sys.executable, str(PROJECT / "kessai.py"), "drill", "run", "-
 
 def runnable_drills(topology: str) -> Iterator[str]:
     """The names of the built-in drills, except those that cannot run on `topology`."""
+    if not topology:
+        add_extra("postgres")
     has_postgres = find_topology(topology).postgres if topology else find_spec("psycopg")
     for drill in catalogue():
         reason = ""

@@ -24,12 +24,15 @@ case "$*" in
     "-c import ensurepip, venv") test ! -e "$FAKE/no-venv" ;;
     *base_prefix*) tail -n 1 "$0" ;;
     *"kessai.py locale") echo "$LC_ALL" ;;
+    *"(3, 15)"*) test ! -e "$FAKE/untested" ;;
     -c*) test ! -e "$FAKE/too-old" ;;
     "-m venv "*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
-    *--require-hashes*)
-        echo "pip at work"
+    *deploy.packages*)
+        test ! -e .venv/kessai-packages || exit 0
+        echo "pip at work" >&2
+        echo pip >>"$FAKE/installs"
         while test -e "$FAKE/hold"; do sleep 0.02; done
-        test ! -e "$FAKE/broken-network" ;;
+        test ! -e "$FAKE/broken-network" && echo one >.venv/kessai-packages ;;
     *kessai.py*) shift; echo "ran: $*" ;;
 esac
 """
@@ -96,8 +99,7 @@ class Checkout:
         return path
 
     def await_pip(self) -> None:
-        log = self.root / ".kessai" / "install.log"
-        until(lambda: log.exists() and "pip at work" in log.read_text())
+        until((self.fake / "installs").exists)
 
 
 @pytest.fixture
@@ -118,16 +120,16 @@ def test_launcher_installs_on_first_run_then_runs_the_command(checkout: Checkout
     assert (status, out) == (0, "ran: status --json two words\n")
     assert [line.partition(" (")[0] for line in err.splitlines()] == [
         "kessai: creating .venv with Python 3.11.2",
-        "kessai: installing 1 locked packages",
+        "pip at work",
         "kessai: generating gRPC stubs and installing kessai",
         "kessai: ready",
     ]
-    assert "--require-hashes" in checkout.calls()
+    assert "-m deploy.packages  \n" in checkout.calls(), "without an extra"
 
 
 def test_launcher_skips_installation_on_later_runs(installed: Checkout) -> None:
     assert installed.run("pay") == (0, "ran: pay\n", "")
-    assert "pip" not in installed.calls()
+    assert "-m " not in installed.calls()
 
 
 @pytest.mark.parametrize(
@@ -155,7 +157,7 @@ def test_launcher_rebuilds_only_the_parts_whose_inputs_changed(
     calls = installed.calls()
     assert "--no-build-isolation" in calls
     assert ("-m venv" in calls) is everything
-    assert ("--require-hashes" in calls) is everything
+    assert ("-m deploy.packages  one\n" in calls) is everything, "a rebuild keeps the packages"
 
 
 def test_failed_install_step_shows_its_output_and_is_retried_on_the_next_run(
@@ -165,7 +167,6 @@ def test_failed_install_step_shows_its_output_and_is_retried_on_the_next_run(
     status, out, err = checkout.run("up")
     assert (status, out) == (1, "")
     assert "pip at work" in err
-    assert "this step failed; the full output is in " in err
     (checkout.fake / "broken-network").unlink()
     checkout.calls()
     status, out, err = checkout.run("up")
@@ -184,7 +185,7 @@ def test_launcher_repeats_an_interrupted_install_on_the_next_run(
     process.communicate()
     hold.unlink()
     assert checkout.run("up")[:2] == (0, "ran: up\n")
-    assert checkout.calls().count("--require-hashes") == 2
+    assert checkout.calls().count("deploy.packages") == 2
 
 
 def test_concurrent_launchers_install_only_once(checkout: Checkout) -> None:
@@ -197,7 +198,7 @@ def test_concurrent_launchers_install_only_once(checkout: Checkout) -> None:
     hold.unlink()
     assert first.communicate(timeout=60)[0] == "ran: first\n"
     assert second.communicate(timeout=60)[0] == "ran: second\n"
-    assert checkout.calls().count("--require-hashes") == 1
+    assert checkout.calls().count("deploy.packages") == 1
 
 
 def test_launcher_needs_neither_root_nor_sudo_for_a_python_without_ensurepip(checkout):
@@ -220,7 +221,7 @@ def test_launcher_rebuilds_the_virtualenv_once_when_kessai_python_changes(instal
 def test_launcher_rejects_an_invalid_kessai_python_and_keeps_the_virtualenv(installed):
     installed.env["KESSAI_PYTHON"] = "pyhton"
     status, _, err = installed.run()
-    assert (status, err) == (1, "kessai: KESSAI_PYTHON=pyhton is not Python 3.11, 3.12 or 3.13\n")
+    assert (status, err) == (1, "kessai: KESSAI_PYTHON=pyhton is not Python 3.11 or later\n")
     del installed.env["KESSAI_PYTHON"]
     assert installed.run("pay") == (0, "ran: pay\n", "")
 
@@ -248,9 +249,7 @@ def test_launcher_lists_the_supported_pythons_when_none_is_found(checkout: Check
     (checkout.fake / "too-old").touch()
     status, out, err = checkout.run()
     assert (status, out) == (1, "")
-    assert (
-        err == "kessai: no Python 3.11, 3.12 or 3.13 on PATH: install one, or set KESSAI_PYTHON\n"
-    )
+    assert err == "kessai: no Python 3.11 or later on PATH: install one, or set KESSAI_PYTHON\n"
 
 
 def test_check_command_runs_every_linter_and_fails_if_any_fails(installed: Checkout) -> None:
@@ -267,3 +266,40 @@ def test_check_command_runs_every_linter_and_fails_if_any_fails(installed: Check
         "lint-imports ",
     ]
     assert err.splitlines()[-1] == "kessai: failed checks: ruff format --check"
+
+
+@pytest.mark.parametrize("command", ["test", "soak", "check"])
+def test_development_commands_add_every_extra(installed, command):
+    for program in ("chromium", "gcc"):
+        installed.program(program, "")
+    installed.run(command)
+    assert "-m deploy.packages all" in installed.calls()
+
+
+def test_kessai_extras_installs_extras_before_their_first_use(installed):
+    installed.env["KESSAI_EXTRAS"] = "review,backup"
+    assert installed.run("pay")[:2] == (0, "ran: pay\n")
+    assert "-m deploy.packages review,backup" in installed.calls()
+
+
+def test_environment_of_an_earlier_release_keeps_every_extra(installed):
+    (installed.root / ".venv" / "kessai-packages").unlink()
+    (installed.root / "deploy" / "requirements.lock").write_text("one==2 --hash=sha256:0\n")
+    installed.run("pay")
+    assert "-m deploy.packages all" in installed.calls()
+
+
+def test_newer_python_gets_one_warning_and_is_used(checkout):
+    (checkout.fake / "untested").touch()
+    (checkout.fake / "version").write_text("3.15.0")
+    status, out, err = checkout.run("demo")
+    assert (status, out) == (0, "ran: demo\n")
+    assert "Python 3.15.0 is untested" in err
+    assert checkout.run("demo")[2] == ""
+
+
+def test_failed_installation_under_sudo_is_handed_back(checkout):
+    checkout.env["SUDO_UID"] = "1000"
+    (checkout.fake / "broken-network").touch()
+    assert checkout.run("demo")[0] == 1
+    assert "-m deploy.ownership" in checkout.calls()

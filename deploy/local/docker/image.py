@@ -34,7 +34,7 @@ PACKAGES: Final = frozenset(
 BASE_IMAGE: Final = "KESSAI_BASE_IMAGE"
 """Names an image with glibc and a supported `python3`, to use instead of bootstrapping one."""
 
-_BASE_ADVICE: Final = f"set {BASE_IMAGE} to an image with glibc and Python 3.11 to 3.13"
+_BASE_ADVICE: Final = f"set {BASE_IMAGE} to an image with glibc and Python 3.11 to 3.14"
 _OURS: Final = ("node", "coordinator", "kessai_wire")
 
 _mmdebstrap: Final = Tool(
@@ -59,8 +59,10 @@ def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
         # The engine's default log driver may be one that cannot be read back.
         output = client.containers.run(base, probe, remove=True, log_config={"type": "json-file"})
         version = output.decode().strip()
-        if version not in wheels.PYTHON_VERSIONS:
-            raise ClusterError(f"{base} has Python {version}: {_BASE_ADVICE}")
+        try:
+            wheels.check_python(version, report)
+        except ClusterError as problem:
+            raise ClusterError(f"{base} has Python {version}: {_BASE_ADVICE}") from problem
         with tempfile.TemporaryDirectory(dir=FOLDER) as work:
             _populate_build_context(Path(work), version, binary)
             client.images.build(path=work, tag=name, buildargs={"BASE": base}, forcerm=True)

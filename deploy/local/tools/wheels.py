@@ -7,32 +7,25 @@ import platform
 import re
 import subprocess
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
 from deploy.clusters import ClusterError
-from deploy.state import PROJECT
+from deploy.packages import lock_file_entries
 
-PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13")
+PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13", "3.14")
 _COMPARISONS: Final = {"<": operator.lt, ">=": operator.ge, "==": operator.eq, "!=": operator.ne}
 
 
-def _lock_file_entries() -> list[tuple[str, str]]:
-    """Returns the package name and full text of each entry in requirements.lock."""
-    lock = (PROJECT / "deploy" / "requirements.lock").read_text()
-    return [(entry.partition("==")[0], entry) for entry in re.split(r"\n(?=[a-z])", lock)[1:]]
-
-
-def with_dependencies(names: Iterable[str]) -> set[str]:
-    """Returns the Python packages `names` with all their dependencies in the lock file."""
-    found = set(names)
-    users = [
-        (name, set(entry.partition("# via")[2].split())) for name, entry in _lock_file_entries()
-    ]
-    while more := {name for name, via in users if via & found} - found:
-        found |= more
-    return found
+def check_python(version: str, warn: Callable[[str], None]) -> None:
+    """Warn of a Python that is newer than the tested ones. Raise `ClusterError` for any other."""
+    if version in PYTHON_VERSIONS:
+        return
+    oldest, newest = PYTHON_VERSIONS[0], PYTHON_VERSIONS[-1]
+    if not re.fullmatch(r"3\.[1-9][0-9]", version) or version < oldest:
+        raise ClusterError(f"expected Python {oldest} or later, as in {newest}, not {version!r}")
+    warn(f"Warning: Python {version} is untested. If it fails, use Python {oldest} to {newest}")
 
 
 def requirements(names: Collection[str], python: str) -> str:
@@ -41,7 +34,7 @@ def requirements(names: Collection[str], python: str) -> str:
     Version markers are evaluated here, because pip would apply them to its own interpreter.
     """
     minor, lines = int(python.partition(".")[2]), []
-    for name, entry in _lock_file_entries():
+    for name, entry in lock_file_entries():
         markers = re.findall(r"python_full_version (\S+) '3\.(\d+)", entry)
         if name in names and all(_COMPARISONS[op](minor, int(other)) for op, other in markers):
             lines.append(" ".join([entry.split()[0], *re.findall(r"--hash=\S+", entry)]))

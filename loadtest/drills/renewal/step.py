@@ -17,6 +17,7 @@ from deploy.local.processes import ProcessCluster
 from deploy.merchants import EXAMPLE, registry_file
 from deploy.merchants.registry import Registry
 from deploy.operations import service_windows
+from deploy.packages import add_extra
 from loadtest.drills.steps import Step, StepContext
 from loadtest.runs.watch import DrillFailed
 from node.ledger.windows import Window
@@ -53,6 +54,7 @@ class Renewal(Step, frozen=True, tag="renewal"):
         """Rehearse each service window of a system renewal on a temporary cluster."""
         if not isinstance(context.cluster, ProcessCluster):
             raise DrillFailed("a renewal step stops services, so it needs a temporary cluster")
+        add_extra("merchants")
         try:
             from loadtest.drills.renewal.rehearsal import RenewalRehearsal
         except ModuleNotFoundError as problem:
