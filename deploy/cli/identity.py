@@ -6,21 +6,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from deploy.cli import options, params
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import NodeStatus
-from deploy.hosts.cluster import SshCluster
 from deploy.inputs import values
 from deploy.local.folder import Folder
 from deploy.local.line_record import ALLOW_FLAG, LineRecord, LineRecordFile
-from deploy.local.processes import ProcessCluster
 from deploy.operations.initialisation import reference_base
 from deploy.topology import Topology
 from node.ledger.references import serial_of
+
+if TYPE_CHECKING:
+    from deploy.hosts.cluster import SshCluster
+    from deploy.local.processes import ProcessCluster
 
 new_ledger_option: Final = click.option(
     "--new-ledger",
@@ -103,6 +105,8 @@ def _store(file: LineRecordFile, record: LineRecord) -> None:
 def cluster_with_record(topology: Topology, as_json: bool) -> ProcessCluster | SshCluster:
     """Returns a local or SSH cluster handle for reading and changing the saved cluster id."""
     if _is_compose(topology):
+        from deploy.local.processes import ProcessCluster  # slow to import
+
         return ProcessCluster(topology, _cluster_directory(topology))
     return options.cluster_of(topology, as_json)
 

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -23,13 +23,14 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.clusters.node_client import Control, leader_of
 from deploy.hosts.agent.system import CONFIG, MANIFEST
-from deploy.hosts.cluster import SshCluster
 from deploy.inputs.values import InputError
 from deploy.local import started
 from deploy.local.folder import Folder
-from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
-from deploy.local.processes import ProcessCluster
 from deploy.topology import DEFAULT, Topology, TopologyError, find, with_certificates
+
+if TYPE_CHECKING:
+    from deploy.hosts.cluster import SshCluster
+    from deploy.local.processes import ProcessCluster
 
 CLUSTERS = started.CLUSTERS
 TOPOLOGY_VARIABLE: Final = "KESSAI_TOPOLOGY"
@@ -198,6 +199,11 @@ def cli_errors() -> Iterator[None]:
 
 def cluster_of(topology: Topology, as_json: bool = False) -> ProcessCluster | SshCluster:
     """Returns the object that starts and stops a topology's cluster, locally or over SSH."""
+    # Slow to import, and most commands start no process.
+    from deploy.hosts.cluster import SshCluster
+    from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
+    from deploy.local.processes import ProcessCluster
+
     if topology.hosts:
         return SshCluster(topology, CLUSTERS / topology.cluster, report=progress_printer(as_json))
     backend: type[ProcessCluster] = ProcessCluster

@@ -53,7 +53,6 @@ from kessai_client.retry import RetryPolicy
 from kessai_client.session import Session
 from kessai_client.validation import field_problems
 from kessai_wire import settlement_pb2 as pb
-from node.api import errors
 from node.ledger.commands import Service
 from node.ledger.tables import terminal_of
 from node.ledger.validation import FieldProblem, check_inquiry, check_key
@@ -336,6 +335,8 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
     """Report invalid fields as the server would, without repeating their values."""
     if not problems:
         return
+    from node.api import errors  # imports the whole ledger
+
     rejection = errors.rejection_for_fields(problems)
     code, detail = rejection.code.name, rejection.message
     cause = FailureCause(rejection.response_code, rejection.reason)

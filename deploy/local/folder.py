@@ -20,7 +20,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, TYPE_CHECKING, Final
 
 import msgspec
 
@@ -33,14 +33,13 @@ from coordinator.runtime.settings import SettingsError, dump
 from coordinator.tls.connections import CLUSTER_CA
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
-from deploy.local.acquirers import LocalAcquirer
 from deploy.operations.damage import DiskFull
-from deploy.packages import add_extra
-from deploy.tls import certificates
-from deploy.tls.checks import require_usable
 from deploy.topology import Topology, decode, inherit_defaults
 from deploy.topology.acquirers import check_files
-from node.acquirers.connection import require_codec
+
+# Every command reads a folder, so what only a start needs is imported where it is used.
+if TYPE_CHECKING:
+    from deploy.local.acquirers import LocalAcquirer
 
 _LEAST_FREE_BYTES: Final = 1 << 20
 
@@ -117,6 +116,8 @@ class Folder:
         `faulty_disks` enables the files through which tests inject disk faults.
         Raises `ClusterError` if the directory is `in_use` with a different topology.
         """
+        from deploy.tls import certificates
+
         written = self.root / "topology.json"
         # An earlier release's file lacks newer keys. It is kept, so that a rollback can read it.
         stored = self.stored_topology()
@@ -169,6 +170,10 @@ class Folder:
 
         Raises `ClusterError` if a node could not use a link.
         """
+        from deploy.local.acquirers import LocalAcquirer
+        from deploy.packages import add_extra
+        from node.acquirers.connection import require_codec
+
         try:
             check_files(topology.acquirers)
             if topology.acquirers:
@@ -211,6 +216,8 @@ class Folder:
 
         No file in such a directory is ever replaced.
         """
+        from deploy.tls.checks import require_usable
+
         self.check_owner(topology)
         if topology.secured and not self._issues_certificates(topology):
             require_usable(Path(topology.tls), topology)

@@ -10,7 +10,6 @@ from typing import Final
 
 from deploy.clusters import ClusterError
 from deploy.local.folder import Folder
-from deploy.local.program import recorded
 from deploy.state import STATE
 from deploy.topology import Topology
 
@@ -60,6 +59,8 @@ def current(topology: Topology, clusters: Path = CLUSTERS) -> Topology:
 
 def mark_dead_clusters_down(clusters: Path, but: str) -> None:
     """Mark each local cluster except `but` as stopped if none of its processes is running."""
+    from deploy.local.program import recorded  # psutil is slow to import
+
     for root in started(clusters):
         if root.name != but and not any(program.running() for program in recorded(root)):
             mark_down(root)

@@ -32,7 +32,6 @@ from deploy.operations.disk_alarms import ballast_alarms, full_disk_alarms, rebu
 from deploy.operations.network_alarms import explain_silence, late_acquirer_alarms, network_alarms
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
-from node.storage.errors import FULL
 
 LAG_ALARM: Final = 1000
 """Entries behind the leader."""
@@ -164,6 +163,8 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if the cluster cannot accept payments."""
     statuses = cluster.statuses
     if cluster.leader is None:
+        from node.storage.errors import FULL  # imports the whole store
+
         nodes = [each for each in statuses.values() if each and each.reason]
         reasons = sorted({FULL if each.disk_full else each.reason for each in nodes})
         if not any(statuses.values()):

@@ -364,6 +364,13 @@ if IS_CHECKOUT:
     _EPILOG += "Development: ./kessai test (quick), ./kessai soak (long), ./kessai check (lint)\n"
 
 
+def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:
+    """Print the version and exit. Click's own option would look it up for every command."""
+    if is_given and not context.resilient_parsing:
+        click.echo(f"kessai {build_version()}")
+        context.exit()
+
+
 @click.group(
     cls=RootGroup,
     sections=SECTIONS,
@@ -371,7 +378,14 @@ if IS_CHECKOUT:
     epilog=_EPILOG,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-@click.version_option(build_version(), message="kessai %(version)s")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and exit.",
+)
 @language_option
 @help_all_option
 @click.pass_context

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import importlib
 import sys
-from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 
 from coordinator.runtime.installation import doc_path
+
+if TYPE_CHECKING:
+    from importlib.abc import Loader  # slow to import
 
 ALIASES: Final = {
     "loadtest.before_after": "loadtest.compare.runner",
@@ -43,7 +45,7 @@ REPLACED: Final = {
 """Internal modules whose interface changed when they moved."""
 
 
-class OldModuleFinder(MetaPathFinder, Loader):
+class OldModuleFinder:
     """An import hook for the module names of earlier releases.
 
     Goes last in `sys.meta_path`, so it only sees imports that would otherwise fail.
@@ -55,7 +57,10 @@ class OldModuleFinder(MetaPathFinder, Loader):
             raise ImportError(
                 f"{name} was removed: use {REPLACED[name]} (see {doc_path('upgrading.md')})"
             )
-        return ModuleSpec(name, self) if name in ALIASES else None
+        return ModuleSpec(name, cast("Loader", self)) if name in ALIASES else None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python create the module that `exec_module` replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Register the current module under its old name."""
