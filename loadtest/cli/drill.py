@@ -12,6 +12,7 @@ from deploy.cli import params
 from deploy.cli.json_output import json_option, progress_printer
 from deploy.cli.terminal import plain_console
 from deploy.local.open import Kind, choose, enter
+from deploy.packages import add_extra
 from deploy.state import STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
@@ -53,6 +54,7 @@ from loadtest.drills.drill import Drill, find
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.load_control import terminals_for_capacity
+from loadtest.drills.renewal.step import Renewal
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.evidence.ruling import Ruling, worst
@@ -288,6 +290,8 @@ def _run_in_this_process(
     if not hosts:
         topology = find_topology(wanted.topology)
         require_preloadable(wanted, topology)
+        if any(isinstance(step, Renewal) for step in wanted.steps):
+            add_extra("merchants")  # before the load, and while there is a network
         enter(kind, wanted.needs, console.print, [topology])
 
     def run_one(number: int) -> DrillResult:

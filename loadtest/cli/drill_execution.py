@@ -26,6 +26,7 @@ from loadtest.drills.game_day.blind import withhold
 from loadtest.drills.runner import DrillResult, RunOptions, run_drill
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
+from loadtest.runs.folders import reserve_cluster_folder
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 
 _ROOT: Final = STATE / "runs" / "drill"
@@ -132,6 +133,7 @@ def run_and_print(
         else:
             topology = drill.changed(find_topology(drill.topology))
             topology = msgspec.structs.replace(topology, cluster=cluster_name or topology.cluster)
+            root = stack.enter_context(reserve_cluster_folder(root))
             result = run_drill(drill, topology, root, wanted, reporter)
     if blind:
         result = replace(result, folder=evidence / result.folder.name)

@@ -53,6 +53,7 @@ from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.runs.aged_ledger import AgedLedger, prepare
 from loadtest.runs.collect import gather
+from loadtest.runs.folders import create_evidence_folder
 from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 from loadtest.runs.seal import EVENTS
@@ -212,7 +213,7 @@ class DrillRunner:
         self._run_options = run_options
         self._reporter = reporter
         self._started = datetime.datetime.now(JST)
-        self.folder = run_options.evidence / f"{self._started:%Y%m%d-%H%M%S}-{drill.name}"
+        self.folder = create_evidence_folder(run_options.evidence, self._started, drill.name)
         self._log = EventLog(self.folder / EVENTS, reporter.log, say_detail=reporter.detail)
         self._load = LoadControl(
             cluster,
@@ -238,7 +239,6 @@ class DrillRunner:
 
     def run(self) -> DrillResult:
         """Run the drill. On an error, heal the faults and stop the cluster before re-raising."""
-        self.folder.mkdir(parents=True)
         cluster = self._cluster
         record.begin(self.folder, self._drill, cluster.topology)
         self._marker = record.RunLock(self.folder)

@@ -1,0 +1,38 @@
+"""Gives each of several simultaneous runs folders of its own."""
+
+from __future__ import annotations
+
+import datetime
+import fcntl
+import itertools
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+
+@contextmanager
+def reserve_cluster_folder(usual: Path) -> Iterator[Path]:
+    """Reserve `usual` for the block, or `usual-2` and so on while other runs have it."""
+    usual.parent.mkdir(parents=True, exist_ok=True)
+    for number in itertools.count(1):
+        folder = usual if number == 1 else Path(f"{usual}-{number}")
+        with Path(f"{folder}.lock").open("a") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                continue
+            yield folder
+            return
+
+
+def create_evidence_folder(parent: Path, started: datetime.datetime, name: str) -> Path:
+    """Create a folder that is named for a run's start, or for the next second that is not taken."""
+    parent.mkdir(parents=True, exist_ok=True)
+    while True:
+        folder = parent / f"{started:%Y%m%d-%H%M%S}-{name}"
+        try:
+            folder.mkdir()
+        except FileExistsError:
+            started += datetime.timedelta(seconds=1)
+        else:
+            return folder
