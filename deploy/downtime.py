@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from itertools import chain
 from typing import Final, NamedTuple
 
 OUTAGE_MS: Final = 1_000.0
@@ -24,15 +25,22 @@ def longest_stall(waits: Iterable[Wait], from_ms: float, to_ms: float) -> tuple[
     Downtime starts when a payment is waiting, and ends when any payment completes. A refusal does
     not end it. Idle time after a completed payment is not downtime.
     """
+    return longest_stall_of_sorted(sorted(waits, reverse=True), from_ms, to_ms)
+
+
+def longest_stall_of_sorted(
+    descending: Iterable[tuple[float, bool, float]], from_ms: float, to_ms: float
+) -> tuple[float, float]:
+    """Return the `longest_stall` of waits that are in descending order, in constant memory."""
     longest = (0.0, from_ms)
     end_ms, waiting_since_ms = to_ms, math.inf
-    relevant = [each for each in waits if each.ended_ms > from_ms]
-    relevant.append(Wait(from_ms, True, from_ms))  # bounds the first interval
+    relevant = (each for each in descending if each[0] > from_ms)
+    first_bound = Wait(from_ms, True, from_ms)
     # Going backwards, `waiting_since_ms` is the earliest start of all payments that end later.
-    for each in sorted(relevant, key=lambda each: (each.ended_ms, each.completed), reverse=True):
-        if each.completed and each.ended_ms < end_ms:
-            start_ms = max(each.ended_ms, waiting_since_ms)
+    for ended_ms, completed, due_ms in chain(relevant, [first_bound]):
+        if completed and ended_ms < end_ms:
+            start_ms = max(ended_ms, waiting_since_ms)
             longest = max(longest, (end_ms - start_ms, start_ms))
-            end_ms = each.ended_ms
-        waiting_since_ms = min(waiting_since_ms, each.due_ms)
+            end_ms = ended_ms
+        waiting_since_ms = min(waiting_since_ms, due_ms)
     return longest

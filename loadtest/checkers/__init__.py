@@ -6,6 +6,9 @@ which returns a `CheckResult`. One that does not concern every run also defines
 
 A checker that crashes or lacks evidence reports UNKNOWN, which is not a pass. No checker passes
 while the ledger of an in-sync replica is missing.
+
+A load test's evidence is larger than memory, so a checker builds a dict or a list only of one
+partition from `evidence.history.scratch`. Partitioning changes the order of problems, nothing else.
 """
 
 from __future__ import annotations

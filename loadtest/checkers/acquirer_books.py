@@ -12,6 +12,8 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from loadtest.checkers import CheckResult
@@ -23,10 +25,13 @@ from loadtest.evidence.ledger import (
     CHARGES,
     EXPIRED,
     Evidence,
+    Horizon,
     InsufficientEvidence,
     Ledger,
+    OutboxMessage,
     Record,
 )
+from loadtest.scratch import Scratch
 
 QUESTION: Final = (
     "Do the acquirers' books agree with the ledger and with what terminals were told?",
@@ -145,6 +150,16 @@ class _Account:
 _Problem = tuple[Kind, int, str]
 """A discrepancy's kind, yen and detail."""
 
+_Advice = tuple[str, str, int]
+"""The type, RRN and yen of a capture or a refund."""
+
+_Payment = tuple[Record, list[_Advice] | None]
+"""The record of a sale or an authorisation, with its approved advices."""
+
+_Response = tuple[Request, Result, Reply]
+_Told = tuple[_Response, bool | None]
+"""A response to a payment, and whether that payment has expired or a terminal has undone it."""
+
 
 def applies_to(evidence: Evidence) -> bool:
     """Whether the run had an acquirer whose books can be checked."""
@@ -158,7 +173,11 @@ def check(evidence: Evidence) -> CheckResult:
         raise InsufficientEvidence(f"the books of {', '.join(unread)} were not collected")
     found = find_discrepancies(evidence)
     approvals = {
-        each.name: sum(account.was_approved for account in _post_entries(each).values())
+        each.name: sum(
+            account.was_approved
+            for entries in _by_payment(each, evidence.history.scratch)
+            for account in _post_entries(entries).values()
+        )
         for each in simulated
     }
     notes = [f"{name} approved no payment" for name, count in approvals.items() if not count]
@@ -192,17 +211,40 @@ def compare_books(
 
     Of an acquirer without `entries`, only the undelivered messages are reported.
     """
-    responses = list(_payment_responses(history))
-    keys = {reply.rrn: reply.key for _, _, reply in responses}
-    keys |= {each.rrn: each.key for each in ledger.outbox if not each.original_rrn}
-    keys |= {each.rrn: each.key for each in ledger.records if each.type in _PAYMENTS}
-    accounts = {each.name: _post_entries(each) for each in acquirers if each.entries is not None}
-    expired = {each.key for each in ledger.records if each.state == EXPIRED}
+    scratch = history.scratch
+    books = {e.name: _by_payment(e, scratch) for e in acquirers if e.entries is not None}
+    partitions = zip(
+        scratch.partition(_payment_records(ledger, scratch), _Payment, lambda each: each[0].rrn),
+        scratch.partition(_told(history, ledger), _Told, lambda each: each[0][2].rrn),
+        scratch.partition(ledger.outbox, OutboxMessage, lambda e: e.original_rrn or e.rrn),
+        strict=True,
+    )
+    found: list[Discrepancy] = []
+    for number, (payments, responses, outbox) in enumerate(partitions):
+        accounts = {name: _post_entries(entries[number]) for name, entries in books.items()}
+        found += _compare_partition(
+            acquirers, accounts, payments, responses, outbox, ledger.horizon
+        )
+    return found
+
+
+def _compare_partition(
+    acquirers: Sequence[AcquirerBooks],
+    accounts: dict[str, dict[str, _Account]],
+    payments: Sequence[_Payment],
+    responses: Sequence[_Told],
+    outbox: Sequence[OutboxMessage],
+    horizon: Horizon,
+) -> list[Discrepancy]:
+    """Compare all that the books, a ledger and the terminals have for some reference numbers."""
+    keys = {reply.rrn: reply.key for (_, _, reply), _ in responses}
+    keys |= {each.rrn: each.key for each in outbox if not each.original_rrn}
+    keys |= {each.rrn: each.key for each, _ in payments}
     problems = [
-        *_compare_with_ledger(acquirers, accounts, ledger),
-        *_compare_with_responses(acquirers, accounts, responses, _keys_to_undo(history) | expired),
+        *_compare_with_ledger(acquirers, accounts, payments, horizon),
+        *_compare_with_responses(acquirers, accounts, responses),
     ]
-    for each in ledger.outbox:
+    for each in outbox:
         held = f", held with code {each.held_code}" if each.held_code else ""
         problem = Kind.UNDELIVERED, each.amount_minor, f"{Type(each.type).name} {each.rrn}{held}"
         problems.append((each.acquirer, each.original_rrn or each.rrn, problem))
@@ -214,34 +256,59 @@ def compare_books(
     )
 
 
-def _post_entries(books: AcquirerBooks) -> dict[str, _Account]:
+def _by_payment(books: AcquirerBooks, scratch: Scratch) -> Sequence[Sequence[BookEntry]]:
+    """Partition an acquirer's entries by the RRN of their payment."""
+    return scratch.partition(books.entries or (), BookEntry, attrgetter("payment_rrn"))
+
+
+def _payment_records(ledger: Ledger, scratch: Scratch) -> Iterator[_Payment]:
+    """Yield the record of each sale and authorisation, with its advices."""
+
+    def advices() -> Iterator[tuple[str, list[_Advice]]]:
+        """Yield the key of each payment that has advices, with them."""
+        approved = (e for e in ledger.records if e.outcome == APPROVED and e.type in _ADVICES)
+        for records in scratch.partition(approved, Record, attrgetter("original_key")):
+            by_key: dict[str, list[_Advice]] = defaultdict(list)
+            for each in records:
+                by_key[each.original_key].append(
+                    (Type(each.type).name, each.rrn, each.amount_minor)
+                )
+            yield from by_key.items()
+
+    payments = scratch.store((each for each in ledger.records if each.type in _PAYMENTS), Record)
+    found = scratch.look_up((each.key for each in payments), advices(), list[_Advice])
+    return zip(payments, found, strict=True)
+
+
+def _post_entries(entries: Iterable[BookEntry]) -> dict[str, _Account]:
     """Replay an acquirer's entries, and return the account of each payment by its RRN."""
     accounts: dict[str, _Account] = defaultdict(_Account)
-    for entry in books.entries or ():
+    for entry in entries:
         accounts[entry.payment_rrn].post(entry)
     return dict(accounts)
 
 
 def _compare_with_ledger(
-    acquirers: Sequence[AcquirerBooks], accounts: dict[str, dict[str, _Account]], ledger: Ledger
+    acquirers: Sequence[AcquirerBooks],
+    accounts: dict[str, dict[str, _Account]],
+    payments: Iterable[_Payment],
+    horizon: Horizon,
 ) -> Iterator[tuple[str, str, _Problem]]:
     """Yield the acquirer, RRN and problem of each payment that the two sides record differently."""
     sales: dict[str, dict[str, Record]] = defaultdict(dict)
-    advices: dict[str, Counter[tuple[str, str, int]]] = defaultdict(Counter)
-    for record in ledger.records:
-        if record.outcome == APPROVED and record.type in _PAYMENTS:
+    advices: dict[str, list[_Advice] | None] = {}
+    for record, own_advices in payments:
+        if record.outcome == APPROVED:
             # A record that names no acquirer may have been approved in the place of one.
             due = responsible_acquirer(acquirers, record.service, record.type, record.brand)
             sales[record.acquirer or due][record.rrn] = record
-        elif record.outcome == APPROVED and record.type in _ADVICES:
-            advice = Type(record.type).name, record.rrn, record.amount_minor
-            advices[record.original_key][advice] += 1
+            advices[record.key] = own_advices
     for name, by_rrn in accounts.items():
         for rrn in sorted(by_rrn.keys() | sales[name].keys()):
             account, sale = by_rrn.get(rrn, _Account()), sales[name].get(rrn)
-            if sale is None and ledger.horizon.precedes_deletions(account.began_ms):
+            if sale is None and horizon.precedes_deletions(account.began_ms):
                 continue
-            recorded = advices[sale.key] if sale else Counter()
+            recorded = Counter(advices[sale.key] or ()) if sale else Counter()
             if (problem := _compare_payment(account, sale, recorded)) is not None:
                 yield name, rrn, problem
 
@@ -258,7 +325,7 @@ def _ledger_position(sale: Record | None, account: _Account) -> _Position:
 
 
 def _compare_payment(
-    account: _Account, sale: Record | None, advices: Counter[tuple[str, str, int]]
+    account: _Account, sale: Record | None, advices: Counter[_Advice]
 ) -> _Problem | None:
     """Return the most serious difference between a payment's account and its approved record."""
     theirs, ours = account.position, _ledger_position(sale, account)
@@ -299,30 +366,35 @@ def _compare_approval(account: _Account, amount: int, code: str, side: str) -> _
     return None
 
 
-def _payment_responses(history: History) -> Iterator[tuple[Request, Result, Reply]]:
+def _payment_responses(history: History) -> Iterator[_Response]:
     """Yield each approval and decline of a sale or an authorisation, with its request."""
-    requests = {intent.ask: intent.request for intent in history.intents}
-    for line in history.heard:
-        request = requests.get(line.ask)
+    by_call = ((intent.ask, intent.request) for intent in history.intents)
+    requests = history.scratch.look_up((line.ask for line in history.heard), by_call, Request)
+    for line, request in zip(history.heard, requests, strict=True):
         is_decided = line.result in (Result.OK, Result.DECLINED)
         if request is not None and request.type in _PAYMENTS and is_decided and line.reply:
             yield request, line.result, line.reply
 
 
-def _keys_to_undo(history: History) -> set[str]:
-    """Return the keys of the payments for which a terminal sent a void or a reversal."""
-    requests = (intent.request for intent in history.intents)
-    return {each.original_key for each in requests if each.type in _UNDOING}
+def _told(history: History, ledger: Ledger) -> Iterator[_Told]:
+    """Yield each response to a payment, and whether the acquirer may have been told to undo it."""
+    responses = history.scratch.store(_payment_responses(history), _Response)
+    to_undo = chain(
+        (each.request.original_key for each in history.intents if each.request.type in _UNDOING),
+        (each.key for each in ledger.records if each.state == EXPIRED),
+    )
+    keys = (reply.key for _, _, reply in responses)
+    found = history.scratch.look_up(keys, ((key, True) for key in to_undo), bool)
+    return zip(responses, found, strict=True)
 
 
 def _compare_with_responses(
     acquirers: Sequence[AcquirerBooks],
     accounts: dict[str, dict[str, _Account]],
-    responses: Iterable[tuple[Request, Result, Reply]],
-    keys_to_undo: set[str],
+    responses: Iterable[_Told],
 ) -> Iterator[tuple[str, str, _Problem]]:
     """Yield the acquirer, RRN and problem of each response that the books contradict."""
-    for request, result, reply in responses:
+    for (request, result, reply), is_undone in responses:
         name = responsible_acquirer(acquirers, request.service, request.type, request.brand)
         if name not in accounts:
             continue
@@ -330,7 +402,7 @@ def _compare_with_responses(
         if result is Result.DECLINED:
             if account.position.owed > 0:
                 yield name, reply.rrn, (Kind.DECLINED_BUT_CHARGED, account.position.owed, "")
-        elif not account.charges and not (account.was_approved and reply.key in keys_to_undo):
+        elif not account.charges and not (account.was_approved and is_undone):
             yield name, reply.rrn, (Kind.APPROVED_BUT_NOT_CHARGED, amount, "")
         elif problem := _compare_approval(account, amount, reply.approval_code, "the terminal"):
             yield name, reply.rrn, problem

@@ -8,8 +8,12 @@ ledger must also balance with those records themselves.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, starmap
+from operator import attrgetter
+from typing import Final, TypeVar
+
+import msgspec
 
 from loadtest.checkers import CheckResult
 from loadtest.client.request import CardWrite, Type
@@ -17,13 +21,16 @@ from loadtest.client.services import Service
 from loadtest.evidence.ledger import (
     APPROVED,
     CHARGES,
+    Balance,
     Closing,
     Evidence,
     Forward,
+    Horizon,
     Ledger,
     Record,
     Total,
 )
+from loadtest.scratch import Scratch
 
 QUESTION: Final = (
     "Do closes, open totals, originals and balances equal the sum of the records?",
@@ -45,38 +52,111 @@ _STORED: Final = frozenset({Service.E_MONEY, Service.POINT})
 _Line = tuple[int, int, int, int]
 """Count, captured, voided, refunded."""
 
+_Place = tuple[str, int, int]
+"""The terminal, service and close number of a row of totals."""
+
+_Linked = tuple[Record, Record | None]
+"""A record, and its original if the ledger has one."""
+
+_T = TypeVar("_T")
+
+
+class _Booking(msgspec.Struct, frozen=True, array_like=True):
+    """What the record `key` has `moved` in the totals at `place`, and for which merchant."""
+
+    place: _Place
+    key: str
+    merchant: str
+    moved: _Line | None
+
 
 def check(evidence: Evidence) -> CheckResult:
     """Check that each ledger's totals and balances equal the sum of its transactions."""
     problems: list[str] = []
     distinct: set[str] = set()
     looked_at = 0
+    scratch = evidence.history.scratch
     for ledger, restored in zip(
         evidence.in_sync_ledgers(), evidence.restored_ledgers(), strict=True
     ):
         looked_at += len(restored.records)
-        found = _check_ledger(ledger)
+        found = _check_ledger(ledger, scratch)
         if evidence.archive is not None:
-            more = (*_check_ledger(restored), *_check_archive(ledger, restored))
+            more = (*_check_ledger(restored, scratch), *_check_archive(ledger, restored))
             found += [f"with its archive, {words}" for words in more]
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
     return CheckResult(looked_at, tuple(problems), len(distinct))
 
 
-def _check_ledger(ledger: Ledger) -> list[str]:
-    """Describe every sum of one ledger that is wrong."""
-    by_key = {record.key: record for record in ledger.records}
-    return [
-        *_check_totals(ledger, by_key),
-        *_check_refunds(ledger, by_key),
-        *_check_cross_merchant(ledger, by_key),
-        *_check_close_merchants(ledger, by_key),
-        *_check_points_per_receipt(ledger),
-        *_check_dcc_amounts(ledger, by_key),
-        *_check_balances(ledger, by_key),
-        *_check_coupons(ledger, by_key),
-    ]
+def _check_ledger(ledger: Ledger, scratch: Scratch) -> list[str]:
+    """Describe every sum of one ledger that is wrong.
+
+    Each rule sees the rows partitioned by what it adds up: a close, an original or an account.
+    """
+    follow_ups = (record.original_key for record in ledger.records if record.original_key)
+    originals = scratch.look_up(follow_ups, ((each.key, each) for each in ledger.records), Record)
+
+    def linked() -> Iterator[_Linked]:
+        """Yield each record with its original."""
+        found = iter(originals)
+        return ((each, next(found) if each.original_key else None) for each in ledger.records)
+
+    bookings = scratch.partition(starmap(_to_booking, linked()), _Booking, lambda e: str(e.place))
+    by_original = scratch.partition(
+        (each for each in linked() if each[0].original_key or each[0].type == Type.EARN),
+        _Linked,
+        lambda each: each[0].original_key or each[0].key,
+    )
+    rows: Iterable[Closing | Total] = chain(ledger.closings, ledger.totals)
+    totals = _by_place(((_place(row), _line(row)) for row in rows), tuple[_Place, _Line], scratch)
+    periods = ((_place(row), _line(row)) for row in ledger.forward if row.of == "period")
+    accounts = _by_account(ledger, linked(), scratch)
+    checks = chain(
+        map(_check_totals, bookings, _by_place(periods, tuple[_Place, _Line], scratch), totals),
+        (_check_refunds(each, ledger.horizon) for each in by_original),
+        map(_check_cross_merchant, by_original),
+        map(_check_close_merchants, bookings, _closing_merchants(ledger, scratch)),
+        map(_check_points_per_receipt, by_original),
+        map(_check_dcc_amounts, by_original),
+        (_check_balances(*each, ledger.horizon) for each in accounts),
+        starmap(_check_coupons, accounts),
+    )
+    return list(chain.from_iterable(checks))
+
+
+def _by_place(
+    rows: Iterable[tuple[_Place, _T]], kind: object, scratch: Scratch
+) -> Sequence[Sequence[tuple[_Place, _T]]]:
+    """Partition values by the row of totals to which they belong."""
+    return scratch.partition(rows, kind, lambda each: str(each[0]))
+
+
+def _closing_merchants(
+    ledger: Ledger, scratch: Scratch
+) -> Sequence[Sequence[tuple[_Place, str | None]]]:
+    """Return the merchant that closed each row of totals, if it is known, partitioned by place."""
+    by_key = ((each.key, each.merchant) for each in ledger.records)
+    merchants = scratch.look_up((row.close_key for row in ledger.closings), by_key, str)
+    rows = zip(map(_place, ledger.closings), merchants, strict=True)
+    return _by_place(rows, tuple[_Place, str | None], scratch)
+
+
+def _by_account(
+    ledger: Ledger, records: Iterable[_Linked], scratch: Scratch
+) -> list[tuple[Sequence[_Linked], Sequence[Forward], Sequence[Balance]]]:
+    """Partition the rows of accounts and coupons by token, with the oldest record first."""
+    services = _STORED | {Service.COUPON}
+    relevant = (each for each in records if each[0].service in services and each[0].type)
+    settled = scratch.sort(relevant, _Linked, lambda each: each[0].rrn)
+    return list(
+        zip(
+            scratch.partition(settled, _Linked, lambda each: each[0].card_token),
+            scratch.partition(ledger.forward, Forward, attrgetter("card_token")),
+            scratch.partition(ledger.balances, Balance, attrgetter("card_token")),
+            strict=True,
+        )
+    )
 
 
 def _check_archive(ledger: Ledger, restored: Ledger) -> Iterator[str]:
@@ -95,12 +175,17 @@ def _check_archive(ledger: Ledger, restored: Ledger) -> Iterator[str]:
             yield f"{place}: deleted closings add up to {sums[place]}, not {held.get(place)}"
 
 
+def _place(row: Closing | Total | Forward) -> _Place:
+    """Return what identifies a row of totals."""
+    return row.terminal, row.service, row.close_number
+
+
 def _line(row: Closing | Total | Forward) -> _Line:
     """Return the sums of a row."""
     return row.count, row.captured_minor, row.voided_minor, row.refunded_minor
 
 
-def _totals_delta(record: Record, by_key: dict[str, Record]) -> _Line | None:
+def _totals_delta(record: Record, original: Record | None) -> _Line | None:
     """Return (count, captured, voided, refunded) that a record adds to its terminal's totals.
 
     Returns None if the record was not approved or adds nothing.
@@ -116,45 +201,42 @@ def _totals_delta(record: Record, by_key: dict[str, Record]) -> _Line | None:
         return None
     if record.type == Type.ADVICE and record.card_write != CardWrite.NOT_WRITTEN:
         return None
-    original = by_key.get(record.original_key)
     # A reversal of what was only authorised, never arrived or charged nothing takes nothing back.
     if record.type == Type.REVERSAL and not (amount and original and original.type in _CAPTURES):
         return None
     return (1, 0, amount, 0)
 
 
-def _booking_terminal(record: Record) -> str:
-    """Return the ID of the terminal whose sales totals should count this transaction.
+def _to_booking(record: Record, original: Record | None) -> _Booking:
+    """Return what a record adds to which totals. An advice counts where its original does."""
+    is_advice = record.type == Type.ADVICE
+    terminal = (record.original_key if is_advice else record.key).partition(".")[0]
+    booked = original if is_advice and original else record
+    place = terminal, record.service, record.close_number
+    return _Booking(place, record.key, booked.merchant, _totals_delta(record, original))
 
-    For an advice, that is the terminal of its original transaction.
-    """
-    key = record.original_key if record.type == Type.ADVICE else record.key
-    return key.partition(".")[0]
 
-
-def _check_totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_totals(
+    bookings: Iterable[_Booking],
+    forward: Iterable[tuple[_Place, _Line]],
+    totals: Iterable[tuple[_Place, _Line]],
+) -> Iterator[str]:
     """Yield a message for each terminal's stored total that differs from its records' sum.
 
     Closed and open totals together must count each transaction exactly once.
     """
-    sums: dict[tuple[str, int, int], _Line] = defaultdict(lambda: (0, 0, 0, 0))
-    for each in ledger.forward:
-        if each.of == "period":
-            sums[each.terminal, each.service, each.close_number] = _line(each)
-    for record in ledger.records:
-        moved = _totals_delta(record, by_key)
-        if (moved is None) != (record.close_number == 0):
-            yield f"{record.key} moved {'nothing' if moved is None else 'value'}, unlike its close"
-        if moved is not None:
-            place = (_booking_terminal(record), record.service, record.close_number)
-            sums[place] = _add_totals(sums[place], moved)
-    held: dict[tuple[str, int, int], _Line] = {}
-    rows: list[Closing | Total] = [*ledger.closings, *ledger.totals]
-    for row in rows:
-        place = (row.terminal, row.service, row.close_number)
+    sums: dict[_Place, _Line] = defaultdict(lambda: (0, 0, 0, 0), forward)
+    for each in bookings:
+        _, _, number = each.place
+        if (each.moved is None) != (number == 0):
+            yield f"{each.key} moved {'value' if each.moved else 'nothing'}, unlike its close"
+        if each.moved is not None:
+            sums[each.place] = _add_totals(sums[each.place], each.moved)
+    held: dict[_Place, _Line] = {}
+    for place, line in totals:
         if place in held:
             yield f"{place} is both open and closed, or closed twice"
-        held[place] = _line(row)
+        held[place] = line
     for place in sorted(sums.keys() | held.keys()):
         made, kept = sums.get(place, (0, 0, 0, 0)), held.get(place, (0, 0, 0, 0))
         if made != kept:
@@ -165,17 +247,18 @@ def _check_totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             )
 
 
-def _check_refunds(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_refunds(records: Sequence[_Linked], horizon: Horizon) -> Iterator[str]:
     """Check that no payment is cancelled twice or refunded beyond its amount."""
     refunded: dict[str, int] = defaultdict(int)
     captured: dict[str, int] = defaultdict(int)
     undone: set[str] = set()
     reversals: set[str] = set()
-    for record in ledger.records:
+    by_key = {original.key: original for _, original in records if original}
+    for record, original in records:
         if record.outcome != APPROVED or not record.original_key or record.type == Type.EARN:
             continue
         # A reversal that found nothing to undo may outlive its original.
-        may_be_deleted = ledger.horizon.may_have_removed(record.original_key, 0)
+        may_be_deleted = horizon.may_have_removed(record.original_key, 0)
         is_left_behind = may_be_deleted and record.original_key not in by_key
         if record.type == Type.REVERSAL and (record.amount_minor or not is_left_behind):
             reversals.add(record.original_key)
@@ -183,7 +266,7 @@ def _check_refunds(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             refunded[record.original_key] += record.amount_minor
         elif record.type == Type.CAPTURE:
             captured[record.original_key] += record.amount_minor
-        elif _totals_delta(record, by_key) is not None:
+        elif _totals_delta(record, original) is not None:
             if record.original_key in undone:
                 yield f"{record.original_key} was undone twice"
             undone.add(record.original_key)
@@ -206,11 +289,10 @@ def _check_refunds(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             )
 
 
-def _check_cross_merchant(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_cross_merchant(records: Iterable[_Linked]) -> Iterator[str]:
     """Check that no merchant acts on another's payment unless its outcome is unknown (処理未了)."""
     unknown: set[str] = set()
-    for record in sorted(ledger.records, key=lambda record: record.rrn):
-        original = by_key.get(record.original_key)
+    for record, original in sorted(records, key=lambda each: each[0].rrn):
         if record.outcome != APPROVED or original is None or record.type == Type.EARN:
             continue
         if record.merchant != original.merchant and record.original_key not in unknown:
@@ -221,26 +303,23 @@ def _check_cross_merchant(ledger: Ledger, by_key: dict[str, Record]) -> Iterator
                 unknown.add(record.original_key)
 
 
-def _check_close_merchants(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_close_merchants(
+    bookings: Iterable[_Booking], closed_by: Iterable[tuple[_Place, str | None]]
+) -> Iterator[str]:
     """Check that closed totals hold only transactions of the merchant that closed them."""
-    closes = {
-        (row.terminal, row.service, row.close_number): by_key.get(row.close_key)
-        for row in ledger.closings
-    }
-    for record in ledger.records:
-        close = closes.get((_booking_terminal(record), record.service, record.close_number))
-        booked = by_key.get(record.original_key, record) if record.type == Type.ADVICE else record
-        if close is not None and close.merchant != booked.merchant:
-            yield f"{record.key} of {booked.merchant} was closed by {close.merchant}"
+    merchants = dict(closed_by)
+    for each in bookings:
+        if merchants.get(each.place) not in (None, each.merchant):
+            yield f"{each.key} of {each.merchant} was closed by {merchants[each.place]}"
 
 
-def _check_points_per_receipt(ledger: Ledger) -> Iterator[str]:
+def _check_points_per_receipt(records: Iterable[_Linked]) -> Iterator[str]:
     """Check that loyalty points are awarded at most once per receipt.
 
     An EARN transaction that names no receipt counts as its own receipt.
     """
     awarded: dict[tuple[str, str], str] = {}
-    for record in ledger.records:
+    for record, _ in records:
         if record.type == Type.EARN and record.state in CHARGES:
             receipt = record.original_key or record.key
             first = awarded.setdefault((record.merchant, receipt), record.key)
@@ -248,15 +327,15 @@ def _check_points_per_receipt(ledger: Ledger) -> Iterator[str]:
                 yield f"points for receipt {receipt} were awarded by {first} and by {record.key}"
 
 
-def _check_dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_dcc_amounts(records: Sequence[_Linked]) -> Iterator[str]:
     """Yield a message for each foreign-currency refund or the like that breaks the agreed terms.
 
     A follow-up must use the original payment's currency and rate, and those of one type must not
     add up to more than its amount.
     """
     sums: dict[tuple[str, int], int] = defaultdict(int)
-    for record in ledger.records:
-        original = by_key.get(record.original_key)
+    by_key = {original.key: original for _, original in records if original}
+    for record, original in records:
         if record.outcome != APPROVED or original is None or not original.card_rate:
             continue
         if record.type == Type.EARN:  # refers to a receipt, and moves no money on the card
@@ -271,23 +350,26 @@ def _check_dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[st
             yield f"{key}: {Type(kind).name} totals {made} in the card currency, above {agreed}"
 
 
-def _check_balances(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_balances(
+    settled: Iterable[_Linked],
+    forward: Iterable[Forward],
+    balances: Iterable[Balance],
+    horizon: Horizon,
+) -> Iterator[str]:
     """Check that each balance equals the sum of its movements and was never negative.
 
     The balance that a record left is known only if no deleted record can have followed it.
     """
     running: dict[tuple[int, str], int] = defaultdict(int)
-    for row in ledger.forward:
+    for row in forward:
         if row.of == "account" and row.service in _STORED:
             running[row.service, row.card_token] = row.amount_minor
-    settled = sorted(
-        (record for record in ledger.records if record.service in _STORED and record.type),
-        key=lambda record: record.rrn,
-    )
-    for record in settled:
+    for record, original in settled:
+        if record.service not in _STORED:
+            continue
         account = (record.service, record.card_token)
-        running[account] += _balance_change(record, by_key)
-        if ledger.horizon.precedes_deletions(record.settled_at_ms):
+        running[account] += _balance_change(record, original)
+        if horizon.precedes_deletions(record.settled_at_ms):
             continue
         if running[account] < 0:
             yield f"{record.key} left {running[account]} on {record.card_token}"
@@ -298,7 +380,7 @@ def _check_balances(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             )
     held = {
         (row.service, row.card_token): row.amount_minor
-        for row in ledger.balances
+        for row in balances
         if row.service in _STORED
     }
     for account in sorted(running.keys() | held.keys()):
@@ -309,9 +391,9 @@ def _check_balances(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             )
 
 
-def _balance_change(record: Record, by_key: dict[str, Record]) -> int:
+def _balance_change(record: Record, original: Record | None) -> int:
     """Return how much a record changed its account's balance; positive is a credit."""
-    if _totals_delta(record, by_key) is None:
+    if _totals_delta(record, original) is None:
         return 0
     if record.type in _ADDS:
         return record.amount_minor
@@ -319,19 +401,18 @@ def _balance_change(record: Record, by_key: dict[str, Record]) -> int:
         return -record.amount_minor
     if record.type == Type.REFUND:
         return record.amount_minor
-    original = by_key[record.original_key]
+    if original is None:
+        raise KeyError(record.original_key)
     return record.amount_minor * (-1 if original.type in _ADDS else 1)
 
 
-def _check_coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_coupons(
+    settled: Iterable[_Linked], forward: Iterable[Forward], balances: Iterable[Balance]
+) -> Iterator[str]:
     """Yield a message for each coupon redeemed twice, or stored with the wrong redemption key."""
     users: dict[str, str] = {}
-    settled = sorted(
-        (record for record in ledger.records if record.service == Service.COUPON and record.type),
-        key=lambda record: record.rrn,
-    )
-    for record in settled:
-        if _totals_delta(record, by_key) is None:
+    for record, original in settled:
+        if record.service != Service.COUPON or _totals_delta(record, original) is None:
             continue
         if record.type == Type.REDEEM:
             if users.get(record.card_token):
@@ -339,12 +420,12 @@ def _check_coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             users[record.card_token] = record.key
         else:
             users[record.card_token] = ""
-    for each in ledger.forward:
+    for each in forward:
         if each.used_by:
             if users.get(each.card_token):
                 yield f"coupon {each.card_token} was redeemed twice, once by {each.used_by}"
             users[each.card_token] = each.used_by
-    held = {row.card_token: row.used_by for row in ledger.balances if row.service == Service.COUPON}
+    held = {row.card_token: row.used_by for row in balances if row.service == Service.COUPON}
     for token in sorted(users.keys() | held.keys()):
         if users.get(token, "") != held.get(token, ""):
             yield (

@@ -10,13 +10,25 @@ noted and not compared.
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+import msgspec
+
 from loadtest.checkers import CheckResult
-from loadtest.evidence.ledger import Audit, Evidence, Horizon, InsufficientEvidence, Ledger
+from loadtest.evidence.ledger import (
+    Audit,
+    Closing,
+    Evidence,
+    Horizon,
+    InsufficientEvidence,
+    Ledger,
+    Record,
+)
+from loadtest.scratch import Scratch
 
 QUESTION: Final = (
     "Do all replicas hold the same log and the same ledger?",
@@ -32,6 +44,18 @@ _SHOWN: Final = 5
 _NO_LOG: Final = "the PostgreSQL engine has no log to cross-check the ledger against"
 
 
+class _EntrySummary(msgspec.Struct, frozen=True, array_like=True):
+    """A log entry with a digest in place of its commands, of which it may have hundreds."""
+
+    index: int
+    epoch: int
+    hash: str
+    commands: str
+
+
+_Log = Sequence[_EntrySummary]
+
+
 def check(evidence: Evidence) -> CheckResult:
     """Check that the replicas' logs, ledgers and audits agree with each other."""
     given_up = [each for each in evidence.ledgers if each.replica in evidence.given_up]
@@ -43,18 +67,21 @@ def check(evidence: Evidence) -> CheckResult:
     problems: list[str] = []
     compared = 0
     apart: list[str] = []
-    for ledger in ledgers:
-        problems += _check_log_continuity(ledger)
-    for one, other in itertools.combinations(ledgers, 2):
-        shared, found = _compare_logs(one, other)
+    scratch = evidence.history.scratch
+    logs = [(each, _summarise_log(each, scratch)) for each in ledgers]
+    for ledger, log in logs:
+        problems += _check_log_continuity(ledger, log)
+    for (one, our_log), (other, their_log) in itertools.combinations(logs, 2):
+        shared, found = _compare_logs(f"{one.name} and {other.name}", our_log, their_log, scratch)
         problems += found
         if one.meta.index == other.meta.index:
             shared += 1 + len(one.records)
-            problems += [*_compare_final_hashes(one, other), *_compare_ledgers(one, other)]
+            problems += [*_compare_final_hashes(one, other), *_compare_ledgers(one, other, scratch)]
         elif _has_whole_run(one) and _has_whole_run(other):
             shared += len(one.records)
             since_ms = max(one.horizon.start_ms, other.horizon.start_ms)
-            problems += _compare_ledgers(_since(one, since_ms), _since(other, since_ms))
+            ours, theirs = (_since(each, since_ms, scratch) for each in (one, other))
+            problems += _compare_ledgers(ours, theirs, scratch)
         if not shared and one.in_sync and other.in_sync:
             apart.append(f"{one.name} and {other.name}")
         compared += shared
@@ -87,26 +114,38 @@ def _has_whole_run(ledger: Ledger) -> bool:
     return ledger.meta.run_end_index is not None and ledger.meta.index >= ledger.meta.run_end_index
 
 
-def _since(ledger: Ledger, since_ms: int) -> Ledger:
+def _since(ledger: Ledger, since_ms: int, scratch: Scratch) -> Ledger:
     """Return the part of a ledger that the deletion of rows older than `since_ms` leaves alone."""
+    records = (each for each in ledger.records if each.settled_at_ms >= since_ms)
+    closings = (each for each in ledger.closings if each.settled_at_ms >= since_ms)
     return replace(
         ledger,
-        records=tuple(each for each in ledger.records if each.settled_at_ms >= since_ms),
-        closings=tuple(each for each in ledger.closings if each.settled_at_ms >= since_ms),
+        records=scratch.store(records, Record),
+        closings=scratch.store(closings, Closing),
         horizon=Horizon(),
         forward=(),
     )
 
 
-def _check_log_continuity(ledger: Ledger) -> list[str]:
+def _digest(row: object) -> str:
+    """Return a short text that is equal for equal rows."""
+    return hashlib.blake2b(msgspec.json.encode(row), digest_size=16).hexdigest()
+
+
+def _summarise_log(ledger: Ledger, scratch: Scratch) -> _Log:
+    """Return what is compared of a ledger's log entries."""
+    entries = (_EntrySummary(e.index, e.epoch, e.hash, _digest(e.commands)) for e in ledger.entries)
+    return scratch.store(entries, _EntrySummary)
+
+
+def _check_log_continuity(ledger: Ledger, log: _Log) -> list[str]:
     """Check that a log has no gaps, ends at its chain hash and has ordered epochs."""
     expected = range(ledger.meta.prune_index + 1, ledger.meta.index + 1)
-    if [entry.index for entry in ledger.entries] != list(expected):
+    if len(log) != len(expected) or any(e.index != n for n, e in enumerate(log, expected.start)):
         return [f"{ledger.name}: its log has gaps from {expected.start} to {expected.stop - 1}"]
-    if ledger.entries and ledger.entries[-1].hash != ledger.meta.chain_hash:
+    if log and log[-1].hash != ledger.meta.chain_hash:
         return [f"{ledger.name}: its chain hash at {ledger.meta.index} is not that of the entry"]
-    epochs = [entry.epoch for entry in ledger.entries]
-    if epochs != sorted(epochs):
+    if any(later.epoch < earlier.epoch for earlier, later in itertools.pairwise(log)):
         return [f"{ledger.name}: epochs decrease in its log"]
     return []
 
@@ -119,19 +158,19 @@ def _compare_final_hashes(one: Ledger, other: Ledger) -> list[str]:
     return [f"{one.name} and {other.name} differ at index {one.meta.index}: {hashes}"]
 
 
-def _compare_logs(one: Ledger, other: Ledger) -> tuple[int, list[str]]:
-    """Compare two replicas' common log entries. Return their number and any difference."""
-    theirs = {entry.index: entry for entry in other.entries}
-    shared = [entry for entry in one.entries if entry.index in theirs]
-    for entry in shared:
-        twin = theirs[entry.index]
-        if (entry.hash, entry.epoch, entry.commands) != (twin.hash, twin.epoch, twin.commands):
-            words = f"{one.name} and {other.name} differ from index {entry.index} on"
-            return len(shared), [f"{words}: {entry.hash[:16]} and {twin.hash[:16]}"]
-    return len(shared), []
+def _compare_logs(names: str, ours: _Log, theirs: _Log, scratch: Scratch) -> tuple[int, list[str]]:
+    """Compare two replicas' common log entries. Return their number and the first difference."""
+    by_index = ((str(entry.index), entry) for entry in theirs)
+    twins = scratch.look_up((str(entry.index) for entry in ours), by_index, _EntrySummary)
+    shared = sum(twin is not None for twin in twins)
+    for entry, twin in zip(ours, twins, strict=True):
+        if twin is not None and twin != entry:
+            hashes = f"{entry.hash[:16]} and {twin.hash[:16]}"
+            return shared, [f"{names} differ from index {entry.index} on: {hashes}"]
+    return shared, []
 
 
-def _compare_ledgers(one: Ledger, other: Ledger) -> list[str]:
+def _compare_ledgers(one: Ledger, other: Ledger, scratch: Scratch) -> list[str]:
     """Describe the rows in which two replicas' ledgers differ."""
     pairs: tuple[tuple[str, Sequence[object], Sequence[object]], ...] = (
         ("records", one.records, other.records),
@@ -147,14 +186,22 @@ def _compare_ledgers(one: Ledger, other: Ledger) -> list[str]:
     for name, here, there in pairs:
         if here == there:
             continue
-        ours, theirs = set(here), set(there)
-        only = [row for row in here if row not in theirs][:_SHOWN]
-        missing = [row for row in there if row not in ours][:_SHOWN]
+        only = _first_absent(here, there, scratch)
+        missing = _first_absent(there, here, scratch)
         problems.append(
             f"{name} differ at index {one.meta.index}: {one.name} has {only}, "
             f"{other.name} has {missing}"
         )
     return problems
+
+
+def _first_absent(
+    rows: Sequence[object], others: Sequence[object], scratch: Scratch
+) -> list[object]:
+    """Return the first few rows that are not among `others`."""
+    found = scratch.look_up(map(_digest, rows), ((_digest(row), True) for row in others), bool)
+    absent = (row for row, is_found in zip(rows, found, strict=True) if not is_found)
+    return list(itertools.islice(absent, _SHOWN))
 
 
 def _compare_audits(audits: Sequence[Audit]) -> list[str]:

@@ -13,9 +13,11 @@ before the horizon may have no record: it was refused, or its record was deleted
 
 from __future__ import annotations
 
+import enum
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
+from typing import Final, TypeVar
 
 from loadtest.checkers import CheckResult
 from loadtest.client.history import History, Result
@@ -31,6 +33,7 @@ from loadtest.evidence.ledger import (
     Ledger,
     Record,
 )
+from loadtest.scratch import Scratch
 
 QUESTION: Final = (
     "Was every transaction applied at most once, and only if a terminal sent it?",
@@ -47,24 +50,38 @@ _ONCE: Final = frozenset({Type.CAPTURE, Type.VOID, Type.REVERSAL, Type.CANCEL})
 _TOMBSTONE: Final = 0
 _REVERSED: Final = 5
 
+_T = TypeVar("_T")
+_Logged = tuple[int, Command]
+"""A command, after the index of its entry."""
+
+
+class _Use(enum.IntEnum):
+    """What a request says about a key. With `IN_DOUBT`, its reversal has an unknown outcome."""
+
+    SENT = 0
+    REFUSED = 1
+    IN_DOUBT = 2
+
 
 def check(evidence: Evidence) -> CheckResult:
     """Check that no payment took effect twice, or without a terminal's request."""
-    intended = {intent.key for intent in evidence.history.intents if intent.key}
+    scratch = evidence.history.scratch
     terminals = {intent.request.terminal for intent in evidence.history.intents}
-    refused = _keys_only_refused(evidence.history)
+    uses = scratch.partition(
+        _key_uses(evidence.history), tuple[str, _Use], lambda each: _payment_key(each[0])
+    )
     problems: list[str] = []
     distinct: set[str] = set()
     looked_at = 0
     ledgers = evidence.restored_ledgers()
     for ledger in ledgers:
         looked_at += len(ledger.records)
-        found = [*_find_duplicates(ledger), *_compare_with_log(ledger)]
-        for record in ledger.records:
-            if record.terminal in terminals and record.key not in intended:
-                found.append(f"{record.key} is settled, but no terminal sent it")
-            if record.key in refused and record.outcome == APPROVED and record.state in CHARGES:
-                found.append(f"{record.key} was refused at the terminal, but is charged")
+        found = list(_find_duplicates(ledger, scratch))
+        for (records, logged, reversals), used in zip(
+            _by_payment(ledger, scratch), uses, strict=True
+        ):
+            found += _compare_with_log(ledger, records, logged, reversals)
+            found += _compare_with_requests(records, tuple(used), terminals)
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
     if not evidence.before_format_3:
@@ -81,37 +98,75 @@ def reissued_references(history: History, ledgers: Iterable[Ledger]) -> list[str
     The other key may be in a response or in a ledger. A request that its reversal overtook is
     exempt: it is declined under the number of that reversal.
     """
-    keys: dict[str, set[str]] = {}
-    for line in history.heard:
-        if (reply := line.reply) and reply.rrn and reply.state != _REVERSED:
-            keys.setdefault(reply.rrn, set()).add(reply.key)
-    for ledger in ledgers:
-        for record in ledger.records:
-            if record.type != _TOMBSTONE and record.rrn in keys:
-                keys[record.rrn].add(record.key)
-    return [
-        f"reference {rrn} was issued to {' and '.join(sorted(owners))}"
-        for rrn, owners in keys.items()
-        if len(owners) > 1
-    ]
+    replies = (line.reply for line in history.heard if line.reply)
+    told = ((each.rrn, each.key) for each in replies if each.rrn and each.state != _REVERSED)
+    stored = ((e.rrn, e.key) for ledger in ledgers for e in ledger.records if e.type != _TOMBSTONE)
+    problems: list[str] = []
+    for responses, records in zip(
+        history.scratch.partition(told, tuple[str, str], itemgetter(0)),
+        history.scratch.partition(stored, tuple[str, str], itemgetter(0)),
+        strict=True,
+    ):
+        keys: dict[str, set[str]] = {}
+        for rrn, key in responses:
+            keys.setdefault(rrn, set()).add(key)
+        for rrn, key in records:
+            if rrn in keys:
+                keys[rrn].add(key)
+        problems += (
+            f"reference {rrn} was issued to {' and '.join(sorted(owners))}"
+            for rrn, owners in keys.items()
+            if len(owners) > 1
+        )
+    return problems
 
 
-def _keys_only_refused(history: History) -> set[str]:
-    """Return the idempotency keys for which the cluster refused every request."""
-    final = history.final()
-    refused, others = set(), set()
-    for intent in history.intents:
-        last = final.get(intent.ask)
-        if last is None or last.result is Result.UNKNOWN:
-            others.add(intent.key)
-            if intent.request.type == Type.REVERSAL:
-                others.add(intent.request.original_key)
+def _payment_key(key: str) -> str:
+    """Return the key of the payment if `key` is that of an acquirer's result, and else `key`."""
+    return key.partition("/")[0]
+
+
+def _by_payment(
+    ledger: Ledger, scratch: Scratch
+) -> Iterator[tuple[Sequence[Record], Sequence[_Logged], set[tuple[str, int]]]]:
+    """Partition the records, the commands, and the reversed keys with the index of the reversal."""
+
+    def commands() -> Iterator[_Logged]:
+        """Yield the commands in the order of the log."""
+        return ((entry.index, each) for entry in ledger.entries for each in entry.commands)
+
+    reversed_keys = ((e.original_key, index) for index, e in commands() if e.type == Type.REVERSAL)
+    for records, logged, reversals in zip(
+        scratch.partition(ledger.records, Record, lambda each: _payment_key(each.key)),
+        scratch.partition(commands(), _Logged, lambda each: _payment_key(each[1].key)),
+        scratch.partition(reversed_keys, tuple[str, int], lambda each: _payment_key(each[0])),
+        strict=True,
+    ):
+        yield tuple(records), logged, set(reversals)
+
+
+def _key_uses(history: History) -> Iterator[tuple[str, _Use]]:
+    """Yield what each request says about its key, and about the key that it reverses."""
+    for intent, last in history.calls():
+        if intent.request.type == Type.REVERSAL and (not last or last.result is Result.UNKNOWN):
+            yield intent.request.original_key, _Use.IN_DOUBT
         # ALREADY_EXISTS means that the key's record belongs to another request.
-        elif last.result is Result.REFUSED and last.code != "ALREADY_EXISTS":
-            refused.add(intent.key)
-        else:
-            others.add(intent.key)
-    return refused - others
+        is_refused = last and last.result is Result.REFUSED and last.code != "ALREADY_EXISTS"
+        if intent.key:
+            yield intent.key, _Use.REFUSED if is_refused else _Use.SENT
+
+
+def _compare_with_requests(
+    records: Iterable[Record], uses: Sequence[tuple[str, _Use]], terminals: set[str]
+) -> Iterator[str]:
+    """Describe each record that no terminal sent, or that charges a key that was only refused."""
+    intended = {key for key, use in uses if use is not _Use.IN_DOUBT}
+    refused = intended - {key for key, use in uses if use is not _Use.REFUSED}
+    for record in records:
+        if record.terminal in terminals and record.key not in intended:
+            yield f"{record.key} is settled, but no terminal sent it"
+        if record.key in refused and record.outcome == APPROVED and record.state in CHARGES:
+            yield f"{record.key} was refused at the terminal, but is charged"
 
 
 def _pruned_entries_note(evidence: Evidence) -> tuple[str, ...]:
@@ -124,39 +179,45 @@ def _pruned_entries_note(evidence: Evidence) -> tuple[str, ...]:
     return (f"entries 1 to {gone} are in no log: {records} records checked without them",)
 
 
-def _find_duplicates(ledger: Ledger) -> Iterator[str]:
+def _find_duplicates(ledger: Ledger, scratch: Scratch) -> Iterator[str]:
     """Describe the keys, reference numbers and follow-ups that occur twice in a ledger."""
-    records = [record for record in ledger.records if record.type != _TOMBSTONE]
-    keys = Counter(record.key for record in ledger.records)
-    yield from (f"{key} has {count} records" for key, count in keys.items() if count > 1)
-    references = Counter(record.rrn for record in records)
-    yield from (f"reference {rrn} occurs {n} times" for rrn, n in references.items() if n > 1)
-    done = Counter(
+    for key, count in _repeated((record.key for record in ledger.records), str, scratch):
+        yield f"{key} has {count} records"
+    references = (record.rrn for record in ledger.records if record.type != _TOMBSTONE)
+    for rrn, count in _repeated(references, str, scratch):
+        yield f"reference {rrn} occurs {count} times"
+    done = (
         (record.type, record.original_key)
-        for record in records
+        for record in ledger.records
         if record.outcome == APPROVED and record.type in _ONCE and record.amount_minor
     )
-    for (type_, original), count in done.items():
-        if count > 1:
-            yield f"{Type(type_).name} of {original} took effect {count} times"
+    for (type_, original), count in _repeated(done, tuple[int, str], scratch):
+        yield f"{Type(type_).name} of {original} took effect {count} times"
 
 
-def _compare_with_log(ledger: Ledger) -> Iterator[str]:
+def _repeated(values: Iterable[_T], kind: object, scratch: Scratch) -> Iterator[tuple[_T, int]]:
+    """Yield each value that occurs more than once, with its count."""
+    for partition in scratch.partition(values, kind, str):
+        yield from ((value, count) for value, count in Counter(partition).items() if count > 1)
+
+
+def _compare_with_log(
+    ledger: Ledger,
+    records: Iterable[Record],
+    logged: Iterable[_Logged],
+    reversals: set[tuple[str, int]],
+) -> Iterator[str]:
     """Yield a message for each ledger record that is missing or disagrees with the log.
 
     Each record must come from the first log entry that holds its key, or, if an acquirer was asked,
     from the first that holds its result.
     """
-    first: dict[str, tuple[int, Command]] = {}
-    reversals: set[tuple[str, int]] = set()
-    for entry in ledger.entries:
-        for command in entry.commands:
-            index, known = first.setdefault(command.key, (entry.index, command))
-            if known.fingerprint != command.fingerprint:
-                yield f"{command.key} is logged with two contents, at {index} and {entry.index}"
-            if command.type == Type.REVERSAL:
-                reversals.add((command.original_key, entry.index))
-    by_key: dict[str, Record] = {record.key: record for record in ledger.records}
+    first: dict[str, _Logged] = {}
+    for logged_at, command in logged:
+        index, known = first.setdefault(command.key, (logged_at, command))
+        if known.fingerprint != command.fingerprint:
+            yield f"{command.key} is logged with two contents, at {index} and {logged_at}"
+    by_key = {record.key: record for record in records}
     pending = {each.key: each for each in ledger.outbox if not each.original_rrn}
     resolved = {key for key, record in by_key.items() if _is_resolved(record, first, reversals)}
     is_pruned = ledger.meta.prune_index > 0
@@ -193,7 +254,7 @@ def _may_lack_record(ledger: Ledger, command: Command) -> bool:
 
 
 def _is_resolved(
-    record: Record, first: dict[str, tuple[int, Command]], reversals: set[tuple[str, int]]
+    record: Record, first: dict[str, _Logged], reversals: set[tuple[str, int]]
 ) -> bool:
     """Whether a record comes from the entry that first ended its payment's wait for an acquirer.
 

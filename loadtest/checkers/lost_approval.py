@@ -10,10 +10,13 @@ the checker cannot tell whether such a record was lost.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from operator import attrgetter
 from typing import Final
 
 from loadtest.checkers import CheckResult
-from loadtest.client.history import SETTLED, Reply, Result, ResultRecord
+from loadtest.client.history import SETTLED, History, Reply, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 from loadtest.evidence.ledger import (
     APPROVED,
@@ -44,30 +47,30 @@ _OUTCOMES: Final = {
     Result.DECLINED: DECLINED,
     Result.MISMATCH: MISMATCH,
 }
+_Acknowledged = tuple[ResultRecord, Request | None]
 
 
 def check(evidence: Evidence) -> CheckResult:
     """Check that every acknowledged transaction is in every in-sync replica's ledger."""
-    asked = {intent.ask: intent.request for intent in evidence.history.intents}
-    told = [line for line in evidence.history.heard if line.result in SETTLED]
+    history = evidence.history
+    told = history.scratch.partition(_acknowledged(history), _Acknowledged, lambda e: e[0].key)
     problems: dict[str, str] = {}
-    for line in told:
-        if line.reply is None or line.ask not in asked:
+    for line, request in chain.from_iterable(told):
+        if line.reply is None or request is None:
             problems[f"{line.key}: the history lacks the request or the response body"] = line.key
         elif line.reply.key != line.key:
             problems[f"{line.key}: received the response for {line.reply.key}"] = line.key
-    ended_ms = max((line.heard_ms for line in evidence.history.heard), default=0.0)
+    ended_ms = max((line.heard_ms for line in history.heard), default=0.0)
     unverified: set[str] = set()
     for ledger in evidence.restored_ledgers():
-        records = {record.key: record for record in ledger.records}
-        for line in told:
-            if line.reply is None or line.ask not in asked:
+        records = history.scratch.partition(ledger.records, Record, attrgetter("key"))
+        for line, request, record in _with_records(told, records):
+            if line.reply is None or request is None:
                 continue
-            record = records.get(line.key)
             if not record and ledger.horizon.may_have_removed(line.key, line.reply.settled_at_ms):
                 unverified.add(line.key)
                 continue
-            found = _mismatches(record, line, line.reply, asked[line.ask])
+            found = _mismatches(record, line, line.reply, request)
             held_ms = ended_ms - line.sent_ms
             if record is not None and record.state == EXPIRED and held_ms < _LIFE_MS:
                 found.append(f"expired within {held_ms / 1000:.0f} s")
@@ -81,7 +84,23 @@ def check(evidence: Evidence) -> CheckResult:
         )
         if not problems:
             raise InsufficientEvidence(*notes)
-    return CheckResult(len(told), tuple(problems), len(set(problems.values())), notes)
+    return CheckResult(sum(map(len, told)), tuple(problems), len(set(problems.values())), notes)
+
+
+def _acknowledged(history: History) -> Iterator[_Acknowledged]:
+    """Yield each result that a ledger must hold, with its request if the history has it."""
+    for group in history.groups():
+        asked = {intent.ask: intent.request for intent in group.intents}
+        yield from ((line, asked.get(line.ask)) for line in group.heard if line.result in SETTLED)
+
+
+def _with_records(
+    told: Iterable[Sequence[_Acknowledged]], records: Iterable[Sequence[Record]]
+) -> Iterator[tuple[ResultRecord, Request | None, Record | None]]:
+    """Add its record to each acknowledged result. Both are partitioned by key."""
+    for results, stored in zip(told, records, strict=True):
+        by_key = {record.key: record for record in stored}
+        yield from ((line, request, by_key.get(line.key)) for line, request in results)
 
 
 def _mismatches(

@@ -6,10 +6,12 @@ that is unaware of being fenced would miss what its successor has committed (rul
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from operator import itemgetter
 from typing import Final
 
 from loadtest.checkers import CheckResult
-from loadtest.client.history import SETTLED, Result, ResultRecord
+from loadtest.client.history import SETTLED, History, Result, ResultRecord
 from loadtest.client.request import Call, Request
 from loadtest.evidence.ledger import Evidence
 
@@ -28,25 +30,37 @@ _NOT_FOUND: Final = "NOT_FOUND"
 
 def check(evidence: Evidence) -> CheckResult:
     """Check that no read missed a transaction that was acknowledged before it was sent."""
-    heard_at: dict[str, float] = {}
-    for line in evidence.history.heard:
-        if line.result in SETTLED:
-            heard_at[line.key] = min(line.heard_ms, heard_at.get(line.key, line.heard_ms))
-    asked = {intent.ask: intent.request for intent in evidence.history.intents}
+    history = evidence.history
+    acknowledged = ((line.key, line.heard_ms) for line in history.heard if line.result in SETTLED)
     problems: list[str] = []
     denied: set[str] = set()
-    looked_at = len(heard_at)
-    for line in evidence.history.heard:
-        request = asked.get(line.ask)
-        key = _key_not_found(line, request) if request is not None else ""
-        looked_at += bool(key)
-        if key in heard_at and heard_at[key] < line.sent_ms:
-            denied.add(key)
-            problems.append(
-                f"{key} was acknowledged at {heard_at[key]:.0f} ms, but not found by "
-                f"{line.endpoint} for a request sent at {line.sent_ms:.0f} ms"
-            )
+    looked_at = 0
+    for times, misses in zip(
+        history.scratch.partition(acknowledged, tuple[str, float], itemgetter(0)),
+        history.scratch.partition(_misses(history), tuple[str, ResultRecord], itemgetter(0)),
+        strict=True,
+    ):
+        heard_at: dict[str, float] = {}
+        for key, heard_ms in times:
+            heard_at[key] = min(heard_ms, heard_at.get(key, heard_ms))
+        looked_at += len(heard_at) + len(misses)
+        for key, line in misses:
+            if key in heard_at and heard_at[key] < line.sent_ms:
+                denied.add(key)
+                problems.append(
+                    f"{key} was acknowledged at {heard_at[key]:.0f} ms, but not found by "
+                    f"{line.endpoint} for a request sent at {line.sent_ms:.0f} ms"
+                )
     return CheckResult(looked_at, tuple(problems), len(denied))
+
+
+def _misses(history: History) -> Iterator[tuple[str, ResultRecord]]:
+    """Yield each key that a response reports as not found, with that response."""
+    for group in history.groups():
+        asked = {intent.ask: intent.request for intent in group.intents}
+        for line in group.heard:
+            if line.ask in asked and (key := _key_not_found(line, asked[line.ask])):
+                yield key, line
 
 
 def _key_not_found(line: ResultRecord, request: Request) -> str:

@@ -7,11 +7,14 @@ unknown outcome instead, but no refusal, which would deny the charge.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import Final
 
 from loadtest.checkers import CheckResult
-from loadtest.client.history import SETTLED, History, Reply, Result
-from loadtest.evidence.ledger import Evidence, Horizon, Record
+from loadtest.client.history import SETTLED, Reply, Result, ResultRecord
+from loadtest.evidence.ledger import Evidence, Record
 
 QUESTION: Final = (
     "Did every retry get the same response as the original request?",
@@ -39,18 +42,36 @@ _HELD: Final = ("outcome", "response_code", "rrn", "approval_code", "index", "se
 
 def check(evidence: Evidence) -> CheckResult:
     """Check that all responses for an idempotency key match each other and the ledger."""
-    answers: dict[str, list[Reply]] = {}
-    as_new: dict[str, int] = {}
-    for line in evidence.history.heard:
-        if line.reply is None:
-            continue
-        answers.setdefault(line.reply.key, []).append(line.reply)
-        if line.result in SETTLED and not line.reply.replayed:
-            as_new[line.key] = as_new.get(line.key, 0) + 1
+    heard = evidence.history.heard
+    scratch = evidence.history.scratch
     ledger = evidence.restored_ledgers()[0]
-    records = {record.key: record for record in ledger.records}
-    problems = _find_refused_retries(evidence.history, ledger.horizon)
+    old = (line for line in heard if ledger.horizon.covers(line.key))
+    problems: list[str] = []
+    for results in scratch.partition(old, ResultRecord, attrgetter("key")):
+        problems += _find_refused_retries(results)
     affected = len(problems)
+    looked_at = 0
+    new = (e.key for e in heard if e.reply and e.result in SETTLED and not e.reply.replayed)
+    for replies, new_keys, records in zip(
+        scratch.partition((line.reply for line in heard if line.reply), Reply, attrgetter("key")),
+        scratch.partition(new, str, str),
+        scratch.partition(ledger.records, Record, attrgetter("key")),
+        strict=True,
+    ):
+        looked_at += len(replies)
+        for found in _compare_keys(replies, Counter(new_keys), {e.key: e for e in records}):
+            problems += found
+            affected += bool(found)
+    return CheckResult(looked_at, tuple(problems), affected)
+
+
+def _compare_keys(
+    responses: Iterable[Reply], as_new: Counter[str], records: dict[str, Record]
+) -> Iterator[list[str]]:
+    """Yield the problems of each key. `as_new` counts its responses that were not replays."""
+    answers: dict[str, list[Reply]] = {}
+    for reply in responses:
+        answers.setdefault(reply.key, []).append(reply)
     for key, replies in answers.items():
         first = replies[0]
         found = [words for other in replies[1:] for words in _compare_responses(key, first, other)]
@@ -58,18 +79,15 @@ def check(evidence: Evidence) -> CheckResult:
             found.append(f"{key}: answered as new {as_new[key]} times")
         if key in records:
             found += _compare_with_record(key, first, records[key])
-        problems += found
-        affected += bool(found)
-    looked_at = sum(len(replies) for replies in answers.values())
-    return CheckResult(looked_at, tuple(problems), affected)
+        yield found
 
 
-def _find_refused_retries(history: History, horizon: Horizon) -> list[str]:
-    """Describe each key before the horizon that was refused after it had been acknowledged."""
+def _find_refused_retries(results: Iterable[ResultRecord]) -> list[str]:
+    """Describe each key that was refused after it had been acknowledged."""
     acknowledged_ms: dict[str, float] = {}
     problems: dict[str, str] = {}
-    for line in history.heard:
-        if line.result in SETTLED and horizon.covers(line.key):
+    for line in results:
+        if line.result in SETTLED:
             acknowledged_ms.setdefault(line.key, line.heard_ms)
         # ALREADY_EXISTS means that the key's record belongs to another request.
         is_denied = line.result is Result.REFUSED and line.code != "ALREADY_EXISTS"

@@ -6,12 +6,16 @@ Times are on the machine's monotonic clock. `history_file` reads and writes the 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
+from operator import attrgetter
+from typing import NamedTuple
 
 import msgspec
 
 from kessai_client.records import SETTLED, Intent, Reply, Result, ResultRecord
 from kessai_client.request import Type
+from loadtest.scratch import IN_MEMORY, Scratch
 
 __all__ = [
     "SETTLED",
@@ -120,47 +124,83 @@ class MachineSample(msgspec.Struct, frozen=True, tag="machine", tag_field="kind"
 Line = Header | Intent | ResultRecord | Unsent | Mark | Stall | GeneratorSample | MachineSample
 
 
-@dataclass(frozen=True, slots=True)
-class History:
-    """The records of one or more history files, by type."""
+class CallGroup(NamedTuple):
+    """Some calls of a history with all their results. `final` is as in `History.final`."""
 
-    headers: tuple[Header, ...]
     intents: tuple[Intent, ...]
     heard: tuple[ResultRecord, ...]
+    final: dict[str, ResultRecord]
+
+
+class _CallIndex(NamedTuple):
+    """A history's records partitioned by call, and when each timed-out key was reversed."""
+
+    intents: Sequence[Sequence[Intent]]
+    heard: Sequence[Sequence[ResultRecord]]
+    reversed_ms: dict[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The records of one or more history files, by type.
+
+    `final` and `customers` hold every call in memory. For a long run, use `calls` or `groups`.
+    """
+
+    headers: tuple[Header, ...]
+    intents: Sequence[Intent]
+    heard: Sequence[ResultRecord]
     unsent: tuple[Unsent, ...]
     marks: tuple[Mark, ...]
     stalls: tuple[Stall, ...] = ()
     generator: tuple[GeneratorSample, ...] = ()
     machine: tuple[MachineSample, ...] = ()
 
+    @property
+    def scratch(self) -> Scratch:
+        """The working storage for anything that grows with the number of calls."""
+        return IN_MEMORY
+
+    def groups(self) -> Iterator[CallGroup]:
+        """Yield the calls in groups that fit into memory. Order is kept only within a group."""
+        index = self._index()
+        for intents, results in zip(index.intents, index.heard, strict=True):
+            heard = tuple(results)
+            final = {line.ask: line for line in heard}
+            for ask, line in final.items():
+                if line.key in index.reversed_ms and line.result is Result.UNKNOWN:
+                    final[ask] = msgspec.structs.replace(
+                        line,
+                        result=Result.REVERSED,
+                        heard_ms=max(line.heard_ms, index.reversed_ms[line.key]),
+                        resolved="paid otherwise: reversed",
+                    )
+            yield CallGroup(tuple(intents), heard, final)
+
+    def calls(self) -> Iterator[tuple[Intent, ResultRecord | None]]:
+        """Yield each request with its last result, if it has one, in the order of `groups`."""
+        for group in self.groups():
+            for intent in group.intents:
+                yield intent, group.final.get(intent.ask)
+
+    def last_results(self) -> Iterator[ResultRecord]:
+        """Yield the last result of each call that has one, in the order of `groups`."""
+        for group in self.groups():
+            yield from group.final.values()
+
     def final(self) -> dict[str, ResultRecord]:
         """Return the last result of each call that has one, by call ID."""
-        final = {line.ask: line for line in self.heard}
-        reversals = {
-            intent.request.original_key: final[intent.ask]
-            for intent in self._reversals()
-            if intent.ask in final and final[intent.ask].result is Result.OK
-        }
-        for ask, line in final.items():
-            if line.result is Result.UNKNOWN and line.key in reversals:
-                final[ask] = msgspec.structs.replace(
-                    line,
-                    result=Result.REVERSED,
-                    heard_ms=max(line.heard_ms, reversals[line.key].heard_ms),
-                    resolved="paid otherwise: reversed",
-                )
-        return final
+        return {line.ask: line for line in self.last_results()}
 
     def unresolved(self) -> tuple[Intent, ...]:
         """Return the requests to retry: their outcome is unknown and no reversal has begun."""
-        final = self.final()
-        reversed_keys = {intent.request.original_key for intent in self._reversals()}
-        return tuple(
-            intent
-            for intent in self.intents
-            if (intent.ask not in final or final[intent.ask].result is Result.UNKNOWN)
-            and intent.key not in reversed_keys
-        )
+        asks = {e.ask for e, last in self.calls() if last is None or last.result is Result.UNKNOWN}
+        if not asks:
+            return ()
+        unknown = [intent for intent in self.intents if intent.ask in asks]
+        keys = {intent.key for intent in unknown}
+        keys.difference_update(intent.request.original_key for intent in self._reversals())
+        return tuple(intent for intent in unknown if intent.key in keys)
 
     def customers(self) -> tuple[Intent, ...]:
         """Return the requests made for customers, leaving out terminals' automatic reversals."""
@@ -169,6 +209,50 @@ class History:
     def _reversals(self) -> Iterator[Intent]:
         """Yield the recorded requests that reverse an earlier payment."""
         return (intent for intent in self.intents if intent.request.type == Type.REVERSAL)
+
+    def _index(self) -> _CallIndex:
+        """Partition the records by call."""
+        return _CallIndex(
+            self.scratch.partition(self.intents, Intent, attrgetter("ask")),
+            self.scratch.partition(self.heard, ResultRecord, attrgetter("ask")),
+            self._reversal_times(),
+        )
+
+    def _reversal_times(self) -> dict[str, float]:
+        """Return when the reversal of each request that timed out was approved, by its key."""
+        timed_out = {line.key for line in self.heard if line.result is Result.UNKNOWN}
+        if not timed_out:
+            return {}
+        pairs = ((each.ask, each.request.original_key) for each in self._reversals())
+        reversals = [(ask, key) for ask, key in pairs if key in timed_out]
+        asks = {ask for ask, _ in reversals}
+        last = {line.ask: line for line in self.heard if line.ask in asks}
+        return {
+            key: last[ask].heard_ms
+            for ask, key in reversals
+            if ask in last and last[ask].result is Result.OK
+        }
+
+
+@dataclass(frozen=True)
+class StoredHistory(History):
+    """A history whose requests and results are in `storage`. It is indexed only once."""
+
+    storage: Scratch = field(default=IN_MEMORY, compare=False)
+
+    @property
+    def scratch(self) -> Scratch:
+        """The storage that holds the records."""
+        return self.storage
+
+    def _index(self) -> _CallIndex:
+        """Return the records partitioned by call."""
+        return self._kept_index
+
+    @cached_property
+    def _kept_index(self) -> _CallIndex:
+        """The index, which is built at its first use."""
+        return super()._index()
 
 
 def gathered(lines: Sequence[Line]) -> History:

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from dataclasses import fields, replace
+from operator import attrgetter
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Final, Self
 
 import msgspec
 
 from kessai_client.line_file import append_line, open_for_append
-from loadtest.client.history import History, Line, gathered
+from loadtest.client.history import History, Intent, Line, ResultRecord, StoredHistory, gathered
+from loadtest.scratch.disk import DiskScratch
+
+BYTES_PER_REQUEST: Final = 1_000
+"""About what a request and its result take in a history file."""
+
+SCRATCH_BYTES_PER_REQUEST: Final = 3_000
+"""The most that they take in temporary files while a verdict is computed."""
 
 
 class HistoryError(ValueError):
@@ -51,6 +60,35 @@ def read(paths: Iterable[Path]) -> History:
     A torn last line is ignored: its writer was killed before acting on it.
     """
     return gathered([line for path in paths for line in _lines(path)])
+
+
+def scan(folder: Path, scratch: DiskScratch | None = None) -> History:
+    """Read a folder's histories like `read`, but keep requests and results in temporary files.
+
+    Raises `HistoryError`, and `OSError`, as can any use of the history.
+    """
+    paths = sorted(folder.glob("history-*.ndjson"))
+    if scratch is None:
+        requests = sum(path.stat().st_size for path in paths) // BYTES_PER_REQUEST
+        scratch = DiskScratch.near(folder, requests, (1 + requests) * SCRATCH_BYTES_PER_REQUEST)
+    intents = scratch.writer(Intent)
+    others: list[Line] = []
+
+    def results() -> Iterator[ResultRecord]:
+        """Yield the results, and set the other lines aside."""
+        for path in paths:
+            for line in _lines(path):
+                if isinstance(line, ResultRecord):
+                    yield line
+                elif isinstance(line, Intent):
+                    intents.append(line)
+                else:
+                    others.append(line)
+
+    heard = scratch.sort(results(), ResultRecord, attrgetter("heard_ms"))
+    history = replace(gathered(others), intents=intents.finish(), heard=heard)
+    records = {each.name: getattr(history, each.name) for each in fields(history)}
+    return StoredHistory(**records, storage=scratch)
 
 
 def _lines(path: Path) -> Iterator[Line]:

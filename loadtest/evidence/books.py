@@ -5,7 +5,7 @@ The rows have their own types here so that the checkers share no code with the t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 
 import msgspec
@@ -45,7 +45,7 @@ class AcquirerBooks(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str
     services: tuple[str, ...]
     brands: tuple[str, ...] = ()
-    entries: tuple[BookEntry, ...] | None = None
+    entries: Sequence[BookEntry] | None = None
     is_simulated: bool = True
 
 

@@ -17,7 +17,9 @@ from __future__ import annotations
 
 import csv
 import hashlib
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -25,6 +27,7 @@ import msgspec
 from msgspec.structs import replace
 
 from loadtest.client import history_file
+from loadtest.client.history import History
 from loadtest.evidence.books import AcquirerBooks, BookEntry
 from loadtest.evidence.ledger import (
     Audit,
@@ -43,6 +46,8 @@ from loadtest.evidence.ledger import (
     Record,
     Total,
 )
+from loadtest.scratch import Scratch
+from loadtest.scratch.rows import FileRows, SharedFile
 
 MANIFEST: Final = "manifest.json"
 ACQUIRERS: Final = "acquirers.json"
@@ -50,6 +55,7 @@ REPLICAS: Final = "replicas.json"
 FORMAT: Final = 6
 """The evidence format that this release writes; docs/evidence.md lists the differences."""
 _LEDGER_FORMAT: Final = 1
+_BLOCK_BYTES: Final = 65_536
 
 _T = TypeVar("_T")
 
@@ -86,17 +92,36 @@ class Manifest(msgspec.Struct, frozen=True):
 def read(folder: Path) -> Evidence:
     """Load the histories, ledgers, audits and books of a folder. Raises `EvidenceError`."""
     try:
-        told = history_file.read(sorted(folder.glob("history-*.ndjson")))
+        history = history_file.read(sorted(folder.glob("history-*.ndjson")))
+    except (OSError, history_file.HistoryError) as problem:
+        raise EvidenceError(f"{folder}: {problem}") from problem
+    return _read_evidence(folder, history, read_ledger)
+
+
+def scan(folder: Path, history: History) -> Evidence:
+    """Return what `read` does, but leave the rows on disk. Raises `EvidenceError`.
+
+    `history` is the folder's, from `history_file.scan`.
+    """
+    return _read_evidence(folder, history, _scan_ledger)
+
+
+def _read_evidence(
+    folder: Path, history: History, open_ledger: Callable[[Path, Iterable[str]], Ledger]
+) -> Evidence:
+    """Add a folder's ledgers, audits and books to its history. Raises `EvidenceError`."""
+    try:
         replicas = _read_replicas(folder / REPLICAS)
         ledgers = tuple(
-            read_ledger(path, replicas.counted) for path in sorted(folder.glob("ledger-*.ndjson"))
+            open_ledger(path, replicas.counted) for path in sorted(folder.glob("ledger-*.ndjson"))
         )
-    except (OSError, history_file.HistoryError, msgspec.MsgspecError) as problem:
+        acquirers = _read_acquirers(folder, ledgers, history.scratch)
+    except (OSError, msgspec.MsgspecError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
     there = {each.replica for each in ledgers}
     missing = tuple(replica for replica in replicas.counted if replica not in there)
-    given_up, acquirers = frozenset(replicas.given_up), _read_acquirers(folder, ledgers)
-    return Evidence(told, ledgers, replicas.audits, missing, given_up, acquirers=acquirers)
+    given_up = frozenset(replicas.given_up)
+    return Evidence(history, ledgers, replicas.audits, missing, given_up, acquirers=acquirers)
 
 
 def books_path(folder: Path, acquirer: str) -> Path:
@@ -110,7 +135,9 @@ def list_acquirers(folder: Path) -> tuple[AcquirerBooks, ...]:
     return read_json(path, tuple[AcquirerBooks, ...]) if path.exists() else ()
 
 
-def _read_acquirers(folder: Path, ledgers: Iterable[Ledger]) -> tuple[AcquirerBooks, ...]:
+def _read_acquirers(
+    folder: Path, ledgers: Iterable[Ledger], scratch: Scratch
+) -> tuple[AcquirerBooks, ...]:
     """Read the acquirers with their books, where there are any. Raises `EvidenceError`.
 
     An acquirer that only a ledger names counts as one whose books are missing.
@@ -119,20 +146,33 @@ def _read_acquirers(folder: Path, ledgers: Iterable[Ledger]) -> tuple[AcquirerBo
     named = {record.acquirer for ledger in ledgers for record in ledger.records}
     unlisted = sorted(named - {"", *(each.name for each in listed)})
     return (
-        *(replace(each, entries=_read_books(books_path(folder, each.name))) for each in listed),
+        *(
+            replace(each, entries=_read_books(books_path(folder, each.name), scratch))
+            for each in listed
+        ),
         *(AcquirerBooks(name, ()) for name in unlisted),
     )
 
 
-def _read_books(path: Path) -> tuple[BookEntry, ...] | None:
+def _read_books(path: Path, scratch: Scratch) -> Sequence[BookEntry] | None:
     """Parse a daily file; None if there is none. Raises `EvidenceError`."""
     try:
         with path.open(encoding="utf-8", newline="") as file:
-            return msgspec.convert(list(csv.DictReader(file)), tuple[BookEntry, ...], strict=False)
+            return scratch.store(_parse_books(file, path), BookEntry)
     except FileNotFoundError:
         return None
-    except (OSError, UnicodeError, csv.Error, msgspec.MsgspecError) as problem:
+    except (OSError, UnicodeError, csv.Error) as problem:
         raise EvidenceError(f"{path}: {problem}") from problem
+
+
+def _parse_books(lines: Iterable[str], path: Path) -> Iterator[BookEntry]:
+    """Yield the entries of a daily file. Raises `EvidenceError` and `csv.Error`."""
+    rows = csv.DictReader(lines)
+    for row in rows:
+        try:
+            yield msgspec.convert(row, BookEntry, strict=False)
+        except msgspec.MsgspecError as problem:
+            raise EvidenceError(f"{path}:{rows.line_num}: {problem}") from problem
 
 
 def _read_replicas(path: Path) -> Replicas:
@@ -155,30 +195,64 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
 
     `in_sync` lists replicas as `node/disk`. A node's name alone stands for any of its disks.
     """
+    rows: defaultdict[type, list[LedgerLine]] = defaultdict(list)
+    for row, _ in _parse_export(lines, where):
+        rows[type(row)].append(row)
+    return _assemble_ledger({kind: tuple(each) for kind, each in rows.items()}, in_sync)
+
+
+def _scan_ledger(path: Path, in_sync: Iterable[str]) -> Ledger:
+    """Validate a ledger export, and note where its rows are. Raises `EvidenceError`."""
+    export = SharedFile(path.open("rb"))
+    decode = msgspec.json.Decoder(LedgerLine).decode_lines
+    tables: defaultdict[type, FileRows[LedgerLine]] = defaultdict(lambda: FileRows(export, decode))
+    offset = 0
+    for kind, lines in groupby(_parse_export(export.file, str(path)), lambda each: type(each[0])):
+        size = count = 0
+        for _, length in lines:
+            if size >= _BLOCK_BYTES:
+                tables[kind].add_block(offset, size, count)
+                offset += size
+                size = count = 0
+            size += length
+            count += 1
+        tables[kind].add_block(offset, size, count)
+        offset += size
+    return _assemble_ledger(tables, in_sync)
+
+
+def _parse_export(lines: Iterable[bytes | str], where: str) -> Iterator[tuple[LedgerLine, int]]:
+    """Yield each row of an export with its length. Raises `EvidenceError` unless it is whole."""
     decode = msgspec.json.Decoder(LedgerLine).decode
-    rows: list[LedgerLine] = []
+    first = row = None
     for number, line in enumerate(lines, start=1):
         try:
-            rows.append(decode(line))
+            row = decode(line)
         except msgspec.MsgspecError as problem:
             raise EvidenceError(f"{where}:{number}: {problem}") from problem
-    if not rows or not isinstance(rows[0], Meta) or rows[0].format != _LEDGER_FORMAT:
+        first = first or row
+        yield row, len(line)
+    if not isinstance(first, Meta) or first.format != _LEDGER_FORMAT:
         raise EvidenceError(f"{where}: does not begin with a meta line of format {_LEDGER_FORMAT}")
-    if not isinstance(rows[-1], End) or rows[-1].lines != len(rows) - 1:
+    if row != End(number - 1):
         raise EvidenceError(f"{where}: is truncated")
-    meta = rows[0]
+
+
+def _assemble_ledger(tables: Mapping[type, Sequence[Any]], in_sync: Iterable[str]) -> Ledger:
+    """Build a ledger from the rows of its export, by type."""
+    meta = tables[Meta][0]
     return Ledger(
         meta=meta,
-        entries=tuple(row for row in rows if isinstance(row, Entry)),
-        records=tuple(row for row in rows if isinstance(row, Record)),
-        balances=tuple(row for row in rows if isinstance(row, Balance)),
-        totals=tuple(row for row in rows if isinstance(row, Total)),
-        closings=tuple(row for row in rows if isinstance(row, Closing)),
+        entries=tables.get(Entry, ()),
+        records=tables.get(Record, ()),
+        balances=tables.get(Balance, ()),
+        totals=tuple(tables.get(Total, ())),
+        closings=tables.get(Closing, ()),
         in_sync=not {meta.node, f"{meta.node}/{meta.disk_id}"}.isdisjoint(in_sync),
-        outbox=tuple(row for row in rows if isinstance(row, OutboxMessage)),
-        decisions=tuple(row for row in rows if isinstance(row, Decision)),
-        horizon=next((row for row in rows if isinstance(row, Horizon)), Horizon()),
-        forward=tuple(row for row in rows if isinstance(row, Forward)),
+        outbox=tuple(tables.get(OutboxMessage, ())),
+        decisions=tuple(tables.get(Decision, ())),
+        horizon=tables.get(Horizon, [Horizon()])[0],
+        forward=tuple(tables.get(Forward, ())),
     )
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from deploy.downtime import OUTAGE_MS, Wait, longest_stall
+from deploy.downtime import OUTAGE_MS, longest_stall_of_sorted
 from loadtest.client.history import History, Result
 from loadtest.evidence.events import AnyEvent, Healed, OperatorCommand, ServicesProbed
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT, SLOW_MS, Payment
+from loadtest.scratch import IN_MEMORY, Scratch
 
 _COINCIDENCE: Final = 1e-5
 """Refusals in a row that are less likely than this, at the run's refusal rate, are an outage."""
@@ -28,11 +30,12 @@ class DowntimeEnd(enum.StrEnum):
 
 
 def longest_downtime(
-    payments: Iterable[Payment], from_ms: float, to_ms: float
+    payments: Iterable[Payment], from_ms: float, to_ms: float, scratch: Scratch = IN_MEMORY
 ) -> tuple[float, float]:
     """Return the duration and start of the longest payment outage in a time interval."""
-    waits = (Wait(each.ended_ms, each.completed, each.due_ms) for each in payments)
-    return longest_stall(waits, from_ms, to_ms)
+    waits = ((each.ended_ms, each.completed, each.due_ms) for each in payments)
+    descending = scratch.sort(waits, tuple[float, bool, float], reverse=True)
+    return longest_stall_of_sorted(descending, from_ms, to_ms)
 
 
 def ends_in_outage(payments: Sequence[Payment], stopped_ms: float) -> bool:
@@ -41,17 +44,7 @@ def ends_in_outage(payments: Sequence[Payment], stopped_ms: float) -> bool:
     A healthy run can end with a refusal by chance, so refusals count only if there are more in a
     row than the run's refusal rate explains.
     """
-    completed = [each for each in payments if each.completed]
-    if not completed:
-        return bool(payments)
-    if any(each.ended_ms > stopped_ms + SLOW_MS for each in _latest_completed(payments)):
-        return False
-    last_due_ms = max(each.due_ms for each in completed)
-    failed = [each for each in payments if not each.completed and each.due_ms >= last_due_ms]
-    if any(each.result is not Result.REFUSED for each in failed):
-        return True
-    usual_share = max(MAX_REFUSED_PERCENT / 100, 1 - len(completed) / (len(payments) - len(failed)))
-    return usual_share ** len(failed) < _COINCIDENCE
+    return _examine_end(payments, stopped_ms)[0]
 
 
 def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: float) -> float:
@@ -59,19 +52,35 @@ def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: 
 
     If the run ends in an outage, that is its last result.
     """
-    if ends_in_outage(payments, stopped_ms):
-        return max([stopped_ms, *(line.heard_ms for line in history.heard)])
-    return max([stopped_ms, *(each.ended_ms for each in _latest_completed(payments))])
+    is_outage, last_ms = _examine_end(payments, stopped_ms)
+    if is_outage:
+        last_ms = max((line.heard_ms for line in history.heard), default=stopped_ms)
+    return max(stopped_ms, last_ms)
 
 
-def _latest_completed(payments: Sequence[Payment]) -> list[Payment]:
-    """Return the completed payments scheduled within `SLOW_MS` of the last completed one.
+def _examine_end(payments: Sequence[Payment], stopped_ms: float) -> tuple[bool, float]:
+    """Return whether a run ends in an outage, and when its latest payments completed.
 
-    An older one that is only resolved after the load shows no outage: later payments overtook it.
+    The latest are those scheduled within `SLOW_MS` of the last completed one. An older one that is
+    only resolved after the load shows no outage: later payments overtook it.
     """
-    completed = [each for each in payments if each.completed]
-    last_due_ms = max((each.due_ms for each in completed), default=0.0)
-    return [each for each in completed if each.due_ms >= last_due_ms - SLOW_MS]
+    last_due_ms = max((each.due_ms for each in payments if each.completed), default=None)
+    ended_ms = -math.inf
+    if last_due_ms is None:
+        return bool(payments), ended_ms
+    completed = failed = refused = 0
+    for each in payments:
+        if each.completed:
+            completed += 1
+            if each.due_ms >= last_due_ms - SLOW_MS:
+                ended_ms = max(ended_ms, each.ended_ms)
+        elif each.due_ms >= last_due_ms:
+            failed += 1
+            refused += each.result is Result.REFUSED
+    if ended_ms > stopped_ms + SLOW_MS:
+        return False, ended_ms
+    usual_share = max(MAX_REFUSED_PERCENT / 100, 1 - completed / (len(payments) - failed))
+    return failed > refused or usual_share**failed < _COINCIDENCE, ended_ms
 
 
 def ended_by(start_ms: float, duration_ms: float, events: Sequence[AnyEvent]) -> DowntimeEnd:

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from loadtest.client.history import Result
 from loadtest.evidence.events import AnyEvent, Healed, Injected, Steady
 from loadtest.evidence.metrics import Payment, quantile
 
@@ -54,7 +53,7 @@ def latency_between(payments: Iterable[Payment], from_ms: float, to_ms: float) -
     due = [each for each in payments if from_ms <= each.due_ms < to_ms]
     if not any(each.completed for each in due):
         return None
-    waits = [each.latency_ms for each in due if each.completed or each.result is Result.REVERSED]
+    waits = [each.latency_ms for each in due if each.has_waited]
     return Latency(quantile(waits, 0.50), quantile(waits, 0.99), len(waits))
 
 

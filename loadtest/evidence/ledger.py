@@ -6,6 +6,7 @@ checkers share no code with the node.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
@@ -244,8 +245,8 @@ LedgerLine = (
 class Archive:
     """The last version of every record and closing that has been deleted from the ledger."""
 
-    records: tuple[Record, ...]
-    closings: tuple[Closing, ...]
+    records: Sequence[Record]
+    closings: Sequence[Closing]
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,11 +254,11 @@ class Ledger:
     """One replica's complete export, and whether the replica was in sync."""
 
     meta: Meta
-    entries: tuple[Entry, ...]
-    records: tuple[Record, ...]
-    balances: tuple[Balance, ...]
+    entries: Sequence[Entry]
+    records: Sequence[Record]
+    balances: Sequence[Balance]
     totals: tuple[Total, ...]
-    closings: tuple[Closing, ...]
+    closings: Sequence[Closing]
     in_sync: bool = True
     outbox: tuple[OutboxMessage, ...] = ()
     decisions: tuple[Decision, ...] = ()

@@ -9,13 +9,13 @@ from __future__ import annotations
 import math
 import statistics
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final
 
 from deploy.inputs.summary import count_of
-from loadtest.client.history import SETTLED, History, Result, ResultRecord
+from loadtest.client.history import SETTLED, CallGroup, History, Result
 from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage
 from loadtest.evidence.downtime import longest_downtime as longest_downtime
@@ -26,6 +26,7 @@ from loadtest.evidence.payments import Payment as Payment
 from loadtest.evidence.payments import is_new_payment as is_new_payment
 from loadtest.evidence.payments import is_payment as is_payment
 from loadtest.evidence.payments import payments_of as payments_of
+from loadtest.evidence.payments import to_payment
 
 _SINGULARS: Final = {"end-of-day mismatches": "end-of-day mismatch", "inquiries": "inquiry"}
 _RESTRICTED: Final = "FAILED_PRECONDITION"
@@ -152,16 +153,68 @@ def longest_wait(history: History, from_ms: float, to_ms: float) -> float:
 
     A payment whose outcome is unknown has waited until its terminal gave up. Refusals are left out.
     """
-    final = history.final()
-    return max(
-        (
-            last.heard_ms - intent.intended_ms
-            for intent in history.intents
-            if is_new_payment(intent) and from_ms <= intent.intended_ms <= to_ms
-            if (last := final.get(intent.ask)) and last.result is not Result.REFUSED
-        ),
-        default=0.0,
+    waits_ms = (ms for group in history.groups() for ms in _waits_ms(group, from_ms, to_ms))
+    return max(waits_ms, default=0.0)
+
+
+def _waits_ms(group: CallGroup, from_ms: float, to_ms: float) -> Iterator[float]:
+    """Yield the latencies of which `longest_wait` is the maximum."""
+    return (
+        last.heard_ms - intent.intended_ms
+        for intent in group.intents
+        if is_new_payment(intent) and from_ms <= intent.intended_ms <= to_ms
+        if (last := group.final.get(intent.ask)) and last.result is not Result.REFUSED
     )
+
+
+@dataclass(slots=True)
+class _RequestCounts:
+    """Counts of a run's requests, named as in `Figures`. `late` ones took over `SLOW_MS`."""
+
+    results: Counter[Result] = field(default_factory=Counter)
+    refused_why: Counter[str] = field(default_factory=Counter)
+    resolved: Counter[str] = field(default_factory=Counter)
+    repeats: int = 0
+    retried: int = 0
+    failed: int = 0
+    restricted: int = 0
+    undecided: int = 0
+    late: int = 0
+
+    def add(self, group: CallGroup, began_ms: float) -> None:
+        """Count a group of calls of a load that began at `began_ms`."""
+        first = {line.ask: line for line in reversed(group.heard)}
+        customers = [intent for intent in group.intents if not intent.instead_of]
+        final = {each.ask: last for each in customers if (last := group.final.get(each.ask))}
+        self.retried += sum(line.attempts > 1 for line in first.values())
+        self.undecided += sum(map(is_undecided, group.final.values()))
+        for intent in customers:
+            if intent.intended_ms >= began_ms:
+                last = final.get(intent.ask)
+                self.results[last.result if last else Result.UNKNOWN] += 1
+                self.repeats += intent.again
+                self.failed += last is None or first[intent.ask].result is Result.UNKNOWN
+        for line in final.values():
+            if line.resolved:
+                self.resolved[line.resolved] += 1
+            if line.result is Result.REFUSED:
+                self.refused_why[f"{line.code}: {line.detail}"] += 1
+                self.restricted += line.code == _RESTRICTED
+            if line.heard_ms - line.intended_ms > SLOW_MS:
+                self.late += line.result is not Result.UNKNOWN
+
+
+def _count_completed(
+    payments: Iterable[Payment], from_ms: float, to_ms: float
+) -> tuple[Counter[Result], int]:
+    """Count the completed payments: those due from `from_ms`, and those ended in the interval."""
+    due: Counter[Result] = Counter()
+    ended = 0
+    for each in payments:
+        if each.completed:
+            due[each.result] += each.due_ms >= from_ms
+            ended += from_ms <= each.ended_ms <= to_ms
+    return due, ended
 
 
 def measure(
@@ -178,68 +231,60 @@ def measure(
     began_ms, stopped_ms = _load_interval(history)
     from_ms = began_ms if steady_ms is None else steady_ms
     first_ms, last_ms = disturbed
-    first: dict[str, ResultRecord] = {}
-    for line in history.heard:
-        first.setdefault(line.ask, line)
-    customers = history.customers()
-    words = history.final()
-    final = {intent.ask: words[intent.ask] for intent in customers if intent.ask in words}
-    asked = [intent for intent in customers if intent.intended_ms >= began_ms]
-    results = Counter(final[i.ask].result if i.ask in final else Result.UNKNOWN for i in asked)
-    payments = payments_of(history)
-    completed = [each for each in payments if each.completed and each.due_ms >= from_ms]
-    in_time = sum(each.completed and from_ms <= each.ended_ms <= stopped_ms for each in payments)
-    # A customer who gave up and paid by another method has waited too.
-    abandoned = [e for e in payments if e.result is Result.REVERSED and e.due_ms >= from_ms]
-    lengths = [each.latency_ms for each in (*completed, *abandoned) if completed]
-    resolved = Counter(line.resolved for line in final.values() if line.resolved)
+    counts = _RequestCounts()
+    longest_waits_ms: list[float] = []
+
+    def read_payments() -> Iterator[Payment]:
+        """Yield the payments, and take the other measurements in the same pass."""
+        for group in history.groups():
+            counts.add(group, began_ms)
+            if waits_ms := list(_waits_ms(group, max(from_ms, first_ms), last_ms)):
+                longest_waits_ms.append(max(waits_ms))
+            for intent in filter(is_new_payment, group.intents):
+                yield to_payment(intent, group.final.get(intent.ask))
+
+    payments = history.scratch.store(read_payments(), Payment)
+    completed, in_time = _count_completed(payments, from_ms, stopped_ms)
+    latencies = (each.latency_ms for each in payments if each.has_waited and each.due_ms >= from_ms)
+    ascending_ms = history.scratch.sort(latencies, float) if completed.total() else ()
+    results = counts.results
     unsent = sum(line.slots for line in history.unsent)
     unknown = results[Result.UNKNOWN]
     horizon_ms = downtime_horizon(history, payments, stopped_ms)
-    gap_ms, gap_at_ms = longest_downtime(payments, from_ms, horizon_ms)
-    refused = [line for line in final.values() if line.result is Result.REFUSED]
-    late = sum(
-        line.result is not Result.UNKNOWN and line.heard_ms - line.intended_ms > SLOW_MS
-        for line in final.values()
-    )
+    gap_ms, gap_at_ms = longest_downtime(payments, from_ms, horizon_ms, history.scratch)
     return Figures(
-        slots=len(asked) + unsent,
-        answered=len(asked) - unknown,
+        slots=results.total() + unsent,
+        answered=results.total() - unknown,
         approved=results[Result.OK],
         declined=results[Result.DECLINED],
         mismatched=results[Result.MISMATCH],
         read=results[Result.READ],
         refused=results[Result.REFUSED],
-        refused_why=dict(Counter(f"{line.code}: {line.detail}" for line in refused)),
-        repeats=sum(intent.again for intent in asked),
-        retried=sum(line.attempts > 1 for line in first.values()),
-        failed=sum(
-            intent.ask not in first or first[intent.ask].result is Result.UNKNOWN
-            for intent in asked
-        ),
-        unknown_resolved=dict(resolved),
+        refused_why=dict(counts.refused_why),
+        repeats=counts.repeats,
+        retried=counts.retried,
+        failed=counts.failed,
+        unknown_resolved=dict(counts.resolved),
         unknown_at_end=unknown,
         unserved=unsent + unknown,
         longest_gap_ms=gap_ms,
         longest_gap_at_ms=gap_at_ms,
-        longest_wait_ms=longest_wait(history, max(from_ms, first_ms), last_ms)
-        if completed
-        else 0.0,
-        p50_ms=quantile(lengths, 0.50),
-        p95_ms=quantile(lengths, 0.95),
-        p99_ms=quantile(lengths, 0.99),
+        longest_wait_ms=max(longest_waits_ms, default=0.0) if completed.total() else 0.0,
+        p50_ms=quantile_of_sorted(ascending_ms, 0.50),
+        p95_ms=quantile_of_sorted(ascending_ms, 0.95),
+        p99_ms=quantile_of_sorted(ascending_ms, 0.99),
         generator_stall_ms=max(
             (stall.for_ms for stall in history.stalls if from_ms <= stall.at_ms), default=0.0
         ),
         began_ms=began_ms,
         stopped_ms=stopped_ms,
-        payments=len(completed),
-        payments_approved=sum(each.result is Result.OK for each in completed),
+        payments=completed.total(),
+        payments_approved=completed[Result.OK],
         payments_per_s=1000.0 * in_time / (stopped_ms - from_ms) if stopped_ms > from_ms else 0.0,
-        restricted=sum(line.code == _RESTRICTED for line in refused),
-        slow=unsent + unknown + late,
+        restricted=counts.restricted,
+        slow=unsent + unknown + counts.late,
         downtime_ongoing=ends_in_outage(payments, stopped_ms),
-        undecided=sum(map(is_undecided, words.values())),
+        undecided=counts.undecided,
     )
 
 
@@ -250,10 +295,14 @@ def acknowledgements(history: History) -> list[float]:
 
 def quantile(values: list[float], share: float) -> float:
     """Return the quantile `share` (0 to 1) of the values, or 0.0 if there are none."""
-    if not values:
+    return quantile_of_sorted(sorted(values), share)
+
+
+def quantile_of_sorted(ascending: Sequence[float], share: float) -> float:
+    """Return the `quantile` of values that are already in order."""
+    if not ascending:
         return 0.0
-    ordered = sorted(values)
-    return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
+    return ascending[min(len(ascending) - 1, int(share * len(ascending)))]
 
 
 def resumed(history: History, healed_ms: float | None) -> float | None:
@@ -276,4 +325,4 @@ def _load_interval(history: History) -> tuple[float, float]:
     if not began:
         raise NothingMeasured("no load began")
     stopped = [mark.at_ms for mark in history.marks if mark.name == "arrivals stopped"]
-    return min(began), max(stopped or [line.heard_ms for line in history.heard] or began)
+    return min(began), max(stopped or (line.heard_ms for line in history.heard), default=max(began))

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from loadtest.client.history import SETTLED, History, Intent, Result
+from loadtest.client.history import SETTLED, History, Intent, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 
 SLOW_MS: Final = 1_000.0
@@ -33,6 +33,11 @@ class Payment:
         return self.result in SETTLED
 
     @property
+    def has_waited(self) -> bool:
+        """Whether its latency counts: it completed, or its customer gave up and paid otherwise."""
+        return self.result in SETTLED or self.result is Result.REVERSED
+
+    @property
     def latency_ms(self) -> float:
         """Time from the scheduled start to the outcome."""
         return self.ended_ms - self.due_ms
@@ -56,11 +61,11 @@ def is_new_payment(intent: Intent) -> bool:
 
 def payments_of(history: History) -> list[Payment]:
     """Every payment that was sent, with its final outcome."""
-    final = history.final()
-    return [
-        Payment(intent.intended_ms)
-        if (last := final.get(intent.ask)) is None or last.result is Result.UNKNOWN
-        else Payment(intent.intended_ms, last.heard_ms, last.result)
-        for intent in history.intents
-        if is_new_payment(intent)
-    ]
+    return [to_payment(intent, last) for intent, last in history.calls() if is_new_payment(intent)]
+
+
+def to_payment(intent: Intent, last: ResultRecord | None) -> Payment:
+    """Return the payment that a request and its last result describe."""
+    if last is None or last.result is Result.UNKNOWN:
+        return Payment(intent.intended_ms)
+    return Payment(intent.intended_ms, last.heard_ms, last.result)

@@ -5,7 +5,7 @@ A run has its own terminals and stored-value accounts, so its rows balance witho
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -24,17 +24,17 @@ class RunScope:
     """A run's part of a ledger. Its log entries follow `start_index`, up to `end_index`."""
 
     terminals: frozenset[str]
-    accounts: frozenset[tuple[int, str]]
+    accounts: Container[tuple[int, str]]
     start_index: int
     end_index: int
 
     @classmethod
     def of(cls, history: History, start_index: int, end_index: int) -> RunScope:
         """Build a filter for the ledger rows that belong to one test run's request history."""
-        requests = [intent.request for intent in history.intents]
+        accounts = ((each.request.service, each.request.card_token) for each in history.intents)
         return cls(
-            frozenset(each.terminal for each in requests),
-            frozenset((each.service, each.card_token) for each in requests),
+            frozenset(each.request.terminal for each in history.intents),
+            history.scratch.to_set(accounts, tuple[int, str]),
             start_index,
             end_index,
         )

@@ -106,7 +106,7 @@ def take_books(folder: Path, cluster: Cluster, log: EventLog, *, is_idle: bool) 
 
 def _read_terminals(folder: Path) -> set[str]:
     """Return the terminals that sent a request in the folder's histories."""
-    history = history_file.read(sorted(folder.glob("history-*.ndjson")))
+    history = history_file.scan(folder)
     return {intent.request.terminal for intent in history.intents}
 
 
@@ -116,6 +116,8 @@ def _keep_terminals(path: Path, terminals: Collection[str]) -> None:
         rows = csv.reader(file)
         header = next(rows)
         column = header.index("terminal")
-        kept = [row for row in rows if row[column] in terminals]
-    with path.open("w", encoding="utf-8", newline="") as file:
-        csv.writer(file, lineterminator="\n").writerows([header, *kept])
+        path.unlink()  # the open file stays readable
+        with path.open("w", encoding="utf-8", newline="") as reduced:
+            writer = csv.writer(reduced, lineterminator="\n")
+            writer.writerow(header)
+            writer.writerows(row for row in rows if row[column] in terminals)

@@ -47,8 +47,7 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
 
     The results go to a separate history, under their original request ids.
     """
-    histories = sorted(folder.glob("history-*.ndjson"))
-    intents = history_file.read(histories).unresolved()
+    intents = history_file.scan(folder).unresolved()
     if not intents:
         return 0
     with Recorder(folder / "history-resolved.ndjson") as recorder:
@@ -141,8 +140,7 @@ def _run_filter(folder: Path, start_index: int | None, end_index: int) -> LineFi
     """
     if start_index is None:
         return iter
-    history = history_file.read(sorted(folder.glob("history-*.ndjson")))
-    return RunScope.of(history, start_index, end_index).filter
+    return RunScope.of(history_file.scan(folder), start_index, end_index).filter
 
 
 def _export_database(

@@ -1,0 +1,57 @@
+"""Working storage for computations over every request of a run.
+
+Figures and checkers are written once, against `Scratch`. This one keeps its rows in memory, and
+`disk.DiskScratch` gives the same results from temporary files. `kind` is the type of a row, which
+must be one that msgspec can decode.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Sequence
+from typing import Any, Final, TypeVar
+
+_T = TypeVar("_T")
+
+
+class Scratch:
+    """Stores, sorts, partitions and joins rows in memory."""
+
+    def store(self, rows: Iterable[_T], kind: object) -> Sequence[_T]:
+        """Keep rows, so that they can be read more than once."""
+        return tuple(rows)
+
+    def sort(
+        self,
+        rows: Iterable[_T],
+        kind: object,
+        key: Callable[[_T], Any] | None = None,
+        *,
+        reverse: bool = False,
+    ) -> Sequence[_T]:
+        """Sort rows. Those with equal keys keep their order."""
+        ordered = list(rows)
+        ordered.sort(key=key, reverse=reverse)
+        return ordered
+
+    def partition(
+        self, rows: Iterable[_T], kind: object, key: Callable[[_T], str]
+    ) -> Sequence[Sequence[_T]]:
+        """Divide rows into partitions with so few keys that a dict of them fits into memory.
+
+        Rows keep their order within a partition. A key gets the same partition in every call, so
+        `zip` brings together the rows of several tables.
+        """
+        return [tuple(rows)]
+
+    def look_up(
+        self, keys: Iterable[str], table: Iterable[tuple[str, _T]], kind: object
+    ) -> Sequence[_T | None]:
+        """Return, for each key in turn, the last value that `table` has for it, or None."""
+        return tuple(map(dict(table).get, keys))
+
+    def to_set(self, rows: Iterable[_T], kind: object) -> Container[_T]:
+        """Keep rows for membership tests, which are fastest in ascending order."""
+        return frozenset(rows)
+
+
+IN_MEMORY: Final = Scratch()
