@@ -154,7 +154,7 @@ class History:
     marks: tuple[Mark, ...]
     stalls: tuple[Stall, ...] = ()
     generator: tuple[GeneratorSample, ...] = ()
-    machine: tuple[MachineSample, ...] = ()
+    machine: Sequence[MachineSample] = ()
 
     @property
     def scratch(self) -> Scratch:

@@ -13,10 +13,18 @@ from typing import Final, Self
 import msgspec
 
 from kessai_client.line_file import append_line, open_for_append
-from loadtest.client.history import History, Intent, Line, ResultRecord, StoredHistory, gathered
+from loadtest.client.history import (
+    History,
+    Intent,
+    Line,
+    MachineSample,
+    ResultRecord,
+    StoredHistory,
+    gathered,
+)
 from loadtest.scratch.disk import DiskScratch
 
-BYTES_PER_REQUEST: Final = 1_000
+BYTES_PER_REQUEST: Final = 900
 """About what a request and its result take in a history file."""
 
 SCRATCH_BYTES_PER_REQUEST: Final = 3_000
@@ -72,6 +80,7 @@ def scan(folder: Path, scratch: DiskScratch | None = None) -> History:
         requests = sum(path.stat().st_size for path in paths) // BYTES_PER_REQUEST
         scratch = DiskScratch.near(folder, requests, (1 + requests) * SCRATCH_BYTES_PER_REQUEST)
     intents = scratch.writer(Intent)
+    machine = scratch.writer(MachineSample)
     others: list[Line] = []
 
     def results() -> Iterator[ResultRecord]:
@@ -82,11 +91,15 @@ def scan(folder: Path, scratch: DiskScratch | None = None) -> History:
                     yield line
                 elif isinstance(line, Intent):
                     intents.append(line)
+                elif isinstance(line, MachineSample):
+                    machine.append(line)
                 else:
                     others.append(line)
 
     heard = scratch.sort(results(), ResultRecord, attrgetter("heard_ms"))
-    history = replace(gathered(others), intents=intents.finish(), heard=heard)
+    history = replace(
+        gathered(others), intents=intents.finish(), heard=heard, machine=machine.finish()
+    )
     records = {each.name: getattr(history, each.name) for each in fields(history)}
     return StoredHistory(**records, storage=scratch)
 

@@ -300,9 +300,12 @@ def quantile(values: list[float], share: float) -> float:
 
 def quantile_of_sorted(ascending: Sequence[float], share: float) -> float:
     """Return the `quantile` of values that are already in order."""
-    if not ascending:
-        return 0.0
-    return ascending[min(len(ascending) - 1, int(share * len(ascending)))]
+    return ascending[quantile_rank(len(ascending), share)] if ascending else 0.0
+
+
+def quantile_rank(count: int, share: float) -> int:
+    """Return the position of the quantile `share` among `count` ascending values."""
+    return min(count - 1, int(share * count))
 
 
 def resumed(history: History, healed_ms: float | None) -> float | None:

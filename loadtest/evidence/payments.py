@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -61,7 +62,12 @@ def is_new_payment(intent: Intent) -> bool:
 
 def payments_of(history: History) -> list[Payment]:
     """Every payment that was sent, with its final outcome."""
-    return [to_payment(intent, last) for intent, last in history.calls() if is_new_payment(intent)]
+    return list(iterate_payments(history))
+
+
+def iterate_payments(history: History) -> Iterator[Payment]:
+    """Yield the `payments_of` a history one at a time."""
+    return (to_payment(intent, last) for intent, last in history.calls() if is_new_payment(intent))
 
 
 def to_payment(intent: Intent, last: ResultRecord | None) -> Payment:

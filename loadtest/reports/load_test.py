@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 
 from loadtest.client import history_file
+from loadtest.client.history import History
 from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
@@ -15,6 +16,7 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import LoadResult
 from loadtest.load.replay.row_index import name_rows
 from loadtest.reports import page
+from loadtest.reports.drift import Drift, measure_drift
 from loadtest.reports.latency_plot import LatencyPlot, plot_latency
 from loadtest.reports.usage_plot import UsagePlot, plot_usage
 from loadtest.runs.seal import VERDICT
@@ -35,15 +37,20 @@ class LoadTestReport:
     latency_breakdown: LatencyBreakdown | None
     latency_plot: LatencyPlot | None
     usage_plot: UsagePlot | None
+    drift: Drift | None = None
 
 
 def read(folder: Path) -> LoadTestReport:
     """Build a load test's report from its sealed evidence folder. Raises `EvidenceError`."""
     result = bundle.read_json(folder / VERDICT, LoadResult)
     try:
-        history = history_file.read(sorted(folder.glob("history-*.ndjson")))
+        return _build(folder, result, history_file.scan(folder))
     except (OSError, history_file.HistoryError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
+
+
+def _build(folder: Path, result: LoadResult, history: History) -> LoadTestReport:
+    """Compute the report's tables and plots. Raises `EvidenceError` and `OSError`."""
     figures = result.figures
     return LoadTestReport(
         folder.name,
@@ -56,6 +63,7 @@ def read(folder: Path) -> LoadTestReport:
         ),
         plot_latency(history, figures.began_ms, figures.stopped_ms, folder),
         plot_usage(history, figures.began_ms, figures.stopped_ms),
+        measure_drift(history, figures.began_ms, figures.stopped_ms),
     )
 
 

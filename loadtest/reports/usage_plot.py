@@ -14,7 +14,7 @@ from typing import Final
 from loadtest.client.history import History, MachineSample
 
 MAX_POINTS: Final = 120
-_NAMED_PROCESSES: Final = 3
+NAMED_PROCESSES: Final = 3
 _HALF_SAMPLE_MS: Final = 500.0
 
 Series = tuple[tuple[float, float], ...]
@@ -45,7 +45,8 @@ def plot_usage(history: History, began_ms: float, stopped_ms: float) -> UsagePlo
     """Plot the samples of the generator and the machine during the load; None if there are none."""
     end_ms = stopped_ms + 2 * _HALF_SAMPLE_MS  # a sample covers the second before it
     generator = [each for each in history.generator if began_ms < each.at_ms < end_ms]
-    machine = [each for each in history.machine if began_ms < each.at_ms < end_ms]
+    during = (each for each in history.machine if began_ms < each.at_ms < end_ms)
+    machine = history.scratch.store(during, MachineSample)
     if not (generator or machine):
         return None
     length_ms = max(stopped_ms - began_ms, 1000.0)
@@ -68,7 +69,7 @@ def plot_usage(history: History, began_ms: float, stopped_ms: float) -> UsagePlo
     totals: Counter[str] = Counter()
     for each in machine:
         totals.update(each.cluster_cores)
-    named = [name for name, _ in totals.most_common(_NAMED_PROCESSES)]
+    named = [name for name, _ in totals.most_common(NAMED_PROCESSES)]
     return UsagePlot(
         interval_s=interval_s,
         workers=len({each.worker for each in generator}),
