@@ -1,0 +1,132 @@
+"""Measures the time and memory of a load test's verdict and report, on generated evidence.
+
+Each step runs in a process of its own, so that its peak memory is its own. The run misses its limit
+on downtime, which is the most work: the verdict then measures it again without the machine's delay.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from loadtest.bench import generated_run
+from loadtest.bench.generated_run import DUPLICATED, LOST, NODES, PAUSE_MS, RATE, TERMINALS
+from loadtest.checkers import Verdict
+from loadtest.client import history_file
+from loadtest.evidence import bundle
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.scope import RunScope
+from loadtest.gate.baseline import Workload
+from loadtest.gate.result import Criteria, LoadResult, evaluate, seal
+from loadtest.load.schedule import Profile
+from loadtest.load.verdict import LoadThresholds
+from loadtest.reports import load_test
+from loadtest.runs.memory import peak_memory_mib
+from loadtest.runs.seal import VERDICT
+
+
+class BenchmarkFailed(RuntimeError):
+    """A step failed, or the verdict is not the one that the evidence must get."""
+
+
+class StepCost(msgspec.Struct, frozen=True):
+    """What one step took for a run of `requests`. Times leave out the start of Python."""
+
+    requests: int
+    step: str
+    elapsed_s: float
+    cpu_s: float
+    peak_mib: float
+
+
+def measure(folder: Path, requests: int, *, verify: bool) -> Iterator[StepCost]:
+    """Generate a run in the empty `folder`, and yield the cost of each step.
+
+    Raises `BenchmarkFailed` and `OSError`.
+    """
+    generated_run.write_history(folder, requests)
+    for step in _STEPS:
+        if step == "collection" and not verify:
+            continue
+        command = [sys.executable, "-m", __name__, step, str(folder), str(requests)]
+        child = subprocess.run(command, capture_output=True, text=True, check=False)
+        if child.returncode:
+            detail = child.stderr.strip().rpartition("\n")[2]
+            raise BenchmarkFailed(f"the {step} exited with status {child.returncode}: {detail}")
+        yield msgspec.json.decode(child.stdout, type=StepCost)
+    _check_result(bundle.read_json(folder / VERDICT, LoadResult), requests, verify=verify)
+
+
+def _check_result(result: LoadResult, requests: int, *, verify: bool) -> None:
+    """Raise `BenchmarkFailed` unless the verdict has every request, and just the planted faults."""
+    if result.figures.approved != requests or result.ruling is not Ruling.FAIL:
+        raise BenchmarkFailed(f"unexpected verdict: {result.ruling}, {result.figures.breakdown}")
+    planted = {"lost_approval": LOST, "double_effect": DUPLICATED} if verify else {}
+    found = {e.checker: e.problems for e in result.findings if e.verdict is not Verdict.PASS}
+    for checker, number in planted.items():
+        key = generated_run.build_request(number).key
+        if not any(key in problem for problem in found.pop(checker, ())):
+            raise BenchmarkFailed(f"{checker} did not find the fault planted in {key}")
+    if found:
+        raise BenchmarkFailed(f"{', '.join(found)} did not pass, although nothing was planted")
+
+
+def _collect(folder: Path, requests: int) -> None:
+    """Look for unknown outcomes, and reduce a generated export to the run, as `--verify` does."""
+    history = history_file.scan(folder)
+    history.unresolved()
+    scope = RunScope.of(history, 0, requests)
+    generated_run.write_ledgers(
+        folder, scope.filter(generated_run.export_lines(NODES[0], requests))
+    )
+
+
+def _judge(folder: Path, requests: int) -> None:
+    """Compute and seal the verdict, with the ledgers if there are any."""
+    profile = Profile("steady", "generated", RATE, requests / RATE, TERMINALS)
+    criteria = Criteria(
+        Workload(profile.name, RATE, profile.duration_s, TERMINALS, traffic=""),
+        profile,
+        LoadThresholds(max_gap_ms=PAUSE_MS / 2),
+        exact_rate=True,
+        verify=(folder / bundle.REPLICAS).exists(),
+    )
+    manifest = bundle.Manifest("load", "kessai bench verdict", started_at="", seed=1, versions={})
+    seal(folder, criteria, evaluate(folder, criteria), manifest)
+
+
+def _report(folder: Path, _requests: int) -> None:
+    """Write the report."""
+    load_test.write(load_test.read(folder), folder / "report.html")
+
+
+_STEPS: Final[dict[str, Callable[[Path, int], None]]] = {
+    "collection": _collect,
+    "verdict": _judge,
+    "report": _report,
+}
+
+
+def _run_step(step: str, folder: Path, requests: int) -> StepCost:
+    """Run a step in this process, and return its cost."""
+    began_s = time.monotonic()
+    used_s = time.process_time()
+    _STEPS[step](folder, requests)
+    return StepCost(
+        requests,
+        step,
+        elapsed_s=time.monotonic() - began_s,
+        cpu_s=time.process_time() - used_s,
+        peak_mib=peak_memory_mib([os.getpid()]) or 0.0,
+    )
+
+
+if __name__ == "__main__":
+    print(msgspec.json.encode(_run_step(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))).decode())
