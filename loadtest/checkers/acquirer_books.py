@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from loadtest.checkers import CheckResult
 from loadtest.client.history import History, Reply, Result
 from loadtest.client.request import Request, Type
+from loadtest.client.scratch import Scratch
 from loadtest.evidence.books import AcquirerBooks, BookEntry, responsible_acquirer
 from loadtest.evidence.ledger import (
     APPROVED,
@@ -31,7 +32,6 @@ from loadtest.evidence.ledger import (
     OutboxMessage,
     Record,
 )
-from loadtest.scratch import Scratch
 
 QUESTION: Final = (
     "Do the acquirers' books agree with the ledger and with what terminals were told?",

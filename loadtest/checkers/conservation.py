@@ -17,6 +17,7 @@ import msgspec
 
 from loadtest.checkers import CheckResult
 from loadtest.client.request import CardWrite, Type
+from loadtest.client.scratch import Scratch
 from loadtest.client.services import Service
 from loadtest.evidence.ledger import (
     APPROVED,
@@ -30,7 +31,6 @@ from loadtest.evidence.ledger import (
     Record,
     Total,
 )
-from loadtest.scratch import Scratch
 
 QUESTION: Final = (
     "Do closes, open totals, originals and balances equal the sum of the records?",

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from loadtest.checkers import CheckResult
+from loadtest.client.scratch import Scratch
 from loadtest.evidence.ledger import (
     Audit,
     Closing,
@@ -28,7 +29,6 @@ from loadtest.evidence.ledger import (
     Ledger,
     Record,
 )
-from loadtest.scratch import Scratch
 
 QUESTION: Final = (
     "Do all replicas hold the same log and the same ledger?",

@@ -22,6 +22,7 @@ from typing import Final, TypeVar
 from loadtest.checkers import CheckResult
 from loadtest.client.history import History, Result
 from loadtest.client.request import Type
+from loadtest.client.scratch import Scratch
 from loadtest.evidence.ledger import (
     APPROVED,
     ARCHIVE_TYPE,
@@ -33,7 +34,6 @@ from loadtest.evidence.ledger import (
     Ledger,
     Record,
 )
-from loadtest.scratch import Scratch
 
 QUESTION: Final = (
     "Was every transaction applied at most once, and only if a terminal sent it?",

@@ -15,7 +15,7 @@ import msgspec
 
 from kessai_client.records import SETTLED, Intent, Reply, Result, ResultRecord
 from kessai_client.request import Type
-from loadtest.scratch import IN_MEMORY, Scratch
+from loadtest.client.scratch import IN_MEMORY, Scratch
 
 __all__ = [
     "SETTLED",

@@ -22,7 +22,7 @@ from loadtest.client.history import (
     StoredHistory,
     gathered,
 )
-from loadtest.scratch.disk import DiskScratch
+from loadtest.client.scratch.disk import DiskScratch
 
 BYTES_PER_REQUEST: Final = 900
 """About what a request and its result take in a history file."""

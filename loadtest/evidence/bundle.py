@@ -28,6 +28,8 @@ from msgspec.structs import replace
 
 from loadtest.client import history_file
 from loadtest.client.history import History
+from loadtest.client.scratch import Scratch
+from loadtest.client.scratch.rows import FileRows, SharedFile
 from loadtest.evidence.books import AcquirerBooks, BookEntry
 from loadtest.evidence.ledger import (
     Audit,
@@ -46,8 +48,6 @@ from loadtest.evidence.ledger import (
     Record,
     Total,
 )
-from loadtest.scratch import Scratch
-from loadtest.scratch.rows import FileRows, SharedFile
 
 MANIFEST: Final = "manifest.json"
 ACQUIRERS: Final = "acquirers.json"

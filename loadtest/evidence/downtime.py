@@ -9,9 +9,9 @@ from typing import Final
 
 from deploy.downtime import OUTAGE_MS, longest_stall_of_sorted
 from loadtest.client.history import History, Result
+from loadtest.client.scratch import IN_MEMORY, Scratch
 from loadtest.evidence.events import AnyEvent, Healed, OperatorCommand, ServicesProbed
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT, SLOW_MS, Payment
-from loadtest.scratch import IN_MEMORY, Scratch
 
 _COINCIDENCE: Final = 1e-5
 """Refusals in a row that are less likely than this, at the run's refusal rate, are an outage."""

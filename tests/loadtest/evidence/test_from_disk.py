@@ -6,11 +6,11 @@ import pytest
 
 from loadtest.checkers import Verdict, run_checkers
 from loadtest.client import history_file
+from loadtest.client.scratch.disk import DiskScratch
 from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.metrics import measure
 from loadtest.evidence.scope import RunScope
-from loadtest.scratch.disk import DiskScratch
 from tests.loadtest.damaged_evidence import write_damaged_evidence
 
 SEEDS = [*range(6), *(pytest.param(seed, marks=pytest.mark.soak(ci=True)) for seed in range(6, 40))]

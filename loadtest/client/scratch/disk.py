@@ -23,8 +23,8 @@ from zlib import crc32
 
 import msgspec
 
-from loadtest.scratch import IN_MEMORY, Scratch
-from loadtest.scratch.rows import FileRows, SharedFile
+from loadtest.client.scratch import IN_MEMORY, Scratch
+from loadtest.client.scratch.rows import FileRows, SharedFile
 
 _T = TypeVar("_T")
 _BLOCK_ROWS: Final = 128

@@ -10,8 +10,8 @@ from random import Random
 import psutil
 import pytest
 
-from loadtest.scratch import IN_MEMORY
-from loadtest.scratch.disk import DiskScratch, ScratchError
+from loadtest.client.scratch import IN_MEMORY
+from loadtest.client.scratch.disk import DiskScratch, ScratchError
 
 Pair = tuple[str, int]
 
