@@ -183,14 +183,13 @@ class History:
             for intent in group.intents:
                 yield intent, group.final.get(intent.ask)
 
-    def last_results(self) -> Iterator[ResultRecord]:
-        """Yield the last result of each call that has one, in the order of `groups`."""
-        for group in self.groups():
-            yield from group.final.values()
+    def customer_calls(self) -> Iterator[tuple[Intent, ResultRecord | None]]:
+        """Yield the `calls` that were made for `customers`."""
+        return (each for each in self.calls() if not each[0].instead_of)
 
     def final(self) -> dict[str, ResultRecord]:
         """Return the last result of each call that has one, by call ID."""
-        return {line.ask: line for line in self.last_results()}
+        return {ask: line for group in self.groups() for ask, line in group.final.items()}
 
     def unresolved(self) -> tuple[Intent, ...]:
         """Return the requests to retry: their outcome is unknown and no reversal has begun."""

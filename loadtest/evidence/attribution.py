@@ -9,8 +9,9 @@ from __future__ import annotations
 import bisect
 import enum
 import math
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import repeat
 from typing import Final, NamedTuple
 
 from kessai_client.stages import NodeStages
@@ -184,8 +185,7 @@ class _Crowding:
 class _Attributor:
     """Attributes results in the order of their arrival, with constant state per terminal."""
 
-    def __init__(self, acquired_calls: Container[str], history: History) -> None:
-        self._acquired_calls = acquired_calls
+    def __init__(self, history: History) -> None:
         has_waits = any(each.waits is not None for each in history.machine)
         self._delay = MeasuredDelay(history) if has_waits else None
         self._crowding = _Crowding(() if has_waits else history.machine)
@@ -194,7 +194,9 @@ class _Attributor:
         self._starved_since_ms: dict[str, float] = {}  # by node
         self._starvation_ends_ms = -math.inf
 
-    def first_result(self, record: ResultRecord) -> tuple[AttributedRequest, Causes]:
+    def first_result(
+        self, record: ResultRecord, is_acquired: bool
+    ) -> tuple[AttributedRequest, Causes]:
         """Split the latency of a request's first result by stage and cause.
 
         This result frees the terminal. Also returns the causes of the request's late start.
@@ -202,7 +204,7 @@ class _Attributor:
         terminal = self._terminal_state(record)
         crowding, share = self._crowding.during(record.sent_ms, record.heard_ms)
         wait = terminal.attribute_wait(record, crowding or Cause.GENERATOR)
-        stages, service, is_slow = self._split_service(record, terminal.node)
+        stages, service, is_slow = self._split_service(record, terminal.node, is_acquired)
         if self._delay:
             service = _split_off_delay(self._delay, record, service)
             is_slow |= service[Cause.MACHINE] >= STARVED_MS
@@ -215,9 +217,11 @@ class _Attributor:
             terminal.node = record.stages.node
         return _attributed_request(record, wait, stages, service), wait
 
-    def late_result(self, record: ResultRecord, wait: Causes) -> AttributedRequest:
+    def late_result(
+        self, record: ResultRecord, wait: Causes, is_acquired: bool
+    ) -> AttributedRequest:
         """Split by stage and cause the latency of a request that was resolved after a timeout."""
-        stages, service, _ = self._split_service(record, "")
+        stages, service, _ = self._split_service(record, "", is_acquired)
         return _attributed_request(record, wait, stages, service)
 
     def _terminal_state(self, record: ResultRecord) -> _Terminal:
@@ -233,7 +237,7 @@ class _Attributor:
             self._starvation_ends_ms = at_ms + 1000.0
 
     def _split_service(
-        self, record: ResultRecord, previous_node: str
+        self, record: ResultRecord, previous_node: str, is_acquired: bool
     ) -> tuple[dict[Stage, float], Causes, bool]:
         """Break down a request's response time into milliseconds per stage and per cause.
 
@@ -252,7 +256,6 @@ class _Attributor:
             node.queue_ms + unread_ms,
         )
         stages[Stage.COMMIT], stages[Stage.APPLY] = node.commit_ms, node.apply_ms
-        is_acquired = record.ask in self._acquired_calls
         causes, bottleneck = _node_causes(node, stages[Stage.QUEUE], is_acquired=is_acquired)
         causes[Cause.GENERATOR], causes[Cause.NETWORK] = own_ms, stages[Stage.NETWORK]
         if bottleneck:
@@ -278,32 +281,40 @@ def attribute(
     history: History, acquirers: Sequence[AcquirerBooks] = ()
 ) -> Iterator[AttributedRequest]:
     """Yield each completed request with its latency split by stage and by cause."""
-    requests = ((each.ask, each.request) for each in history.intents if acquirers)
-    attributor = _Attributor(
-        {
-            ask
-            for ask, it in requests
-            if responsible_acquirer(acquirers, it.service, it.type, it.brand)
-        },
-        history,
-    )
-    timed_out: dict[str, Causes] = {}
-    for record in history.heard:
+    attributor = _Attributor(history)
+    timed_out: dict[str, tuple[Causes, bool]] = {}
+    for record, is_acquired in zip(history.heard, _find_acquired(history, acquirers), strict=True):
         if record.ask.endswith("/reversal"):
             continue
         if record.ask not in timed_out:
-            request, wait = attributor.first_result(record)
+            request, wait = attributor.first_result(record, is_acquired)
             if record.result is Result.UNKNOWN:
-                timed_out[record.ask] = wait
+                timed_out[record.ask] = wait, is_acquired
             else:
                 yield request
         elif record.result is not Result.UNKNOWN:
-            yield attributor.late_result(record, timed_out.pop(record.ask))
+            yield attributor.late_result(record, *timed_out.pop(record.ask))
+    if not timed_out:
+        return
     # A reversal may have resolved a request that has no response of its own.
     relevant = (e for e in history.heard if e.ask in timed_out or e.ask.endswith("/reversal"))
-    final = replace(history, heard=tuple(relevant)).final() if timed_out else {}
-    for call_id, wait in timed_out.items():
-        yield attributor.late_result(final[call_id], wait)
+    groups = replace(history, heard=history.scratch.store(relevant, ResultRecord)).groups()
+    final = (each for group in groups for each in group.final.items())
+    for last in filter(None, history.scratch.look_up(timed_out, final, ResultRecord)):
+        yield attributor.late_result(last, *timed_out[last.ask])
+
+
+def _find_acquired(history: History, acquirers: Sequence[AcquirerBooks]) -> Iterator[bool]:
+    """Yield, for each result in turn, whether an acquirer decides its request."""
+    if not acquirers:
+        return repeat(False, len(history.heard))
+    requests = ((each.ask, each.request) for each in history.intents)
+    acquired = (
+        (ask, True)
+        for ask, it in requests
+        if responsible_acquirer(acquirers, it.service, it.type, it.brand)
+    )
+    return map(bool, history.scratch.look_up((each.ask for each in history.heard), acquired, bool))
 
 
 def _node_causes(

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from loadtest.client.history import SETTLED, History, MachineSample, ResultRecord
+from loadtest.client.history import SETTLED, CoreWait, History, MachineSample, ResultRecord
 from loadtest.evidence.usage import Limit
 
 LOOP_TURNS: Final = 6
@@ -60,7 +60,8 @@ class MeasuredDelay:
     """Says how much of any period of a run was measured delay."""
 
     def __init__(self, history: History) -> None:
-        waits = [wait for sample in history.machine for wait in sample.waits or ()]
+        sampled = (wait for sample in history.machine for wait in sample.waits or ())
+        waits = history.scratch.store(sampled, CoreWait)
         self._total = _Timeline((e.at_ms - e.span_ms, e.at_ms, e.total_ms) for e in waits)
         self._longest = _Timeline((e.at_ms - e.span_ms, e.at_ms, e.longest_ms) for e in waits)
         self._pauses = sorted((each.at_ms, each.at_ms + each.for_ms) for each in history.stalls)

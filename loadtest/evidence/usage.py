@@ -79,7 +79,8 @@ def summarise_usage(history: History, from_ms: float, to_ms: float) -> Usage | N
     generator = [each for each in history.generator if from_ms < each.at_ms <= to_ms]
     if not generator:
         return None
-    machine = [each for each in history.machine if from_ms < each.at_ms <= to_ms]
+    during = (each for each in history.machine if from_ms < each.at_ms <= to_ms)
+    machine = history.scratch.store(during, MachineSample)
     cluster: Counter[str] = Counter()
     for each in machine:
         cluster.update(each.cluster_cores)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from operator import itemgetter
 from typing import Final
 
 from loadtest.client.history import History
@@ -23,6 +24,9 @@ _MAX_STEPS: Final = 100
 _SLIVER_SHARE: Final = 0.2
 _DEFAULT_P99_MS: Final = 500.0
 _WARM_UP_S: Final = 3.0
+
+_Timed = tuple[float, tuple[float, float] | None]
+"""The second at which a request was due; if it was served, that second and its latency in ms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,20 +88,16 @@ def measure_steps(
 
     A step that was cut short is not sustained. `only_sent` ignores requests that were never sent.
     """
-    final = {call_id: last for call_id, last in history.final().items() if is_served(last)}
-    intents = sorted(history.customers(), key=lambda each: each.intended_ms)
-    due_s = [(each.intended_ms - figures.began_ms) / 1000 for each in intents]
-    heard_s = sorted(
-        (final[e.ask].heard_ms - figures.began_ms) / 1000 for e in intents if e.ask in final
+    requests = history.scratch.sort(
+        _time_requests(history, figures.began_ms), _Timed, itemgetter(0)
     )
+    heard_s = history.scratch.sort((served[0] for _, served in requests if served), float)
     ran_s = (figures.stopped_ms - figures.began_ms) / 1000
     for start_s, end_s, share in profile.intervals:
         if start_s >= ran_s:
             return
-        due = intents[bisect.bisect_left(due_s, start_s) : bisect.bisect_left(due_s, end_s)]
-        latencies_ms = [
-            last.heard_ms - last.intended_ms for each in due if (last := final.get(each.ask))
-        ]
+        due = range(*(bisect.bisect_left(requests, s, key=itemgetter(0)) for s in (start_s, end_s)))
+        latencies_ms = [served[1] for number in due if (served := requests[number][1])]
         period = RatePeriod(
             offered=len(due) if only_sent else profile.rate * share * (end_s - start_s),
             served=len(latencies_ms),
@@ -115,6 +115,15 @@ def measure_steps(
             error_percent=period.error_percent,
             sustained=complete and period.is_sustained(*step_limits(limits)),
         )
+
+
+def _time_requests(history: History, began_ms: float) -> Iterator[_Timed]:
+    """Yield the times of the customers' requests."""
+    for intent, last in history.customer_calls():
+        served = None
+        if last and is_served(last):
+            served = (last.heard_ms - began_ms) / 1000, last.heard_ms - last.intended_ms
+        yield (intent.intended_ms - began_ms) / 1000, served
 
 
 def without_sliver(

@@ -6,8 +6,9 @@ import math
 from collections import Counter
 from typing import Final
 
-from loadtest.client.history import History, Result
-from loadtest.evidence.metrics import payments_of, quantile
+from loadtest.client.history import History
+from loadtest.evidence.metrics import quantile_of_sorted
+from loadtest.evidence.payments import iterate_payments
 from loadtest.verdicts.checks import Metric
 
 STANDARD_ERRORS: Final = 3.0
@@ -23,19 +24,25 @@ def estimate_ranges(history: History) -> Ranges:
     One hiccup slows many consecutive payments. The standard error of a percentile's rank therefore
     comes from the variation between seconds, unless that of independent payments is larger.
     """
-    payments = [e for e in payments_of(history) if e.completed or e.result is Result.REVERSED]
+    waits = ((e.due_ms // 1000, e.latency_ms) for e in iterate_payments(history) if e.has_waited)
+    payments = history.scratch.store(waits, tuple[float, float])
     if not payments:
         return {}
-    latencies_ms = sorted(each.latency_ms for each in payments)
-    due = Counter(each.due_ms // 1000 for each in payments)
+    latencies_ms = history.scratch.sort((ms for _, ms in payments), float)
+    due = Counter(second for second, _ in payments)
     ranges: Ranges = {}
     for metric, share in PERCENTILES.items():
-        value_ms = quantile(latencies_ms, share)
-        slower = Counter(each.due_ms // 1000 for each in payments if each.latency_ms > value_ms)
+        value_ms = quantile_of_sorted(latencies_ms, share)
+        slower = Counter(second for second, ms in payments if ms > value_ms)
         usual = slower.total() / len(payments)
-        clustered = sum((slower[second] - usual * count) ** 2 for second, count in due.items())
+        clustered = math.fsum(
+            (slower[second] - usual * count) ** 2 for second, count in due.items()
+        )
         variance = max(clustered, len(payments) * share * (1 - share))
         margin = STANDARD_ERRORS * math.sqrt(variance) / len(payments)
-        low_ms = quantile(latencies_ms, max(0.0, share - margin))
-        ranges[metric] = round(low_ms, 3), round(quantile(latencies_ms, share + margin), 3)
+        low_ms = quantile_of_sorted(latencies_ms, max(0.0, share - margin))
+        ranges[metric] = (
+            round(low_ms, 3),
+            round(quantile_of_sorted(latencies_ms, share + margin), 3),
+        )
     return ranges

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -93,23 +92,25 @@ def served_share(
     single peak, so its share is the lowest of several periods.
     """
     counts = is_served if rules.is_unified else is_answered
-    final = history.final()
-    intents = sorted(history.customers(), key=lambda each: each.intended_ms)
-    due_ms = [each.intended_ms for each in intents]
+    times_ms = (
+        (intent.intended_ms, last.heard_ms if last and counts(last) else math.inf)
+        for intent, last in history.customer_calls()
+    )
+    requests = history.scratch.store(times_ms, tuple[float, float])
     start_s, end_s, _ = max(profile.intervals, key=lambda interval: interval[2])
     periods = [(figures.began_ms + 1000 * start_s, figures.began_ms + 1000 * end_s)]
-    if profile.name in ("replay", "table") and intents:
-        periods += [_busiest(due_ms, span_ms) for span_ms in _PEAK_SPANS_MS]
+    if profile.name in ("replay", "table") and requests:
+        starts_ms = history.scratch.sort((due_ms for due_ms, _ in requests), float)
+        periods += [_busiest(starts_ms, span_ms) for span_ms in _PEAK_SPANS_MS]
     unsent, shares = sum(each.slots for each in history.unsent), []
     for from_ms, to_ms in periods:
-        due = intents[bisect_left(due_ms, from_ms) : bisect_right(due_ms, to_ms)]
-        served = sum(
-            counts(last) and last.heard_ms <= to_ms + SLOW_MS
-            for each in due
-            if (last := final.get(each.ask))
-        )
+        due = served = 0
+        for due_ms, served_ms in requests:
+            if from_ms <= due_ms <= to_ms:
+                due += 1
+                served += served_ms <= to_ms + SLOW_MS
         if due or unsent:
-            shares.append(served / (len(due) + unsent))
+            shares.append(served / (due + unsent))
     return min(shares, default=0.0)
 
 
@@ -118,8 +119,17 @@ def _busiest(times_ms: Sequence[float], span_ms: float) -> tuple[float, float]:
 
     `times_ms` must be sorted.
     """
-    last = max(range(len(times_ms)), key=lambda n: n - bisect_left(times_ms, times_ms[n] - span_ms))
-    return times_ms[last] - span_ms, times_ms[last]
+    trailing = enumerate(times_ms)
+    first, first_ms = next(trailing)
+    most = 0
+    end_ms = first_ms
+    for last, last_ms in enumerate(times_ms):
+        while first_ms < last_ms - span_ms:
+            first, first_ms = next(trailing)
+        if last - first > most:
+            most = last - first
+            end_ms = last_ms
+    return end_ms - span_ms, end_ms
 
 
 def list_checks(

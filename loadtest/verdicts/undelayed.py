@@ -37,9 +37,11 @@ class UndelayedRun:
         self._spare_terminals = spare_terminals
         self._machine_ms = self._generator_ms = 0.0
         self._was_only_delayed: dict[str, bool] = {}  # by terminal, at its latest request
-        heard = sorted(self._move_results(recorded), key=lambda each: each.heard_ms)
+        heard = recorded.scratch.sort(
+            self._move_results(recorded), ResultRecord, lambda each: each.heard_ms
+        )
         unsent = tuple(e for e in recorded.unsent if not self._was_only_delayed.get(e.terminal))
-        self.history = replace(recorded, heard=tuple(heard), unsent=unsent)
+        self.history = replace(recorded, heard=heard, unsent=unsent)
         self.unsent = sum(e.slots for e in recorded.unsent) - sum(e.slots for e in unsent)
         source = name_source(Delay(self._machine_ms, self._generator_ms), recorded.machine)
         self.source = Limit.TERMINALS if spare_terminals else source
