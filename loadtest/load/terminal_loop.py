@@ -28,7 +28,7 @@ from kessai_client.transport import AsyncChannelPool, monotonic_ms, run_call_asy
 from loadtest.client.batch import send_batch
 from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Unsent
 from loadtest.client.request import Request
-from loadtest.load._connections import Connections
+from loadtest.load.connections import Connections
 from loadtest.load.meter import Meter
 from loadtest.load.mix import MixedTraffic
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop

@@ -66,6 +66,8 @@ class BasePool:
         self._stubs: dict[str, dict[Call, Any]] = {}
         self._by_server_name: set[str] = set()
         self._discarded_addresses: set[str] = set()
+        self._stopped_addresses: set[str] = set()
+        self._kept_addresses: set[str] = set()
         self._credentials: grpc.ChannelCredentials | None = None
         if tls:
             with suppress(OSError):  # reported when the first channel is opened
@@ -85,6 +87,21 @@ class BasePool:
         self._discarded_addresses.add(address)
         self._stubs.pop(address, None)
         return self._channels.pop(address, None)
+
+    def _drop_stopped_nodes(self, address: str, result: AttemptResult) -> None:
+        """Note a node that refuses connections, and drop its channel once another has answered.
+
+        gRPC would redial it five times a second, and every client would start a TLS handshake
+        with it at the moment of its restart.
+        """
+        if not self._stopped_addresses and result.result is not None:
+            return
+        with self._lock:
+            self._stopped_addresses.discard(address)
+            if result.is_connection_refused and address not in self._kept_addresses:
+                self._stopped_addresses.add(address)
+            while result.result is not None and self._stopped_addresses:
+                self._discard(self._stopped_addresses.pop())
 
     def _switch_tls_name(self, address: str, used_server_name: bool) -> None:
         """Switch the name expected in a node's certificate between its host and the shared name.
@@ -247,14 +264,17 @@ class ChannelPool(BasePool):
         `wait` returns a response or, with timing, a response and its call.
         """
         try:
-            if not self._metadata:
-                return wire.decode(wait())
-            response, rpc = wait()
+            if self._metadata:
+                response, rpc = wait()
+                result = wire.decode(response, parse_stages(rpc.trailing_metadata()))
+            else:
+                result = wire.decode(wait())
         except grpc.RpcError as error:
+            error.__traceback__ = None  # this cycle would keep a dropped channel open
             result = wire.decode_error(error)
             self._drive_reconnect(address, result)
-            return result
-        return wire.decode(response, parse_stages(rpc.trailing_metadata()))
+        self._drop_stopped_nodes(address, result)
+        return result
 
     def close(self) -> None:
         """Close the channels. Calls in flight end with an unknown outcome."""
@@ -282,8 +302,9 @@ class AsyncChannelPool(BasePool):
         self._discarded: list[Any] = []
 
     def connect(self, addresses: Iterable[str]) -> None:
-        """Start connecting to `addresses` ahead of the first request."""
+        """Start connecting to `addresses` ahead of the first request, and keep the channels."""
         for address in addresses:
+            self._kept_addresses.add(address)
             self._connect(address)
             self._channels[address].get_state(try_to_connect=True)
 
@@ -295,12 +316,14 @@ class AsyncChannelPool(BasePool):
         result = await self._send(call, send, within_ms)
         if result.is_name_mismatch:
             self._switch_tls_name(send.address, used_server_name)
+        if self._discarded:
+            await self._close_discarded()
         return result
 
     def _discard(self, address: str) -> Any:
         """Remove and return the channel to `address`, and queue it to be closed.
 
-        Only the event loop can close a channel, which it does before the next attempt.
+        Only the event loop can close a channel, which it does before and after each attempt.
         """
         if (channel := super()._discard(address)) is not None:
             self._discarded.append(channel)
@@ -324,6 +347,7 @@ class AsyncChannelPool(BasePool):
                 rpc = await _next_finished(in_flight, _seconds_until_hedge(call, hedged))
                 if rpc is not None:
                     attempt = await self._receive(rpc)
+                    self._drop_stopped_nodes(in_flight[rpc].address, attempt)
                     if result := hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms()):
                         return result
                 elif call.now_ms() >= hedged.due_ms:  # a timer may fire slightly early

@@ -131,6 +131,11 @@ class AttemptResult:
         return self.code == "UNAVAILABLE" and _NOT_CONNECTED in self.detail
 
     @property
+    def is_connection_refused(self) -> bool:
+        """Whether the node's host refused to connect, so that a new channel would fail as fast."""
+        return self.is_connect_failure and "Connection refused" in self.detail
+
+    @property
     def is_name_mismatch(self) -> bool:
         """Whether the server's certificate does not have the name that the channel expects."""
         return self.code == "UNAVAILABLE" and any(text in self.detail for text in _NAME_MISMATCH)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from kessai_client.transport import AsyncChannelPool
 from loadtest.drills.drill import DrillError, load
 from loadtest.evidence.metrics import measure
-from loadtest.load._connections import Connections
+from loadtest.load.connections import Connections
 from loadtest.load.generator import Generator
 from loadtest.load.plan import Workers
 from tests.loadtest.load.test_load import Listener, read
