@@ -1,9 +1,11 @@
-"""Handles SIGTERM like Ctrl-C, regardless of inherited signal dispositions."""
+"""Handles SIGTERM and a closed terminal like Ctrl-C."""
 
 from __future__ import annotations
 
+import os
+import select
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
@@ -14,16 +16,61 @@ def interrupt_on_signals() -> Iterator[None]:
 
     A shell without job control starts `command &` with SIGINT ignored, which children inherit.
     Handlers are reset on exec, so installing one also restores the default for child processes.
+
+    The first SIGHUP interrupts too, unless it is ignored, as under `nohup`.
     """
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         """Handle SIGTERM by raising SIGINT in this process."""
         signal.raise_signal(signal.SIGINT)  # asyncio installs its own SIGINT handler
 
+    def hang_up(number: int, frame: FrameType | None) -> None:
+        """Interrupt once: both the shell and the kernel report a closed terminal."""
+        outlive_terminal()
+        interrupt(number, frame)
+
     handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: interrupt}
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        handlers[signal.SIGHUP] = hang_up
     before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
     try:
         yield
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+def outlive_terminal() -> None:
+    """Let the command finish even if its terminal has closed, or closes later. Main thread only."""
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: _discard_closed_outputs())
+    _discard_closed_outputs()
+
+
+def hang_up_on_error(log: Callable[[str], None], descriptor: int) -> Callable[[str], None]:
+    """Wrap `log`, so that a failure to print to `descriptor` acts like a closed terminal."""
+
+    def log_or_hang_up(text: str) -> None:
+        """Print a line, on any thread."""
+        try:
+            log(text)
+        except OSError:
+            _discard_output(descriptor)
+            os.kill(os.getpid(), signal.SIGHUP)
+
+    return log_or_hang_up
+
+
+def _discard_closed_outputs() -> None:
+    """Discard standard output and error if their reader is gone, so that printing cannot fail."""
+    outputs = select.poll()
+    for descriptor in (1, 2):
+        outputs.register(descriptor, select.POLLHUP)
+    for descriptor, _ in outputs.poll(0):
+        _discard_output(descriptor)
+
+
+def _discard_output(descriptor: int) -> None:
+    """Redirect an output to the null device."""
+    with open(os.devnull, "wb") as null:
+        os.dup2(null.fileno(), descriptor)

@@ -11,7 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -31,6 +31,7 @@ from deploy.cli.params import Integer
 from deploy.clusters.directory import directory
 from deploy.inputs.values import InputError
 from deploy.local import started
+from deploy.signals import hang_up_on_error
 from deploy.state import IS_CHECKOUT, PROJECT, STATE
 from deploy.topology import Topology
 from kessai_client.discovery import detect_proxy
@@ -151,18 +152,19 @@ def load(
             if not allow_real_acquirers:
                 refuse_real_acquirers(topology)
             _exec_web_ui(_reachable_nodes(topology), sending.schedule(), options, web_port)
-    log = progress_printer(as_json)
+    log = _printer(as_json)
     with _errors_as_exit_2(junit), tempfile.TemporaryDirectory(prefix="kessai-load-") as scratch:
         script = Path(scratch, "replay.sqlite")
         traffic = sending.read(script)
+        workload = replace(traffic.workload, connections=connections or 1)
         criteria = Criteria(
-            traffic.workload,
+            workload,
             traffic.profile,
             limits,
             exact_rate=sending.exact_rate,
             verify=verify,
             totals=traffic.replay.totals if traffic.replay else None,
-            baseline=read_baseline(baseline, traffic.workload) if baseline else None,
+            baseline=read_baseline(baseline, workload) if baseline else None,
         )
         if not allow_real_acquirers:
             refuse_real_acquirers(topology, traffic.services)
@@ -180,7 +182,14 @@ def load(
             plan, criteria, lambda: cluster_of(started.current(topology)), reporter, options
         )
         _report(result, traffic, plan, junit, as_json=as_json)
+    if result.unfinished:
+        raise CannotRunError(result.unfinished)
     sys.exit(_INTERRUPTED if result.interrupted else EXIT_CODES[result.ruling])
+
+
+def _printer(as_json: bool) -> Callable[[str], None]:
+    """Return the function that prints progress. If its output closes, it interrupts the load."""
+    return hang_up_on_error(progress_printer(as_json), descriptor=2 if as_json else 1)
 
 
 def _record_acquirers(folder: Path, topology: Topology, log: Callable[[str], None]) -> None:
@@ -239,6 +248,7 @@ def _plan(
         script=str(script) if traffic.replay else "",
         constant=traffic.constant,
         workers=workers,
+        scenario=traffic.scenario,
     )
 
 
@@ -249,6 +259,8 @@ def _announce(profile: Profile, plan: LoadPlan, log: Callable[[str], None]) -> N
         f"{profile.duration_s:,.0f} s, {'on average' if plan.script else 'up to'} "
         f"{profile.rate:,.0f}/s, from {plan.describe_terminals()}, seed {plan.seed}"
     )
+    if plan.scenario:
+        log(f"scenario: {plan.scenario.path}, on this schedule (wait_time and sleep are skipped)")
     if plan.workers and plan.workers.remote:
         command, where = worker_command(plan.workers), "an installation at the same path"
         if IS_CHECKOUT:
@@ -264,7 +276,8 @@ def _report(
     result: LoadResult, traffic: Traffic, plan: LoadPlan, junit: Path | None, *, as_json: bool
 ) -> None:
     """Print a load test's result, and write its JSON and JUnit output."""
-    log, figures = progress_printer(as_json), result.figures
+    log = _printer(as_json)
+    figures = result.figures
     if result.steps:
         log("\noffered/s  served/s   p99 ms  errors")
     for step in result.steps:

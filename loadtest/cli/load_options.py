@@ -15,6 +15,7 @@ import msgspec
 from deploy.cli.deprecated import alias_option
 from deploy.cli.map_option import map_rules_option, parse_rules, select_rules
 from deploy.cli.params import INTEGER, Choice, Duration, Integer, Number
+from deploy.inputs import files
 from deploy.inputs.mapping import TableMapping
 from loadtest.cli.params import ChoiceWithRemoved, option_group, refuse_options
 from loadtest.client.services import OFFERED, Service
@@ -22,7 +23,7 @@ from loadtest.gate import ramp
 from loadtest.gate.baseline import DEFAULT_REGRESSION_PERCENT, Workload
 from loadtest.load.mix import Mix
 from loadtest.load.mix_file import read_mix
-from loadtest.load.plan import Workers
+from loadtest.load.plan import ScenarioFile, Workers
 from loadtest.load.rate_table import load_rate_table
 from loadtest.load.replay.compiler import Replay
 from loadtest.load.schedule import CATALOGUE, MAX_RATE, MAX_TERMINALS, Profile
@@ -60,10 +61,13 @@ class Traffic:
     replay: Replay | None = None
     constant: bool = False
     summary: TrafficSummary | None = None
+    scenario: ScenarioFile | None = None
 
     @property
     def services(self) -> Collection[Service]:
         """Return the services that this traffic has payments of."""
+        if self.scenario:
+            return OFFERED
         if self.replay:
             return {Service[label.split()[0]] for label in self.replay.totals}
         return {Service(each.service) for each in self.mix.payments} if self.mix else OFFERED
@@ -73,7 +77,8 @@ class Traffic:
         """Return the `Workload` that identifies this traffic, for comparison with a baseline."""
         profile, totals = self.profile, self.replay and self.replay.totals
         details = (profile.shape, profile.starts, self.mix, totals, self.constant)
-        digest = hashlib.sha256(msgspec.json.encode(details)).hexdigest()[:12]
+        source = self.scenario.source.encode() if self.scenario else b""
+        digest = hashlib.sha256(msgspec.json.encode(details) + source).hexdigest()[:12]
         return Workload(profile.name, profile.rate, profile.duration_s, profile.terminals, digest)
 
 
@@ -116,6 +121,7 @@ class TrafficOptions(FileOptions):
     replay: Path | None
     speed: float
     map_rules: tuple[str, ...] = ()
+    scenario: Path | None = None
 
     @property
     def exact_rate(self) -> bool:
@@ -133,15 +139,28 @@ class TrafficOptions(FileOptions):
         if not self.replay:
             mix = self.read_mix()
             profile, summary = self._read_schedule()
-            return Traffic(profile, mix, constant=self.pattern == "constant", summary=summary)
+            return Traffic(
+                profile,
+                mix,
+                constant=self.pattern == "constant",
+                summary=summary,
+                scenario=self._read_scenario(),
+            )
         scheduling = {"profile", "rate", "peak", "duration", "pattern", "rate_table"}
-        refuse_options({"mix", *scheduling}, "cannot be used with --replay")
+        refuse_options({"mix", "scenario", *scheduling}, "cannot be used with --replay")
         click.echo(f"checking {self.replay}", err=True)
         file = TimedFile.of_replay(
             self.replay, self.speed, script, self.terminals, self.read_mapping("replay")
         )
         print_understood(file.path, file.summary)
         return Traffic(file.profile, replay=file.replay, summary=file.summary)
+
+    def _read_scenario(self) -> ScenarioFile | None:
+        """Read the file of `--scenario`, if there is one, without running it."""
+        if not self.scenario:
+            return None
+        source = files.read_text(self.scenario)
+        return ScenarioFile(str(self.scenario.absolute()), source, str(Path.cwd()))
 
     def schedule(self) -> Profile:
         """Return the request rate over time that the options select, when no file is replayed.
@@ -221,6 +240,7 @@ traffic_options: Final = option_group(
         help="Random or evenly spaced arrivals.",
     ),
     click.option("--seed", type=INTEGER, default=1, show_default=True, help="Random seed."),
+    click.option("--scenario", "-f", type=_FILE, help="Run the Terminal classes of a Python file."),
     *FILE_OPTIONS,
 )
 

@@ -25,6 +25,7 @@ from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import is_load_test, recheck
+from loadtest.gate.unfinished import is_abandoned
 from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
@@ -138,6 +139,8 @@ def _latest(*, needs_ledgers: bool, needs_drill: bool) -> Path:
 
 def _reason_to_skip(folder: Path, *, needs_ledgers: bool, needs_drill: bool) -> str:
     """Return why the `latest` argument cannot select this run, or an empty string."""
+    if not (needs_ledgers or needs_drill) and is_abandoned(folder):
+        return ""
     if not (folder / bundle.MANIFEST).exists():
         return "still running, or ended without a verdict"
     if folder.parent.name == "load" and needs_drill:

@@ -26,6 +26,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from coordinator.runtime.atomic_files import write_atomically
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.scratch import Scratch
@@ -259,7 +260,7 @@ def _assemble_ledger(tables: Mapping[type, Sequence[Any]], in_sync: Iterable[str
 def seal(folder: Path, manifest: Manifest) -> None:
     """Write a manifest with the SHA-256 of every file now in a run's evidence folder."""
     sealed = replace(manifest, files=_file_digests(folder))
-    (folder / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(sealed), indent=2))
+    write_atomically(folder / MANIFEST, msgspec.json.format(msgspec.json.encode(sealed), indent=2))
 
 
 def read_json(path: Path, kind: type[_T]) -> _T:

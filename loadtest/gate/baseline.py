@@ -41,6 +41,7 @@ class Workload:
     duration_s: float
     terminals: int
     traffic: str
+    connections: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,8 +111,10 @@ def _describe_changes(before: Workload, current: Workload) -> list[str]:
         )
     if before.terminals != current.terminals:
         changes.append(f"--terminals was {before.terminals}, is {current.terminals}")
+    if before.connections != current.connections:
+        changes.append(f"--connections was {before.connections}, is {current.connections}")
     if before.traffic != current.traffic:
-        changes.append("its mix, replay, rates or --pattern differ")
+        changes.append("its scenario, mix, replay, rates or --pattern differ")
     return changes
 
 

@@ -20,7 +20,11 @@ from loadtest.verdicts.formats import Rules
 
 @dataclass(frozen=True, slots=True)
 class Criteria:
-    """What a load test must meet. `exact_rate`: the user chose it. `totals`: those of a replay."""
+    """What a load test must meet. `exact_rate`: the user chose it. `totals`: those of a replay.
+
+    The last fields say how it ended early: by a signal, by another cause that left it `unfinished`,
+    or by an exception in its scenario.
+    """
 
     workload: Workload
     profile: Profile
@@ -30,6 +34,8 @@ class Criteria:
     totals: Totals | None = None
     baseline: Baseline | None = None
     interrupted: bool = False
+    unfinished: str = ""
+    scenario_error: str = ""
 
     @property
     def is_ramp(self) -> bool:

@@ -18,7 +18,7 @@ from loadtest.evidence.events import Stopped
 from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit, Usage, summarise_usage
-from loadtest.gate import delays, old_formats, ramp
+from loadtest.gate import delays, old_formats, ramp, unfinished
 from loadtest.gate.baseline import Workload
 from loadtest.gate.criteria import Criteria as Criteria
 from loadtest.gate.criteria import measure_traffic
@@ -34,7 +34,14 @@ from loadtest.runs.seal import (
     differing,
     write_json,
 )
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, check_finding, without_result
+from loadtest.verdicts.checks import (
+    MeasuredCheck,
+    Metric,
+    Status,
+    check_finding,
+    compare,
+    without_result,
+)
 from loadtest.verdicts.decide import rule
 from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.text import describe_check, describe_source
@@ -50,6 +57,7 @@ class LoadResult:
 
     `reason` says why the test is inconclusive. `limited_by` is what limited it instead of the
     cluster; a ramp's `sustained_rate` is then a lower bound. `checks` displays `measured_checks`.
+    `unfinished` is what ended the run early, unless it was `interrupted`.
     """
 
     ruling: Ruling
@@ -70,6 +78,7 @@ class LoadResult:
     usage: Usage | None = None
     measured_checks: tuple[MeasuredCheck, ...] = ()
     latency_ranges: Ranges = field(default_factory=dict)
+    unfinished: str = ""
 
 
 def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
@@ -79,7 +88,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
     Raises `EvidenceError` if the directory has no measurable history.
     """
     rules = rules_of(evidence_format)
-    verify = criteria.verify and not criteria.interrupted
+    verify = criteria.verify and not (criteria.interrupted or criteria.unfinished)
     findings, ledger_checks = _check_ledgers(folder, rules) if verify else ((), [])
     try:
         history = history_file.read(sorted(folder.glob("history-*.ndjson")))
@@ -93,6 +102,10 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         checks, limit = delays.decide_checks(history, measured, criteria, usage, rules)
     else:
         checks, limit = old_formats.decide_checks(history, measured, criteria, acquirers, rules)
+    if criteria.scenario_error:  # it cut the load short, so the thresholds say nothing
+        checks = [compare(Metric.SCENARIO_ERRORS, 1, 0, detail=criteria.scenario_error)]
+    elif criteria.unfinished:
+        checks = [without_result(Metric.COMPLETED, f"unfinished: {criteria.unfinished}")]
     checks += ledger_checks
     if verify and figures.unknown_at_end:
         detail = f"{figures.unknown_at_end:,} outcomes are still unknown"
@@ -117,6 +130,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         sustained_rate=measured.sustained_rate,
         totals=measured.totals,
         interrupted=criteria.interrupted,
+        unfinished=criteria.unfinished,
         latency_breakdown=name_rows(break_down(history, figures.began_ms, None, acquirers), folder),
         reason=_explain(checks, limit, usage) if is_inconclusive else "",
         limited_by=limit,
@@ -135,7 +149,7 @@ def _explain(checks: Sequence[MeasuredCheck], limit: Limit | None, usage: Usage 
     ]
     if limit and any(each.status is Status.DELAYED for each in checks):
         reasons.append(f"measured delay explains what was missed: {describe_source(limit, usage)}")
-    return "; ".join(reasons) or "the test was interrupted"
+    return "; ".join(reasons) or "the test was interrupted, and is unfinished"
 
 
 def _check_ledgers(folder: Path, rules: Rules) -> tuple[tuple[Finding, ...], list[MeasuredCheck]]:
@@ -168,12 +182,14 @@ def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifes
 
 
 def is_load_test(folder: Path) -> bool:
-    """Whether sealed evidence is from a load test, not a drill. Raises `EvidenceError`."""
-    return CRITERIA in bundle.read_manifest(folder).files
+    """Whether evidence is from a load test, not a drill. Raises `EvidenceError`."""
+    return unfinished.is_unsealed(folder) or CRITERIA in bundle.read_manifest(folder).files
 
 
 def recheck(folder: Path) -> VerificationResult:
     """Check a load test's evidence hashes and recompute its result. Raises `EvidenceError`."""
+    if unfinished.is_unsealed(folder):
+        raise EvidenceError(f"{folder}: this load test is unfinished; `kessai report` shows it")
     found = check_seal(folder)
     evidence_format = bundle.read_manifest(folder).format
     rules = rules_of(evidence_format)

@@ -10,18 +10,21 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
+from deploy.signals import outlive_terminal
 from loadtest.client.request import JST
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import EventLog
 from loadtest.gate.ramp import SaturationDetector
 from loadtest.gate.result import Criteria, LoadResult, evaluate, seal
+from loadtest.gate.unfinished import Started, reserving_space, running
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.runs import collect
 from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import ProgressReporter
-from loadtest.runs.seal import EVENTS, versions
+from loadtest.runs.seal import EVENTS, VERDICT, versions
 
 
 def run_load_test(
@@ -34,30 +37,47 @@ def run_load_test(
     """Run the load, then evaluate and seal its evidence.
 
     The cluster is only read. It is opened again after the load, as nodes may have moved.
-    Raises `ClusterError`, `EvidenceError`, `GeneratorFailed`.
+    A run that ends early gets a result that cannot pass. One that has measured nothing raises
+    `ClusterError`, `EvidenceError`, `OSError` or `KeyboardInterrupt`. Main thread only.
     """
     folder = Path(plan.history).parent
     started = datetime.datetime.now(JST).isoformat(timespec="seconds")
+    command = shlex.join(["kessai", *sys.argv[1:]])
+    manifest = Manifest("load", command, started, plan.seed, versions())
     cluster = open_cluster()
     start_index = collect.attach(cluster) if criteria.verify else None
-    try:
-        _generate(plan, criteria, cluster, reporter, locust_options)
-        if criteria.verify:
-            log = EventLog(folder / EVENTS, reporter.log)
-            log.note("exporting and auditing the ledgers")
-            collect.gather(folder, open_cluster(), log, plan.seed, start_index)
-        elif criteria.is_ramp:  # saturation leaves outcomes open, which a living cluster can tell
-            collect.resolve(folder, open_cluster().topology, plan.seed)
-    except KeyboardInterrupt:
-        criteria = replace(criteria, interrupted=True)
+    with running(folder, Started(manifest, criteria)):
+        try:
+            with reserving_space(folder):
+                scenario_error = _generate(plan, criteria, cluster, reporter, locust_options)
+                criteria = replace(criteria, scenario_error=scenario_error)
+                if criteria.verify:
+                    log = EventLog(folder / EVENTS, reporter.log)
+                    log.note("exporting and auditing the ledgers")
+                    collect.gather(folder, open_cluster(), log, plan.seed, start_index)
+                elif criteria.is_ramp:  # a living cluster can tell what saturation left open
+                    collect.resolve(folder, open_cluster().topology, plan.seed)
+        except KeyboardInterrupt:
+            criteria = replace(criteria, interrupted=True)
+        except (ClusterError, GeneratorFailed, OSError) as problem:
+            criteria = replace(criteria, unfinished=str(problem))
+        return _conclude(folder, criteria, manifest)
+
+
+def _conclude(folder: Path, criteria: Criteria, manifest: Manifest) -> LoadResult:
+    """Evaluate a run and seal it. If that cannot be written, return it as unfinished."""
     try:
         result = evaluate(folder, criteria)
-    except EvidenceError:
+    except EvidenceError as problem:
         if criteria.interrupted:
             raise KeyboardInterrupt from None
-        raise
-    command = shlex.join(["kessai", *sys.argv[1:]])
-    seal(folder, criteria, result, Manifest("load", command, started, plan.seed, versions()))
+        raise EvidenceError(criteria.unfinished or str(problem)) from problem
+    try:
+        seal(folder, criteria, result, manifest)
+    except OSError as problem:
+        (folder / VERDICT).unlink(missing_ok=True)
+        cause = criteria.unfinished or f"its verdict cannot be written: {problem}"
+        return evaluate(folder, replace(criteria, unfinished=cause))
     return result
 
 
@@ -67,8 +87,11 @@ def _generate(
     cluster: Cluster,
     reporter: ProgressReporter,
     options: Sequence[str],
-) -> None:
-    """Run the load generator to its end. On Ctrl-C, drain the requests in flight."""
+) -> str:
+    """Run the load generator to its end, and return its scenario's error, if any.
+
+    On Ctrl-C, drain the requests in flight. Once the load is over, a closed terminal stops nothing.
+    """
     detector = SaturationDetector(criteria.thresholds)
 
     def on_progress(second: Progress) -> None:
@@ -85,8 +108,12 @@ def _generate(
         try:
             generator.wait()
         except KeyboardInterrupt:
+            outlive_terminal()
             reporter.log("stopping: waiting for the requests in flight")
             generator.stop()
             with suppress(GeneratorFailed):  # interrupted during start-up
                 generator.wait()
             raise
+        finally:
+            outlive_terminal()
+    return generator.scenario_error

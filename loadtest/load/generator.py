@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import site
 import subprocess
@@ -21,6 +22,7 @@ from loadtest.client.history_file import read
 from loadtest.client.request import Request
 from loadtest.load.plan import (
     ChangeRate,
+    Failure,
     LoadPlan,
     Order,
     Progress,
@@ -92,10 +94,11 @@ WORKER_WAIT_S: Final = 120
 """How long the master waits for its workers to connect."""
 
 _POLL_INTERVAL_S: Final = 0.05
+_FULL_DISK_BYTES: Final = 16 * 1024
 
 
 class GeneratorFailed(RuntimeError):
-    """The load generator failed or exited early; the message has the end of its log."""
+    """The load generator failed or exited early; the message has the cause or its log."""
 
 
 class Generator:
@@ -104,7 +107,8 @@ class Generator:
     `on_progress` is called about once a second on a separate thread. Commands go to Locust's
     standard input; it exits when that closes, so it cannot outlive this process. `on_host` wraps
     the command to run on the terminals' host. `options` are extra Locust options. `prefix`
-    separates the plan and log files of two generators in one folder.
+    separates the plan and log files of two generators in one folder. After `wait`,
+    `scenario_error` names the exception that stopped the plan's scenario, if any.
     """
 
     def __init__(
@@ -121,6 +125,8 @@ class Generator:
         plan_file = folder / f"{prefix}load-plan.json"
         plan_file.write_bytes(plan.to_json())
         self._on_progress = on_progress
+        self.scenario_error = ""
+        self._cause = ""
         self._log = folder / f"{prefix}locust.log"
         self._day_s = plan.duration_s
         self._evening_s = plan.drain_s + _SPARE_S + _COUNT_UNSENT_S * plan.rate * plan.duration_s
@@ -168,7 +174,7 @@ class Generator:
         """Raise `GeneratorFailed` if Locust exited unexpectedly."""
         code = self._process.poll()
         if code is not None:
-            raise GeneratorFailed(f"locust exited early with status {code}:\n{self._log_tail()}")
+            raise self._explain(f"locust exited early with status {code}")
 
     def change_rate(self, times: float) -> None:
         """Set the request rate to `times` the load plan's base rate."""
@@ -204,10 +210,12 @@ class Generator:
             code = self._process.wait(timeout=self._day_s + self._evening_s)
         except subprocess.TimeoutExpired as problem:
             self.kill()
-            raise GeneratorFailed(f"locust did not exit:\n{self._log_tail()}") from problem
+            raise self._explain("locust did not exit") from problem
         self._reader.join(timeout=5)
         if code != 0:
-            raise GeneratorFailed(f"locust exited with status {code}:\n{self._log_tail()}")
+            with contextlib.suppress(ProcessLookupError):  # its children may still be writing
+                os.killpg(self._process.pid, signal.SIGKILL)
+            raise self._explain(f"locust exited with status {code}")
 
     def kill(self) -> None:
         """Kill Locust and its child processes if it is still running."""
@@ -240,9 +248,23 @@ class Generator:
             try:
                 progress = decode(line)
             except msgspec.MsgspecError:
-                continue  # something a library printed
-            self._on_progress(progress)
+                self._read_failure(line)
+            else:
+                self._on_progress(progress)
 
-    def _log_tail(self) -> str:
-        """Return the end of Locust's log, for error messages."""
-        return self._log.read_text(encoding="utf-8", errors="replace")[-2000:]
+    def _read_failure(self, line: bytes) -> None:
+        """Keep the first failure of each kind that Locust reports."""
+        with contextlib.suppress(msgspec.MsgspecError):  # something a library printed
+            failure = msgspec.json.decode(line, type=Failure)
+            if failure.in_scenario:
+                self.scenario_error = self.scenario_error or failure.text
+            else:
+                self._cause = self._cause or failure.text
+
+    def _explain(self, symptom: str) -> GeneratorFailed:
+        """Build the error for Locust's end, with its cause or else the end of its log."""
+        self._reader.join(timeout=5)
+        if shutil.disk_usage(self._log.parent).free < _FULL_DISK_BYTES:
+            return GeneratorFailed(f"the disk is full: no space is left in {self._log.parent}")
+        tail = self._log.read_text(encoding="utf-8", errors="replace")[-2000:].strip()
+        return GeneratorFailed(self._cause or f"{symptom}\n{tail}".strip())

@@ -50,15 +50,30 @@ class Terminal(User):
     """Base Locust user: a payment terminal with random arrivals, `--pace` seconds apart.
 
     Latency is measured from the arrival, so it includes queueing. `till` generates requests that
-    are consistent with the terminal's earlier ones.
+    are consistent with the terminal's earlier ones. Under `kessai load -f`, the load profile
+    replaces `--pace`.
     """
 
     abstract = True
     merchant = ""
     """The merchant id. If empty, every four terminals share a generated one."""
 
+    _send_on_schedule: Callable[[Request], ResultRecord] | None = None
+
+    def run_on_schedule(
+        self, till: TrafficGenerator, send: Callable[[Request], ResultRecord]
+    ) -> None:
+        """Run the tasks for `kessai load -f`, which supplies the terminal and its schedule."""
+        self.till = till
+        self._send_on_schedule = send
+        Terminal.on_start(self)  # a subclass may not call it
+        self.run()  # type: ignore[no-untyped-call]
+
     def on_start(self) -> None:
         """Create a terminal with a new id."""
+        if self._send_on_schedule:
+            self.till.merchant = self.merchant or self.till.merchant
+            return
         number = next(_NUMBERS)
         self.till = TrafficGenerator(
             seed=random.getrandbits(32),
@@ -73,13 +88,27 @@ class Terminal(User):
 
     def wait_time(self) -> float:
         """Return the seconds until the next customer arrives; 0 if one is already waiting."""
+        if self._send_on_schedule:
+            return 0.0
         pace_s = float(self.environment.parsed_options.pace)
         self._came_ms += random.expovariate(1.0 / pace_s) * 1000.0
         return max(0.0, self._came_ms - monotonic_ms()) / 1000.0
 
-    def pay(self, service: Service, kind: Type = Type.SALE) -> ResultRecord:
-        """Send a payment, or a follow-up to an earlier one, such as a refund."""
-        return self.send(self.till.pay(service, kind))
+    def pay(
+        self,
+        service: Service,
+        kind: Type = Type.SALE,
+        *,
+        amount: int | None = None,
+        card: str | None = None,
+    ) -> ResultRecord:
+        """Send a payment, or a follow-up to an earlier one, such as a refund.
+
+        `amount` is in yen or points, and `card` is a token. Both are random by default.
+        """
+        if amount is None and card is None:
+            return self.send(self.till.pay(service, kind))
+        return self.send(self.till.pay_with(service, kind, amount, card))
 
     def send(self, request: Request) -> ResultRecord:
         """Send a request with retries.
@@ -87,6 +116,8 @@ class Terminal(User):
         After 10 s the result is UNKNOWN. Retries then continue in the background, or the payment is
         reversed if the customer paid by another method.
         """
+        if self._send_on_schedule:
+            return self._send_on_schedule(request)
         gevent.sleep(0)  # Locust kills idle users asynchronously; let that happen before sending
         call = RecordedCall(
             f"{request.terminal}/{request.stan}",
@@ -184,6 +215,8 @@ def _add_options(parser: Any) -> None:
 @events.init.add_listener  # type: ignore[untyped-decorator]
 def _prepare(environment: Any, **_: Any) -> None:
     """Check the certificate, and install the verdict and listeners when Locust starts."""
+    if environment.runner is None:  # `kessai load -f` has its own checks and verdict
+        return
     environment.stop_timeout = environment.stop_timeout or _ENDS_WITHIN_S
     if not _check_certificate(environment):
         sys.exit(2)

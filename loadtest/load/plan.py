@@ -38,6 +38,14 @@ class Workers(msgspec.Struct, frozen=True):
         return self.local + self.remote
 
 
+class ScenarioFile(msgspec.Struct, frozen=True):
+    """A user's file of `Terminal` subclasses, and the working `directory` in which it runs."""
+
+    path: str
+    source: str
+    directory: str
+
+
 class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration of one load generator run.
 
@@ -70,6 +78,7 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     worker_index: int = 0
     no_hedge: bool = False
     connections: int = 1
+    scenario: ScenarioFile | None = None
 
     @property
     def connection_count(self) -> int:
@@ -88,7 +97,7 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def to_json(self) -> bytes:
         """The content of `load-plan.json`, without the optional features that are not in use."""
-        optional = ("mix", "script", "constant", "workers", "worker_index", "no_hedge")
+        optional = ("mix", "script", "constant", "workers", "worker_index", "no_hedge", "scenario")
         fields = msgspec.structs.asdict(self)
         used = {name: value for name, value in fields.items() if value or name not in optional}
         return msgspec.json.format(msgspec.json.encode(used), indent=2)
@@ -121,6 +130,13 @@ class Progress(msgspec.Struct, frozen=True):
         not_summed = ("at_s", "p50_ms", "p99_ms", "generator_share")
         highest = {name: max(values.pop(name)) for name in not_summed}
         return cls(**highest, **{name: sum(each) for name, each in values.items()})
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """Why the load ended early. After one `in_scenario`, the generator drains and exits with 0."""
+
+    text: str
+    in_scenario: bool = False
 
 
 def load_plan(path: Path) -> LoadPlan:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import gevent
 import gevent.event
@@ -25,7 +26,7 @@ from loadtest.load.distributed.master import Master
 from loadtest.load.distributed.worker import Worker
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.locust_run import LocustRun, forget_old_seconds
-from loadtest.load.plan import Order, Progress, Stop, load_plan
+from loadtest.load.plan import Failure, Order, Progress, Stop, load_plan
 from loadtest.load.shutdown import OrderlyShutdown
 
 _LINE: Final = 1 << 10
@@ -54,6 +55,7 @@ def _add_arguments(parser: Any) -> None:
 def _prepare(environment: Any, **_: Any) -> None:
     """Set this Locust process up as a worker, a master or a standalone generator."""
     options = environment.parsed_options
+    _ignore_clock_steps()
     OrderlyShutdown(environment)
     environment.pool = gevent.event.AsyncResult()
     if options.worker:
@@ -65,17 +67,33 @@ def _prepare(environment: Any, **_: Any) -> None:
 
     def on_progress(progress: Progress) -> None:
         """Pass a second's statistics to the parent, and keep Locust's from growing."""
-        _print_progress(progress)
+        _tell_parent(progress)
         forget_old_seconds(environment.stats)
 
     if plan.workers:
-        master = Master(environment, plan, plan.workers, on_progress)
+        master = Master(environment, plan, plan.workers, on_progress, _tell_parent)
         gevent.spawn(_read_commands, master.obey, master.abandon)
         return
-    run = LocustRun(environment, plan, Recorder(Path(plan.history)), on_progress)
+    environment.process_exit_code = 1  # until the load is complete; Locust gives 0 after SIGTERM
+    try:
+        run = LocustRun(environment, plan, Recorder(Path(plan.history)), on_progress)
+    except (GeneratorFailed, OSError) as problem:
+        _fail(problem)
     environment.events.spawning_complete.add_listener(lambda **_: run.pool.begin())
     gevent.spawn(_read_commands, run.pool.obey, run.pool.abandon)
     gevent.spawn(_finish, environment, run)
+
+
+def _ignore_clock_steps() -> None:
+    """Make `time.time` follow the monotonic clock. Locust uses it for rates and heartbeats."""
+    offset_s = time.time() - time.monotonic()
+    time.time = lambda: offset_s + time.monotonic()
+
+
+def _fail(problem: Exception) -> NoReturn:
+    """Tell the parent why the load cannot go on, and exit."""
+    _tell_parent(Failure(str(problem)))
+    sys.exit(str(problem))
 
 
 def _finish(environment: Any, run: LocustRun) -> None:
@@ -83,7 +101,9 @@ def _finish(environment: Any, run: LocustRun) -> None:
     try:
         run.finish()
     except GeneratorFailed as problem:
-        sys.exit(str(problem))
+        _fail(problem)
+    if run.pool.scenario_error:
+        _tell_parent(Failure(run.pool.scenario_error, in_scenario=True))
     environment.process_exit_code = 0  # the verdict comes from the history
     environment.runner.quit()
 
@@ -105,7 +125,7 @@ def _read_commands(obey: Callable[[Order], None], abandon: Callable[[], None]) -
                 return
 
 
-def _print_progress(progress: Progress) -> None:
-    """Write one progress report to standard output as a JSON line."""
+def _tell_parent(message: Progress | Failure) -> None:
+    """Write one message to standard output as a JSON line."""
     with suppress(BrokenPipeError):  # the parent died, which `_read_commands` handles
-        os.write(sys.stdout.fileno(), msgspec.json.encode(progress) + b"\n")
+        os.write(sys.stdout.fileno(), msgspec.json.encode(message) + b"\n")

@@ -33,6 +33,7 @@ from loadtest.load.meter import Meter
 from loadtest.load.mix import MixedTraffic
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
 from loadtest.load.replay.script import ReplayedTraffic, Script
+from loadtest.load.scenario import Scenario, ScenarioError, ScriptedTerminal
 from loadtest.load.schedule import ScheduleClock, arrivals
 from loadtest.load.traffic import TrafficGenerator
 
@@ -59,12 +60,14 @@ class _Terminal:
     sent: int = 0
     dates_closed: int = 0
     free_at_ms: float = -math.inf
+    scripted: ScriptedTerminal | None = None
 
 
 class TerminalLoop:
     """Sends a plan's requests, and passes every record to `write` before acting on it.
 
-    `report` is called for every final result and every timeout.
+    `report` is called for every final result and every timeout. A scenario that cannot be loaded
+    raises `ScenarioError`. A later exception stops the load, and is kept in `scenario_error`.
     """
 
     def __init__(
@@ -81,6 +84,8 @@ class TerminalLoop:
         self._meter = Meter(plan.worker_index, write)
         self._policy = RetryPolicy().with_hedging(not plan.no_hedge)
         self._script = Script(Path(plan.script)) if plan.script else None
+        self._scenario = Scenario(plan.scenario, plan) if plan.scenario else None
+        self.scenario_error = ""
         self._clock = ScheduleClock()
         for at_s, times in plan.tempo:
             self._clock.change(at_s * 1000.0, times)
@@ -113,6 +118,9 @@ class TerminalLoop:
     async def run(self) -> int:
         """Send the load and drain it. Return the number of requests that were never sent."""
         plan = self._plan
+        for terminal in self._terminals:
+            if terminal.scripted:
+                self._run_scenario(partial(terminal.scripted.advance, None))
         # Rounded like the requests' times, so that none appears to precede the start.
         self._begin_ms = now_ms = round(monotonic_ms(), 3)
         unix_at_zero_ms = time.time() * 1000.0 - now_ms
@@ -136,6 +144,8 @@ class TerminalLoop:
             raise self._failure
         unsent = sum(map(self._count_unsent, self._terminals))
         self._write(Mark("drained", monotonic_ms()))
+        if self._scenario:
+            self._run_scenario(self._scenario.close)
         return unsent
 
     def apply(self, order: Order) -> None:
@@ -171,6 +181,16 @@ class TerminalLoop:
         self._stop_ms = min(self._stop_ms, monotonic_ms())
         self._stopping.set()
 
+    def _run_scenario(self, step: Callable[[], None]) -> None:
+        """Run the user's code, unless it has failed before. An exception stops the load."""
+        if self.scenario_error:
+            return
+        try:
+            step()
+        except ScenarioError as problem:
+            self.scenario_error = str(problem)
+            self._stop()
+
     def _abandon_calls(self) -> None:
         """End the open calls with an unknown outcome, and start no others."""
         self._idle.clear()
@@ -198,7 +218,9 @@ class TerminalLoop:
         return self._begin_ms + self._clock.when(slot_ms)
 
     def _schedule_next(self, index: int) -> None:
-        """Queue a free terminal for its next request."""
+        """Queue a free terminal for its next request, unless its scenario has ended."""
+        if (scripted := self._terminals[index].scripted) and not scripted.action:
+            return
         heapq.heappush(self._idle, (self._terminals[index].slot_ms, index))
         if self._idle[0][1] == index:
             self._reschedule()
@@ -254,13 +276,15 @@ class TerminalLoop:
         """Create a terminal with its own traffic, schedule and view of the cluster."""
         jitter = random.Random(f"terminal/{self._plan.seed}/{number}")
         schedule = self._create_schedule(number)
+        traffic = self._create_traffic(number)
         return _Terminal(
-            self._create_traffic(number),
+            traffic,
             channels,
             self._plan.nodes.selector(number),
             CallContext(monotonic_ms, jitter.random, self._write, self._meter.lag.peak_ms),
             schedule,
             slot_ms=next(schedule, math.inf),
+            scripted=self._scenario.create_terminal(number, traffic) if self._scenario else None,
         )
 
     def _create_traffic(self, number: int) -> TrafficGenerator:
@@ -293,7 +317,7 @@ class TerminalLoop:
         while terminal.dates_closed < self._dates_closed:
             traffic.roll_over()
             terminal.dates_closed += 1
-        action = traffic.next()
+        action = terminal.scripted.take_action() if terminal.scripted else traffic.next()
         terminal.sent += 1
         terminal.slot_ms = next(terminal.schedule, math.inf)
         ready_ms = max(due_ms, terminal.free_at_ms)
@@ -306,9 +330,11 @@ class TerminalLoop:
             self._reverse(terminal, call, reversal_after(call, traffic))
             if is_waiting:
                 is_waiting = False
-                if not call.done:
+                if not call.done and not action.again:
                     self._reverse(terminal, call, traffic.after_slip(call.request))
                 terminal.free_at_ms = monotonic_ms()
+                if terminal.scripted:
+                    self._run_scenario(partial(terminal.scripted.advance, call.last))
                 self._schedule_next(index)
 
         call = RecordedCall(

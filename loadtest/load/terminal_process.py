@@ -27,7 +27,8 @@ from kessai_client.transport import AsyncChannelPool
 from loadtest.client.history import Line, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
-from loadtest.load.plan import LoadPlan, Order, Progress
+from loadtest.load.plan import Failure, LoadPlan, Order, Progress
+from loadtest.load.scenario import ScenarioError
 from loadtest.load.terminal_loop import TerminalLoop
 
 _MAX_MESSAGE_BYTES: Final = 1 << 26
@@ -47,12 +48,13 @@ class Begin(msgspec.Struct, frozen=True, tag_field="order", tag="begin"):
 
 
 class Batch(msgspec.Struct):
-    """What has happened since the previous batch. Only the last has `unsent`."""
+    """What has happened since the previous batch. Only the last has `unsent` or `failure`."""
 
     results: list[tuple[Request, ResultRecord]] = []
     lines: list[Line] = []
     progress: Progress | None = None
     unsent: int | None = None
+    failure: Failure | None = None
 
 
 class _Child:
@@ -62,7 +64,8 @@ class _Child:
         self._output = output
         self._batch = Batch()
         self._begun = asyncio.Event()
-        self._channels = AsyncChannelPool(setup.tls, timing=True)
+        tls = setup.tls and os.path.abspath(setup.tls)  # a scenario changes the directory
+        self._channels = AsyncChannelPool(tls, timing=True)
         write = Recorder(Path(setup.history)).write if setup.history else self._add_line
         self._terminals = TerminalLoop(setup.plan, self._channels, write, self._add_result)
 
@@ -80,6 +83,8 @@ class _Child:
             reading.cancel()
             reporting.cancel()
         self._batch.unsent = unsent
+        if self._terminals.scenario_error:
+            self._batch.failure = Failure(self._terminals.scenario_error, in_scenario=True)
         self._send_batch()
 
     async def _read_commands(self, commands: asyncio.StreamReader) -> None:
@@ -122,7 +127,13 @@ async def _run() -> None:
     commands, output = await asyncio.open_unix_connection(
         sock=socket.socket(fileno=os.dup(sys.stdin.fileno())), limit=_MAX_MESSAGE_BYTES
     )
-    await _Child(msgspec.json.decode(await commands.readline(), type=Setup), output).run(commands)
+    setup = msgspec.json.decode(await commands.readline(), type=Setup)
+    try:
+        await _Child(setup, output).run(commands)
+    except* (OSError, ScenarioError) as problems:  # the log may be on the disk that is full
+        output.write(
+            msgspec.json.encode(Batch(failure=Failure(str(problems.exceptions[0])))) + b"\n"
+        )
     output.close()
     with suppress(ConnectionError):  # the parent has exited
         await output.wait_closed()

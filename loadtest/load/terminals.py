@@ -134,6 +134,7 @@ class TerminalPool:
     ) -> None:
         self.plan = plan
         self.unsent = 0
+        self.scenario_error = ""
         self._recorder = recorder
         self._report = report
         self._on_progress = on_progress
@@ -199,7 +200,10 @@ class TerminalPool:
         """Yield the child's batches. Raises `GeneratorFailed` if another is asked for in vain."""
         decode = msgspec.json.Decoder(Batch).decode
         with suppress(ConnectionError), self._socket.makefile("rb", _READ_BYTES) as messages:
-            yield from (decode(line) for line in messages if line.endswith(b"\n"))
+            for batch in (decode(line) for line in messages if line.endswith(b"\n")):
+                if batch.failure and not batch.failure.in_scenario:
+                    raise GeneratorFailed(batch.failure.text)
+                yield batch
         raise GeneratorFailed(f"the terminals' process exited with status {self._child.wait()}")
 
     def _receive(self, batches: Iterator[Batch]) -> None:
@@ -212,6 +216,8 @@ class TerminalPool:
             if batch.progress:
                 self._progress = batch.progress
                 self._on_progress(batch.progress)
+            if batch.failure:
+                self.scenario_error = batch.failure.text
             if batch.unsent is not None:
                 self.unsent = batch.unsent
                 return

@@ -129,6 +129,7 @@ AMOUNT_SPREAD: Final = 0.8
 _DECLINED_SHARE: Final = 0.015
 _REPEATED_SHARE: Final = 0.02
 _REMEMBERED: Final = 60
+_PURCHASES_PER_TOP_UP: Final = 20
 
 FOLLOWS: Final = {
     Type.CAPTURE: Type.AUTHORISE,
@@ -176,6 +177,9 @@ class TrafficGenerator(RequestBuilder):
     the same ledger. Every four terminals share a merchant unless `merchant` is given.
     """
 
+    account_prefix = ""
+    """Precedes a chosen prepaid card, point card or coupon, to keep it apart from other runs."""
+
     def __init__(
         self, *, seed: int, number: int, tag: str, business_date: int, merchant: str = ""
     ) -> None:
@@ -195,6 +199,7 @@ class TrafficGenerator(RequestBuilder):
         self._recent_requests: list[Request] = []
         self._next: list[Action] = []
         self._repeated: Request | None = None
+        self._chosen: Request | None = None
 
     def next(self) -> Action:
         """The terminal's next request; the sequence never ends."""
@@ -242,6 +247,56 @@ class TrafficGenerator(RequestBuilder):
             return self._spend(service, kind)
         return self._charge(service, kind)
 
+    def pay_with(
+        self, service: Service, kind: Type, amount: int | None, card: str | None
+    ) -> Request:
+        """Do what `pay` does, with a chosen amount in minor units, a card token, or both.
+
+        A follow-up refers to the latest payment that fits them. A chosen card gets no automatic
+        top-up. Raises `ValueError` for an advice.
+        """
+        if kind is Type.ADVICE:
+            raise ValueError("an advice takes no amount or card")
+        if card and (service.facts.top_ups or service is Service.COUPON):
+            card = self.account_prefix + card
+        if kind in FOLLOWS:
+            if follow_up := self._follow_latest(service, kind, amount, card):
+                return follow_up
+            kind = FOLLOWS[kind]
+        if amount is None:
+            amount = 0 if kind is Type.BALANCE else self._amount(service, kind)
+        if service.facts.top_ups:
+            request = self._use_account(service, kind, amount, card)
+        else:
+            token = f"{self.terminal}-{_token(self._random)}" if card is None else card
+            dcc = dcc_offer(self._random, amount) if service is Service.DCC else None
+            request = self.request(service, kind, amount, token, dcc)
+        self._remember(request)
+        self._chosen = request
+        return request
+
+    def _follow_latest(
+        self, service: Service, kind: Type, amount: int | None, card: str | None
+    ) -> Request | None:
+        """Build a follow-up to the latest payment that has this card and allows this amount."""
+        for payment in reversed(self._candidates(service, kind)):
+            left = payment.left_minor
+            wanted = left if amount is None else amount
+            fits = wanted <= left if kind in (Type.REFUND, Type.CAPTURE) else wanted == left
+            if fits and card in (None, payment.request.card_token):
+                return self._apply_follow_up(payment, kind, wanted)
+        return None
+
+    def _use_account(self, service: Service, kind: Type, amount: int, card: str | None) -> Request:
+        """Build a stored-value request. The terminal's own card is first topped up if needed."""
+        token = f"{service.name}-{self.terminal}" if card is None else card
+        if card is None:
+            held = self._balances.get((service, token), 0)
+            if kind in PAYS and held < amount:
+                return self._top_up(service, token, amount * _PURCHASES_PER_TOP_UP)
+            self._balances[service, token] = held - amount if kind in PAYS else held + amount
+        return self.request(service, kind, amount, token)
+
     def _non_payment_request(self, call: Call) -> Request:
         """Build a request for running totals, a payment's status or an end-of-day close."""
         if call is Call.INTERIM:
@@ -279,14 +334,18 @@ class TrafficGenerator(RequestBuilder):
         del self._payments[:-_REMEMBERED]
         self._payments.append(_Payment(request, request.amount_minor))
 
-    def _follow_up(self, service: Service, kind: Type) -> Request:
-        """Build a follow-up, such as a refund, to an earlier payment with an amount left."""
-        earlier = [
+    def _candidates(self, service: Service, kind: Type) -> list[_Payment]:
+        """Return the earlier payments that can have this follow-up, oldest first."""
+        return [
             each
             for each in self._payments
             if (each.request.service, each.request.type) == (service, FOLLOWS[kind])
             and (each.is_untouched or (kind is Type.REFUND and each.left_minor > 0))
         ]
+
+    def _follow_up(self, service: Service, kind: Type) -> Request:
+        """Build a follow-up, such as a refund, to an earlier payment with an amount left."""
+        earlier = self._candidates(service, kind)
         if not earlier:
             return self.pay(service, FOLLOWS[kind])
         payment = self._random.choice(earlier)
@@ -296,6 +355,10 @@ class TrafficGenerator(RequestBuilder):
         elif kind is Type.CAPTURE and self._random.random() < 0.2:
             # A hotel charges what was used, never more than was authorised.
             amount = max(1, amount * 9 // 10)
+        return self._apply_follow_up(payment, kind, amount)
+
+    def _apply_follow_up(self, payment: _Payment, kind: Type, amount: int) -> Request:
+        """Build a follow-up, and update what is left of its payment and the card's balance."""
         payment.left_minor = payment.left_minor - amount if kind is Type.REFUND else 0
         self._credit_balance(payment.request, amount)
         return self.follow(payment.request, kind, amount)
@@ -303,10 +366,10 @@ class TrafficGenerator(RequestBuilder):
     def record_decline(self, request: Request) -> None:
         """Forget a card payment that was declined, so that it is not captured or refunded later.
 
-        An acquirer's declines cannot be foreseen, unlike the ledger's.
+        An acquirer's declines cannot be foreseen, and nor can those of a chosen amount or card.
         """
         is_card = not Service(request.service).facts.top_ups
-        if is_card and request.type in (Type.SALE, Type.AUTHORISE):
+        if request is self._chosen or (is_card and request.type in (Type.SALE, Type.AUTHORISE)):
             self._payments = [each for each in self._payments if each.request is not request]
 
     # --- after a fault slip ----------------------------------------------------------------------

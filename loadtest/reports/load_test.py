@@ -13,7 +13,8 @@ from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.result import LoadResult
+from loadtest.gate.result import LoadResult, evaluate
+from loadtest.gate.unfinished import is_unsealed, read_unsealed
 from loadtest.load.replay.row_index import name_rows
 from loadtest.reports import page
 from loadtest.reports.drift import Drift, measure_drift
@@ -41,8 +42,8 @@ class LoadTestReport:
 
 
 def read(folder: Path) -> LoadTestReport:
-    """Build a load test's report from its sealed evidence folder. Raises `EvidenceError`."""
-    result = bundle.read_json(folder / VERDICT, LoadResult)
+    """Build a load test's report from its evidence folder. Raises `EvidenceError`."""
+    manifest, altered, result = _read_result(folder)
     try:
         return _build(folder, result, history_file.scan(folder))
     except (OSError, history_file.HistoryError) as problem:
@@ -54,8 +55,8 @@ def _build(folder: Path, result: LoadResult, history: History) -> LoadTestReport
     figures = result.figures
     return LoadTestReport(
         folder.name,
-        bundle.read_manifest(folder),
-        tuple(bundle.altered(folder)),
+        manifest,
+        altered,
         replace(result, latency_breakdown=None),
         _inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
         name_rows(
@@ -65,6 +66,15 @@ def _build(folder: Path, result: LoadResult, history: History) -> LoadTestReport
         plot_usage(history, figures.began_ms, figures.stopped_ms),
         measure_drift(history, figures.began_ms, figures.stopped_ms),
     )
+
+
+def _read_result(folder: Path) -> tuple[Manifest, tuple[str, ...], LoadResult]:
+    """Return the manifest, the altered files and the result, which an unsealed run gets now."""
+    if is_unsealed(folder):
+        started = read_unsealed(folder)
+        return started.manifest, (), evaluate(folder, started.criteria, started.manifest.format)
+    result = bundle.read_json(folder / VERDICT, LoadResult)
+    return bundle.read_manifest(folder), tuple(bundle.altered(folder)), result
 
 
 def _inconclusive_reason(result: LoadResult) -> str:

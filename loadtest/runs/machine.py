@@ -200,7 +200,8 @@ def sampling_machine(
     def sample(history: Recorder) -> None:
         """Write samples until the block ends."""
         for latest in _take_samples(lambda: find_owners(cluster, generator_pids()), stopping):
-            history.write(latest)
+            with suppress(OSError):  # the generator reports a full disk
+                history.write(latest)
             on_sample(latest)
 
     with Recorder(folder / MACHINE_HISTORY) as history:

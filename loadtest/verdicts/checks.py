@@ -36,6 +36,7 @@ class Metric(enum.StrEnum):
     FINAL_OUTAGES = "final_outages"
     REPLAY_DIFFERENCE = "replay_difference"
     VIOLATIONS = "violations"
+    SCENARIO_ERRORS = "scenario_errors"
     # Only drills have these.
     FAILED_STEPS = "failed_steps"
     HALTS = "halts"

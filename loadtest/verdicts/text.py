@@ -30,6 +30,7 @@ LABELS: Final = {
     Metric.FINAL_OUTAGES: "serving after the load",
     Metric.REPLAY_DIFFERENCE: "replayed {}",
     Metric.VIOLATIONS: "{}",
+    Metric.SCENARIO_ERRORS: "scenario",
     Metric.COMPLETED: "load test",
     Metric.EVIDENCE: "evidence",
     Metric.LEDGER_CHECK: "ledger check",

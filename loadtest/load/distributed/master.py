@@ -17,7 +17,7 @@ from locust import runners
 from kessai_client.transport import monotonic_ms
 from loadtest.load.distributed import messages
 from loadtest.load.generator import worker_command
-from loadtest.load.plan import LoadPlan, Order, Progress, Workers
+from loadtest.load.plan import Failure, LoadPlan, Order, Progress, Stop, Workers
 
 _CHUNK_BYTES: Final = 1024 * 1024
 _EXIT_TIMEOUT_S: Final = 5.0
@@ -27,13 +27,19 @@ class Master:
     """Supervises the workers. Losing one fails the run, because its requests would be missing."""
 
     def __init__(
-        self, environment: Any, plan: LoadPlan, workers: Workers, show: Callable[[Progress], None]
+        self,
+        environment: Any,
+        plan: LoadPlan,
+        workers: Workers,
+        show: Callable[[Progress], None],
+        on_failure: Callable[[Failure], None] = lambda failure: None,
     ) -> None:
         self._environment = environment
         self._runner = environment.runner
         self._plan = plan
         self._expected = workers.count
         self._show = show
+        self._on_failure = on_failure
         self._members: list[str] = []
         self._ready: set[str] = set()
         self._done: set[str] = set()
@@ -64,6 +70,8 @@ class Master:
 
     def _receive(self, msg: Any, **_: Any) -> None:
         """Handle a worker's message. An I/O error fails the run."""
+        if self._failure:  # nothing may follow a torn line of the history
+            return
         try:
             self._handle(msg.type, msg.node_id, msg.data)
         except OSError as problem:  # Locust would log it and continue
@@ -103,6 +111,9 @@ class Master:
                 )
             case messages.DONE:
                 self._done.add(worker)
+            case messages.SCENARIO_FAILED:
+                self._on_failure(Failure(data, in_scenario=True))
+                self.obey(Stop())
             case messages.FAILED:
                 self._failure = f"worker {worker} failed: {data}"
 
@@ -137,6 +148,7 @@ class Master:
 
     def _fail(self, reason: str) -> NoReturn:
         """Stop all workers, and exit with `reason` as the error."""
+        self._on_failure(Failure(reason))
         self._runner.update_state(runners.STATE_STOPPING)  # or Locust redistributes the users
         self._runner.send_message("quit")
         for child in self._children:

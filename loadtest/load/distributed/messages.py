@@ -16,8 +16,9 @@ HISTORY: Final = "kessai_history"
 PROGRESS: Final = "kessai_progress"
 DONE: Final = "kessai_done"  # with the number of history bytes that were sent
 FAILED: Final = "kessai_failed"
+SCENARIO_FAILED: Final = "kessai_scenario_failed"
 
-TO_MASTER: Final = (CLOCK, PLAN, SCRIPT, READY, HISTORY, PROGRESS, DONE, FAILED)
+TO_MASTER: Final = (CLOCK, PLAN, SCRIPT, READY, HISTORY, PROGRESS, DONE, FAILED, SCENARIO_FAILED)
 
 # From the master.
 REPLY: Final = "kessai_reply"

@@ -122,6 +122,8 @@ class Worker:
         self._environment.stats.clear_all()  # or Locust's rates include the preparation
         run.pool.begin()
         run.finish()
+        if run.pool.scenario_error:
+            self._runner.send_message(messages.SCENARIO_FAILED, run.pool.scenario_error)
         self._runner.send_message(messages.DONE, history.sent_bytes)
 
     def _sample_clock(self) -> tuple[float, float]:

@@ -127,7 +127,7 @@ def test_load_test_fails_if_latency_or_rate_is_worse_than_the_baseline(run, tmp_
     assert run(replace(STEADY, rate=20), baseline=before).ruling is Ruling.FAIL
     with pytest.raises(InputError, match="terminals was 1, is 2"):
         read_baseline(tmp_path, replace(WORKLOAD, terminals=2))
-    with pytest.raises(InputError, match="workload: its mix, replay, rates or --pattern differ"):
+    with pytest.raises(InputError, match="workload: its scenario, mix, replay, rates"):
         read_baseline(tmp_path, replace(WORKLOAD, traffic="other"))
 
 

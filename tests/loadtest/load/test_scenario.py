@@ -1,0 +1,161 @@
+"""`kessai load -f` runs a user's terminals under the same checks as the built-in traffic."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from loadtest.client.request import Type
+from loadtest.client.services import Service
+from loadtest.gate.result import recheck
+from loadtest.load.scenario import assign_classes
+from loadtest.load.traffic import TrafficGenerator
+from tests.loadtest.load.test_load import load_command
+from tests.waiting import LIMIT_S
+
+SLOW = pytest.mark.soak(ci=True)
+HEAD = """\
+import sys, time
+from locust import SequentialTaskSet, User, constant, task
+from loadtest.load.locustfile import Service, Terminal, Type
+class Mine(Terminal):
+    @task
+    def sale(self):
+"""
+SHOP = f"""{HEAD}\
+        from prices import PRICE
+        sale = self.pay(Service.CREDIT, amount=PRICE, card=open("card.txt").read())
+        assert sale.reply.response_code == "00"
+        time.sleep(3600)
+        self.pay(Service.CREDIT, Type.REFUND, amount=100)
+    merchant = "SHOP-MINE"
+    wait_time = constant(3600)
+    def on_stop(self):
+        print("terminal stopped")
+"""
+
+
+@pytest.fixture
+def run(cli_harness):
+    folder = cli_harness.home / "Example Co., Ltd"
+    folder.mkdir()
+    (folder / "prices.py").write_text("PRICE = 250_000")
+    (cli_harness.home / "card.txt").write_text("tok-mine")
+
+    def run(source, *options):
+        (folder / "shop.py").write_text(source)
+        small = ["--rate=20", "--terminals=4", "--duration=0.99", "--pattern=constant"]
+        outputs = ["--json", "--junit=load.xml"]
+        command = load_command(cli_harness, "-f", folder / "shop.py", *small, *outputs, *options)
+        return subprocess.run(
+            command, cwd=cli_harness.home, capture_output=True, text=True, timeout=LIMIT_S
+        )
+
+    return run
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=SLOW)])
+def test_scenario_chooses_the_requests_and_the_schedule_their_number(run, cli_harness, workers):
+    done = run(SHOP, f"--processes={workers}")
+    assert done.returncode == 0, done.stderr
+    (history,) = cli_harness.histories()
+    requests = [each.request for each in history.intents]
+    assert {(each.merchant, each.card_token) for each in requests} == {("SHOP-MINE", "tok-mine")}
+    kinds = Counter((each.type, each.amount_minor) for each in requests)
+    assert kinds == {(Type.SALE, 250_000): 12, (Type.REFUND, 100): 8}
+    evidence = Path(json.loads(done.stdout)["evidence"])
+    assert (evidence / "locust.log").read_text().count("terminal stopped") == 4
+    assert recheck(evidence).holds
+
+
+@pytest.mark.parametrize(
+    ("line", "error", "workers"),
+    [
+        ("self.pay(Service.CREDIT); 1 / 0", "ZeroDivisionError", 0),
+        pytest.param(
+            "self.pay(Service.CREDIT); 1 / (self.till.terminal[-1] != '0')", "Z", 2, marks=SLOW
+        ),
+        pytest.param("sys.exit(0)", "SystemExit", 0, marks=SLOW),
+        pytest.param("self.pay(Service.CREDIT, amount=1.5)", "InvalidRequest", 0, marks=SLOW),
+        pytest.param("self.pay(Service.CREDIT, card='4' + 15 * '1')", "Invalid", 0, marks=SLOW),
+        pytest.param("while True: time.sleep(1)", "Blocked", 0, marks=pytest.mark.soak),
+    ],
+)
+def test_exception_stops_and_fails_the_run_and_names_its_line(
+    run, cli_harness, line, error, workers
+):
+    done = run(f"{HEAD}        {line}", "--duration=1h", f"--processes={workers}")
+    assert done.returncode == 1, done.stderr
+    assert f"shop.py:7: {error}" in done.stderr
+    assert f"shop.py:7: {error}" in (cli_harness.home / "load.xml").read_text()
+    assert recheck(Path(json.loads(done.stdout)["evidence"])).holds
+
+
+@SLOW
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        (f"{HEAD}        )", "shop.py:7: SyntaxError"),
+        ("\nimport missing", "shop.py:2: ModuleNotFoundError"),
+        ("", "expected a subclass"),
+        (f"{SHOP}class Other(User): pass", "Other is not a subclass"),
+        (f"{SHOP}class Idle(Terminal): pass", "Idle has no @task"),
+    ],
+    ids=["syntax", "import", "empty", "other user", "no task"],
+)
+def test_scenario_that_cannot_be_loaded_sends_nothing(run, cli_harness, source, message):
+    done = run(source)
+    assert (done.returncode, cli_harness.api.ledger) == (2, {})
+    assert message in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+@SLOW
+def test_same_seed_repeats_a_scenario_and_a_baseline_needs_the_same_one(run, cli_harness):
+    source = f"{HEAD}        import random; self.pay(Service.CREDIT, amount=random.randint(1, 999))"
+    baseline = "--baseline=" + json.loads(run(source).stdout)["evidence"]
+    assert run(source, baseline, "--max-regression-percent=100000").returncode == 0
+    first, second = (
+        sorted(each.request.amount_minor for each in history.intents)
+        for history in cli_harness.histories()
+    )
+    assert first == second
+    assert "scenario" in run(SHOP, baseline).stderr.partition("another workload")[2]
+    assert "--connections was 1, is 2" in run(source, baseline, "--connections=2").stderr
+
+
+def test_classes_get_their_fixed_count_and_share_the_rest_by_weight():
+    big, small, off, fixed = (
+        type("Shop", (), {"weight": weight, "fixed_count": count})
+        for weight, count in ((4, 0), (1, 0), (0, 0), (9, 2))
+    )
+    assert Counter(assign_classes([big, small, off, fixed], 12)) == {big: 8, small: 2, fixed: 2}
+    assert assign_classes([fixed], 2) == [fixed, fixed]
+    for terminals in (1, 3):
+        with pytest.raises(ValueError, match="--terminals"):
+            assign_classes([fixed], terminals)
+
+
+@pytest.fixture
+def till():
+    return TrafficGenerator(seed=1, number=1, tag="T", business_date=20261123)
+
+
+def test_chosen_refund_refers_to_an_approved_sale_that_fits_or_else_becomes_one(till):
+    first = till.pay_with(Service.CREDIT, Type.SALE, 500, "tok-a")
+    till.pay_with(Service.CREDIT, Type.SALE, 500, "tok-b")
+    till.record_decline(till.pay_with(Service.CREDIT, Type.SALE, 500, "tok-a"))
+    assert till.pay_with(Service.CREDIT, Type.REFUND, 300, "tok-a").original_key == first.key
+    assert till.pay_with(Service.CREDIT, Type.REFUND, 300, "tok-a").type == Type.SALE
+
+
+def test_only_the_terminals_own_prepaid_card_is_topped_up_automatically(till):
+    till.account_prefix = "RUN-"
+    own = [till.pay_with(Service.E_MONEY, Type.SALE, 700, None).type for _ in range(2)]
+    assert own == [Type.TOP_UP, Type.SALE]
+    chosen = till.pay_with(Service.E_MONEY, Type.SALE, 700, "card")
+    assert (chosen.type, chosen.card_token) == (Type.SALE, "RUN-card")
