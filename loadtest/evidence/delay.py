@@ -44,7 +44,7 @@ class _Timeline:
             self._sums_ms.append(self._sums_ms[-1] + wait_ms)
 
     def between(self, from_ms: float, to_ms: float) -> float:
-        """Return the most that the waits can have taken of a period."""
+        """Return the waits in a period, with their share of an interval that it covers in part."""
         first = bisect_right(self._ends_ms, from_ms)
         last = bisect_left(self._starts_ms, to_ms) - 1
         if first > last or to_ms <= from_ms:
@@ -52,7 +52,8 @@ class _Timeline:
         total_ms = self._sums_ms[last + 1] - self._sums_ms[first]
         for edge in {first, last}:
             overlap_ms = min(to_ms, self._ends_ms[edge]) - max(from_ms, self._starts_ms[edge])
-            total_ms -= max(0.0, self._sums_ms[edge + 1] - self._sums_ms[edge] - overlap_ms)
+            outside = 1 - overlap_ms / max(1.0, self._ends_ms[edge] - self._starts_ms[edge])
+            total_ms -= outside * (self._sums_ms[edge + 1] - self._sums_ms[edge])
         return min(total_ms, to_ms - from_ms)
 
 

@@ -51,7 +51,6 @@ def decide_checks(
     )
     estimate = WithoutDelay(interference.source, check_traffic(best, criteria, rules), set(Metric))
     checks, source = allow_for_delay(checks, [estimate])
-    checks = [replace(each, without_delay=None) for each in checks]  # it was not measured
     if limit:
         return checks, limit
     if not source and not measured.steps and any(e.status is Status.UNKNOWN for e in checks):

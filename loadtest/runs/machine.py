@@ -7,7 +7,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -18,7 +18,7 @@ import psutil
 from deploy.clusters.interface import Cluster
 from loadtest.client.history import CoreWait, MachineSample
 from loadtest.client.history_file import Recorder
-from loadtest.runs.core_waits import TICKS_PER_S, CoreWaitMeter, list_threads, read_core_ticks
+from loadtest.runs.core_waits import TICKS_PER_S, CoreWaitMeter, read_core_ticks
 from loadtest.runs.cpu_quota import find_quotas
 
 MACHINE_HISTORY: Final = "history-machine.ndjson"
@@ -156,19 +156,16 @@ def _read_memory_mib(pids: Iterable[int]) -> float:
 
 
 def _take_samples(
-    list_owners: Callable[[], Mapping[int, str]], stopping: threading.Event
+    meter: CoreWaitMeter, list_owners: Callable[[], Mapping[int, str]], stopping: threading.Event
 ) -> Iterator[MachineSample]:
     """Yield a sample each second, and one for the remainder when `stopping` is set."""
     owners = list_owners()
-    quotas = {quota for pid in owners for quota in find_quotas(pid)}
-    meter = CoreWaitMeter(quotas)
     before = read_counters()
     while not stopping.is_set():
         groups = _group_by_owner(before, owners)
         groups.pop(_RUNNER, None)
-        threads = {n: [t for pid in pids for t in list_threads(pid)] for n, pids in groups.items()}
-        generator = threads.pop(_GENERATOR, ())
-        meter.watch(threads, generator)
+        generator = groups.pop(_GENERATOR, ())
+        meter.watch(groups.values(), generator)
         throttled_ms = meter.throttled_ms
         waits: list[CoreWait] = []
         while time.monotonic() < before.at_s + 1.0 and not stopping.is_set():
@@ -179,9 +176,9 @@ def _take_samples(
         elapsed_ms = 1000 * (after.at_s - before.at_s)
         yield msgspec.structs.replace(
             sample_between(before, after, owners),
-            memory_mib={name: _read_memory_mib(groups[name]) for name in threads},
+            memory_mib={name: _read_memory_mib(pids) for name, pids in groups.items()},
             waits=tuple(each for each in waits if each.total_ms),
-            quota_cores=min((each.cores for each in quotas), default=None),
+            quota_cores=min((each.cores for each in meter.quotas), default=None),
             throttled_share=round(min(1.0, (meter.throttled_ms - throttled_ms) / elapsed_ms), 3),
         )
         before = after
@@ -199,10 +196,14 @@ def sampling_machine(
 
     def sample(history: Recorder) -> None:
         """Write samples until the block ends."""
-        for latest in _take_samples(lambda: find_owners(cluster, generator_pids()), stopping):
-            with suppress(OSError):  # the generator reports a full disk
-                history.write(latest)
-            on_sample(latest)
+        quotas = {quota for pid in find_owners(cluster) for quota in find_quotas(pid)}
+        with closing(CoreWaitMeter(quotas)) as meter:
+            for each in _take_samples(
+                meter, lambda: find_owners(cluster, generator_pids()), stopping
+            ):
+                with suppress(OSError):  # the generator reports a full disk
+                    history.write(each)
+                on_sample(each)
 
     with Recorder(folder / MACHINE_HISTORY) as history:
         thread = threading.Thread(target=sample, args=(history,), name="machine", daemon=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.evidence.usage import REMEDIES, Limit, Usage
-from loadtest.verdicts.checks import MeasuredCheck, Metric
+from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 
 BASELINE: Final = "baseline"
 """The subject of a check whose limit comes from an earlier run."""
@@ -39,6 +39,7 @@ LABELS: Final = {
 """The names of a load test's checks, which are also its JUnit test cases."""
 
 _SHORT_LABELS: Final = LABELS | {Metric.P99: "p99", Metric.SUSTAINED_RATE: "sustained rate"}
+_THROTTLED_SHARE: Final = 0.01
 _UNITS: Final = {"_ms": " ms", "_percent": "%", "_per_s": "/s", "_ratio": " x"}
 
 
@@ -58,8 +59,8 @@ def describe_check(check: MeasuredCheck) -> str:
     if check.subject == BASELINE:
         label = f"{_SHORT_LABELS[check.metric]} against the baseline"
     text = f"{label}: {_describe_result(check)}"
-    if check.without_delay is not None and (unit := unit_of(check.metric)):
-        text += f"; {check.without_delay:,.0f}{unit} without the measured delay"
+    if check.status is Status.DELAYED:
+        text += "; measured delay can explain this"
     return text
 
 
@@ -72,7 +73,7 @@ def _describe_result(check: MeasuredCheck) -> str:
 
 def describe_source(source: Limit, usage: Usage | None) -> str:
     """Say where a run's delay came from, and what to do about it."""
-    if source is Limit.MACHINE and usage and usage.quota_cores and usage.throttled_share:
+    if source is Limit.MACHINE and usage and usage.throttled_share >= _THROTTLED_SHARE:
         return (
             f"a CPU quota of {usage.quota_cores:g} cores throttled the run; "
             "raise the quota, or lower the rate"

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from loadtest.client import history_file
-from loadtest.runs.core_waits import CoreWaitMeter, list_threads
+from loadtest.runs.core_waits import CoreWaitMeter
 from loadtest.runs.cpu_quota import find_quotas
 from loadtest.runs.machine import (
     MACHINE_HISTORY,
@@ -73,9 +73,9 @@ def test_child_that_exits_between_samples_counts_once_and_for_its_parent():
 def test_process_that_competes_for_a_core_waits_and_a_stopped_one_does_not():
     loop = ["taskset", "-c", str(min(os.sched_getaffinity(0))), "sh", "-c", "while :; do :; done"]
     with subprocess.Popen(loop) as watched, subprocess.Popen(loop) as rival:
+        meter = CoreWaitMeter(())
         try:
-            meter = CoreWaitMeter(())
-            meter.watch({}, list_threads(watched.pid))
+            meter.watch([], [watched.pid])
             until(lambda: meter.measure().total_ms > 0)
             watched.send_signal(signal.SIGSTOP)
             os.waitpid(watched.pid, os.WUNTRACED)
@@ -84,6 +84,7 @@ def test_process_that_competes_for_a_core_waits_and_a_stopped_one_does_not():
             until(lambda: read_counters().processes[rival.pid][1] > rival_s + 0.05)
             assert meter.measure().total_ms == 0
         finally:
+            meter.close()
             watched.kill()
             rival.kill()
 
