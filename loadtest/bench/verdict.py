@@ -1,7 +1,7 @@
 """Measures the time and memory of a load test's verdict and report, on generated evidence.
 
 Each step runs in a process of its own, so that its peak memory is its own. The run misses its limit
-on downtime, which is the most work: the verdict then measures it again without the machine's delay.
+on downtime, so the verdict also measures it again without the machine's delay.
 """
 
 from __future__ import annotations

@@ -58,6 +58,7 @@ from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.baseline import read_baseline
+from loadtest.gate.disk_space import check_disk_space
 from loadtest.gate.result import HISTORY, Criteria, LoadResult
 from loadtest.gate.run import run_load_test
 from loadtest.load.generator import (
@@ -174,6 +175,7 @@ def load(
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge, connections=connections or 1)
         if sending.profile == "ramp":
             warn_if_busy(cluster_of(started.current(topology)))
+        check_disk_space(STATE / "load", traffic.profile, len(topology.nodes) if verify else 0, log)
         save_index(plan)
         _announce(traffic.profile, plan, log)
         _record_acquirers(Path(plan.history).parent, topology, log)

@@ -27,8 +27,10 @@ from loadtest.client.scratch.disk import DiskScratch
 BYTES_PER_REQUEST: Final = 900
 """About what a request and its result take in a history file."""
 
-SCRATCH_BYTES_PER_REQUEST: Final = 3_000
+SCRATCH_BYTES_PER_REQUEST: Final = 3_200
 """The most that they take in temporary files while a verdict is computed."""
+
+_MAX_REQUESTS_IN_MEMORY: Final = 100_000
 
 
 class HistoryError(ValueError):
@@ -73,12 +75,16 @@ def read(paths: Iterable[Path]) -> History:
 def scan(folder: Path, scratch: DiskScratch | None = None) -> History:
     """Read a folder's histories like `read`, but keep requests and results in temporary files.
 
+    If the disk is full, a short history stays in memory.
     Raises `HistoryError`, and `OSError`, as can any use of the history.
     """
     paths = sorted(folder.glob("history-*.ndjson"))
+    requests = 1 + sum(path.stat().st_size for path in paths) // BYTES_PER_REQUEST
+    scratch = scratch or DiskScratch.near(folder, requests, requests * SCRATCH_BYTES_PER_REQUEST)
     if scratch is None:
-        requests = sum(path.stat().st_size for path in paths) // BYTES_PER_REQUEST
-        scratch = DiskScratch.near(folder, requests, (1 + requests) * SCRATCH_BYTES_PER_REQUEST)
+        if requests <= _MAX_REQUESTS_IN_MEMORY:
+            return read(paths)
+        scratch = DiskScratch(folder, requests)  # most runs need less than the estimate
     intents = scratch.writer(Intent)
     machine = scratch.writer(MachineSample)
     others: list[Line] = []

@@ -96,9 +96,8 @@ def check_traffic(measured: Measurements, criteria: Criteria, rules: Rules) -> l
 def _approved_totals(history: History) -> Totals:
     """Return the count and amount of approved customer transactions per service and type."""
     totals: Totals = {}
-    final = history.final()
-    for intent in history.customers():
-        request, last = intent.request, final.get(intent.ask)
+    for intent, last in history.customer_calls():
+        request = intent.request
         if last and last.result is Result.OK and not request.terminal.startswith(SETUP_PREFIX):
             add_to(totals, request.service, request.type, request.amount_minor)
     return dict(sorted(totals.items()))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 from functools import cache
+from typing import Final
 
 from loadtest.client.history import History
 from loadtest.evidence.ruling import Ruling
@@ -17,11 +18,21 @@ from loadtest.gate.criteria import (
     measure_traffic,
     with_unserved,
 )
-from loadtest.verdicts.checks import ABOUT_RATE, ABOUT_TIME, MeasuredCheck, Metric, without_result
+from loadtest.verdicts.checks import (
+    ABOUT_RATE,
+    ABOUT_TIME,
+    MeasuredCheck,
+    Metric,
+    Status,
+    without_result,
+)
 from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
 from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.text import describe_source
 from loadtest.verdicts.undelayed import UndelayedRun
+
+_AFFECTED: Final = {False: ABOUT_TIME, True: ABOUT_RATE}
+"""The metrics that an estimate can excuse, without and with spare terminals."""
 
 
 def decide_checks(
@@ -34,9 +45,10 @@ def decide_checks(
         """Return the checks without the delay, and the rate that a ramp might have sustained."""
         run = UndelayedRun(history, spare_terminals=spare_terminals)
         best = _measure_undelayed(run, measured, criteria, rules)
-        metrics = ABOUT_RATE if spare_terminals else ABOUT_TIME
         checks = check_traffic(best, criteria, rules)
-        return WithoutDelay(run.source, checks, metrics), best.sustained_rate or 0.0
+        return WithoutDelay(
+            run.source, checks, _AFFECTED[spare_terminals]
+        ), best.sustained_rate or 0.0
 
     checks = check_traffic(measured, criteria, rules)
     limit = None
@@ -51,7 +63,9 @@ def decide_checks(
         checks[0] = ramp.qualify_rate(checks[0], measured.steps, bound)
     if criteria.thresholds.strict:
         return checks, limit
-    checks, source = allow_for_delay(checks, (estimate(each)[0] for each in (False, True)))
+    missed = {each.metric for each in checks if each.status is Status.MISSED}
+    useful = (spare for spare, metrics in _AFFECTED.items() if missed & metrics)
+    checks, source = allow_for_delay(checks, (estimate(each)[0] for each in useful))
     if source and not limit and rule(checks) is not Ruling.FAIL:
         limit = source
         checks.append(without_result(Metric.OUTSIDE_LIMIT, describe_source(limit, usage)))

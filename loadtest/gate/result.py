@@ -11,6 +11,7 @@ import msgspec
 
 from loadtest.checkers import Finding, run_checkers
 from loadtest.client import history_file
+from loadtest.client.history import History
 from loadtest.evidence import bundle, events
 from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
@@ -88,13 +89,23 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
     Raises `EvidenceError` if the directory has no measurable history.
     """
     rules = rules_of(evidence_format)
-    verify = criteria.verify and not (criteria.interrupted or criteria.unfinished)
-    findings, ledger_checks = _check_ledgers(folder, rules) if verify else ((), [])
     try:
-        history = history_file.read(sorted(folder.glob("history-*.ndjson")))
-        figures = rules.measure(history)
+        if rules.is_read_from_disk:
+            history = history_file.scan(folder)
+        else:
+            history = history_file.read(sorted(folder.glob("history-*.ndjson")))
+        return _evaluate_history(folder, history, criteria, rules)
     except (NothingMeasured, history_file.HistoryError, OSError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
+
+
+def _evaluate_history(
+    folder: Path, history: History, criteria: Criteria, rules: Rules
+) -> LoadResult:
+    """Compute the result from a folder's history and its other files."""
+    figures = rules.measure(history)
+    verify = criteria.verify and not (criteria.interrupted or criteria.unfinished)
+    findings, ledger_checks = _check_ledgers(folder, history, rules) if verify else ((), [])
     acquirers = bundle.list_acquirers(folder)
     usage = summarise_usage(history, figures.began_ms, figures.stopped_ms)
     measured = measure_traffic(history, figures, criteria, rules)
@@ -152,14 +163,18 @@ def _explain(checks: Sequence[MeasuredCheck], limit: Limit | None, usage: Usage 
     return "; ".join(reasons) or "the test was interrupted, and is unfinished"
 
 
-def _check_ledgers(folder: Path, rules: Rules) -> tuple[tuple[Finding, ...], list[MeasuredCheck]]:
+def _check_ledgers(
+    folder: Path, history: History, rules: Rules
+) -> tuple[tuple[Finding, ...], list[MeasuredCheck]]:
     """Run the ledger consistency checkers; return their findings and a check for each."""
     gaps = [each.why for each in _read_events(folder) if isinstance(each, Stopped)]
     try:
-        evidence = replace(bundle.read(folder), before_format_3=rules.has_early_checkers)
+        evidence = replace(bundle.scan(folder, history), before_format_3=rules.has_early_checkers)
         findings = run_checkers(evidence)
     except EvidenceError as problem:
         findings, gaps = (), gaps or [str(problem)]
+    if rules.is_read_from_disk:  # what is sealed must not depend on the size of the partitions
+        findings = tuple(replace(each, problems=tuple(sorted(each.problems))) for each in findings)
     checks = list(map(check_finding, findings))
     if gaps:
         checks.append(without_result(Metric.EVIDENCE, "; ".join(gaps)))

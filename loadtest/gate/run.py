@@ -61,6 +61,7 @@ def run_load_test(
             criteria = replace(criteria, interrupted=True)
         except (ClusterError, GeneratorFailed, OSError) as problem:
             criteria = replace(criteria, unfinished=str(problem))
+        reporter.log("computing the verdict")
         return _conclude(folder, criteria, manifest)
 
 

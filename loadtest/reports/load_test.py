@@ -8,7 +8,6 @@ from pathlib import Path
 import msgspec
 
 from loadtest.client import history_file
-from loadtest.client.history import History
 from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
@@ -43,15 +42,17 @@ class LoadTestReport:
 
 def read(folder: Path) -> LoadTestReport:
     """Build a load test's report from its evidence folder. Raises `EvidenceError`."""
-    manifest, altered, result = _read_result(folder)
     try:
-        return _build(folder, result, history_file.scan(folder))
+        return _build(folder, *_read_result(folder))
     except (OSError, history_file.HistoryError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
 
 
-def _build(folder: Path, result: LoadResult, history: History) -> LoadTestReport:
+def _build(
+    folder: Path, manifest: Manifest, altered: tuple[str, ...], result: LoadResult
+) -> LoadTestReport:
     """Compute the report's tables and plots. Raises `EvidenceError` and `OSError`."""
+    history = history_file.scan(folder)
     figures = result.figures
     return LoadTestReport(
         folder.name,

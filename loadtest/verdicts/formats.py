@@ -34,6 +34,9 @@ class Rules:
     excuses_crowding: bool
     """A miss on a full machine is inconclusive (`loadtest.evidence.interference`)."""
 
+    is_read_from_disk: bool
+    """A load test lists each checker's problems alphabetically, so it can be read in partitions."""
+
     is_unified: bool
     """Drills and load tests share defaults and precedence, and only measured delay excuses."""
 
@@ -48,6 +51,7 @@ def rules_of(evidence_format: int) -> Rules:
         checks_halts=evidence_format >= 5,
         names_limits=evidence_format >= 5,
         excuses_crowding=evidence_format == 5,
+        is_read_from_disk=evidence_format >= 6,
         is_unified=evidence_format >= 6,
     )
 

@@ -106,16 +106,17 @@ class DiskScratch(Scratch):
         self._partitions = 1 + math.isqrt(rows // block_rows)
 
     @classmethod
-    def near(cls, folder: Path, rows: int, needed_bytes: int) -> Self:
-        """Use `folder`, or `TMPDIR` if `folder` is read-only or too full.
+    def near(cls, folder: Path, rows: int, needed_bytes: int) -> Self | None:
+        """Use `folder`, or else `TMPDIR`. Return None if both are read-only or too full.
 
         `TMPDIR` comes second because it is often held in memory.
         """
-        with suppress(OSError), tempfile.TemporaryFile(dir=folder):
-            free = shutil.disk_usage(folder).free
-            if free >= needed_bytes or free >= shutil.disk_usage(tempfile.gettempdir()).free:
-                return cls(folder, rows)
-        return cls(Path(tempfile.gettempdir()), rows)
+        for candidate in (folder, None):
+            with suppress(OSError), tempfile.TemporaryFile(dir=candidate):
+                directory = candidate or Path(tempfile.gettempdir())
+                if shutil.disk_usage(directory).free >= needed_bytes:
+                    return cls(directory, rows)
+        return None
 
     def writer(self, kind: object) -> RowWriter[Any]:
         """Begin a sequence in a file of its own."""

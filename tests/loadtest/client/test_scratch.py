@@ -63,6 +63,7 @@ def test_tmpdir_is_used_only_if_the_folder_is_full_or_cannot_be_written(tmp_path
     )
     assert DiskScratch.near(tmp_path, 1, 10).directory == tmp_path
     assert DiskScratch.near(tmp_path, 1, 11).directory == Path(tempfile.gettempdir())
+    assert DiskScratch.near(tmp_path, 1, 100) is None
     assert DiskScratch.near(tmp_path / "absent", 1, 1).directory == Path(tempfile.gettempdir())
 
 
