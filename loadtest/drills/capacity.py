@@ -55,6 +55,8 @@ class CapacitySearch:
         if not self._failed_periods:  # later periods show the backlog of the first
             limit = Limit.TERMINALS if is_sustained else _find_limit(period, second, machine)
             self.limited_by = limit
+        if not second.rate:  # delay slows a cluster down, but does not stop it
+            self.limited_by = None
         self._failed_periods += 1
 
     def _measure_period(self) -> RatePeriod:
@@ -83,4 +85,4 @@ def _find_limit(period: RatePeriod, last: Progress, machine: MachineSample | Non
         p99_ms=period.p99_ms * share,
         median_growth_ms_per_s=period.median_growth_ms_per_s - sum(delay),
     )
-    return name_source(delay, samples) if last.rate and undelayed.is_sustained(SLOW_MS) else None
+    return name_source(delay, samples) if undelayed.is_sustained(SLOW_MS) else None

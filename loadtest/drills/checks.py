@@ -30,6 +30,7 @@ _HOLD_IN_ANY_RUN: Final = frozenset(
     {Metric.DOWNTIME, Metric.MAX_LATENCY, Metric.TIMEOUTS, Metric.UNKNOWN, Metric.UNSENT}
     | {Metric.UNSERVED, Metric.P99, Metric.APPROVED, Metric.REFUSED_PERCENT}
     | {Metric.UNDECIDED_PERCENT, Metric.SUSTAINED_RATE, Metric.CHARGES_WITHOUT_SALE}
+    | {Metric.FAILOVER_DECLINES, Metric.ACQUIRER_P99, Metric.STEADY_P50, Metric.APPROVAL_GAP}
 )
 """What terminals suffered counts even if the drill did not run as written."""
 
@@ -82,11 +83,12 @@ def _find_void_metrics(
             return set()
         has_gaps = any(each.status is Status.UNKNOWN for each in checks)
         return set(Metric) - proven if has_gaps else set()
-    if not summary.unplayed:
+    if not (summary.unplayed or summary.broken):
         return set()
     # Until it has begun, a drill overloads the cluster on purpose, to fit its rate.
     has_begun = summary.steady_ms is not None or summary.disturbed_from_ms is not None
-    return set(Metric) - proven - (_HOLD_IN_ANY_RUN if has_begun else set())
+    measured = {each.metric for each in checks if each.value is not None} | {Metric.DOWNTIME}
+    return set(Metric) - proven - (_HOLD_IN_ANY_RUN & measured if has_begun else set())
 
 
 def _check_course(measured: Measurements) -> Iterator[MeasuredCheck]:

@@ -225,7 +225,7 @@ def _evaluate_incomplete(
                 thresholds, None, summary, (), evidence_format, halts=halts
             )
             if rules.is_unified and judged.ruling is not Ruling.FAIL:
-                evidence = Evidence(history, (), ())
+                evidence = Evidence(history, (), (), acquirers=bundle.list_acquirers(folder))
                 judged = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged)
     return judged if judged.ruling is Ruling.FAIL else unmeasured
 

@@ -68,7 +68,8 @@ def compute_verdict(
     measured = Measurements(figures, summary, findings, acquirers, halts)
     checks = list_checks(thresholds, measured, rules)
     checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
-    maker = RowMaker(checks, shows_void=not (rules.names_limits and summary.unplayed))
+    hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
+    maker = RowMaker(checks, shows_void=not hides_void)
     verdict = DrillVerdict(
         ruling=rule(checks),
         rows=tuple(list_rows(maker, thresholds, measured, rules)),

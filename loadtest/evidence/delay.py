@@ -3,24 +3,27 @@
 While payments complete, a request passes through several threads and queues behind others that do,
 so their waits for a core add up. In a *silence*, when none completes, nothing is passed on. Only
 the server thread that waited longest, or one pause of the generator, can then have prolonged it.
-That is why a frozen or dead cluster gains nothing from a busy machine.
+The same holds for a request that others have long overtaken. That is why a cluster gains little
+from a busy machine if it is frozen or dead, for all payments or for some.
 """
 
 from __future__ import annotations
 
+import math
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from loadtest.client.history import SETTLED, CoreWait, History, MachineSample, ResultRecord
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.usage import Limit
 
 LOOP_TURNS: Final = 6
 """The turns of an event loop that a request needs. Each can delay it by the loop's lag."""
 
 _SILENCE_MS: Final = 250.0
+_OVERTAKEN_FACTOR: Final = 3
 
 
 class Delay(NamedTuple):
@@ -33,15 +36,19 @@ class Delay(NamedTuple):
 class _Timeline:
     """Sums waits, each of which is known only to have ended in one sampling interval."""
 
-    def __init__(self, waits: Iterable[tuple[float, float, float]]) -> None:
-        """Take the start, end and wait of each interval, in order."""
+    def __init__(self, waits: Iterable[CoreWait], length_ms: Callable[[CoreWait], float]) -> None:
+        """Take the waits in order. One that outlasts its interval absorbs those that it covers."""
         self._starts_ms = array("d")
         self._ends_ms = array("d")
         self._sums_ms = array("d", [0.0])
-        for start_ms, end_ms, wait_ms in waits:
-            self._starts_ms.append(start_ms)
-            self._ends_ms.append(end_ms)
-            self._sums_ms.append(self._sums_ms[-1] + wait_ms)
+        for each in waits:
+            sum_ms = self._sums_ms[-1] + length_ms(each)
+            start_ms = each.at_ms - max(each.span_ms, each.longest_ms)
+            while self._starts_ms and self._starts_ms[-1] >= start_ms:
+                del self._starts_ms[-1], self._ends_ms[-1], self._sums_ms[-1]
+            self._starts_ms.append(max(start_ms, self._ends_ms[-1]) if self._ends_ms else start_ms)
+            self._ends_ms.append(each.at_ms)
+            self._sums_ms.append(sum_ms)
 
     def between(self, from_ms: float, to_ms: float) -> float:
         """Return the waits in a period, with their share of an interval that it covers in part."""
@@ -63,15 +70,21 @@ class MeasuredDelay:
     def __init__(self, history: History) -> None:
         sampled = (wait for sample in history.machine for wait in sample.waits or ())
         waits = history.scratch.store(sampled, CoreWait)
-        self._total = _Timeline((e.at_ms - e.span_ms, e.at_ms, e.total_ms) for e in waits)
-        self._longest = _Timeline((e.at_ms - e.span_ms, e.at_ms, e.longest_ms) for e in waits)
+        self._total = _Timeline(waits, lambda each: each.total_ms)
+        self._longest = _Timeline(waits, lambda each: each.longest_ms)
         self._pauses = sorted((each.at_ms, each.at_ms + each.for_ms) for each in history.stalls)
         self._longest_pause_ms = max((each.for_ms for each in history.stalls), default=0.0)
-        self._silences = [
-            (start_ms, end_ms)
-            for start_ms, end_ms in pairwise(_list_completions_ms(history))
-            if end_ms - start_ms >= _SILENCE_MS
-        ]
+        self._silences: list[tuple[float, float]] = []
+        self._quickest_ms: dict[int, float] = {}  # of the transactions sent in each second
+        last_ms = -math.inf
+        for each in history.heard:
+            if each.result in SETTLED:
+                if each.heard_ms - last_ms >= _SILENCE_MS:
+                    self._silences.append((last_ms, each.heard_ms))
+                last_ms = each.heard_ms
+                second, took_ms = int(each.sent_ms // 1000), each.heard_ms - each.sent_ms
+                self._quickest_ms[second] = min(took_ms, self._quickest_ms.get(second, took_ms))
+        self._silences.append((last_ms, math.inf))
 
     def of_wait(self, from_ms: float, to_ms: float) -> Delay:
         """Return the delay in a wait for the cluster to do something, such as elect a leader."""
@@ -103,7 +116,14 @@ class MeasuredDelay:
         node = record.stages
         in_node_ms = node.queue_ms + node.commit_ms + node.apply_ms if node else 0.0
         lag_ms = min(LOOP_TURNS * record.lag_ms, record.heard_ms - record.sent_ms - in_node_ms)
-        return self.of_period(record.sent_ms, record.heard_ms, lag_ms)
+        if record.heard_ms - record.sent_ms <= SLOW_MS:
+            return self.of_period(record.sent_ms, record.heard_ms, lag_ms)
+        second = int(record.sent_ms // 1000)
+        queue_ms = max(self._quickest_ms.get(second + step, 0.0) for step in (-1, 0, 1))
+        overtaken_ms = min(record.heard_ms, record.sent_ms + SLOW_MS + _OVERTAKEN_FACTOR * queue_ms)
+        queued = self.of_period(record.sent_ms, overtaken_ms, lag_ms)
+        stuck = self.of_wait(overtaken_ms, record.heard_ms)
+        return Delay(queued.machine_ms + stuck.machine_ms, queued.generator_ms + stuck.generator_ms)
 
     def _list_silences(self, from_ms: float, to_ms: float) -> Iterator[tuple[float, float]]:
         """Yield the parts of a period in which nothing completed for `_SILENCE_MS` or more."""
@@ -111,13 +131,6 @@ class MeasuredDelay:
         for start_ms, end_ms in self._silences[first : bisect_left(self._silences, (to_ms,))]:
             if min(to_ms, end_ms) - max(from_ms, start_ms) >= _SILENCE_MS:
                 yield max(from_ms, start_ms), min(to_ms, end_ms)
-
-
-def _list_completions_ms(history: History) -> Iterator[float]:
-    """Yield the times at which transactions completed, between the two infinities."""
-    yield float("-inf")
-    yield from (each.heard_ms for each in history.heard if each.result in SETTLED)
-    yield float("inf")
 
 
 def name_source(delay: Delay, samples: Sequence[MachineSample]) -> Limit:

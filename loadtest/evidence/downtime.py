@@ -58,6 +58,16 @@ def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: 
     return max(stopped_ms, last_ms)
 
 
+def skip_pause_after_load(history: History, horizon_ms: float) -> float:
+    """Move the horizon back by the time after the load in which no request was being sent."""
+    drained_ms = max((e.at_ms for e in history.marks if e.name == "drained"), default=math.inf)
+    if horizon_ms <= drained_ms:
+        return horizon_ms
+    retries_ms = (each.sent_ms for each in history.heard if each.heard_ms > drained_ms)
+    pause_ms = max(0.0, min(retries_ms, default=drained_ms) - drained_ms)
+    return max(drained_ms, horizon_ms - pause_ms)
+
+
 def _examine_end(payments: Sequence[Payment], stopped_ms: float) -> tuple[bool, float]:
     """Return whether a run ends in an outage, and when its latest payments completed.
 

@@ -19,6 +19,7 @@ from loadtest.client.history import SETTLED, CallGroup, History, Result
 from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage
 from loadtest.evidence.downtime import longest_downtime as longest_downtime
+from loadtest.evidence.downtime import skip_pause_after_load
 from loadtest.evidence.outcomes import is_undecided
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT as MAX_REFUSED_PERCENT
 from loadtest.evidence.payments import SLOW_MS as SLOW_MS
@@ -221,12 +222,15 @@ def measure(
     history: History,
     steady_ms: float | None = None,
     disturbed: tuple[float, float] = (-math.inf, math.inf),
+    *,
+    counts_pause: bool = False,
 ) -> Figures:
     """Compute a run's downtime, latency and throughput. Raises `NothingMeasured`.
 
     Downtime, latency and throughput are measured from `steady_ms` (the first steady state) if it is
     given, and the longest wait over the payments scheduled while the cluster was `disturbed`.
     Counts cover the whole run. Downtime continues after arrivals have stopped (`downtime_horizon`).
+    It leaves out the pause before unknown outcomes are retried, unless it `counts_pause`.
     """
     began_ms, stopped_ms = _load_interval(history)
     from_ms = began_ms if steady_ms is None else steady_ms
@@ -251,6 +255,8 @@ def measure(
     unsent = sum(line.slots for line in history.unsent)
     unknown = results[Result.UNKNOWN]
     horizon_ms = downtime_horizon(history, payments, stopped_ms)
+    if not counts_pause:
+        horizon_ms = skip_pause_after_load(history, horizon_ms)
     gap_ms, gap_at_ms = longest_downtime(payments, from_ms, horizon_ms, history.scratch)
     return Figures(
         slots=results.total() + unsent,

@@ -90,7 +90,7 @@ def read_baseline(path: Path, workload: Workload) -> Baseline:
 
 def _find_outage_threshold_ms(figures: Figures) -> float:
     """Return the downtime above which a run had an outage, and not only its usual latency."""
-    return round(OUTAGE_MS + min(figures.p50_ms, OUTAGE_MS))
+    return round(OUTAGE_MS + min(figures.p50_ms, 2 * OUTAGE_MS))
 
 
 def _describe_changes(before: Workload, current: Workload) -> list[str]:
@@ -177,7 +177,8 @@ def _check_figures(
     ):
         before = measure(then)
         limit = before + max(noise, before * share)
-        margin = error * math.sqrt(before * max(0.0, 100 - before))
+        pooled = (before + measure(figures)) / 2
+        margin = error * math.sqrt(pooled * max(0.0, 100 - pooled))
         yield _check_increase(metric, measure(figures), before, limit, margin)
 
 

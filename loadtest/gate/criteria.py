@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from loadtest.client.history import History, Result
 from loadtest.evidence.metrics import Figures
+from loadtest.evidence.outcomes import is_answered, is_served
 from loadtest.gate import ramp
 from loadtest.gate.baseline import Baseline, Workload, check_regressions
 from loadtest.gate.sampling_error import Ranges, estimate_ranges
@@ -53,6 +54,7 @@ class Measurements:
     served_share: float | None = None
     totals: Totals | None = None
     ranges: Ranges | None = None
+    has_died: bool = False
 
 
 def measure_traffic(
@@ -68,11 +70,14 @@ def measure_traffic(
     if criteria.is_ramp:
         steps = tuple(ramp.measure_steps(history, figures, profile, limits, only_sent=only_sent))
         # The rate at which a cluster died is not its capacity.
-        has_died = rules.is_unified and figures.downtime_ongoing
+        has_died = rules.is_unified and ramp.has_died(history, figures)
         rate = 0.0 if has_died else ramp.sustained_rate(steps)
-        return replace(measured, steps=steps, sustained_rate=rate)
+        return replace(measured, steps=steps, sustained_rate=rate, has_died=has_died)
     if criteria.exact_rate:
-        return replace(measured, served_share=served_share(history, figures, profile, rules))
+        has_own_limit = {limits.max_error_percent, limits.max_declined_percent} != {None}
+        counts = is_served if rules.is_unified and not has_own_limit else is_answered
+        share = served_share(history, figures, profile, counts, if_none_due=float(rules.is_unified))
+        return replace(measured, served_share=share)
     return measured
 
 
@@ -82,7 +87,7 @@ def check_traffic(measured: Measurements, criteria: Criteria, rules: Rules) -> l
     limits = criteria.thresholds
     rate = measured.sustained_rate
     if rate is not None:
-        checks = list(ramp.check_ramp(rate, figures, limits, rules))
+        checks = list(ramp.check_ramp(rate, figures, limits, rules, has_died=measured.has_died))
     else:
         checks = list_checks(figures, limits, measured.served_share, rules)
         checks += list_undecided_checks(figures, limits)

@@ -54,7 +54,7 @@ def decide_checks(
     limit = None
     if (rate := measured.sustained_rate) is not None:
         bound = ""
-        if measured.figures.downtime_ongoing:
+        if measured.has_died:
             bound = "the cluster stopped serving"
         elif ramp.find_deciding_step(measured.steps) is not None:
             higher = (each for each, best in map(estimate, (False, True)) if best > rate)
@@ -77,16 +77,18 @@ def _measure_undelayed(
 ) -> Measurements:
     """Measure a run again without its delay.
 
-    A ramp that delay stopped might have reached any rate, unless the cluster stalled by itself.
+    A ramp that delay stopped might have reached any rate, unless a step also fails without it.
     """
     figures = run.measure(measured.figures, rules.measure)
     only_sent = run.unsent > 0 and not run.history.unsent
     best = measure_traffic(run.history, figures, criteria, rules, only_sent=only_sent)
     best = replace(best, totals=with_unserved(best.totals, criteria.totals, run.unsent))
     deciding = ramp.find_deciding_step(measured.steps)
-    if criteria.is_ramp and measured.figures.downtime_ongoing:
+    if measured.has_died:
         return replace(best, sustained_rate=0.0)
+    complete = ramp.count_complete_steps(figures, criteria.profile)
+    later = () if deciding is None else best.steps[deciding:complete]
     max_ms, _ = ramp.step_limits(criteria.thresholds)
-    if deciding is not None and best.steps[deciding].sustained and figures.longest_gap_ms <= max_ms:
+    if later and all(each.sustained for each in later) and figures.longest_gap_ms <= max_ms:
         return replace(best, sustained_rate=math.inf)
     return best

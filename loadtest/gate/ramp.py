@@ -11,6 +11,7 @@ from typing import Final
 from loadtest.client.history import History
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, Figures, quantile
 from loadtest.evidence.outcomes import is_served
+from loadtest.evidence.payments import is_new_payment
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds, list_threshold_checks
@@ -105,7 +106,7 @@ def measure_steps(
             p99_ms=quantile(latencies_ms, 0.99),
             median_growth_ms_per_s=_measure_growth_ms_per_s(latencies_ms, end_s - start_s),
         )
-        complete = ran_s >= end_s - 0.05 * (end_s - start_s)
+        complete = _is_complete(start_s, end_s, figures)
         until_s = min(end_s, ran_s)
         responses = bisect.bisect_left(heard_s, until_s) - bisect.bisect_left(heard_s, start_s)
         yield RampStep(
@@ -115,6 +116,27 @@ def measure_steps(
             error_percent=period.error_percent,
             sustained=complete and period.is_sustained(*step_limits(limits)),
         )
+
+
+def _is_complete(start_s: float, end_s: float, figures: Figures) -> bool:
+    """Whether the load ran until about the end of a step."""
+    return (figures.stopped_ms - figures.began_ms) / 1000 >= end_s - 0.05 * (end_s - start_s)
+
+
+def count_complete_steps(figures: Figures, profile: Profile) -> int:
+    """Count the steps that were not cut short."""
+    return sum(_is_complete(start_s, end_s, figures) for start_s, end_s, _ in profile.intervals)
+
+
+def has_died(history: History, figures: Figures) -> bool:
+    """Whether a ramp ended in an outage, or with a step's time in which nothing was decided."""
+    if figures.downtime_ongoing or not figures.undecided:
+        return figures.downtime_ongoing
+    from_ms = figures.stopped_ms - 1000 * STEP_S
+    return not any(
+        last and last.heard_ms >= from_ms and is_new_payment(intent) and is_served(last)
+        for intent, last in history.calls()
+    )
 
 
 def _time_requests(history: History, began_ms: float) -> Iterator[_Timed]:
@@ -156,7 +178,7 @@ def find_deciding_step(steps: Sequence[RampStep]) -> int | None:
 
 
 def check_ramp(
-    rate: float, figures: Figures, limits: LoadThresholds, rules: Rules
+    rate: float, figures: Figures, limits: LoadThresholds, rules: Rules, *, has_died: bool
 ) -> Iterator[MeasuredCheck]:
     """Check a ramp's highest sustained rate, the user's other thresholds, and how it ended.
 
@@ -166,9 +188,8 @@ def check_ramp(
     yield compare(Metric.SUSTAINED_RATE, rate if is_measured else None, limits.min_rate or 0)
     whole_run = replace(limits, max_p99_ms=None, max_error_percent=None, max_refused_percent=None)
     if rules.is_unified:
-        outage = f"no; payments stopped for at least {figures.longest_gap_ms:,.0f} ms"
-        detail = outage if figures.downtime_ongoing else "yes"
-        yield compare(Metric.FINAL_OUTAGES, int(figures.downtime_ongoing), 0, detail=detail)
+        detail = "no; payments stopped and did not resume" if has_died else "yes"
+        yield compare(Metric.FINAL_OUTAGES, int(has_died), 0, detail=detail)
         max_unknown = limit_or_default(Metric.UNKNOWN, limits.max_unknown)
         whole_run = replace(whole_run, max_unknown=max_unknown)
     yield from list_threshold_checks(figures, whole_run, defaults=False)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
 from kessai_client.call import describe_resolution
-from loadtest.client.history import History, Result
+from loadtest.client.history import History, Result, ResultRecord
 from loadtest.evidence.metrics import SLOW_MS, Figures
-from loadtest.evidence.outcomes import is_answered, is_served
+from loadtest.evidence.outcomes import is_served
 from loadtest.evidence.outcomes import is_undecided as is_undecided
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_most
@@ -24,7 +24,7 @@ from loadtest.verdicts.checks import (
     compare_limited,
     limit_or_default,
 )
-from loadtest.verdicts.formats import CURRENT_RULES, Rules, rules_of
+from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.text import LABELS, describe_check, describe_comparison
 
 RATE_CHECK: Final = LABELS[Metric.SERVED_SHARE]
@@ -84,14 +84,17 @@ def declined_percent(figures: Figures) -> float:
 
 
 def served_share(
-    history: History, figures: Figures, profile: Profile, rules: Rules = CURRENT_RULES
+    history: History,
+    figures: Figures,
+    profile: Profile,
+    counts: Callable[[ResultRecord], bool] = is_served,
+    if_none_due: float = 0.0,
 ) -> float:
     """Return the fraction of the busiest period's requests that were served without backlog.
 
     A backlog that is worked off after the peak, or after the run, does not count. A file has no
     single peak, so its share is the lowest of several periods.
     """
-    counts = is_served if rules.is_unified else is_answered
     times_ms = (
         (intent.intended_ms, last.heard_ms if last and counts(last) else math.inf)
         for intent, last in history.customer_calls()
@@ -111,7 +114,7 @@ def served_share(
                 served += served_ms <= to_ms + SLOW_MS
         if due or unsent:
             shares.append(served / (due + unsent))
-    return min(shares, default=0.0)
+    return min(shares, default=if_none_due)
 
 
 def _busiest(times_ms: Sequence[float], span_ms: float) -> tuple[float, float]:

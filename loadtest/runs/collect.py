@@ -36,6 +36,7 @@ from loadtest.runs.exports import LineFilter, export_ledgers
 from loadtest.runs.watch import DrillFailed
 
 _GIVE_UP_MS: Final = 15_000.0
+_FIRST_RETRIES: Final = 32
 _AUDIT_ATTEMPTS: Final = 3  # a node on a busy machine may miss a status request
 _STILL_S: Final = 15.0
 _DATABASE_FAILOVER_S: Final = 60.0
@@ -72,7 +73,11 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
             )
             for intent in intents
         ]
-        run_calls(calls, nodes, _GIVE_UP_MS)
+        first, others = calls[:_FIRST_RETRIES], calls[_FIRST_RETRIES:]
+        run_calls(first, nodes, _GIVE_UP_MS)
+        # A dead cluster would otherwise cost the time limit again for every few requests.
+        if any(each.last and each.last.result is not Result.UNKNOWN for each in first):
+            run_calls(others, nodes, _GIVE_UP_MS)
     return len(intents)
 
 

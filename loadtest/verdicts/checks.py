@@ -80,13 +80,13 @@ DEFAULT_LIMITS: Final = {
 
 ABOUT_RATE: Final = frozenset(
     {Metric.SERVED_SHARE, Metric.SUSTAINED_RATE, Metric.THROUGHPUT, Metric.REPLAY_DIFFERENCE}
-    | {Metric.UNKNOWN, Metric.UNSENT, Metric.UNSERVED}
+    | {Metric.UNKNOWN, Metric.UNSENT, Metric.UNSERVED, Metric.ERROR_PERCENT}
 )
 """These suffer if the generator does not offer its rate."""
 
 ABOUT_TIME: Final = ABOUT_RATE | (
     {metric for metric in Metric if metric.endswith("_ms")}
-    | {Metric.TIMEOUTS, Metric.ERROR_PERCENT, Metric.FAILED_STEPS}
+    | {Metric.TIMEOUTS, Metric.FAILED_STEPS}
     | {Metric.GOODPUT, Metric.P50_RATIO, Metric.ACQUIRER_P99_RATIO}
 )
 """Delay can explain a miss of these, and of no others."""

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from functools import partial
 
 from loadtest.client.history import History
 from loadtest.evidence import format1, format2, metrics
-from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.metrics import Figures
 
 
@@ -43,8 +42,9 @@ class Rules:
 
 def rules_of(evidence_format: int) -> Rules:
     """Return the rules with which evidence of a format was sealed."""
+    measure = partial(metrics.measure, counts_pause=evidence_format < 6)
     return Rules(
-        measure={1: format1.measure, 2: format2.measure}.get(evidence_format, metrics.measure),
+        measure={1: format1.measure, 2: format2.measure}.get(evidence_format, measure),
         measure_resumption=format1.resumed if evidence_format == 1 else metrics.resumed,
         needs_payments=evidence_format >= 2,
         has_early_checkers=evidence_format < 3,
@@ -54,6 +54,3 @@ def rules_of(evidence_format: int) -> Rules:
         is_read_from_disk=evidence_format >= 6,
         is_unified=evidence_format >= 6,
     )
-
-
-CURRENT_RULES: Final = rules_of(FORMAT)

@@ -37,12 +37,12 @@ class AbortGuard:
         self._served_at_s = self._outage_s = 0.0
 
     def observe(self, second: Progress) -> None:
-        """Update how long no request has been served, given the last second's load statistics.
+        """Update how long no request has been answered, given the last second's load statistics.
 
         Called on the load generator's thread.
         """
         idle = not (second.waiting or second.refused or self._outage_s)
-        if second.rate or idle:
+        if second.rate or second.undecided or idle:
             self._served_at_s = second.at_s
         self._outage_s = second.at_s - self._served_at_s
 

@@ -13,6 +13,7 @@ from loadtest.drills.acquirer_metrics import count_expected_undecided
 from loadtest.drills.capacity import CapacitySearch
 from loadtest.drills.drill import Thresholds
 from loadtest.drills.verdict import RunSummary, compute_verdict
+from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.meter import Meter
@@ -20,7 +21,7 @@ from loadtest.load.plan import Progress
 from loadtest.load.verdict import LoadThresholds, list_checks, list_undecided_checks
 from loadtest.verdicts.checks import Metric, check_finding, compare
 from loadtest.verdicts.decide import rule
-from loadtest.verdicts.formats import CURRENT_RULES
+from loadtest.verdicts.formats import rules_of
 from tests.loadtest.drills.test_acquirer_metrics import CARDS_SILENT, LEADER_KILLED, evidence_of
 from tests.loadtest.drills.test_verdict import PASSED, figures
 
@@ -30,7 +31,7 @@ NO_RESULT = (replace(PASSED[0], verdict=Verdict.UNKNOWN), *PASSED[1:])
 def rulings(changes, findings=PASSED, p99_ms=None):
     measured = replace(figures(), **changes)
     limits = LoadThresholds(max_p99_ms=p99_ms)
-    checks = list_checks(measured, limits, None, CURRENT_RULES)
+    checks = list_checks(measured, limits, None, rules_of(FORMAT))
     checks += [*list_undecided_checks(measured, limits), *map(check_finding, findings)]
     drill = compute_verdict(Thresholds(p99_ms=p99_ms), measured, RunSummary(), findings)
     return {drill.ruling, rule(checks)}
