@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import fcntl
 import itertools
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,16 +14,19 @@ from pathlib import Path
 @contextmanager
 def reserve_cluster_folder(usual: Path) -> Iterator[Path]:
     """Reserve `usual` for the block, or `usual-2` and so on while other runs have it."""
-    usual.parent.mkdir(parents=True, exist_ok=True)
     for number in itertools.count(1):
         folder = usual if number == 1 else Path(f"{usual}-{number}")
-        with Path(f"{folder}.lock").open("a") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                continue
+        folder.mkdir(parents=True, exist_ok=True)
+        lock = os.open(folder, os.O_DIRECTORY)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            continue
+        else:
             yield folder
             return
+        finally:
+            os.close(lock)
 
 
 def create_evidence_folder(parent: Path, started: datetime.datetime, name: str) -> Path:
