@@ -83,7 +83,7 @@ class StoreHarness:
         """Record the receipts of the entries that the store has applied."""
         self.receipts += receipts
 
-    def failed(self, reason: str) -> None:
+    def failed(self, reason: str, cause: object) -> None:
         """Record the store's notification that it has failed."""
         self.notifications.append(f"failed: {reason}")
 
