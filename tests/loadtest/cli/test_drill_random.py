@@ -49,7 +49,7 @@ class RecordingRunner:
         self.drill, self.saved = drill, [load(each) for each in self.state.glob("game-days/*")]
         folder = options.evidence / f"20260101-000000-{drill.name}"
         folder.mkdir(parents=True)
-        root.mkdir(parents=True)
+        root.mkdir(parents=True, exist_ok=True)
         record.begin(folder, drill, topology)
         for number, step in enumerate(drill.steps, start=1):
             reporter.on_step(CurrentStep(describe_step(step), number, len(drill.steps)))
