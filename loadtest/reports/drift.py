@@ -40,7 +40,8 @@ class Drift:
         if self.p50_ms:
             p50 = Line(same("p50"), "process-1", self.p50_ms)
             p99 = Line(same("p99"), "process-2", self.p99_ms)
-            yield Panel(word("drift_latency"), "{:,.1f} ms", 10.0, (p50, p99))
+            value_format = "{:.1f} ms" if p99.peak < 100 else "{:,.0f} ms"
+            yield Panel(word("drift_latency"), value_format, 10.0, (p50, p99))
         growth = {name: each[-1][1] - each[0][1] for name, each in self.memory_mib.items()}
         if lines := tuple(
             Line(same(name), f"process-{number}", self.memory_mib[name])

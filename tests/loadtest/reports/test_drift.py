@@ -51,5 +51,5 @@ def test_report_has_the_drift_in_its_page_and_its_json(tmp_path):
     (_, before_ms), (_, paused_ms) = drift["p99_ms"]
     assert before_ms < 50 < 1_000 < paused_ms
     page = (tmp_path / "report.html").read_text()
-    assert f"{before_ms:,.1f} ms → {paused_ms:,.1f} ms" in page
+    assert f"{before_ms:,.0f} ms → {paused_ms:,.0f} ms" in page
     assert "100 MiB → 100 MiB" in page
