@@ -288,6 +288,8 @@ def _report(
             f"{step.error_percent:6.1f}%{'' if step.sustained else '  not sustained'}"
         )
     history = Path(plan.history)
+    if result.unfinished:  # its last requests were cut off, which is no outage of the cluster
+        figures = replace(figures, downtime_ongoing=False)
     summary = f"{_summary(figures)}\nsent by {plan.describe_terminals()}"
     if explanation := explain(result):
         summary += f"\n\n{explanation}\n"
