@@ -93,6 +93,9 @@ _COUNT_UNSENT_S: Final = 1e-4
 WORKER_WAIT_S: Final = 120
 """How long the master waits for its workers to connect."""
 
+_PREPARE_S: Final = 3_600.0
+"""Extra time before the load, for a scenario's own start-up or for opening many connections."""
+
 _POLL_INTERVAL_S: Final = 0.05
 _FULL_DISK_BYTES: Final = 16 * 1024
 
@@ -130,6 +133,9 @@ class Generator:
         self._log = folder / f"{prefix}locust.log"
         self._day_s = plan.duration_s
         self._evening_s = plan.drain_s + _SPARE_S + _COUNT_UNSENT_S * plan.rate * plan.duration_s
+        self._has_scenario = plan.scenario is not None
+        if plan.scenario or plan.connections > 1:
+            self._day_s += _PREPARE_S
         users = str(plan.terminals)
         if plan.workers:
             # Equal shares, since Locust chooses who gets a remainder. Spare users exit at once.
@@ -216,6 +222,8 @@ class Generator:
             with contextlib.suppress(ProcessLookupError):  # its children may still be writing
                 os.killpg(self._process.pid, signal.SIGKILL)
             raise self._explain(f"locust exited with status {code}")
+        if self._has_scenario:  # its error may be queued behind progress for a paused output
+            self._reader.join()
 
     def kill(self) -> None:
         """Kill Locust and its child processes if it is still running."""

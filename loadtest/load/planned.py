@@ -7,6 +7,7 @@ library for gevent, so nothing but a locust process imports this.
 from __future__ import annotations
 
 import os
+import select
 import sys
 import time
 from collections.abc import Callable
@@ -67,7 +68,9 @@ def _prepare(environment: Any, **_: Any) -> None:
 
     def on_progress(progress: Progress) -> None:
         """Pass a second's statistics to the parent, and keep Locust's from growing."""
-        _tell_parent(progress)
+        _, writable, _ = select.select([], [sys.stdout], [], 0)
+        if writable:  # a paused parent must not hold up the load
+            _tell_parent(progress)
         forget_old_seconds(environment.stats)
 
     if plan.workers:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import subprocess
 import sys
+import threading
 import time
 import urllib.request
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -28,7 +31,7 @@ from loadtest.evidence.interference import LIMITING_SHARE
 from loadtest.evidence.metrics import measure
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.meter import Meter
-from loadtest.load.plan import LoadPlan, Progress
+from loadtest.load.plan import LoadPlan, Progress, ScenarioFile
 from loadtest.load.terminal_loop import TerminalLoop
 from loadtest.load.terminals import TerminalPool
 from tests.loadtest.fake_api import CliHarness, FakeSettlementApi
@@ -110,6 +113,56 @@ def test_load_generator_that_cannot_start_reports_the_cause(plan: LoadPlan, tmp_
         Generator(plan, tmp_path, Listener()) as running,
     ):
         running.wait()
+
+
+def with_scenario(plan, *, on_start="pass", on_stop="pass"):
+    source = f"""
+import threading
+from loadtest.load.locustfile import Service, Terminal
+class Shop(Terminal):
+    tasks = [lambda self: self.pay(Service.CREDIT)]
+    def on_start(self): {on_start}
+    def on_stop(self): {on_stop}
+"""
+    scenario = ScenarioFile("shop.py", source, ".")
+    return msgspec.structs.replace(plan, scenario=scenario, duration_s=2.0, drain_s=1.0)
+
+
+@pytest.mark.soak
+def test_scenario_that_takes_long_to_prepare_gets_its_whole_duration(plan, tmp_path):
+    plan = with_scenario(plan, on_start="threading.Event().wait(1.2)")
+    with Generator(plan, tmp_path, Listener()) as running:
+        running.wait()
+    assert read(plan).marks[-1].name == "drained"
+
+
+@pytest.mark.soak(ci=True)
+def test_scenario_error_is_not_lost_while_the_output_is_paused(plan, tmp_path):
+    resumed = threading.Event()
+    with Generator(
+        with_scenario(plan, on_stop="1 / 0"), tmp_path, lambda _: resumed.wait()
+    ) as running:
+        until(lambda: not running.running)
+        threading.Timer(6, resumed.set).start()
+        running.wait()
+        assert "ZeroDivisionError" in running.scenario_error
+
+
+@pytest.mark.soak(ci=True)
+def test_load_runs_to_its_end_while_nobody_reads_its_progress(plan, tmp_path):
+    paused, resumed = threading.Event(), threading.Event()
+    plan = msgspec.structs.replace(plan, duration_s=4.0)
+    with Generator(plan, tmp_path, lambda _: (paused.set(), resumed.wait())) as running:
+        until(paused.is_set)
+        pipe = os.open(f"/proc/{running.pid}/fd/1", os.O_WRONLY | os.O_NONBLOCK)
+        with suppress(BlockingIOError):
+            while True:  # as some minutes of progress would
+                os.write(pipe, b" ")
+        os.close(pipe)
+        until(lambda: not running.running)
+        resumed.set()
+        running.wait()
+    assert read(plan).marks[-1].name == "drained"
 
 
 # --- who ends, and whom that ends -----------------------------------------------------------------
