@@ -55,6 +55,7 @@ class Scenario:
         # Locust can be imported only now that its patches are turned off.
         from locust import argument_parser, env, events
 
+        sys.path[:0] = [str(Path(file.path).parent), os.getcwd()]  # as under plain Locust
         with _naming_line(file):
             module = sys.modules["kessai_scenario"] = ModuleType("kessai_scenario")
             module.__file__ = file.path
@@ -175,14 +176,14 @@ def _find_classes(module: ModuleType) -> list[Any]:
 
 
 def _prepare_process(file: ScenarioFile) -> None:
-    """Let a scenario find its files and modules, and keep it from blocking the event loop."""
+    """Let a scenario find its files, and keep it from blocking the event loop."""
     import gevent
 
     os.environ["LOCUST_SKIP_MONKEY_PATCH"] = "1"
     with suppress(OSError):  # a remote worker stays in its own directory
         os.chdir(file.directory)
-    sys.path += [str(Path(file.path).parent), os.getcwd()]
     sys.stdout = sys.stderr  # standard output carries the generator's messages
+    os.dup2(2, 1)  # also for the programs that a scenario starts
     time.sleep = _skipped_in_tasks(time.sleep)
     gevent.sleep = _skipped_in_tasks(gevent.sleep)
     signal.signal(signal.SIGALRM, _interrupt_task)

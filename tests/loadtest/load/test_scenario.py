@@ -28,10 +28,11 @@ class Mine(Terminal):
 """
 SHOP = f"""{HEAD}\
         from prices import PRICE
+        from tests.shop import REFUND  # a checkout has a package of this name too
         sale = self.pay(Service.CREDIT, amount=PRICE, card=open("card.txt").read())
         assert sale.reply.response_code == "00"
         time.sleep(3600)
-        self.pay(Service.CREDIT, Type.REFUND, amount=100)
+        self.pay(Service.CREDIT, Type.REFUND, amount=REFUND)
     merchant = "SHOP-MINE"
     wait_time = constant(3600)
     def on_stop(self):
@@ -44,6 +45,9 @@ def run(cli_harness):
     folder = cli_harness.home / "Example Co., Ltd"
     folder.mkdir()
     (folder / "prices.py").write_text("PRICE = 250_000")
+    (cli_harness.home / "tests").mkdir()
+    (cli_harness.home / "tests/__init__.py").touch()
+    (cli_harness.home / "tests/shop.py").write_text("REFUND = 100")
     (cli_harness.home / "card.txt").write_text("tok-mine")
 
     def run(source, *options):
