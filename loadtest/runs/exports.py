@@ -41,6 +41,9 @@ def export_ledgers(
         except (ControlError, EvidenceError) as problem:
             path.unlink()
             errors[name] = str(problem)
+        except OSError:
+            path.unlink(missing_ok=True)  # the verdict needs the space
+            raise
 
     # The connections close first, which ends the threads after a timeout or an interrupt.
     with ThreadPoolExecutor(len(endpoints)) as threads, ExitStack() as stack:
