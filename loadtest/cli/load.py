@@ -175,7 +175,8 @@ def load(
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge, connections=connections or 1)
         if sending.profile == "ramp":
             warn_if_busy(cluster_of(started.current(topology)))
-        check_disk_space(STATE / "load", traffic.profile, len(topology.nodes) if verify else 0, log)
+        ledgers = len(topology.nodes) if verify else 0
+        check_disk_space(STATE / "load", traffic.profile, ledgers, log, _local_replicas(topology))
         save_index(plan)
         _announce(traffic.profile, plan, log)
         _record_acquirers(Path(plan.history).parent, topology, log)
@@ -187,6 +188,13 @@ def load(
     if result.unfinished:
         raise CannotRunError(result.unfinished)
     sys.exit(_INTERRUPTED if result.interrupted else EXIT_CODES[result.ruling])
+
+
+def _local_replicas(topology: Topology) -> int:
+    """Count the copies of the ledger that `kessai up` keeps in the state directory."""
+    if topology.hosts or started.CLUSTERS / topology.cluster not in started.started():
+        return 0
+    return len(topology.database_servers if topology.postgres else topology.nodes)
 
 
 def _printer(as_json: bool) -> Callable[[str], None]:

@@ -13,6 +13,7 @@ from loadtest.gate.ramp import RAMP
 from loadtest.load.schedule import Profile
 
 _EXPORT_BYTES_PER_REQUEST: Final = 1_100  # a record, and a log entry of its own
+_REPLICA_BYTES_PER_REQUEST: Final = 300  # docs/operations/disk-sizing.md
 
 
 def estimate_bytes(requests: float, ledgers: int) -> float:
@@ -22,22 +23,29 @@ def estimate_bytes(requests: float, ledgers: int) -> float:
 
 
 def check_disk_space(
-    folder: Path, profile: Profile, ledgers: int, warn: Callable[[str], None]
+    folder: Path,
+    profile: Profile,
+    ledgers: int,
+    warn: Callable[[str], None],
+    local_replicas: int = 0,
 ) -> None:
     """Raise `EvidenceError` if the history cannot fit, and warn if the verdict's files may not.
 
+    `local_replicas` keep their growing ledgers on the same disk.
     A ramp only gets the warning, because it usually stops long before its planned end.
     """
     existing = next(each for each in (folder, *folder.parents) if each.exists())
     free = shutil.disk_usage(existing).free
-    history = profile.requests * BYTES_PER_REQUEST
-    needed = estimate_bytes(profile.requests, ledgers)
+    cluster = profile.requests * local_replicas * _REPLICA_BYTES_PER_REQUEST
+    during_load = profile.requests * BYTES_PER_REQUEST + cluster
+    needed = estimate_bytes(profile.requests, ledgers) + cluster
+    stored = "their history and the local cluster," if local_replicas else "their history"
     text = (
-        f"{profile.requests:,.0f} requests need about {_format_size(history)} of disk space for "
-        f"their history and up to {_format_size(needed)} for the verdict, but {existing} has "
+        f"{profile.requests:,.0f} requests need about {_format_size(during_load)} of disk space "
+        f"for {stored} and up to {_format_size(needed)} for the verdict, but {existing} has "
         f"{_format_size(free)} free; shorten the test or free some space"
     )
-    if free < history and profile.name != RAMP.name:
+    if free < during_load and profile.name != RAMP.name:
         raise EvidenceError(text)
     if free < needed:
         warn(f"warning: {text}")

@@ -16,10 +16,10 @@ NIGHT = Profile("steady", "", 400, 8 * 3600, 100)
 def warnings_with(tmp_path, monkeypatch):
     usage = shutil.disk_usage(tmp_path)
 
-    def check(free_gb, profile=NIGHT, ledgers=0):
+    def check(free_gb, profile=NIGHT, ledgers=0, **local):
         monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=free_gb * 10**9))
         warnings = []
-        check_disk_space(tmp_path / "load" / "run", profile, ledgers, warnings.append)
+        check_disk_space(tmp_path / "load" / "run", profile, ledgers, warnings.append, **local)
         return warnings
 
     return check
@@ -40,3 +40,10 @@ def test_run_whose_temporary_files_or_ledgers_may_not_fit_gets_a_warning(warning
 
 def test_ramp_is_never_refused_because_it_may_stop_early(warnings_with):
     assert len(warnings_with(1, replace(NIGHT, name="ramp"))) == 1
+
+
+def test_ledgers_of_a_local_cluster_need_space_on_the_same_disk(warnings_with):
+    with pytest.raises(EvidenceError, match=r"31\.1 GB.*local cluster"):
+        warnings_with(30, local_replicas=6)
+    assert len(warnings_with(60, local_replicas=6)) == 1
+    assert warnings_with(70, local_replicas=6) == []
