@@ -23,6 +23,7 @@ from pathlib import Path
 from deploy import topology
 from deploy.hosts import package
 from deploy.local import etcd
+from deploy.packages import add_extra
 from deploy.signals import interrupt_on_signals
 from deploy.state import PROJECT, STATE
 from tests.deploy.hosts.image import root_image
@@ -96,6 +97,7 @@ class Lab:
         etcd.find()  # nothing can be downloaded from inside
         etcd.admin_tool("etcdctl").find()
         package.libraries(package.OWN_PYTHON, print)
+        add_extra("hosts")
         self._write_configuration()
         script = [Path(__file__).with_name("lab.sh"), image, self.private, STATE, *self.addresses]
         self._keeper = subprocess.Popen(
