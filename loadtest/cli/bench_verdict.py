@@ -15,6 +15,7 @@ from deploy.signals import interrupt_on_signals
 from deploy.state import STATE
 from loadtest.bench.generated_run import NODES
 from loadtest.bench.verdict import BenchmarkFailed, StepCost, measure
+from loadtest.cli.machine_check import warn_if_busy
 from loadtest.evidence.metrics import Spread
 from loadtest.gate.disk_space import estimate_bytes
 
@@ -36,6 +37,7 @@ def bench_verdict(sizes: tuple[int, ...], verify: bool, rounds: int, as_json: bo
 
     No cluster is needed. The command fails if the verdict misses a planted fault.
     """
+    warn_if_busy()
     runs = STATE / "runs"
     needed = estimate_bytes(max(sizes), len(NODES) if verify else 0)
     costs: list[StepCost] = []

@@ -113,7 +113,7 @@ def test_acquirers_p99_is_not_missed_for_a_pause_of_the_generator(lag_ms, good):
         stalls=(Stall(1_100, lag_ms),),
     )
     evidence = dataclasses.replace(evidence, history=history)
-    summary = RunSummary(broken="another check failed")
+    summary = RunSummary()
     verdict = evaluate_evidence(Thresholds(acquirer_p99_ms=500), summary, evidence)
     assert [row.good for row in verdict.rows if row.what == "acquirer p50 / p99, cards"] == [good]
 
