@@ -77,6 +77,7 @@ they end at its successor."""
 SLOW_DESPITE_CROWDING_MS: Final = 80.0
 """On a crowded machine, a disk or a link is named only if a batch waited this long for it."""
 
+_STARVED_SHARE: Final = 0.9
 _SAMPLE_SPAN_MS: Final = 2_000.0
 
 Causes = dict[Cause, float]
@@ -203,7 +204,7 @@ class _Attributor:
         """
         terminal = self._terminal_state(record)
         crowding, share = self._crowding.during(record.sent_ms, record.heard_ms)
-        wait = terminal.attribute_wait(record, crowding or Cause.GENERATOR)
+        wait = terminal.attribute_wait(record, crowding or self._explain_late_start(record))
         stages, service, is_slow = self._split_service(record, terminal.node, is_acquired)
         if self._delay:
             service = _split_off_delay(self._delay, record, service)
@@ -216,6 +217,14 @@ class _Attributor:
         if record.stages:
             terminal.node = record.stages.node
         return _attributed_request(record, wait, stages, service), wait
+
+    def _explain_late_start(self, record: ResultRecord) -> Cause:
+        """Blame the machine if the servers waited for a core for most of that time too."""
+        late_ms = record.sent_ms - record.intended_ms
+        if self._delay and late_ms >= STARVED_MS:
+            waited_ms = self._delay.of_wait(record.intended_ms, record.sent_ms).machine_ms
+            return Cause.MACHINE if 2 * waited_ms > late_ms else Cause.GENERATOR
+        return Cause.GENERATOR
 
     def late_result(
         self, record: ResultRecord, wait: Causes, is_acquired: bool
@@ -349,8 +358,12 @@ def _split_off_delay(measured: MeasuredDelay, record: ResultRecord, service: Cau
         causes[Cause.GENERATOR] -= excess_ms
         cause = Cause.RETRIES if record.attempts > 1 else Cause.NETWORK
         causes[cause] = causes.get(cause, 0.0) + excess_ms
-    share = delay.machine_ms / (sum(causes.values()) or 1.0)
-    return _charge_to(Cause.MACHINE, share if _may_be_crowding(record, causes) else 0.0, causes)
+    # The waits of several threads overstate what one request lost, unless they cover most of it.
+    total_ms = sum(causes.values()) or 1.0
+    share = delay.machine_ms / total_ms
+    if share < _STARVED_SHARE:
+        share = measured.of_wait(record.sent_ms, record.heard_ms).machine_ms / total_ms
+    return _charge_to(Cause.MACHINE, min(1.0, share), causes)
 
 
 def _may_be_crowding(record: ResultRecord, service: Causes) -> bool:

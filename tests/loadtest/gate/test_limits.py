@@ -243,6 +243,19 @@ def test_outage_fails_although_all_other_latency_is_measured_delay(run, machine,
     assert result.latency_breakdown.cause != "machine"
 
 
+@pytest.mark.parametrize(
+    ("delay", "machine", "cause"),
+    [
+        (SLOW_NODE, BUSY, "queue"),
+        (SLOW_NODE, STARVED, "machine"),
+        (LATE_GENERATOR, BUSY, "generator"),
+        (LATE_GENERATOR, STARVED, "machine"),
+    ],
+)
+def test_machine_is_the_likely_cause_only_if_its_delay_was_measured(run, delay, machine, cause):
+    assert run(lambda at: delay, machine).latency_breakdown.cause == cause
+
+
 def test_quota_is_named_if_it_throttled_the_run(run):
     throttled = changed(STARVED, quota_cores=0.5, throttled_share=0.6)
     assert "quota of 0.5 cores" in run(lambda at: SLOW_NODE, throttled, max_p99_ms=100).reason

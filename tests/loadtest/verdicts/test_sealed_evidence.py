@@ -29,6 +29,9 @@ RULINGS = {
     "5/load-ramp": "pass",
     "5/load-ramp-missed": "fail",
     "5/load-replay": "pass",
+    "6/drill-outage": "fail",
+    "6/load-delayed": "inconclusive",
+    "6/load-baseline": "pass",
 }
 
 
@@ -62,6 +65,7 @@ def test_evidence_verifies_with_reworded_labels(corpus, monkeypatch, name, rulin
     [
         ("5/drill-outage", "rows", "value", "5 ms"),
         ("5/drill-outage", "rows", "good", True),
+        ("6/load-baseline", "measured_checks", "value", 9),
         ("5/load-ramp", "checks", "text", "highest sustained rate: 900 requests/s, minimum 10"),
     ],
 )
