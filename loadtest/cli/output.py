@@ -27,7 +27,7 @@ from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
-from loadtest.verdicts.checks import Status
+from loadtest.verdicts.checks import Metric, Status
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
@@ -108,7 +108,8 @@ def explain(
     """Return where a run's time went, with a cause only on request or if it did not pass."""
     parts = []
     if breakdown := result.latency_breakdown:
-        causes = is_explaining() or result.ruling is not Ruling.PASS
+        has_raised = any(each.metric is Metric.SCENARIO_ERRORS for each in result.measured_checks)
+        causes = is_explaining() or (result.ruling is not Ruling.PASS and not has_raised)
         parts.append(latency_text.as_text(breakdown, translate, causes=causes))
     if result.usage:
         usage = latency_text.describe_usage(result.usage)

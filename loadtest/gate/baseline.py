@@ -28,7 +28,7 @@ _ERROR_NOISE_PERCENT: Final = 0.1
 _DECLINE_NOISE_PERCENT: Final = 1.0
 _NOTICEABLE_MS: Final = 100.0
 _FEWEST_SLOWER_PAYMENTS: Final = 3
-_TOO_SHORT: Final = "the run is too short to tell a change of this size from chance"
+_TOO_SHORT: Final = "the run is too short to tell a rise within this limit from chance"
 _MAX_BYTES: Final = 64 * 1024 * 1024
 
 
@@ -167,7 +167,8 @@ def _check_figures(
         checked = _check_increase(metric, value, before, limit, error_ms)
         is_large = value > limit + max(before, _NOTICEABLE_MS)
         has_few = figures.payments * (1 - percentile) < _FEWEST_SLOWER_PAYMENTS
-        if checked.status is Status.MET and (value > limit or has_few):
+        is_imprecise = has_few or error_ms > limit - before
+        if checked.status is Status.MET and (value > limit or is_imprecise):
             status = Status.UNKNOWN if is_large else Status.MET
             checked = replace(checked, status=status, detail=f"{checked.detail}; {_TOO_SHORT}")
         yield checked

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace as changed
 
 from deploy.inputs.values import InputError
-from loadtest.cli.output import load_verdict_lines
+from loadtest.cli.output import explain, load_verdict_lines
 from loadtest.client.history import (
     GeneratorSample,
     Header,
@@ -254,6 +254,13 @@ def test_outage_fails_although_all_other_latency_is_measured_delay(run, machine,
 )
 def test_machine_is_the_likely_cause_only_if_its_delay_was_measured(run, delay, machine, cause):
     assert run(lambda at: delay, machine).latency_breakdown.cause == cause
+
+
+@pytest.mark.parametrize("error", ["", "shop.py:3: KeyError"])
+def test_failed_run_names_a_cause_of_latency_unless_its_scenario_raised(run, error):
+    result = run(lambda at: SLOW_NODE, criteria={"scenario_error": error}, max_p99_ms=100)
+    assert result.ruling is Ruling.FAIL
+    assert ("Likely cause" in explain(result)) is not bool(error)
 
 
 def test_quota_is_named_if_it_throttled_the_run(run):
