@@ -197,7 +197,8 @@ class NodeIncarnation:
             return cause in (HaltCause.DISK_FULL, HaltCause.IO_ERROR)
         if cause is HaltCause.DISCARDED:
             configuration = self._sim.etcd.configuration
-            return configuration is not None and self.me in configuration.given_up
+            if configuration is not None and self.me in configuration.given_up:
+                return True
         return self._has_missed_promotion()
 
     def _has_missed_promotion(self) -> bool:

@@ -12,7 +12,7 @@ from coordinator.election.messages import Campaign, CampaignLost, LeaderSeen
 from node.replication.interface import SnapshotFetched, SnapshotMissed
 from node.replication.log import is_chain
 from node.replication.messages import Ack, Append, Mismatch, Offer, Suspect, Suspicion
-from node.replication.state import PeerViolation, ProtocolViolation, State
+from node.replication.state import DiscardedEntries, PeerViolation, ProtocolViolation, State
 
 
 def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
@@ -140,7 +140,7 @@ def _log_conflict_error(state: State, what: str) -> PeerViolation | ProtocolViol
     state.check_log()
     if state.configuration is None or state.me in state.configuration.members:
         return PeerViolation(f"the leader {what}")
-    return ProtocolViolation(
+    return DiscardedEntries(
         f"the leader {what}: this replica has entries that a forced failover discarded; keep its "
         "files for reconciliation, and replace it with `kessai new-disk`"
     )

@@ -107,7 +107,7 @@ class HaltCause(StrEnum):
     STORAGE_ERROR = "storage-error"
     """Any other failure of the store, such as a write that it refused."""
     DISCARDED = "discarded"
-    """A forced failover gave up this replica (X4)."""
+    """A forced failover gave up this replica, or entries that it holds (X4)."""
     PROTOCOL_VIOLATION = "protocol-violation"
     INTERNAL_ERROR = "internal-error"
 

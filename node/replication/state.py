@@ -21,6 +21,10 @@ class ProtocolViolation(Exception):
     """A protocol invariant is broken on this replica, which must halt (M2)."""
 
 
+class DiscardedEntries(ProtocolViolation):
+    """This replica's log has entries that a forced failover discarded (X4)."""
+
+
 class PeerViolation(Exception):
     """A peer sent a message that the protocol forbids; both are rejected (M2)."""
 
