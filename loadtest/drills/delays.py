@@ -99,5 +99,8 @@ def _measure_acquirers(
     return replace(
         recorded,
         latencies=tuple(replace(each, before=original.before) for each, original in pairs),
-        approval_gap_ms=max((_subtract_delay_ms(run.delay, *gap) for gap in gaps), default=None),
+        approval_gap_ms=max(
+            (end - start - sum(run.delay.of_outage(start, end)) for start, end in gaps),
+            default=None,
+        ),
     )

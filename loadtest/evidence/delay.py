@@ -15,6 +15,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from deploy.downtime import OUTAGE_MS
 from loadtest.client.history import SETTLED, CoreWait, History, MachineSample, ResultRecord
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.usage import Limit
@@ -86,13 +87,21 @@ class MeasuredDelay:
                 self._quickest_ms[second] = min(took_ms, self._quickest_ms.get(second, took_ms))
         self._silences.append((last_ms, math.inf))
 
-    def of_wait(self, from_ms: float, to_ms: float) -> Delay:
+    def of_wait(self, from_ms: float, to_ms: float, max_machine_ms: float = math.inf) -> Delay:
         """Return the delay in a wait for the cluster to do something, such as elect a leader."""
         first = bisect_left(self._pauses, (from_ms - self._longest_pause_ms,))
         pauses = self._pauses[first : bisect_left(self._pauses, (to_ms,))]
         pause_ms = max((min(to_ms, end) - max(from_ms, start) for start, end in pauses), default=0)
-        machine_ms = self._longest.between(from_ms, to_ms)
+        machine_ms = min(max_machine_ms, self._longest.between(from_ms, to_ms))
         return Delay(machine_ms, max(0.0, pause_ms - machine_ms))
+
+    def of_outage(self, from_ms: float, to_ms: float) -> Delay:
+        """Return the delay in a time without progress.
+
+        The retries of an outage can themselves use up a machine or its quota. Waits for a core
+        therefore explain at most half of it, or `OUTAGE_MS` if that is more.
+        """
+        return self.of_wait(from_ms, to_ms, max(OUTAGE_MS, (to_ms - from_ms) / 2))
 
     def of_period(self, from_ms: float, to_ms: float, lag_ms: float = 0.0) -> Delay:
         """Return the delay in a period in which a request was waiting.
@@ -105,7 +114,7 @@ class MeasuredDelay:
             machine_ms += waited_ms
             unexplained_ms += start_ms - from_ms - waited_ms
             if end_ms > start_ms:
-                silent = self.of_wait(start_ms, end_ms)
+                silent = self.of_outage(start_ms, end_ms)
                 machine_ms += silent.machine_ms
                 paused_ms += silent.generator_ms
             from_ms = end_ms
@@ -122,8 +131,11 @@ class MeasuredDelay:
         queue_ms = max(self._quickest_ms.get(second + step, 0.0) for step in (-1, 0, 1))
         overtaken_ms = min(record.heard_ms, record.sent_ms + SLOW_MS + _OVERTAKEN_FACTOR * queue_ms)
         queued = self.of_period(record.sent_ms, overtaken_ms, lag_ms)
-        stuck = self.of_wait(overtaken_ms, record.heard_ms)
-        return Delay(queued.machine_ms + stuck.machine_ms, queued.generator_ms + stuck.generator_ms)
+        stuck = self.of_wait(overtaken_ms, record.heard_ms, (record.heard_ms - overtaken_ms) / 2)
+        split = Delay(
+            queued.machine_ms + stuck.machine_ms, queued.generator_ms + stuck.generator_ms
+        )
+        return min(split, self.of_period(record.sent_ms, record.heard_ms, lag_ms), key=sum)
 
     def _list_silences(self, from_ms: float, to_ms: float) -> Iterator[tuple[float, float]]:
         """Yield the parts of a period in which nothing completed for `_SILENCE_MS` or more."""

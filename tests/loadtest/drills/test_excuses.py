@@ -32,6 +32,7 @@ from tests.loadtest.timed_history import (
 )
 
 STRICT = replace(DRILL.thresholds, longest_gap_ms=100.0)
+TIGHT = replace(DRILL.thresholds, longest_gap_ms=300.0)
 LATE = CheckFailed("throughput did not reach 300 requests/s", timed_out=True, at_ms=15_000.0)
 
 
@@ -91,7 +92,7 @@ def test_miss_is_excused_only_by_enough_measured_delay(
 
 
 def test_delay_before_an_outage_does_not_excuse_it(judge):
-    assert judge(STARVED, thresholds=STRICT, evidence_format=6, until_s=7).ruling is Ruling.FAIL
+    assert judge(STARVED, thresholds=TIGHT, evidence_format=6, until_s=7).ruling is Ruling.FAIL
 
 
 def test_delay_does_not_excuse_a_step_that_found_something_wrong(judge):
@@ -146,8 +147,9 @@ def test_crowding_excuses_a_failover_with_a_slow_commit_only_if_it_met_it(judge,
 
 
 def test_report_of_an_excused_drill_has_the_reason(judge, tmp_path):
-    verdict = judge(STARVED, thresholds=STRICT, evidence_format=6)
-    seal(tmp_path / "drill", replace(DRILL, thresholds=STRICT))
+    verdict = judge(STARVED, thresholds=TIGHT, evidence_format=6)
+    assert verdict.reason
+    seal(tmp_path / "drill", replace(DRILL, thresholds=TIGHT))
     assert build(record.read(tmp_path / "drill")).reason == verdict.reason
 
 

@@ -27,7 +27,7 @@ from loadtest.verdicts.text import describe_source
 from tests.loadtest.gate.test_gate import MANIFEST, RAMP, STEADY, WORKLOAD
 from tests.loadtest.timed_history import BUSY, CONTENDED, HEALTHY, IDLE, STARVED, sample_at
 
-SLOW_NODE = {"queue_ms": 1100}
+SLOW_NODE = {"queue_ms": 1020}
 LATE_GENERATOR = {"late_ms": 1100}
 UNANSWERED = {"queue_ms": 10_000, "result": Result.UNKNOWN}
 CUT_OFF = {"late_ms": 12_000, "result": Result.UNKNOWN}
@@ -235,12 +235,12 @@ def frozen(from_ms, to_ms):
     return lambda at: from_ms <= at < to_ms and {"queue_ms": to_ms - at}
 
 
-@pytest.mark.parametrize("machine", [IDLE, BUSY, CONTENDED])
+@pytest.mark.parametrize("machine", [IDLE, BUSY, CONTENDED, STARVED])
 @pytest.mark.parametrize("limit", ["max_gap_ms", "max_wait_ms", "max_p99_ms"])
 def test_outage_fails_although_all_other_latency_is_measured_delay(run, machine, limit):
     result = run(frozen(3000, 6000), machine, **{limit: 1000})
     assert (result.ruling, result.limited_by) == (Ruling.FAIL, None)
-    assert result.latency_breakdown.cause != "machine"
+    assert result.latency_breakdown.cause != "machine" or machine is STARVED
 
 
 @pytest.mark.parametrize(
