@@ -62,14 +62,7 @@ from node.replication.messages import (
     Suspect,
     Suspicion,
 )
-from node.replication.state import (
-    DiscardedEntries,
-    Identity,
-    PeerViolation,
-    ProtocolViolation,
-    State,
-    Timings,
-)
+from node.replication.state import Identity, PeerViolation, ProtocolViolation, State, Timings
 from node.replication.takeover import Takeover
 
 
@@ -208,10 +201,8 @@ class Replica:
         try:
             self.dispatch(input, now)
             self._update_role(now)
-        except DiscardedEntries as violation:
-            self.halt(HaltCause.DISCARDED, f"protocol violation: {violation}")
         except ProtocolViolation as violation:
-            self.halt(HaltCause.PROTOCOL_VIOLATION, f"protocol violation: {violation}")
+            self.halt(violation.cause, f"protocol violation: {violation}")
         return self.state.out
 
     def fail(self, reason: str) -> Output:

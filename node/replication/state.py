@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from coordinator.configuration import Configuration, ReplicaId
-from node.replication.interface import Event, Fenced, Install, Output, Send, Write
+from node.replication.interface import Event, Fenced, HaltCause, Install, Output, Send, Write
 from node.replication.log import BEGINNING, Entry, Log, is_chain
 from node.replication.messages import Ack, LogHold, Message, Mismatch, Offer, Promise
 
@@ -20,9 +20,13 @@ from node.replication.messages import Ack, LogHold, Message, Mismatch, Offer, Pr
 class ProtocolViolation(Exception):
     """A protocol invariant is broken on this replica, which must halt (M2)."""
 
+    cause: HaltCause = HaltCause.PROTOCOL_VIOLATION
+
 
 class DiscardedEntries(ProtocolViolation):
     """This replica's log has entries that a forced failover discarded (X4)."""
+
+    cause = HaltCause.DISCARDED
 
 
 class PeerViolation(Exception):
