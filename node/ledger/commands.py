@@ -37,6 +37,7 @@ LOG_FORMATS: Final[dict[int, str]] = {
     6: "acquirers: pending payments, and the advices and reversals that await delivery",
     7: "rejected messages are held for an operator; a payment's time; expired holds are released",
     8: "retention: the horizon, and the deletion of archived records",
+    9: "the ledger stores its retention policy, and which archive objects hold its deleted records",
 }
 """The formats of log entries, and what each one brought.
 
@@ -55,6 +56,9 @@ HELD_FORMAT: Final = 7
 
 RETENTION_FORMAT: Final = 8
 """The first log format that can raise the horizon and delete records."""
+
+POLICY_FORMAT: Final = 9
+"""The first log format in which the ledger stores its retention policy, and enforces it."""
 
 
 def newest_format() -> int:
