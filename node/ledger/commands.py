@@ -37,7 +37,8 @@ LOG_FORMATS: Final[dict[int, str]] = {
     6: "acquirers: pending payments, and the advices and reversals that await delivery",
     7: "rejected messages are held for an operator; a payment's time; expired holds are released",
     8: "retention: the horizon, and the deletion of archived records",
-    9: "the ledger stores its retention policy, and which archive objects hold its deleted records",
+    9: "the ledger stores its retention policy, and which archive objects hold its deleted records"
+    "; nonces; follow-ups from before the horizon",
 }
 """The formats of log entries, and what each one brought.
 
@@ -59,6 +60,15 @@ RETENTION_FORMAT: Final = 8
 
 POLICY_FORMAT: Final = 9
 """The first log format in which the ledger stores its retention policy, and enforces it."""
+
+LATE_FOLLOW_UP_FORMAT: Final = 9
+"""The first log format that executes a follow-up from before the horizon, if it has its payment."""
+
+NONCE_FORMAT: Final = 9
+"""The first log format in which a fingerprint may end with its request's nonce."""
+
+DIGEST_BYTES: Final = 16
+"""The length of a fingerprint without a nonce."""
 
 
 def newest_format() -> int:
@@ -177,7 +187,20 @@ _decoder = msgspec.msgpack.Decoder(Batch)
 
 def fingerprint(*content: object) -> bytes:
     """Hash a request's significant fields to 16 bytes, to tell a retry from a reused key (C1)."""
-    return hashlib.sha256(_encoder.encode(content)).digest()[:16]
+    return hashlib.sha256(_encoder.encode(content)).digest()[:DIGEST_BYTES]
+
+
+def with_nonce(digest: bytes, nonce: int) -> bytes:
+    """Append a request's 32-bit nonce to its fingerprint. 0 means that it has none."""
+    return digest + nonce.to_bytes(4) if nonce else digest
+
+
+def is_same_request(one: bytes, other: bytes) -> bool:
+    """Whether two fingerprints have the same content and, if both have one, the same nonce (C1).
+
+    A retry may lack the nonce, because clients and nodes of earlier releases drop it.
+    """
+    return one == other or one == other[:DIGEST_BYTES] or other == one[:DIGEST_BYTES]
 
 
 def control_command(key: str, text: str) -> Command:
@@ -214,6 +237,8 @@ def encode_batch(
 
     Raises `ValueError` for an offset or an acquirer that the format cannot hold.
     """
+    if log_format < NONCE_FORMAT:  # an earlier release would refuse a retry as a reused key
+        commands = tuple(map(_without_nonce, commands))
     if log_format >= ACQUIRER_FORMAT:
         return _encoder.encode(Batch(log_format, stamp_ms, commands, reference_offset))
     if any(command.acquirer or command.result for command in commands):
@@ -224,6 +249,13 @@ def encode_batch(
     if reference_offset:
         raise ValueError(f"log format {log_format} has no reference offset")
     return _encoder.encode((log_format, stamp_ms, earlier))
+
+
+def _without_nonce(command: Command) -> Command:
+    """Return a command whose fingerprint covers only its content."""
+    if len(command.fingerprint) <= DIGEST_BYTES:
+        return command
+    return msgspec.structs.replace(command, fingerprint=command.fingerprint[:DIGEST_BYTES])
 
 
 def decode_batch(payload: bytes) -> Batch:
