@@ -70,6 +70,9 @@ NONCE_FORMAT: Final = 9
 DIGEST_BYTES: Final = 16
 """The length of a fingerprint without a nonce."""
 
+CORRECTION_FORMAT: Final = 9
+"""The first log format in which an operator can correct the ledger's time."""
+
 
 def newest_format() -> int:
     """Return the newest log format that this release reads and writes."""
