@@ -44,6 +44,7 @@ class AcquirerStatus:
     unmatched_reversals: int = 0
     holds_rejections: bool = False
     is_connecting: bool = False
+    omits_original_time: bool = False
 
     @classmethod
     def from_message(cls, message: control_pb2.AcquirerStatus, values: dict[str, Any]) -> Self:

@@ -269,6 +269,7 @@ class AcquirerFront:
             added.routes.extend(list_routes(link.settings))
             added.unrecorded_rejections = len(self._forwarder.senders[name].unrecorded)
             added.may_repeat = link.settings.repeats
+            added.omits_original_time = not link.settings.original_time
             for field, total in link.counts.items():
                 setattr(added, field, total)
 
