@@ -251,6 +251,10 @@ class QuorumLog(Protocol):
         """Begin a planned switch of the active site (H2)."""
         ...
 
+    async def set_copies_min(self, copies_min: int) -> str:
+        """Start raising or lowering `copies_min` (E7). Return the reason for a refusal, or ""."""
+        ...
+
     async def fence(self, epoch: int) -> FenceReply:
         """Durably promise to reject leaders from before a forced failover's epoch (X4).
 

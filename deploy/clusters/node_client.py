@@ -166,6 +166,12 @@ class Control:
             reply = self._stub.FinishUpgrade(request, timeout=10.0)
         return reply
 
+    def set_copies_min(self, copies_min: int) -> str:
+        """Ask the leader to start changing `copies_min` (E7). Return its refusal, or ""."""
+        request = control_pb2.SetCopiesMinRequest(copies_min=copies_min)
+        with _rpc_errors(self.endpoint):
+            return str(self._stub.SetCopiesMin(request, timeout=5.0).refused)
+
     def course(self, after_index: int) -> control_pb2.CourseReply:
         """Fetch recent traffic statistics from the node: log entries and a latency histogram.
 
@@ -286,6 +292,8 @@ class StatusPoll:
         self._tls_versions: dict[str, object] = {}
         self.refusals: dict[str, str] = {}
         """By node, its reason for refusing the caller's certificate at the last request."""
+        self.installed: dict[str, bytes] = {}
+        """By node, the `installed_topology` in its reply to the last request, if any."""
 
     def ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
         """Requests the status of the named nodes (default: all); None for unreachable ones."""
@@ -318,6 +326,7 @@ class StatusPoll:
     def _result(self, name: str, call: Any, sent_ms: int) -> NodeStatus | None:
         """Returns a finished status RPC's reply with the node's clock skew; None if it failed."""
         self.refusals.pop(name, None)
+        self.installed.pop(name, None)
         try:
             reply = call.result()
         except grpc.RpcError:
@@ -327,6 +336,8 @@ class StatusPoll:
                 # Reconnect, because TCP's retransmission backoff can outlast a partition.
                 self._open.pop(name).close()
             return None
+        if reply.installed_topology:
+            self.installed[name] = reply.installed_topology
         # Only the part that latency cannot explain. Earlier releases send no time.
         theirs_ms = reply.wall_ms or sent_ms
         skew_ms = theirs_ms - min(max(theirs_ms, sent_ms), wall_ms())

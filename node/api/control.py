@@ -51,6 +51,11 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
         """Handle the `Control.Audit` RPC: audit the ledger and return the report."""
         return await engine.audit(request.at_index, request.incremental and not request.rederive)
 
+    async def set_copies_min(request: pb.SetCopiesMinRequest) -> pb.SetCopiesMinReply:
+        """Handle the `Control.SetCopiesMin` RPC: start the change, or return the refusal."""
+        refused = await require_embedded_engine().set_copies_min(request.copies_min)
+        return pb.SetCopiesMinReply(refused=refused)
+
     return grpc.method_handlers_generic_handler(
         SERVICE,
         {
@@ -70,6 +75,7 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
             "FinishUpgrade": unary_handler(
                 pb.FinishUpgradeRequest, lambda request: engine.finish_upgrade(request.copies_min)
             ),
+            "SetCopiesMin": unary_handler(pb.SetCopiesMinRequest, set_copies_min),
             "Course": unary_handler(
                 pb.CourseRequest, lambda request: engine.recent_batches(request.after_index)
             ),

@@ -86,6 +86,14 @@ class ClusterOperations:
                     refused = f"the change was not made ({state.last_change}): try again"
         return FinishUpgradeReply(log_format=state.log_format, refused=refused)
 
+    def set_copies_min(self, copies_min: int) -> str:
+        """Start raising or lowering `copies_min` (E7). Return the reason for a refusal, or ""."""
+        leader = self._replica.role
+        if not isinstance(leader, Leader):
+            return not_leader_message(self._replica)
+        self._driver.process(core.CopiesMinRequested(copies_min))
+        return leader.move_refused
+
     async def is_forced_failover_epoch(self, epoch: int) -> bool:
         """Whether a forced failover holds the leader key at `epoch`.
 

@@ -276,6 +276,10 @@ class ReplicatedLedger:
         """Start a planned switchover that makes `site` the active site (H2)."""
         return await self._operations.start_transfer(core.SwitchRequested(site))
 
+    async def set_copies_min(self, copies_min: int) -> str:
+        """Start raising or lowering `copies_min` (E7). Return the reason for a refusal, or ""."""
+        return self._operations.set_copies_min(copies_min)
+
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
         """Switch the cluster to the newest log format once every node supports it (E6).
 

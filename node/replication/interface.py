@@ -241,6 +241,12 @@ class SwitchRequested(msgspec.Struct, frozen=True):
     site: str
 
 
+class CopiesMinRequested(msgspec.Struct, frozen=True):
+    """Replica input: a request to raise or lower `copies_min` (E7)."""
+
+    copies_min: int
+
+
 class UpgradeRequested(msgspec.Struct, frozen=True):
     """Replica input: a request to raise the cluster's log format and `copies_min` (E6)."""
 
@@ -294,6 +300,7 @@ Input = (
     | HealthAssessed
     | SwitchRequested
     | UpgradeRequested
+    | CopiesMinRequested
     | FenceRequested
     | SnapshotMade
     | SnapshotFetched

@@ -266,10 +266,29 @@ class Leader(msgspec.Struct):
             description = f"log format {request.log_format}, copies_min {request.copies_min}"
             self._begin_change(target, description, now)
 
+    def set_copies_min(self, copies_min: int, now: float) -> None:
+        """Start changing `copies_min` (E7), or store the reason for a refusal in `move_refused`.
+
+        The leader need not be serving: the present value may be what blocks its first commit.
+        """
+        change = self._describe_operation_in_progress() or membership.plan_copies_min(
+            self.state, self._view_membership(now), copies_min, now
+        )
+        if isinstance(change, str):
+            self.move_refused = change
+            return
+        self.move_refused = ""
+        if copies_min != self.configuration.copies_min:
+            self._begin_change(*change, now)
+
     def _transfer_refusal(self) -> str:
         """Return the reason why no leadership transfer or upgrade can start now, or ""."""
         if not self.serving:
             return "this leader is still starting"
+        return self._describe_operation_in_progress()
+
+    def _describe_operation_in_progress(self) -> str:
+        """Describe the leadership transfer or configuration change in progress; "" if none is."""
         if self.move is not None:
             return "a leadership transfer is already in progress"
         if self.change is not None:
@@ -305,12 +324,22 @@ class Leader(msgspec.Struct):
             return
         if self.move is not None and self.move.site:
             return  # both would name the same revision of the configuration
+        seen = self._view_membership(now)
+        due = membership.next_change(self.state, seen, now)
+        due = due or self.slow_nodes.next_eviction(
+            self.configuration, self.state.me, seen.responsive
+        )
+        if due is not None:
+            self._begin_change(*due, now)
+
+    def _view_membership(self, now: float) -> membership.MembershipView:
+        """Collect the facts about the peers from which configuration changes are planned."""
         responsive = self.responsive_replicas(now)
         deferred = self.slow_nodes.find_deferred(
             self.configuration, self.peers.values(), responsive
         )
         deferred.update(p.node for p in self.peers.values() if p.punctuality.defers_admission(now))
-        seen = membership.MembershipView(
+        return membership.MembershipView(
             self.configuration,
             self.peers,
             responsive,
@@ -318,10 +347,6 @@ class Leader(msgspec.Struct):
             deferred,
             max(self.start_index, self.announced_floor),
         )
-        due = membership.next_change(self.state, seen, now)
-        due = due or self.slow_nodes.next_eviction(self.configuration, self.state.me, responsive)
-        if due is not None:
-            self._begin_change(*due, now)
 
     def _begin_async_batches(self, now: float) -> None:
         """Let each asynchronous standby receive the committed log once its interval is up (X6)."""

@@ -139,6 +139,29 @@ def next_change(state: State, seen: MembershipView, now: float) -> tuple[Configu
     return None
 
 
+def plan_copies_min(
+    state: State, seen: MembershipView, copies_min: int, now: float
+) -> tuple[Configuration, str] | str:
+    """Return the change that sets `copies_min`, with its description, or else a refusal (E7).
+
+    If commits are blocked, the change includes the eviction that the new value allows. Without it,
+    the change itself would wait for the unresponsive members (S2).
+    """
+    if copies_min < 1:
+        return f"copies_min must be at least 1, not {copies_min}"
+    target = msgspec.structs.replace(seen.configuration, copies_min=copies_min)
+    description = f"copies_min {copies_min}"
+    if not can_commit(target, seen.live):
+        unblocking = next_change(state, msgspec.structs.replace(seen, configuration=target), now)
+        if unblocking is not None:
+            target, replicas = unblocking
+            description += f", {replicas}"
+    if not can_commit(target, seen.responsive):
+        nodes = " ".join(sorted(each.node for each in target.members & seen.responsive))
+        return f"copies_min {copies_min} cannot be met by the in-sync nodes that respond: {nodes}"
+    return target, description
+
+
 def _describe_change(before: Configuration, after: Configuration) -> str:
     """Name the replicas that a change evicts and admits, for events and the status."""
     parts = {"evict": before.members - after.members, "admit": after.members - before.members}

@@ -22,6 +22,7 @@ from node.replication import follower, takeover
 from node.replication.follower import Follower
 from node.replication.interface import (
     Applied,
+    CopiesMinRequested,
     Fenced,
     FenceRequested,
     HaltCause,
@@ -263,6 +264,8 @@ class Replica:
                 role.transfer(now, site=site)
             case UpgradeRequested() if isinstance(role, Leader):
                 role.upgrade(input, now)
+            case CopiesMinRequested(copies_min) if isinstance(role, Leader):
+                role.set_copies_min(copies_min, now)
             case FenceRequested():
                 if isinstance(role, Leader | Takeover) and input.epoch > state.promised:
                     self._step_down_for_fence(role.epoch, now)

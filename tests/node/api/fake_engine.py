@@ -158,6 +158,9 @@ class FakeEngine:
         self.switched_to.append(site)
         return MoveReply(started=True, target=f"{site}1")
 
+    async def set_copies_min(self, copies_min: int) -> str:
+        return "a2 is away"
+
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
         return FinishUpgradeReply(log_format=1, refused="a2 is away")
 
