@@ -131,6 +131,11 @@ class NodeStatus:
     horizon: int = 0
     noted_date: int = 0
     retained_dates: int = 0
+    retention_days: int = 0
+    archive_target: str = ""
+    horizon_idle: bool = False
+    unclosed_records: int = 0
+    unclosed_terminals: tuple[str, ...] = ()
     ledger_skew_ms: int = 0
 
     @property
