@@ -15,3 +15,11 @@ class BackupError(ClusterError):
 
 class ObjectDamaged(BackupError):
     """A backup object is missing or corrupt, or none of the given keys decrypts it."""
+
+
+class ObjectCold(BackupError):
+    """An object exists, but its storage class cannot be read until it is restored."""
+
+
+class PassSkipped(BackupError):
+    """Nothing was archived: there is no leader, or the target is not the ledger's archive."""

@@ -9,16 +9,21 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from deploy.backup import BackupError, ObjectDamaged, layout
+from deploy.backup import BackupError, ObjectCold, ObjectDamaged, layout
 from deploy.backup.keys import Decryptor, Encryptor
 from deploy.backup.layout import Catalogue
 from deploy.backup.repository import Repository
-from node.ledger.horizon import Horizon, round_up_to_date
+from node.ledger.horizon import Horizon, date_after
+from node.ledger.retention_policy import date_of_object, object_key
 from node.storage import export
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 """Raise it with every incompatible change, and add a fixture to tests/deploy/backup/fixtures."""
 
+COUNTED_FORMAT: Final = 1
+"""The catalogue of a ledger before log format 9, which only counts what it deletes."""
+
+_OBJECT_FORMAT: Final = 1
 _DATES: Final = "archive/dates"
 _CATALOGUE: Final = "archive/catalogue.json"
 
@@ -27,7 +32,7 @@ Row = Mapping[str, Any]
 
 
 class ArchiveObject(NamedTuple):
-    """Some rows of one business date, as the ledger had them at `stamp_ms`.
+    """Some rows of one business date, as the ledger had them. A newer copy has a later `stamp_ms`.
 
     `keys` identifies the recipients, and `digest` the stored bytes.
     """
@@ -46,6 +51,11 @@ class ArchiveObject(NamedTuple):
         return cls(date, int(found[1]), int(found[2]), found[3], found[4]) if found else None
 
     @property
+    def key(self) -> str:
+        """The object's key in table ARCHIVED."""
+        return object_key(self.date, self.digest)
+
+    @property
     def path(self) -> str:
         """The object's path in the backup target."""
         name = f"{self.stamp_ms:013d}-{self.records}-{self.keys}-{self.digest}"
@@ -54,7 +64,12 @@ class ArchiveObject(NamedTuple):
 
 def meta_line(date: int) -> bytes:
     """Build the first line of an object, or of the export of a date."""
-    meta = {"kind": "meta", "format": export.FORMAT, "archive": FORMAT, "business_date": date}
+    meta = {
+        "kind": "meta",
+        "format": export.FORMAT,
+        "archive": _OBJECT_FORMAT,
+        "business_date": date,
+    }
     return msgspec.json.encode(meta)
 
 
@@ -63,10 +78,17 @@ def end_line(lines: int) -> bytes:
     return msgspec.json.encode({"kind": "end", "lines": lines})
 
 
+def accepted_loss(catalogue: Catalogue) -> tuple[int, int]:
+    """Return how many records were accepted as lost, and the date that they are all before."""
+    missing = catalogue.missing + sum(catalogue.objects[key] for key in catalogue.accepted)
+    before = date_after(map(date_of_object, catalogue.accepted))
+    return missing, max(catalogue.incomplete_before, before)
+
+
 class Archive:
     """One cluster's archive. Methods raise as those of `Repository` do.
 
-    Objects never change. The catalogue counts their records, so that a lost one is noticed.
+    Objects never change. The catalogue accounts for them, so that a lost one is noticed.
     """
 
     def __init__(self, repository: Repository) -> None:
@@ -78,14 +100,22 @@ class Archive:
         """Whether anything has been archived here."""
         return self._target.get(_CATALOGUE) is not None or bool(self.dates())
 
+    def has_backup(self) -> bool:
+        """Whether the target also holds a backup."""
+        return bool(self._repository.timelines())
+
+    def find_catalogue(self) -> Catalogue | None:
+        """Read the catalogue, if there is one."""
+        return None if self._target.get(_CATALOGUE) is None else self.catalogue()
+
     def catalogue(self) -> Catalogue:
         """Read the catalogue."""
         with self._repository.reading(_CATALOGUE) as content:
             found = layout.decode_record(content, Catalogue)
-        if found.format != FORMAT:
+        if found.format not in (COUNTED_FORMAT, FORMAT):
             raise BackupError(
                 f"{self.url}/{_CATALOGUE}: archive format {found.format}, but this release reads "
-                f"format {FORMAT}"
+                f"up to format {FORMAT}"
             )
         return found
 
@@ -118,7 +148,14 @@ class Archive:
                 raise ValueError(f"it is not a complete archive of {stored.date}")
             return lines[1:-1]
 
-    def put(self, date: int, stamp_ms: int, rows: Sequence[Row], keys: Encryptor) -> None:
+    def is_damaged(self, stored: ArchiveObject) -> bool:
+        """Whether an object's bytes differ from its name. One in cold storage counts as intact."""
+        try:
+            return _digest(self._target.get(stored.path) or b"") != stored.digest
+        except ObjectCold:
+            return False
+
+    def put(self, date: int, stamp_ms: int, rows: Sequence[Row], keys: Encryptor) -> ArchiveObject:
         """Store rows as a new object, then read it back, decrypt it and compare every row."""
         lines = list(map(msgspec.json.encode, rows))
         encryptor, decryptor = keys.with_temporary_key()
@@ -134,52 +171,15 @@ class Archive:
         except ObjectDamaged:
             self._target.delete([stored.path])  # its rows stay in the ledger
             raise
-
-    def claim(self, cluster_id: str, horizon: Horizon, accepted: int) -> None:
-        """Check that the archive is this ledger's, and has all that the ledger has deleted.
-
-        It may lack `accepted` records. The catalogue then tells readers which dates they may be of.
-        """
-        is_new = self._target.get(_CATALOGUE) is None
-        known = Catalogue(FORMAT, cluster_id) if is_new else self.catalogue()
-        # A ledger that was moved to another engine has a new id, but keeps its horizon.
-        is_related = horizon.date or cluster_id in (known.cluster_id, *self._repository.restores())
-        if not is_related:
-            raise BackupError(
-                f"{self.url} holds the archive of cluster id {known.cluster_id}, and {cluster_id} "
-                "was not restored from it: use another target"
-            )
-        counts = {date: count for date in self.dates() if (count := self.count(date))}
-        lost = {date: count - counts.get(date, 0) for date, count in known.records.items()}
-        lost = {date: count for date, count in lost.items() if count > 0}
-        missing, before = known.missing + sum(lost.values()), known.incomplete_before
-        if lost:
-            before = max(before, round_up_to_date(max(lost) + 1))
-        if (unexplained := horizon.removed - sum(counts.values())) > missing:
-            missing, before = unexplained, max(before, horizon.date)
-        if missing > max(known.missing, accepted):
-            raise ObjectDamaged(
-                f"the archive in {self.url} lacks {missing:,} records from before {before}: "
-                "it is not mounted, objects were lost, or a service archives to another target"
-            )
-        self._put_catalogue(
-            msgspec.structs.replace(
-                known,
-                cluster_id=cluster_id,
-                records=counts,
-                missing=missing,
-                incomplete_before=before,
-                has_backup=bool(self._repository.timelines()),
-            )
-        )
+        return stored
 
     def register(
         self, dates: Iterable[int], horizon: Horizon, kept: dict[str, int] | None = None
     ) -> None:
-        """Update the catalogue with the new objects of `dates`, and with the ledger's state."""
+        """Add the new objects of `dates`, and the ledger's state, to a catalogue of format 1."""
         known = self.catalogue()
         counts = {date: max(self.count(date), known.records.get(date, 0)) for date in dates}
-        self._put_catalogue(
+        self.put_catalogue(
             msgspec.structs.replace(
                 known,
                 records=known.records | counts,
@@ -189,8 +189,8 @@ class Archive:
             )
         )
 
-    def _put_catalogue(self, catalogue: Catalogue) -> None:
-        """Replace the catalogue. If a concurrent update is lost, it only counts too few records."""
+    def put_catalogue(self, catalogue: Catalogue) -> None:
+        """Replace the catalogue. If a concurrent update is lost, it describes an earlier state."""
         self._target.put(_CATALOGUE, layout.encode_record(catalogue))
 
 

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
 
-from deploy.backup import BackupError, ObjectDamaged
-from deploy.backup.archive import Archive, ArchiveObject, Row, end_line, meta_line
+from deploy.backup import BackupError, ObjectCold, ObjectDamaged
+from deploy.backup.archive import (
+    COUNTED_FORMAT,
+    Archive,
+    ArchiveObject,
+    Row,
+    accepted_loss,
+    end_line,
+    meta_line,
+)
 from deploy.backup.keys import Decryptor
 from deploy.backup.scratch import scratch_database
+from node.ledger.retention_policy import date_of_object
 from node.ledger.tables import business_date_of
 
 
@@ -24,6 +34,10 @@ class _RowName(msgspec.Struct, gc=False):
 _decode_name = msgspec.json.Decoder(_RowName).decode
 
 
+AskLedger = Callable[[str, int], Mapping[str, int]]
+"""Takes an archive's cluster id and a date, and returns that date's rows of table ARCHIVED."""
+
+
 class ArchiveReader:
     """Reads each key once, in its newest version. Methods raise `BackupError`."""
 
@@ -32,23 +46,49 @@ class ArchiveReader:
             raise ObjectDamaged(f"{archive.url} holds no archive")
         self._archive = archive
         self.catalogue = archive.catalogue()  # first, so that listings have all that it counts
+        self.cold_objects = 0
+        """The objects that `verify` could not read because of their storage class."""
+        self._expected: dict[int, dict[str, int]] = defaultdict(dict)
+        self.expect(self.catalogue.objects)
+
+    def expect(self, objects: Mapping[str, int]) -> None:
+        """Also require the objects that a ledger lists in table ARCHIVED."""
+        for key, records in objects.items():
+            self._expected[date_of_object(key)][key] = records
 
     def dates(self) -> list[int]:
         """List the dates that have objects, or should have."""
-        return sorted({*self._archive.dates(), *self.catalogue.records})
+        return sorted({*self._archive.dates(), *self.catalogue.records, *self._expected})
 
     def objects(self, date: int) -> list[ArchiveObject]:
-        """List a date's objects, oldest first. Raises `ObjectDamaged` if one has disappeared."""
-        found = self._archive.objects(date)
-        if (lost := self.catalogue.records.get(date, 0) - sum(each.records for each in found)) > 0:
+        """List a date's objects, oldest first. Raises `ObjectDamaged` for an unaccepted loss."""
+        found = self._usable_objects(date)
+        accounted = self.catalogue.accepted.union(each.key for each in found)
+        expected = self._expected.get(date, {})
+        lost = max(
+            sum(records for key, records in expected.items() if key not in accounted),
+            self.catalogue.records.get(date, 0) - sum(each.records for each in found),
+        )
+        if lost:
             raise ObjectDamaged(
-                f"objects of {date} with {lost:,} records are missing from {self._archive.url}"
+                f"objects of {date} with {lost:,} records are missing from {self._archive.url}, "
+                "or damaged"
             )
         return found
 
+    def _usable_objects(self, date: int) -> list[ArchiveObject]:
+        """List a date's objects, without those that the service found damaged and still are."""
+        return [
+            each
+            for each in self._archive.objects(date)
+            if each.key not in self.catalogue.damaged or not self._archive.is_damaged(each)
+        ]
+
     def require_all_deleted(self) -> None:
-        """Raise `ObjectDamaged` if the ledger is known to have deleted more than was stored."""
+        """Raise `ObjectDamaged` if a catalogue of format 1 counts more deletions than records."""
         catalogue = self.catalogue
+        if catalogue.format != COUNTED_FORMAT:
+            return
         expected = catalogue.removed - catalogue.missing
         # The catalogue may count too few, so only a listing can show a shortfall.
         if expected > sum(catalogue.records.values()) and (
@@ -69,12 +109,32 @@ class ArchiveReader:
                 f"{url} lacks {catalogue.missing:,} records from before "
                 f"{catalogue.incomplete_before}, which may be of {date}"
             )
+        if date in map(date_of_object, catalogue.accepted):
+            raise ObjectDamaged(f"{url} lacks records of {date}, whose loss was accepted")
         self.require_all_deleted()
 
-    def find(self, key: str, keys: Decryptor) -> list[Row]:
-        """Return a key's record and those of its approved follow-ups, or [] if it is not here."""
+    def _may_grow(self, date: int) -> bool:
+        """Whether the ledger may have deleted records of a date since the catalogue was written.
+
+        Format 1 does not record that, and is taken to be current.
+        """
+        catalogue = self.catalogue
+        return catalogue.format != COUNTED_FORMAT and (
+            date >= catalogue.final_before or date in catalogue.open_dates
+        )
+
+    def find(self, key: str, keys: Decryptor, ask_ledger: AskLedger) -> list[Row]:
+        """Return a key's record and those of its approved follow-ups, or [] if none was deleted.
+
+        This may be an older copy of the archive, so only the ledger knows a date that may grow.
+        """
+        date = business_date_of(key)
         if (record := self._find_record(key, keys)) is None:
-            self.require_complete(business_date_of(key))
+            self.require_complete(date)
+            if self._may_grow(date):
+                self.expect(ask_ledger(self.catalogue.cluster_id, date))
+                record = self._find_record(key, keys)
+        if record is None:
             return []
         found = [record]
         for each in record.get("follow_ups", ()):
@@ -115,6 +175,7 @@ class ArchiveReader:
         `removed` is the number of records that the ledger is known to have deleted.
         """
         total = 0
+        unread = accepted_loss(self.catalogue)[0]
         for date in self.dates():
             try:
                 self.objects(date)
@@ -122,9 +183,13 @@ class ArchiveReader:
                 report(problem)
             with scratch_database(scratch) as seen:
                 seen.execute("CREATE TABLE seen (key PRIMARY KEY) WITHOUT ROWID")
-                for stored in self._archive.objects(date):
+                for stored in self._usable_objects(date):
                     try:
                         rows = self._rows(stored, keys)
+                    except ObjectCold:
+                        self.cold_objects += 1
+                        unread += stored.records
+                        continue
                     except ObjectDamaged as problem:
                         report(problem)
                         continue
@@ -132,7 +197,7 @@ class ArchiveReader:
                     seen.executemany("REPLACE INTO seen VALUES (?)", records)
                 total += seen.execute("SELECT count(*) FROM seen").get
         removed = max(removed, self.catalogue.removed)
-        if total + self.catalogue.missing < removed:
+        if total + unread < removed:
             text = f"the ledger has deleted {removed:,} records, but the archive holds {total:,}"
             report(ObjectDamaged(text))
         return total

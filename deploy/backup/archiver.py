@@ -1,4 +1,4 @@
-"""The archiver: stores the ledger's old records, then has the ledger delete them (A1, A3)."""
+"""The archiver: stores the ledger's old records, then has the ledger delete them (A1 to A7)."""
 
 from __future__ import annotations
 
@@ -8,16 +8,18 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
 from coordinator.runtime.clocks import wall_ms
-from deploy.backup import BackupError
+from deploy.backup import BackupError, PassSkipped, archive_policy
 from deploy.backup.archive import Archive, Row
+from deploy.backup.archive_check import ArchiveCheck, RecordsLost
 from deploy.backup.keys import Encryptor
-from deploy.backup.layout import LABEL
+from deploy.backup.layout import LABEL, Catalogue
 from deploy.backup.metrics import ArchiveMetrics
 from deploy.backup.repository import Repository
 from deploy.backup.scratch import OldRows, scratch_database
@@ -25,10 +27,19 @@ from deploy.backup.shipping import Log
 from deploy.backup.source import ClusterSource, NodeError
 from deploy.state import STATE
 from deploy.topology import Endpoint, Retention
-from node.ledger.commands import RETENTION_FORMAT
+from kessai_wire.control_pb2 import RetainReply
+from node.ledger.commands import POLICY_FORMAT, RETENTION_FORMAT
 from node.ledger.horizon import Horizon, add_days, round_up_to_date
 from node.ledger.retention import Order, is_follow_up
-from node.ledger.retention_plan import ORDER_ROWS, Step, copy_old_rows, plan
+from node.ledger.retention_plan import (
+    ORDER_ROWS,
+    Step,
+    copy_old_rows,
+    old_records,
+    plan,
+    survey_staying,
+)
+from node.ledger.retention_policy import ArchiveOrigin, Policy
 from node.ledger.tables import Table, business_date_of, decode_closing, decode_record
 from node.storage.export import closing_fields, record_fields
 
@@ -103,6 +114,10 @@ class Archiver:
         self._source = ClusterSource({})
         self._interval_s = max(self._calendar.day_ms / 1000 / _PASSES_PER_DATE, _RETRY_S)
         self._noted_date = self._stamp_ms = 0
+        self._policy: Policy | None = None
+        """What each order carries; None while the cluster's log format cannot store it."""
+        self._version_ms = 0
+        """The latest time in an object's name. It keeps rising if the ledger's time goes back."""
         self._finished: Horizon | None = None
         """The ledger's horizon when the last pass had deleted all that it allows."""
         self._rows_read = self._next_date = 0
@@ -116,7 +131,7 @@ class Archiver:
             try:
                 if may_start():
                     delay_s = self._interval_s
-                    self.run_once()
+                    self.run_once(is_service=True)
             except BackupError as problem:
                 if not self._stop.is_set():
                     self.metrics.errors.inc()
@@ -127,60 +142,158 @@ class Archiver:
         self._stop.set()
         self._source.close()
 
-    def run_once(self) -> Horizon:
+    def run_once(self, *, is_service: bool = False) -> Horizon:
         """Note the date, and archive and delete all that may go. Raises `BackupError`."""
         with closing(ClusterSource(self._endpoints)) as self._source:
             self._source.discover()
-            if self._source.leader is None:
-                raise BackupError("reached no leader")
-            if self._source.leader.log_format < RETENTION_FORMAT:
+            if (leader := self._source.leader) is None:
+                raise PassSkipped("reached no leader")
+            if leader.log_format < RETENTION_FORMAT:
                 raise BackupError("upgrade every node, then run `kessai upgrade finish`")
-            self._note_date()
-            horizon, days = self._read_horizon(), self._retention.days
-            today = self._calendar.date_at(wall_ms())
-            goal = max(horizon.date, min(horizon.highest_for(days), add_days(today, -days)))
-            finished = self._finished
-            # A restore can bring deleted records back, without changing the horizon's date.
-            is_finished = bool(
-                finished and finished.date == horizon.date and finished.removed <= horizon.removed
-            )
-            if not is_finished or horizon.date < goal:
-                self._finished = None
-                self._claim_archive(horizon)
-                self._advance(add_days(horizon.date, 1) if is_finished else horizon.date, goal)
-                self._finished = horizon = self._read_horizon()
+            wanted = Policy(self._retention.days, self._archive.url)
+            self._policy = wanted if leader.log_format >= POLICY_FORMAT else None
+            horizon = self._read_horizon()
+            if horizon.policy:
+                self._policy = archive_policy.agree_policy(horizon.policy, wanted)
+            self._check_clock()
+            found = self._read_own_catalogue(horizon)
+            if not horizon.policy:
+                self._require_may_start(horizon, found, is_service)
+            try:
+                horizon = self._make_pass(horizon, found)
+            except RecordsLost as loss:
+                if self._policy:
+                    self._send(Order(report=replace(horizon.report, missing=loss.missing)))
+                raise
         self.metrics.last_pass.set(self._stamp_ms / 1000)
         return horizon
 
-    def _claim_archive(self, horizon: Horizon) -> None:
-        """Raise `BackupError` unless the target holds this ledger's whole archive."""
+    def _read_own_catalogue(self, horizon: Horizon) -> Catalogue | None:
+        """Read the catalogue, if any. Raises `BackupError` if the target is another ledger's."""
+        url = self._archive.url
         has_label = self._repository.target.get(LABEL) is not None
         if has_label and (owner := self._repository.label().cluster) != self._cluster:
-            raise BackupError(f"{self._archive.url} holds backups of {owner}, not {self._cluster}")
-        self._archive.claim(self._source.lineage[0], horizon, self._accepted)
-        self._repository.create(self._cluster)  # last: the target may be an empty mount point
+            raise BackupError(f"{url} holds backups of {owner}, not {self._cluster}")
+        found = self._archive.find_catalogue()
+        if found is None or archive_policy.is_archive_of(horizon, found):
+            return found
+        cluster_id = self._source.lineage[0]
+        if cluster_id not in (found.cluster_id, *self._repository.restores()):
+            raise BackupError(
+                f"{url} holds the archive of cluster id {found.cluster_id}, and {cluster_id} "
+                "was not restored from it: use another target"
+            )
+        return found
 
-    def _advance(self, date: int, goal: int) -> None:
-        """Archive up to `date`, then up to `goal` a few dates at a time to bound the copy."""
+    def _require_may_start(
+        self, horizon: Horizon, found: Catalogue | None, is_service: bool
+    ) -> None:
+        """Raise `PassSkipped` if the ledger's first policy must come from an operator.
+
+        The service may turn retention on by itself while no record is old enough to be deleted.
+        """
+        days = self._retention.days
+        if horizon.date:
+            may_start = archive_policy.continues_archive(horizon, found, days)
+        else:
+            first = self._calendar.horizon_at(add_days(self._today, -days))
+            may_start = is_service and not any(old_records(self._read, first))
+        if not may_start:
+            raise PassSkipped(
+                f"the ledger has no retention policy. To keep {days:,} days with the archive in "
+                f"this target, run {archive_policy.set_command(self._archive.url)}"
+            )
+
+    def _make_pass(self, horizon: Horizon, found: Catalogue | None) -> Horizon:
+        """Check the archive and extend it, unless nothing has changed since the last pass."""
+        if self._policy and not horizon.archive:
+            horizon = self._adopt_archive()
+        if horizon.date > self._today:
+            raise BackupError(
+                f"the horizon {horizon.date} is in the future: lower it with "
+                f"{archive_policy.set_command(self._archive.url)}"
+            )
+        noted = horizon.advance(self._retention.days, 0, self._calendar, self._stamp_ms)
+        goal, is_idle = archive_policy.choose_horizon(self._read, noted, self._retention)
+        # A restore changes the ledger's row, and an older copy of the archive has another count.
+        is_finished = horizon == self._finished and found and found.removed == horizon.removed
+        if is_finished and noted == horizon and horizon.date == goal:
+            return horizon
+        self._finished = None
+        self._archive.put_catalogue(self._check_archive())
+        self._repository.create(self._cluster)  # last: the target may be an empty mount point
+        self._note_date()
+        first = horizon.date
+        if is_finished and first:
+            first = min(goal, add_days(first, 1))
+        self._finish(self._advance(first, goal), is_idle)
+        self._finished = self._read_horizon()
+        return self._finished
+
+    def _adopt_archive(self) -> Horizon:
+        """Store the policy, and have the ledger list the objects of its earlier deletions."""
+        self._send(Order())  # first, so that the service of an earlier release deletes no more
+        horizon = self._read_horizon()
+        check = self._start_check(horizon)
+        found = check.compare_counts()
+        objects = list(check.stored.values()) if horizon.removed else []
+        for start in range(0, len(objects), ORDER_ROWS):
+            part = objects[start : start + ORDER_ROWS]
+            self._send(Order(adopted={each.key: each.records for each in part}))
+        origin = ArchiveOrigin(found.cluster_id, found.missing, found.incomplete_before)
+        self._send(Order(archive=origin))
+        return self._read_horizon()
+
+    def _start_check(self, horizon: Horizon) -> ArchiveCheck:
+        """List the archive, and note its latest object."""
+        check = ArchiveCheck(self._archive, horizon, self._source.lineage[0], self._accepted)
+        self._version_ms = max((each.stamp_ms for each in check.stored.values()), default=0)
+        return check
+
+    def _check_archive(self) -> Catalogue:
+        """Return a current catalogue. Raises `BackupError` unless the archive is complete."""
+        horizon = self._read_horizon()
+        if not horizon.archive:
+            return self._start_check(horizon).compare_counts()
+        objects = self._call(self._source.read_archive_objects)
+        return self._start_check(horizon).compare_objects(objects, self._today)
+
+    def _finish(self, kept: Counter[str], is_idle: bool) -> None:
+        """Record what a pass has left in the ledger, for the archive's readers and the status."""
+        self.metrics.set_kept(kept)
+        horizon = self._read_horizon()
+        if not horizon.archive:
+            self._archive.register((), horizon, dict(kept))
+            return
+        # Before the objects are read: those then include the last ones of each date that has gone.
+        dates, report = survey_staying(partial(self._read, is_current=True), horizon)
+        checked = self._check_archive()
+        self._archive.put_catalogue(
+            replace(checked, kept=dict(kept), final_before=horizon.date, open_dates=dates)
+        )
+        self._send(Order(report=replace(report, is_idle=is_idle)))
+
+    def _advance(self, date: int, goal: int) -> Counter[str]:
+        """Archive up to `date`, then up to `goal` a few dates at a time. Returns what stays."""
         dates = 0
         while True:
             kept = self._archive_before(date, goal)
             if date >= goal:
-                self.metrics.set_kept(kept)
-                return
+                return kept
             dates = min(dates + 1, _DATES_AT_ONCE) if self._rows_read < _FEW_ROWS else 1
             date = min(goal, add_days(round_up_to_date(self._next_date), dates))
 
     def _archive_before(self, date: int, goal: int) -> Counter[str]:
         """Archive and delete what a horizon at `date` allows. Returns what stays, by reason."""
-        horizon = Horizon(date, self._calendar.start_of(date) if date else 0)
+        horizon = self._calendar.horizon_at(date)
         stamp_ms, kept, archived, removed = self._stamp_ms, Counter[str](), 0, 0
+        self._version_ms = max(self._version_ms + 1, stamp_ms)
         self._rows_read, self._next_date = 0, goal
 
         def read(table: Table, after: str, end: str) -> Mapping[str, bytes]:
             """Read some rows from a follower, and watch for the next date that has records."""
-            rows = self._call(lambda: self._source.read_range(table, after, end))
-            self._pause(len(rows) / _READ_SPEED)
+            rows = self._read(table, after, end)
+            self._pause(0)
             if table is Table.RECORD:
                 dates = [business_date_of(key) for key in rows if Horizon(goal).covers(key)]
                 self._rows_read += sum(each < date for each in dates)
@@ -195,20 +308,20 @@ class Archiver:
                 self._pause(0)
                 steps = list(plan(copy, horizon, stamp_ms, kept))
                 if steps or not is_raised:
-                    archived += self._store(steps, date, stamp_ms)
+                    objects = self._store(steps, date)
+                    archived += sum(len(step.records) for step in steps)
                     if not is_raised:
                         self._note_date(date)
                         is_raised = True
-                    removed += sum(map(self._delete, steps))
-        self._archive.register((), self._read_horizon(), dict(kept))
+                    removed += sum(self._delete(_deletion(step, objects)) for step in steps)
         if date:
             staying = "".join(f"; {count:,} stay: {why}" for why, count in sorted(kept.items()))
             done = f"{archived:,} records stored, {removed:,} deleted"
             self._log("archived", f"before {date}: {done}{staying}")
         return kept
 
-    def _store(self, steps: Sequence[Step], date: int, stamp_ms: int) -> int:
-        """Archive and verify the rows of `steps` for a horizon at `date`, and count the records."""
+    def _store(self, steps: Sequence[Step], date: int) -> dict[int, str]:
+        """Archive the rows of `steps` for a horizon at `date`. Returns each date's new digest."""
         by_date: dict[int, list[Row]] = defaultdict(list)
         for step in steps:
             for group in step.groups:
@@ -221,42 +334,69 @@ class Archiver:
                 for key in group.closings:
                     row = closing_fields(key, decode_closing(step.closings[key]))
                     by_date[business_date_of(first)].append(row)
+        objects = {}
         for each, rows in by_date.items():
             self._pause(0)
-            self._archive.put(each, stamp_ms, rows, self._keys)
-        self._archive.register(by_date, replace(self._read_horizon(), date=date))
-        return sum(len(step.records) for step in steps)
+            objects[each] = self._archive.put(each, self._version_ms, rows, self._keys).digest
+        if not self._policy:
+            self._archive.register(by_date, replace(self._read_horizon(), date=date))
+        return objects
 
-    def _delete(self, step: Step) -> int:
+    def _delete(self, order: Order) -> int:
         """Have the ledger delete archived rows, and return how many records it did delete."""
         started = time.monotonic()
-        removed: int = self._call(lambda: self._source.retain(Order(groups=step.groups))).removed
+        removed: int = self._send(order if self._policy else Order(groups=order.groups)).removed
         self.metrics.deleted.inc(removed)
-        self._pause(self._pace.weigh(len(step.records), time.monotonic() - started))
+        records = sum(len(group.records) for group in order.groups)
+        self._pause(self._pace.weigh(records, time.monotonic() - started))
         return removed
 
-    def _note_date(self, horizon: int = 0) -> None:
-        """Have the ledger note its date and raise its `horizon`, unless its clock is in doubt."""
+    @property
+    def _today(self) -> int:
+        """The business date at the ledger's time, as it was last read."""
+        return self._calendar.date_at(self._stamp_ms)
+
+    def _check_clock(self) -> None:
+        """Read the ledger's time. Raises `BackupError` if this machine's clock differs."""
         self._stamp_ms = self._call(lambda: self._source.retain(Order())).stamp_ms
-        now_ms = wall_ms()
-        if abs(skew_ms := self._stamp_ms - now_ms) > _SKEW_MAX_MS:
+        if abs(skew_ms := self._stamp_ms - wall_ms()) > _SKEW_MAX_MS:
             raise BackupError(
                 f"the ledger's time is {abs(skew_ms) // 60_000:,} minutes "
                 f"{'ahead of' if skew_ms > 0 else 'behind'} this machine's clock, so nothing is "
                 "archived or deleted"
             )
-        order = Order(self._retention.days, horizon, self._calendar)
-        self._stamp_ms = self._call(lambda: self._source.retain(order)).stamp_ms
-        self._noted_date = self._calendar.date_at(now_ms)
+
+    def _note_date(self, horizon: int = 0) -> None:
+        """Have the ledger note its date and raise its `horizon`, unless its clock is in doubt."""
+        self._check_clock()
+        self._noted_date = self._calendar.date_at(wall_ms())
+        self._stamp_ms = self._send(Order(self._retention.days, horizon, self._calendar)).stamp_ms
+
+    def _send(self, order: Order) -> RetainReply:
+        """Have the ledger commit an order under this archiver's policy."""
+        return self._call(lambda: self._source.retain(replace(order, policy=self._policy)))
+
+    def _read(
+        self, table: Table, after: str, end: str, *, is_current: bool = False
+    ) -> Mapping[str, bytes]:
+        """Read some rows at a limited rate: from the leader if `is_current`, else a follower."""
+        read = self._source.read_current if is_current else self._source.read_range
+        rows = self._call(lambda: read(table, after, end))
+        self._wait(len(rows) / _READ_SPEED)
+        return rows
 
     def _read_horizon(self) -> Horizon:
         """Read the horizon from the leader."""
         return self._call(self._source.read_horizon)
 
-    def _pause(self, records: float) -> None:
-        """Wait as long as deleting `records` may take. A pass can last days, so note new dates."""
+    def _wait(self, records: float) -> None:
+        """Wait as long as deleting `records` may take. Raises `BackupError` after `cancel`."""
         if self._stop.wait(records / self._retention.records_per_s):
             raise BackupError("the service is stopping")
+
+    def _pause(self, records: float) -> None:
+        """Wait between two steps of archiving. A pass can last days, so note new dates."""
+        self._wait(records)
         if self._calendar.date_at(wall_ms()) != self._noted_date:
             self._note_date()
 
@@ -275,3 +415,9 @@ class Archiver:
                 if time.monotonic() > deadline or self._stop.wait(_RETRY_S):
                     raise
                 has_failed = True
+
+
+def _deletion(step: Step, objects: Mapping[int, str]) -> Order:
+    """Build the order that deletes a step's rows, which are in the `objects` of their dates."""
+    dates = map(business_date_of, step.records)
+    return Order(groups=step.groups, objects={date: objects[date] for date in dates})

@@ -147,11 +147,17 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 class Catalogue(msgspec.Struct, frozen=True):
-    """The least number of records in the archive's objects of each date, and the ledger's state.
+    """What the archive must hold, and the ledger's state when that was last read.
 
     Dates before `horizon` may have been deleted. `removed` counts the deleted records, and `kept`
-    the old ones that stay, by reason. An operator has accepted that `missing` records from before
-    `incomplete_before` are not here. `has_backup` is false for a ledger in PostgreSQL.
+    the old ones that stay, by reason. `has_backup` is false for a ledger in PostgreSQL.
+
+    Format 1 has the least number of `records` in each date's objects. Under that format, an
+    operator has accepted that `missing` records from before `incomplete_before` are not here.
+
+    Format 2 has the `objects` of table ARCHIVED, of which some were `damaged` when they were read
+    in `target`, last on `reread_date`. The loss of those in `accepted` is known to an operator.
+    The ledger had no record left of the dates before `final_before`, except the `open_dates`.
     """
 
     format: int
@@ -163,6 +169,13 @@ class Catalogue(msgspec.Struct, frozen=True):
     missing: int = 0
     incomplete_before: int = 0
     has_backup: bool = False
+    objects: dict[str, int] = {}
+    damaged: set[str] = set()
+    accepted: set[str] = set()
+    final_before: int = 0
+    open_dates: set[int] = set()
+    reread_date: int = 0
+    target: str = ""
 
 
 class _Envelope(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from deploy.backup import BackupError
+from deploy.backup import BackupError, ObjectCold
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config, S3Store
@@ -24,6 +24,7 @@ _SETTINGS: Final = (
 )
 _UNSUPPORTED: Final = re.compile(r"status code: (?:400|403|405|501)\b")
 """How servers refuse a request or a header that they do not implement."""
+_COLD_ERROR_CODE: Final = "<Code>InvalidObjectState</Code>"
 _TLS_CAUSES: Final = {
     "UnknownIssuer|BadSignature|CaUsedAsEndEntity": (
         "the server's certificate is not trusted: set AWS_CA_BUNDLE to the PEM file of its CA"
@@ -146,6 +147,11 @@ class S3Target:
         try:
             yield
         except (BaseError, OSError, ValueError) as problem:
+            if _COLD_ERROR_CODE in str(problem):
+                raise ObjectCold(
+                    f"cannot {verb} {self.url}/{name}: its storage class is a cold one, such as "
+                    "Glacier. Restore the object in the bucket first"
+                ) from problem
             reason = describe_error(str(problem))
             raise BackupError(f"cannot {verb} {self.url}/{name}: {reason}") from problem
 

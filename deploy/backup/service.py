@@ -81,7 +81,7 @@ class BackupService:
         """Whether the last log upload reached a leader. Without one, the nodes may be behind."""
 
     def run_once(self) -> Head:
-        """Uploads a new snapshot and the log, prunes, and archives. Raises `BackupError`."""
+        """Uploads a new snapshot and the log, and prunes. Raises `BackupError`."""
         try:
             with self._connect() as source:
                 timeline, head = self._ship(source)
@@ -93,8 +93,6 @@ class BackupService:
                 self._prune()  # the target may be full
             raise
         self._prune()
-        if self._archiver:
-            self._archiver.run_once()
         return head
 
     def run(self, stop: threading.Event | None = None) -> None:

@@ -23,7 +23,8 @@ from node.api.backup import LOG_DIVERGED, LOG_PRUNED
 from node.ledger.horizon import HORIZON_KEY, Horizon, decode_horizon
 from node.ledger.references import FAILOVER_GAP
 from node.ledger.retention import Order
-from node.ledger.retention_plan import LAST_KEY
+from node.ledger.retention_plan import LAST_KEY, read_pages
+from node.ledger.retention_policy import decode_objects, object_key
 from node.ledger.tables import Table
 from node.replication.log import Entry
 
@@ -194,8 +195,18 @@ class ClusterSource:
 
     def read_horizon(self) -> Horizon:
         """Read the ledger's horizon from the leader. Raises `NodeError`."""
-        rows = self.read_range(Table.HORIZON, "", LAST_KEY, self._leader_name())
+        rows = self.read_current(Table.HORIZON, "", LAST_KEY)
         return decode_horizon(rows[HORIZON_KEY]) if rows else Horizon()
+
+    def read_archive_objects(self, date: int | None = None) -> dict[str, int]:
+        """Read table ARCHIVED from the leader, or its rows of one date. Raises `NodeError`."""
+        prefix = "" if date is None else object_key(date, "")
+        pages = read_pages(self.read_current, Table.ARCHIVED, prefix)
+        return decode_objects(row for page in pages for row in page)
+
+    def read_current(self, table: Table, after: str, end: str) -> dict[str, bytes]:
+        """Read the first rows between two keys from the leader. Raises `NodeError`."""
+        return self.read_range(table, after, end, self._leader_name())
 
     def read_range(self, table: Table, after: str, end: str, node: str = "") -> dict[str, bytes]:
         """Read the first rows between two keys, by default from a follower. Raises `NodeError`."""
@@ -207,8 +218,10 @@ class ClusterSource:
     def retain(self, order: Order) -> pb.RetainReply:
         """Have the leader commit an order. Raises `NodeError`, or `BackupError` if it refuses."""
         node, request = self._leader_name(), pb.RetainRequest(order=msgspec.json.encode(order))
+        stub = self._stubs[node]
+        call = stub.SetRetention if order.is_confirmed else stub.Retain
         with self._translating_errors(node):
-            reply: pb.RetainReply = self._stubs[node].Retain(request, timeout=_RETENTION_TIMEOUT_S)
+            reply: pb.RetainReply = call(request, timeout=_RETENTION_TIMEOUT_S)
         if reply.refused:
             raise BackupError(f"{node} refused: {reply.refused}")
         return reply

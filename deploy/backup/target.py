@@ -45,9 +45,16 @@ def open_target(url: str, *, instance_credentials: bool = False) -> Target:
     """The target at `s3://BUCKET/PREFIX` or a path. Does no I/O. Raises `BackupError`."""
     if found := _S3_URL.fullmatch(url):
         return S3Target(found[1], found[2].strip("/"), instance_credentials)
+    return DirectoryTarget(Path(target_url(url)))
+
+
+def target_url(url: str) -> str:
+    """Return the `url` that a target has, without needing its credentials. Raises `BackupError`."""
+    if found := _S3_URL.fullmatch(url):
+        return f"s3://{found[1]}{found[2]}"
     if not url.strip() or "\0" in url or re.match(r"\s*\w+:/", url):
         raise BackupError(f"expected a directory or s3://BUCKET/PREFIX, not {url!r}")
-    return DirectoryTarget(Path(os.path.abspath(os.path.expanduser(url))))
+    return os.path.abspath(os.path.expanduser(url))
 
 
 class DirectoryTarget:

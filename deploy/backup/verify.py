@@ -10,12 +10,13 @@ from typing import Final
 import msgspec
 
 from deploy.backup import ObjectDamaged
-from deploy.backup.archive import Archive
+from deploy.backup.archive import Archive, accepted_loss
 from deploy.backup.archive_reader import ArchiveReader
 from deploy.backup.keys import Decryptor
 from deploy.backup.layout import Segment, Snapshot
 from deploy.backup.repository import Repository
 from deploy.backup.restore import BackupReader
+from node.ledger.horizon import Horizon
 
 _ATTEMPTS: Final = 3
 
@@ -24,7 +25,9 @@ class Verification(msgspec.Struct):
     """What was read, the ledger that resulted, and the time up to which it is complete.
 
     `archived` counts the different records in the archive, if one was read. `archive_lacks`
-    counts those whose loss an operator has accepted.
+    counts those whose loss an operator has accepted, and `cold_objects` the archive's objects that
+    their storage class kept from being read. `archive_elsewhere` is the target that has the
+    ledger's archive, if this one does not.
     """
 
     snapshots: int = 0
@@ -36,6 +39,8 @@ class Verification(msgspec.Struct):
     problems: list[str] = []
     archived: int | None = None
     archive_lacks: int = 0
+    cold_objects: int = 0
+    archive_elsewhere: str = ""
 
 
 class Verifier:
@@ -49,8 +54,9 @@ class Verifier:
         self._report = report
         self._reader = BackupReader(repository, keys, self._add_problem, report)
         self._result = Verification()
-        self._removed = 0
-        """The records that the restored ledger has deleted."""
+        self._horizon = Horizon()
+        self._objects: dict[str, int] = {}
+        """The archive objects that the restored ledger depends on."""
 
     def run(self, number: int | None, folder: Path, *, with_archive: bool = True) -> Verification:
         """Checks the backup and the archive. Raises `BackupError` if there is nothing to check."""
@@ -58,17 +64,23 @@ class Verifier:
         has_only_archive = with_archive and not self._repository.timelines() and archive.exists()
         if not has_only_archive or archive.catalogue().has_backup:
             self._check_backup(number, folder)
-        if with_archive and (self._removed or archive.exists()):
+        policy = self._horizon.policy
+        if policy and policy.target != archive.url and not archive.exists():
+            self._result.archive_elsewhere = policy.target
+        elif with_archive and (self._horizon.removed or archive.exists()):
             self._report("reading every object of the archive")
-            try:
-                reader = ArchiveReader(archive)
-                self._result.archive_lacks = reader.catalogue.missing
-                self._result.archived = reader.verify(
-                    self._keys, folder, self._removed, self._add_problem
-                )
-            except ObjectDamaged as problem:
-                self._add_problem(problem)
+            with self._reader.reporting():
+                self._check_archive(ArchiveReader(archive), folder)
         return self._result
+
+    def _check_archive(self, reader: ArchiveReader, folder: Path) -> None:
+        """Check the archive for damage, and against the restored ledger."""
+        reader.expect(self._objects)
+        self._result.archive_lacks = accepted_loss(reader.catalogue)[0]
+        self._result.archived = reader.verify(
+            self._keys, folder, self._horizon.removed, self._add_problem
+        )
+        self._result.cold_objects = reader.cold_objects
 
     def _check_backup(self, number: int | None, folder: Path) -> Verification:
         """Checks the backup for damage. Raises `BackupError` if there is nothing to restore."""
@@ -111,7 +123,8 @@ class Verifier:
         with reader.reporting(), reader.rebuild([newest], None, folder) as image:
             self._report("auditing the ledger")
             report = image.audit()
-            self._removed = image.horizon().removed
+            self._horizon = image.horizon()
+            self._objects = image.archive_objects()
             result.index, result.records = report.index, report.records
             result.until_ms = max(result.until_ms, image.meta.prune_stamp_ms)
             if report.problem:

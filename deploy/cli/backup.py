@@ -9,15 +9,14 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, Literal, TypeVar
 
 import click
 import msgspec
 
 from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.structured_log import StructuredLog
-from coordinator.tls.connections import CERTIFICATE, Role
-from deploy.backup import keys
+from deploy.backup import BackupError, PassSkipped, keys
 from deploy.backup.archiver import Archiver
 from deploy.backup.listing import TimelineSummary, summarise
 from deploy.backup.metrics import serve_metrics
@@ -33,7 +32,7 @@ from deploy.cli.backup_restore import restore
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, topology_or_default
 from deploy.inputs.values import InputError, clean, parse_duration
-from deploy.topology import Endpoint, Topology
+from deploy.topology import Topology
 
 T = TypeVar("T")
 
@@ -148,8 +147,8 @@ def run(
     """Upload snapshots and the log until stopped.
 
     Everything is verified before it counts as backed up. Failures are logged to standard error and
-    retried. With [retention] in the topology, it also archives old records and has them deleted.
-    On PostgreSQL, it does only that.
+    retried. With [retention] in the topology, it also archives old records and has them deleted,
+    if the ledger's policy allows that: see `backup archive set`. On PostgreSQL, it does only that.
     """
     if accept_missing and (no_archive or not topology.retention):
         raise click.UsageError("--accept-missing needs [retention], and excludes --no-archive")
@@ -157,7 +156,10 @@ def run(
         repository = options.open_repository(to, instance_credentials)
         log = _print_event if once else StructuredLog("backup", topology.cluster).write
         schedule, encryptor = Schedule(interval, snapshot_every, keep), keys.Encryptor(recipients)
-        shared, archiver = (topology.cluster, _endpoints(topology), repository, encryptor), None
+        shared, archiver = (
+            (topology.cluster, options.node_endpoints(topology), repository, encryptor),
+            None,
+        )
         if topology.retention and not no_archive:
             archiver = Archiver(*shared, topology.retention, log, scratch, accept_missing)
         service = (
@@ -170,7 +172,7 @@ def run(
         if metrics is not None:
             serve_metrics(metrics, service.metrics.registry)
         if once:
-            _run_once(service, topology.cluster, repository, as_json)
+            _run_once(service, archiver, topology.cluster, repository, as_json)
             return
         if keep < snapshot_every:
             log("warning", "--keep is below --snapshot-every: usually only one snapshot is kept")
@@ -197,9 +199,13 @@ def run(
 
 
 def _run_once(
-    service: BackupService | Archiver, cluster: str, repository: Repository, as_json: bool
+    service: BackupService | Archiver,
+    archiver: Archiver | None,
+    cluster: str,
+    repository: Repository,
+    as_json: bool,
 ) -> None:
-    """Runs one backup or, on PostgreSQL, one pass of the archiver, and prints its result."""
+    """Run one backup, except on PostgreSQL, and one pass of any archiver. Print both results."""
     if isinstance(service, Archiver):
         horizon = _call_until_signal(service.run_once, service)
         print_result(
@@ -211,12 +217,23 @@ def _run_once(
     head = _call_until_signal(service.run_once, service)
     until_ms = summarise(repository, repository.timelines()[-1]).until_ms or head.at_ms
     result = {"index": head.index, "until_ms": until_ms, "has_leader": service.has_leader}
-    print_result(
-        as_json,
-        {"target": repository.url, **result},
-        f"backed up {cluster} to {repository.url}, up to entry {head.index} "
-        f"({format_time(until_ms)})",
-    )
+    outcome, detail = _try_pass(archiver) if archiver else ("off", "")
+    until = format_time(until_ms)
+    done = f"backed up {cluster} to {repository.url}, up to entry {head.index} ({until})"
+    if outcome == "failed":
+        raise click.ClickException(f"{done}, but retention failed: {detail}")
+    print_result(as_json, {"target": repository.url, **result, "retention": outcome}, done)
+    if outcome == "skipped":
+        _warn(f"nothing was archived: {detail}")
+
+
+def _try_pass(archiver: Archiver) -> tuple[Literal["done", "skipped", "failed"], str]:
+    """Make one pass after a backup, and return its outcome and the reason."""
+    try:
+        _call_until_signal(archiver.run_once, archiver)
+    except BackupError as problem:
+        return "skipped" if isinstance(problem, PassSkipped) else "failed", str(problem)
+    return "done", ""
 
 
 def _call_until_signal(
@@ -251,17 +268,6 @@ def _call_until_signal(
 def _print_event(kind: str, detail: str) -> None:
     """Prints an event of the backup service to standard error."""
     click.echo(f"{kind}: {detail}", err=True)
-
-
-def _endpoints(topology: Topology) -> dict[str, Endpoint]:
-    """Returns each node's control endpoint, for the backup commands to connect to.
-
-    With the backup certificate, unless there is only the operator's.
-    """
-    roles = (Role.BACKUP, Role.OPERATOR)
-    present = (each for each in roles if Path(topology.certificate(each), CERTIFICATE).exists())
-    tls = topology.credentials(next(present, Role.BACKUP))
-    return {node.name: Endpoint(node.peers, tls) for node in topology.nodes}
 
 
 @backup.command("list")
@@ -334,6 +340,10 @@ def verify(
         lines.append(f"OK: the archive holds {found.archived:,} records")
     if found.archive_lacks:
         lines.append(f"It lacks {found.archive_lacks:,} more, whose loss was accepted.")
+    if found.cold_objects:
+        lines.append(f"Objects of the archive in cold storage, not read: {found.cold_objects:,}")
+    if found.archive_elsewhere:
+        lines.append(f"The ledger's archive is in {found.archive_elsewhere}, and was not checked.")
     lines = [f"FAILED: {problem}" for problem in found.problems] or lines
     print_result(as_json, {"ok": not found.problems, **msgspec.structs.asdict(found)}, *lines)
     raise SystemExit(1 if found.problems else 0)

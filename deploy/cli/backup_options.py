@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from coordinator.tls.connections import CERTIFICATE, Role
 from deploy.backup.keys import Decryptor, parse_recipient
 from deploy.backup.repository import Repository
 from deploy.backup.target import open_target
@@ -17,6 +18,7 @@ from deploy.cli import extras, params
 from deploy.cli.options import cli_errors
 from deploy.inputs.values import InputError
 from deploy.state import STATE
+from deploy.topology import Endpoint, Topology
 from node.storage import StoreRefused
 
 target_argument: Final = click.argument("target", type=params.TEXT)
@@ -56,6 +58,17 @@ def open_repository(target: str, instance_credentials: bool) -> Repository:
     """Opens the backup repository at a path or URL. Raises `BackupError`."""
     extras.require("backup")
     return Repository(open_target(target, instance_credentials=instance_credentials))
+
+
+def node_endpoints(topology: Topology) -> dict[str, Endpoint]:
+    """Returns each node's control endpoint, for the backup commands to connect to.
+
+    With the backup certificate, unless there is only the operator's.
+    """
+    roles = (Role.BACKUP, Role.OPERATOR)
+    present = (each for each in roles if Path(topology.certificate(each), CERTIFICATE).exists())
+    tls = topology.credentials(next(present, Role.BACKUP))
+    return {node.name: Endpoint(node.peers, tls) for node in topology.nodes}
 
 
 def read_identities(files: Sequence[Path]) -> Decryptor:

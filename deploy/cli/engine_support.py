@@ -30,6 +30,8 @@ def require_support(context: click.Context, topology: Topology) -> None:
     words = context.command_path.removeprefix(context.find_root().command_path).split()
     if words == ["backup", "run"] and topology.retention:
         return  # it only archives
+    if words[:2] == ["backup", "archive"]:
+        return
     for command in (" ".join(words[:length]) for length in (2, 1)):
         if advice := ALTERNATIVES.get(command):
             patronictl = "kessai patronictl" if topology.patroni else "patronictl"

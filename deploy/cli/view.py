@@ -357,7 +357,12 @@ def reasons(cluster: ClusterStatus) -> Iterator[str]:
 
 
 def horizon(cluster: ClusterStatus) -> Iterator[str]:
-    """Yields a line with the ledger's horizon, if retention has set one."""
+    """Yield lines with the ledger's retention policy and horizon, if it has them."""
+    if cluster.leader and (days := cluster.leader.retention_days):
+        target = cluster.leader.archive_target
+        yield tr(
+            f"retention {days} days  archive {target}", f"保持期間 {days} 日  アーカイブ {target}"
+        )
     if cluster.leader and (date := cluster.leader.horizon):
         yield tr(
             f"horizon {date}  earlier business dates are archived",
@@ -415,6 +420,9 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
         ],
         "health": health(cluster, open_windows),
         "horizon": leader.horizon if leader else None,
+        "retention": {"days": leader.retention_days, "target": leader.archive_target}
+        if leader and leader.retention_days
+        else None,
         "pause": cluster.pause,
         "open_windows": [{"id": each.id, "end_ms": each.end_ms} for each in open_windows],
     }

@@ -134,6 +134,7 @@ class NodeStatus:
     retention_days: int = 0
     archive_target: str = ""
     horizon_idle: bool = False
+    archive_lacks: int = 0
     unclosed_records: int = 0
     unclosed_terminals: tuple[str, ...] = ()
     ledger_skew_ms: int = 0

@@ -102,6 +102,9 @@ ALARM_TYPES: Final = {
     "retention-stalled": AlarmType(
         "warning", "backup", "古い取引のアーカイブが停滞", advisory=True
     ),
+    "retention-blocked": AlarmType(
+        "warning", "backup", "日計のない古い取引が台帳に残存", advisory=True
+    ),
     "acquirer-down": AlarmType(
         "critical", "acquirer-down", "接続先 {} が不通、該当の決済を拒否", advisory=True
     ),

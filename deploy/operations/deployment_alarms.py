@@ -17,9 +17,8 @@ from deploy.clusters.node_client import NodeStatus
 from deploy.inputs.values import InputError, parse_duration
 from deploy.operations.acquirer_alarms import acquirer_differences
 from deploy.operations.alarm_types import Alarm
+from deploy.operations.retention_alarms import retention_alarms
 from deploy.topology import HostService, Topology
-from node.ledger.commands import RETENTION_FORMAT
-from node.ledger.horizon import add_days
 
 DISK_LOW_FRACTION: Final = 0.05
 """As in the Prometheus rule KessaiDiskAlmostFull."""
@@ -101,7 +100,7 @@ def host_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             text = f"{name} could not restart with its settings file: {node.settings_error}"
             yield Alarm("settings-invalid", text, name)
     yield from _backup_alarms(cluster, list(nodes.values()))
-    yield from _retention_alarms(cluster)
+    yield from retention_alarms(cluster)
 
 
 def is_disk_low(topology: Topology, node: NodeStatus) -> bool:
@@ -137,26 +136,6 @@ def _backup_alarms(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[
         text = f"no backup has been reported since the nodes started, {age_s / 60:.0f} minutes ago"
     if age_s > BACKUP_STALE_S + min(map(_upload_interval_s, services)):
         yield Alarm("backup-stale", f"{text}: see `kessai logs {services[0].name}`")
-
-
-def _retention_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield a "retention-stalled" alarm if `[retention]` is set, and is over a date behind."""
-    retention, leader = cluster.topology.retention, cluster.leader
-    if retention is None or leader is None:
-        return
-    if leader.log_format < RETENTION_FORMAT:
-        cause = "it needs `kessai upgrade finish`"
-    elif not leader.noted_date:
-        cause = "no backup service has started it"
-    elif leader.noted_date < add_days(retention.calendar.date_at(cluster.at_ms), -1):
-        cause = f"no backup service has worked on it since {leader.noted_date}"
-    elif not leader.horizon:
-        cause = "the backup service has not archived anything yet"
-    elif leader.retained_dates > retention.days + 2:  # the current date, and one being archived
-        cause = f"the ledger holds {leader.retained_dates - 1:,} past dates, not {retention.days}"
-    else:
-        return
-    yield Alarm("retention-stalled", f"retention is behind: {cause}")
 
 
 def _upload_interval_s(service: HostService) -> float:

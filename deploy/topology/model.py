@@ -21,7 +21,8 @@ from deploy.topology.acquirers import AcquiredService, Acquirer
 from deploy.topology.hosts import Host
 from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
 from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls, is_host_name
-from node.ledger.horizon import DAYS_MAX, Calendar
+from node.ledger.horizon import Calendar
+from node.ledger.retention_policy import DAYS_MAX
 from node.settings import Gateway, Limits, Peer, Rebuild, Settings, Timings
 from node.settings import Postgres as PostgresSettings
 

@@ -17,10 +17,11 @@ from msgspec.structs import replace
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.backup import keys
+from deploy.backup.archive_policy import set_policy
 from deploy.backup.listing import TimelineSummary, summarise
 from deploy.backup.repository import Repository
 from deploy.backup.source import ClusterSource
-from deploy.backup.target import DirectoryTarget
+from deploy.backup.target import DirectoryTarget, target_url
 from deploy.environment import child_environment
 from deploy.hosts.archive import topology_toml
 from deploy.local.processes import ProcessCluster
@@ -122,6 +123,11 @@ class BackupBenchmark:
         The cluster must have been preloaded with `records` sales, `with_retention`.
         """
         result = DeletionResult(repeated=self._repeated)
+        topology = self._cluster.topology
+        assert topology.retention
+        with closing(ClusterSource(topology.control_endpoints)) as source:
+            source.discover()
+            set_policy(source, topology.retention, target_url(str(self._folder / "running")))
         self._measure("warm-up", min(seconds, 3.0))
         for number, order in interleave([False, True], rounds):
             self._log(f"round {number} of {rounds}")

@@ -29,10 +29,10 @@ def archived_payment_reversed(horizon: Horizon, command: Command, has_original: 
 
 @mutant("A3", "apply_order", retention, retention=True)
 def deleted_before_archiving(
-    storage: LedgerStorage, command: Command, index: int, stamp_ms: int
+    storage: LedgerStorage, command: Command, index: int, stamp_ms: int, log_format: int
 ) -> Receipt:
     """Mutant: raising the horizon deletes the old records at once, before they are archived."""
-    receipt = _apply_order(storage, command, index, stamp_ms)
+    receipt = _apply_order(storage, command, index, stamp_ms, log_format)
     for step in plan(MemoryStorage(storage), read_horizon(storage), stamp_ms, Counter()):
         retention.Removal(storage, step.groups, read_horizon(storage), stamp_ms).run()
     return receipt

@@ -9,6 +9,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.grpc import CallFailed, raise_if_failed
 from loadtest.simulator.node import ClusterContext, ExternalHost, call
@@ -17,13 +19,16 @@ from node.ledger.commands import Receipt
 from node.ledger.horizon import Horizon, add_days, read_horizon
 from node.ledger.retention import Order, order_command
 from node.ledger.retention_plan import Step, copy_old_rows, plan
+from node.ledger.retention_policy import ArchiveOrigin, Policy
 from node.ledger.services import AUTHORISATION_LIFE_MS
-from node.ledger.tables import DELETED, MemoryStorage, Table
+from node.ledger.tables import DELETED, MemoryStorage, Table, business_date_of
 
 _PAUSE_DATES: Final = (0.2, 0.6)
 _STORE_S: Final = (0.002, 0.1)
 _TIMEOUT_S: Final = 1.0
 _PAGE_ROWS: Final = 40
+_OBJECT_DIGEST: Final = "0" * 16
+"""Each date has one object, because the simulated archive never loses any."""
 
 
 class SimArchiver(ExternalHost):
@@ -64,7 +69,8 @@ class SimArchiver(ExternalHost):
                 for step in self._plan():
                     await self._store(step)
                     self._on_order(step.records)
-                    await self._send(Order(groups=step.groups))
+                    objects = dict.fromkeys(map(business_date_of, step.records), _OBJECT_DIGEST)
+                    await self._send(Order(groups=step.groups, objects=objects))
 
     def _has_fault(self, what: str) -> bool:
         """Draw whether the fault `what` happens now, and report it."""
@@ -135,7 +141,9 @@ class SimArchiver(ExternalHost):
 
     async def _submit(self, order: Order) -> None:
         """Have the leader commit an order. Raises `CallFailed`."""
-        sim, command = self._sim, order_command(order)
+        sim = self._sim
+        policy = Policy(self._retention.days, self.name)
+        command = order_command(replace(order, policy=policy, archive=ArchiveOrigin(self.name)))
         leader = sim.etcd.leader
         if self.is_stopped or leader is None or leader.node not in sim.nodes:
             raise CallFailed("the order was not sent")

@@ -274,6 +274,7 @@ class SimDisk:
     ) -> None:
         """Damage one page of a ledger table. Some have pages only with acquirers or retention."""
         empty = {Table.DECISION} if has_outboxes else {Table.DECISION, Table.OUTBOX}
+        empty.add(Table.ARCHIVED)
         if not has_horizon:
             empty |= {Table.HORIZON, Table.FORWARD}
         tables = [table for table in Table if table not in empty]

@@ -53,6 +53,7 @@ MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
     CONTROL + "Backup": OPERATOR | {Role.BACKUP},
     CONTROL + "Range": OPERATOR | {Role.BACKUP},
     CONTROL + "Retain": OPERATOR | {Role.BACKUP},
+    CONTROL + "SetRetention": OPERATOR,
     "/grpc.health.v1.Health/Check": frozenset(Role),
     "/grpc.health.v1.Health/Watch": frozenset(Role),
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": frozenset(Role),

@@ -172,7 +172,8 @@ def apply_payload(storage: LedgerStorage, index: int, payload: bytes) -> tuple[R
             receipts.append(_apply_new_command(ledger, command, position))
     ledger.write(storage)
     for position, command in orders:
-        receipts.insert(position, retention.apply_order(storage, command, index, batch.stamp_ms))
+        receipt = retention.apply_order(storage, command, index, batch.stamp_ms, batch.log_format)
+        receipts.insert(position, receipt)
     return tuple(receipts)
 
 

@@ -28,6 +28,7 @@ from node.ledger.forward import (
     decode_forward,
 )
 from node.ledger.horizon import decode_horizon, needs_archive, read_horizon
+from node.ledger.retention_policy import decode_count
 from node.ledger.services import BEGINS, STORED_VALUE
 from node.ledger.sums import PROBLEMS_MAX, AuditSums, accumulate_record, check_record, net_minor
 from node.ledger.tables import (
@@ -59,6 +60,7 @@ UNSUMMED: Final[dict[Table, Callable[[bytes], object]]] = {
     Table.OUTBOX: decode_outbox,
     Table.DECISION: decode_decision,
     Table.HORIZON: decode_horizon,
+    Table.ARCHIVED: decode_count,
 }
 """Decoders of the tables that cannot be recomputed from the records."""
 

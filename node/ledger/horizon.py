@@ -7,12 +7,14 @@ request may be the retry of an archived payment, so it is never executed.
 from __future__ import annotations
 
 import datetime
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Annotated, Final
 
 import msgspec
 
 from node.ledger.commands import Command, Outcome, Receipt, Type
+from node.ledger.retention_policy import ArchiveOrigin, PassReport, Policy
 from node.ledger.services import NAMES_ORIGINAL
 from node.ledger.tables import LedgerStorage, Table, business_date_of
 
@@ -21,8 +23,6 @@ HORIZON_KEY: Final = "now"
 
 DAYS_MIN: Final = 35
 """The shortest retention outside tests. It exceeds the life of authorisations and receipts."""
-
-DAYS_MAX: Final = 36_500
 
 _DAY_MS: Final = 86_400_000
 _LAST_DATE: Final = 99991231
@@ -46,6 +46,10 @@ class Calendar(msgspec.Struct, frozen=True, array_like=True):
         """Return the Unix time at which a business date begins."""
         return self.start_ms + (_parse(date) - _parse(self.first)).days * self.day_ms
 
+    def horizon_at(self, date: int) -> Horizon:
+        """Return a horizon at a business date, or none for 0."""
+        return Horizon(date, self.start_of(date) if date else 0)
+
 
 def add_days(date: int, days: int) -> int:
     """Add days to a date in the form YYYYMMDD. Raises `ValueError`, `OverflowError`."""
@@ -61,6 +65,12 @@ def round_up_to_date(number: int) -> int:
     return _LAST_DATE
 
 
+def date_after(dates: Iterable[int]) -> int:
+    """Return the first date after all of `dates`, or 0 if there are none."""
+    last = max(dates, default=None)
+    return 0 if last is None else round_up_to_date(last + 1)
+
+
 def _parse(date: int) -> datetime.date:
     """Convert YYYYMMDD to a date. Raises `ValueError`, `OverflowError`."""
     return datetime.date(date // 10_000, date // 100 % 100, date % 100)
@@ -70,13 +80,23 @@ class Horizon(msgspec.Struct, frozen=True, array_like=True):
     """Table HORIZON. `date` began at `start_ms`, and is 0 until it is first raised.
 
     `seen` lists the dates on which the archiver reported, in ascending order. `removed` counts the
-    records that have been deleted.
+    records that have been deleted. The other fields are stored only with a `policy`. Once the
+    `archive` is adopted, no deleted record has or names a key from `deleted_before` on.
     """
 
     date: int = 0
     start_ms: int = 0
     seen: tuple[int, ...] = ()
     removed: int = 0
+    policy: Policy | None = None
+    archive: ArchiveOrigin | None = None
+    deleted_before: int = 0
+    report: PassReport = PassReport()
+
+    def encode(self) -> bytes:
+        """Encode the row. Without a policy, it is the same as in log format 8."""
+        fields = self if self.policy else (self.date, self.start_ms, self.seen, self.removed)
+        return msgspec.msgpack.encode(fields)
 
     def covers(self, key: str) -> bool:
         """Whether a record with this key may have been deleted. Control keys never are."""
@@ -108,7 +128,15 @@ class Horizon(msgspec.Struct, frozen=True, array_like=True):
         if date <= self.date:
             return noted
         seen = tuple(each for each in seen if each >= date)
-        return Horizon(date, calendar.start_of(date), seen, self.removed)
+        return msgspec.structs.replace(self, date=date, start_ms=calendar.start_of(date), seen=seen)
+
+    def repair(self, days: int, calendar: Calendar, stamp_ms: int) -> Horizon:
+        """Lower a horizon that a wrong clock has put in the future, as far as A2 allows."""
+        today = calendar.date_at(stamp_ms)
+        if self.date <= today or self.archive is None:
+            return self
+        date = min(self.date, max(self.deleted_before, add_days(today, -days)))
+        return msgspec.structs.replace(self, date=date, start_ms=calendar.start_of(date))
 
 
 decode_horizon = msgspec.msgpack.Decoder(Horizon).decode

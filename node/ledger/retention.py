@@ -1,4 +1,4 @@
-"""The ARCHIVE command, which raises the horizon and deletes archived rows (A1, A3, A4).
+"""The ARCHIVE command, which raises the horizon and deletes archived rows (A1 to A7).
 
 The archiver names each row with the digest of the version that it stored, so a row that has changed
 since is not deleted. The rules here decide what stays, whatever the archiver asks for.
@@ -13,14 +13,45 @@ from contextlib import suppress
 from typing import Annotated, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from node.ledger import forward, tables
-from node.ledger.commands import Command, Outcome, Receipt, ServiceTotal, State, Type, fingerprint
+from node.ledger.commands import (
+    POLICY_FORMAT,
+    Command,
+    Outcome,
+    Receipt,
+    ServiceTotal,
+    State,
+    Type,
+    fingerprint,
+)
 from node.ledger.forward import AccountForward, ClosingsForward, Forward, Period, PeriodForward
-from node.ledger.horizon import DAYS_MAX, HORIZON_KEY, Calendar, Horizon, read_horizon
+from node.ledger.horizon import HORIZON_KEY, Calendar, Horizon, date_after, read_horizon
+from node.ledger.retention_policy import (
+    DAYS_MAX,
+    ArchiveOrigin,
+    Count,
+    Digest,
+    ObjectKey,
+    PassReport,
+    Policy,
+    date_of_object,
+    decode_objects,
+    object_key,
+)
 from node.ledger.services import APPROVED, AUTHORISATION_LIFE_MS, KEEPS_ACCOUNT, NAMES_ORIGINAL
 from node.ledger.sums import AuditSums, accumulate_record, check_record, period_of
-from node.ledger.tables import DELETED, Account, Closing, LedgerStorage, Record, Table, closing_key
+from node.ledger.tables import (
+    DELETED,
+    Account,
+    Closing,
+    LedgerStorage,
+    Record,
+    Table,
+    business_date_of,
+    closing_key,
+)
 
 Key = Annotated[str, msgspec.Meta(pattern=r"^[^\x00]*$")]  # PostgreSQL cannot look up a NUL
 
@@ -35,8 +66,8 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
     closings: dict[Key, str] = {}
 
 
-class Order(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What the archiver asks of the ledger.
+class _Format8Order(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What the archiver asks of the ledger, with the fields that log format 8 has.
 
     With `days`, the ledger notes the current date, and raises its horizon towards `horizon` as far
     as keeping that many dates allows. It then deletes those `groups` that may go.
@@ -46,6 +77,25 @@ class Order(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
     horizon: int = 0
     calendar: Calendar = Calendar()
     groups: tuple[Group, ...] = ()
+
+
+class Order(_Format8Order, frozen=True):
+    """An order under a `policy`, which the ledger stores if it allows it or if `is_confirmed` (A6).
+
+    `objects` has the digest of the archive object that holds the rows of `groups`, by date (A7).
+    `adopted` lists objects from before the policy, and `archive` ends that list for good.
+    """
+
+    policy: Policy | None = None
+    is_confirmed: bool = False
+    objects: dict[int, Digest] = {}
+    adopted: dict[ObjectKey, Count] = {}
+    archive: ArchiveOrigin | None = None
+    report: PassReport | None = None
+
+
+class _OrderRefused(Exception):
+    """An order changes nothing. The message says why."""
 
 
 decode_order = msgspec.json.Decoder(Order).decode
@@ -71,27 +121,96 @@ def order_command(order: Order) -> Command:
     return Command(key, content, "", "", 0, "", int(Type.ARCHIVE), 0, "", 0, 0, memo=memo)
 
 
-def apply_order(storage: LedgerStorage, command: Command, index: int, stamp_ms: int) -> Receipt:
-    """Apply an ARCHIVE command. The receipt's `balance_minor` counts the records deleted.
+def deleted_records(receipt: Receipt) -> int:
+    """Return how many records an order has deleted. A receipt has no field of its own for that."""
+    return receipt.balance_minor or 0
 
-    An order that cannot be read changes nothing, and gets no response code.
+
+def apply_order(
+    storage: LedgerStorage, command: Command, index: int, stamp_ms: int, log_format: int
+) -> Receipt:
+    """Apply an ARCHIVE command. If it is refused, the receipt has a reason and no response code."""
+    before = read_horizon(storage)
+    receipt = Receipt(
+        command.key, b"", int(Outcome.INTERNAL), "", "", "", 0, 0, stamp_ms, index, ""
+    )
+    try:
+        order = _read_order(command.memo, log_format)
+        horizon = _apply_policy(before, order, stamp_ms)
+        if order.days:
+            horizon = horizon.advance(order.days, order.horizon, order.calendar, stamp_ms)
+        row = horizon.encode()  # its start may not fit into 64 bits
+    except _OrderRefused as refusal:
+        return replace(receipt, reason=str(refusal))
+    except (ValueError, OverflowError):
+        return replace(receipt, reason="the order has a date that does not exist")
+    if order.days or horizon != before:
+        storage.put(Table.HORIZON, [(HORIZON_KEY, row)])
+    if order.policy and before.archive is None:
+        _put_objects(storage, order.adopted)
+    groups = Removal(storage, order.groups, horizon, stamp_ms).run()
+    keys = [key for group in groups for key in group.records]
+    if order.policy and keys:
+        dates = map(business_date_of, keys)
+        counts = Counter(object_key(date, order.objects[date]) for date in dates)
+        counts.update(decode_objects(storage.get(Table.ARCHIVED, list(counts)).items()))
+        _put_objects(storage, counts)
+    return replace(receipt, response_code=APPROVED, balance_minor=len(keys))
+
+
+def read_order_rows(storage: LedgerStorage, command: Command) -> None:
+    """Read the rows that an ARCHIVE command names, so that PostgreSQL knows what to fetch."""
+    with suppress(msgspec.MsgspecError):
+        order = decode_order(command.memo)
+        storage.get(Table.ARCHIVED, [object_key(*each) for each in order.objects.items()])
+        Removal(storage, order.groups, Horizon(), 0)
+
+
+def _read_order(memo: str, log_format: int) -> Order:
+    """Decode an order as every release does that knows `log_format`. Raises `_OrderRefused`."""
+    try:
+        if log_format < POLICY_FORMAT:
+            msgspec.json.decode(memo, type=_Format8Order)
+        return decode_order(memo)
+    except msgspec.MsgspecError as problem:
+        raise _OrderRefused(f"log format {log_format} has no such order: {problem}") from problem
+
+
+def _apply_policy(horizon: Horizon, order: Order, stamp_ms: int) -> Horizon:
+    """Check an order against the stored policy, and return the row with its changes (A6, A7).
+
+    Until a policy is stored, the archiver of an earlier release may continue. An empty order only
+    asks for the time. Raises `_OrderRefused`.
     """
-    horizon, order = read_horizon(storage), None
-    rows: list[tuple[str, bytes]] = []
-    with suppress(msgspec.MsgspecError, ValueError, OverflowError):
-        asked = decode_order(command.memo)
-        if asked.days:
-            horizon = horizon.advance(asked.days, asked.horizon, asked.calendar, stamp_ms)
-            rows = [(HORIZON_KEY, tables.encode(horizon))]  # its start may not fit into 64 bits
-        order = asked
-    removed = 0
-    if order is not None:
-        if rows:
-            storage.put(Table.HORIZON, rows)
-        removal = Removal(storage, order.groups, horizon, stamp_ms)
-        removed = sum(len(group.records) for group in removal.run())
-    code, outcome = "" if order is None else APPROVED, int(Outcome.INTERNAL)
-    return Receipt(command.key, b"", outcome, code, "", "", 0, removed, stamp_ms, index, "")
+    stored = horizon.policy
+    if order.policy is None:
+        if stored and order != Order():
+            raise _OrderRefused(f"the ledger keeps {stored}: upgrade the backup service")
+        return horizon
+    if stored and not stored.allows(order.policy) and not order.is_confirmed:
+        raise _OrderRefused(f"the ledger keeps {stored}, and not {order.policy}")
+    if order.days not in (0, order.policy.days):
+        raise _OrderRefused("the order's days differ from its policy")
+    horizon = replace(horizon, policy=order.policy, report=order.report or horizon.report)
+    if horizon.archive is None:
+        deleted_before = max(
+            horizon.deleted_before,
+            date_after(map(date_of_object, order.adopted)),
+            order.archive.incomplete_before if order.archive else 0,
+        )
+        horizon = replace(horizon, archive=order.archive, deleted_before=deleted_before)
+    dates = {business_date_of(key) for group in order.groups for key in group.records}
+    if dates and (horizon.archive is None or not dates <= order.objects.keys()):
+        raise _OrderRefused("a deletion must name the archive objects that hold its records")
+    if order.is_confirmed:
+        return horizon.repair(order.policy.days, order.calendar, stamp_ms)
+    return horizon
+
+
+def _put_objects(storage: LedgerStorage, counts: Mapping[str, int]) -> None:
+    """Write rows of table ARCHIVED."""
+    if rows := [(key, msgspec.msgpack.encode(count)) for key, count in sorted(counts.items())]:
+        storage.put(Table.ARCHIVED, rows)
 
 
 class Removal:
@@ -157,9 +276,14 @@ class Removal:
             else:
                 self._remove(group, records, sums)
                 removed.append(group)
-        if count := len(self._changes[Table.RECORD]):
-            horizon = msgspec.structs.replace(self._horizon, removed=self._horizon.removed + count)
-            self._changes[Table.HORIZON][HORIZON_KEY] = tables.encode(horizon)
+        if keys := self._changes[Table.RECORD].keys():
+            originals = filter(None, (self._records[key].original_key for key in keys))
+            after = date_after(map(business_date_of, (*keys, *originals)))
+            self._changes[Table.HORIZON][HORIZON_KEY] = replace(
+                self._horizon,
+                removed=self._horizon.removed + len(keys),
+                deleted_before=max(self._horizon.deleted_before, after),
+            ).encode()
         for table, rows in self._changes.items():
             if rows:
                 self._storage.put(table, sorted(rows.items()))

@@ -8,12 +8,24 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Final, NamedTuple
 
 from node.ledger.commands import Outcome, Type
-from node.ledger.horizon import Horizon
+from node.ledger.horizon import Calendar, Horizon, add_days
 from node.ledger.retention import Group, Removal, is_follow_up, row_digest
-from node.ledger.tables import LedgerStorage, Table, decode_closing, decode_record, terminal_of
+from node.ledger.retention_policy import NAMED_TERMINALS, PassReport
+from node.ledger.sums import period_of
+from node.ledger.tables import (
+    LedgerStorage,
+    Record,
+    Table,
+    business_date_of,
+    decode_closing,
+    decode_record,
+    decode_terminal_totals,
+    terminal_of,
+)
 
 ReadRange = Callable[[Table, str, str], Mapping[str, bytes]]
 """Returns the first rows of a table whose keys lie strictly between two keys; none at the end."""
@@ -44,18 +56,78 @@ def copy_old_rows(read: ReadRange, date: int, copy: LedgerStorage) -> None:
 
     The reads need not be consistent with each other, because the ledger checks everything again.
     """
+    for rows in _old_pages(read, date):
+        copy.put(Table.RECORD, rows)
+    for table, prefix in ((Table.CLOSING, ""), (Table.OUTBOX, ""), (Table.FORWARD, "period:")):
+        for rows in read_pages(read, table, prefix):
+            copy.put(table, rows)
+
+
+def read_pages(
+    read: ReadRange, table: Table, prefix: str = ""
+) -> Iterator[list[tuple[str, bytes]]]:
+    """Yield a table's rows whose keys have a prefix, one reply at a time."""
+    after = prefix
+    while rows := read(table, after, prefix + LAST_KEY):
+        yield list(rows.items())
+        after = max(rows)
+
+
+def _old_pages(read: ReadRange, date: int) -> Iterator[list[tuple[str, bytes]]]:
+    """Yield the records before a business date, one reply at a time."""
     after = ""
     while rows := read(Table.RECORD, after, LAST_KEY):
-        old = [row for row in rows.items() if Horizon(date).covers(row[0])]
-        copy.put(Table.RECORD, old)
+        yield [row for row in rows.items() if Horizon(date).covers(row[0])]
         after = max(rows)
         if after.count(".") == 3 and not Horizon(date).covers(after):
             after = f"{terminal_of(after)}.{LAST_KEY}"  # the terminal's later keys are newer still
-    for table, prefix in ((Table.CLOSING, ""), (Table.OUTBOX, ""), (Table.FORWARD, "period:")):
-        after = prefix
-        while rows := read(table, after, prefix + LAST_KEY):
-            copy.put(table, list(rows.items()))
-            after = max(rows)
+
+
+def old_records(read: ReadRange, horizon: Horizon) -> Iterator[Record]:
+    """Yield the records that are dated and were settled before a horizon."""
+    for _, row in chain.from_iterable(_old_pages(read, horizon.date)):
+        if (record := decode_record(row)).receipt.settled_at_ms < horizon.start_ms:
+            yield record
+
+
+def limit_to_used_dates(read: ReadRange, wanted: int, calendar: Calendar) -> int:
+    """Limit a horizon to the day before the newest date that a terminal has used; 0 if none (A1).
+
+    If the clocks are ahead, terminals still use that date, or the one before it until they close.
+    A date that was in the future when it was settled is a terminal's error, and does not count.
+    """
+    newest = 0
+    after = ""
+    while newest <= wanted and (rows := read(Table.RECORD, after, LAST_KEY)):
+        for key, row in rows.items():
+            if key.count(".") == 3 and (date := business_date_of(key)) > newest:
+                record = decode_record(row)
+                settled = calendar.date_at(record.receipt.settled_at_ms)
+                if record.type and date <= add_days(settled, 1):
+                    newest = date
+        after = max(rows)
+        if after.count(".") == 3:
+            after = max(after, f"{terminal_of(after)}.{newest + 1:08d}")
+    return min(wanted, add_days(newest, -1)) if newest > Calendar().first else 0
+
+
+def survey_staying(read: ReadRange, horizon: Horizon) -> tuple[set[int], PassReport]:
+    """Return the dates before the horizon that still have records, and count the unclosed ones."""
+    open_periods = {
+        (terminal, service, total.close_number)
+        for terminal, row in chain.from_iterable(read_pages(read, Table.TOTAL))
+        for service, total in decode_terminal_totals(row).items()
+    }
+    dates = set()
+    unclosed: Counter[str] = Counter()
+    for key, row in chain.from_iterable(_old_pages(read, horizon.date)):
+        dates.add(business_date_of(key))
+        record = decode_record(row)
+        period = period_of(record)
+        if period in open_periods and record.receipt.settled_at_ms < horizon.start_ms:
+            unclosed[f"{record.merchant}/{period[0]}"] += 1
+    terminals = tuple(name for name, _ in unclosed.most_common(NAMED_TERMINALS))
+    return dates, PassReport(unclosed_records=unclosed.total(), unclosed_terminals=terminals)
 
 
 def plan(

@@ -36,6 +36,8 @@ class Table(enum.StrEnum):
     Since log format 8, HORIZON: one row, the date before which records may have been deleted.
     FORWARD: the sums of the deleted records.
 
+    Since log format 9, ARCHIVED: one row for each archive object that holds deleted records.
+
     Storage numbers the tables by position, so add new ones at the end.
     """
 
@@ -52,6 +54,7 @@ class Table(enum.StrEnum):
     DECISION = "decision"
     HORIZON = "horizon"
     FORWARD = "forward"
+    ARCHIVED = "archived"
 
 
 DELETED: Final = b""

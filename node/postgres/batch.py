@@ -16,7 +16,7 @@ from node.ledger.contracts import RegistryView
 from node.ledger.horizon import read_horizon
 from node.ledger.prechecks import build_admission
 from node.ledger.registry import keys_for
-from node.ledger.retention import apply_order
+from node.ledger.retention import read_order_rows
 from node.ledger.tables import LedgerStorage, Table
 from node.ledger.windows import read_schedule
 from node.ledger.working_set import WorkingSet
@@ -59,7 +59,7 @@ class Work:
         empty.get(Table.REGISTRY, keys_for(control))
         WorkingSet(empty, Batch(newest_format(), 0, tuple(self.commands)), 0)
         for order in self.archive_orders:
-            apply_order(empty, order, 0, 0)
+            read_order_rows(empty, order)
         self._dry_run_reads(empty, 0)
         return footprint
 

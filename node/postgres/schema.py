@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, Literal
 
 import msgspec
+from psycopg.errors import InsufficientPrivilege, LockNotAvailable
 
 from coordinator.runtime.clocks import wall_ms
 from node.ledger.commands import newest_format
@@ -29,6 +30,12 @@ READ_META: Final = b"SELECT to_json(meta)::text FROM kessai.meta"
 NOT_INITIALISED: Final = (
     "the database has no Kessai schema: check the DSN or, for a new ledger, run `kessai init`"
 )
+
+_KEEP_EMPTY_PAGES: Final = b"ALTER TABLE payments SET (vacuum_truncate = false)"
+"""Retention empties the end of the table, and truncating it would lock payments out.
+
+It is not a migration, because a new schema version stops the nodes of the previous release.
+"""
 
 LedgerState = Literal["ready", "importing", "retired"]
 
@@ -140,7 +147,20 @@ def initialise(dsn: str, cluster: str, reference_base: int = 0) -> str:
     Safe to repeat, also while nodes run. Raises `DatabaseError`.
     """
     with exclusive_transaction(dsn) as connection:
-        return migrate(connection, cluster, reference_base).cluster_id
+        meta = migrate(connection, cluster, reference_base)
+    _keep_empty_pages(dsn)
+    return meta.cluster_id
+
+
+def _keep_empty_pages(dsn: str) -> None:
+    """Turn truncation off in an older schema, if the role owns it and no long vacuum is running.
+
+    It may wait for a vacuum, so the caller must not hold the ledger lock.
+    """
+    with connect(dsn) as connection, suppress(InsufficientPrivilege, LockNotAvailable):
+        connection.execute(b"SET lock_timeout = '%ds'" % IDLE_S)
+        connection.execute(b"SET synchronous_commit = local")
+        connection.execute(_KEEP_EMPTY_PAGES)
 
 
 def migrate(connection: Connection, cluster: str, reference_base: int = 0) -> DatabaseMeta:
@@ -159,6 +179,7 @@ def migrate(connection: Connection, cluster: str, reference_base: int = 0) -> Da
             (len(MIGRATIONS), cluster, uuid.uuid4().hex, newest_format()),
         )
         start_numbering(connection, reference_base)
+        connection.execute(_KEEP_EMPTY_PAGES)
     elif version < len(MIGRATIONS):
         connection.execute("UPDATE meta SET schema_version = %s", (len(MIGRATIONS),))
     meta = read_meta(connection)
@@ -195,4 +216,5 @@ def raise_log_format(dsn: str, nodes: Sequence[str]) -> list[str]:
         behind = sorted(set(nodes) - {node for (node,) in able})
         if not behind:
             connection.execute("UPDATE meta SET log_format = greatest(log_format, %s)", (newest,))
+    _keep_empty_pages(dsn)
     return behind

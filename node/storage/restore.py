@@ -24,6 +24,8 @@ from node.ledger.apply import apply_payload
 from node.ledger.commands import PayloadError, decode_batch
 from node.ledger.horizon import Horizon, read_horizon
 from node.ledger.references import RESTORE_GAP, SERIAL_LIMIT, restore_index
+from node.ledger.retention_policy import decode_objects
+from node.ledger.tables import Table
 from node.replication.log import Entry, chain_hash
 from node.storage import hard_state, ledger_tables, log_table, pages, schema, snapshot
 from node.storage.audit import AuditReport, Progress
@@ -100,6 +102,11 @@ class LedgerImage:
         """Returns the business date before which records may have been deleted."""
         with as_store_refused(self.file, "cannot be read"):
             return read_horizon(self._rows)
+
+    def archive_objects(self) -> dict[str, int]:
+        """Return how many deleted records each archive object holds."""
+        with as_store_refused(self.file, "cannot be read"):
+            return decode_objects(self._rows.scan(Table.ARCHIVED))
 
     def fork(self, highest_index: int = 0, age_ms: int = 0) -> None:
         """Give the restored ledger a new cluster id and a higher log index, and close its file.

@@ -17,10 +17,15 @@ async def raise_horizon(engine):
         assert (await engine.submit(order)).response_code
 
 
-async def plan_orders(engine):
-    """Return the commands that delete whatever may go."""
+async def copy_rows(engine):
     copy = MemoryStorage()
     for table in Table:
         copy.put(table, list((await engine.read_range(table, "", LAST_KEY, 10_000)).items()))
+    return copy
+
+
+async def plan_orders(engine):
+    """Return the commands that delete whatever may go."""
+    copy = await copy_rows(engine)
     steps, _ = plan_for(copy, read_horizon(copy), (await engine.read_windows()).now_ms)
     return [order_command(Order(groups=step.groups)) for step in steps]

@@ -20,8 +20,9 @@ from node.ledger import registry, windows
 from node.ledger.admission import RefusalKind
 from node.ledger.commands import Service, ServiceTotal, State, Type, newest_format
 from node.ledger.horizon import read_horizon
-from node.ledger.retention import Order, decode_order, order_command
+from node.ledger.retention import Order, decode_order, deleted_records, order_command
 from node.ledger.retention_plan import LAST_KEY
+from node.ledger.retention_policy import ArchiveOrigin, Policy, decode_objects
 from node.ledger.tables import MemoryStorage, Table
 from node.postgres import snapshot
 from node.postgres.clock import LedgerClock
@@ -32,7 +33,7 @@ from tests.node.archiving import plan_orders, raise_horizon
 from tests.node.driver.alone import leading
 from tests.node.engine_faults import EmbeddedNode, EmbeddedReplicas, PostgresNode, PostgresReplicas
 from tests.node.ledger.days import day
-from tests.node.ledger.harness import START_MS, LedgerHarness, approved, declined
+from tests.node.ledger.harness import DATE, START_MS, LedgerHarness, approved, declined
 from tests.node.ledger.retained_days import plan_for, retained_days
 from tests.node.postgres.nodes import serving
 from tests.waiting import until
@@ -204,6 +205,24 @@ async def test_read_range_returns_the_first_rows_strictly_between_two_keys(engin
     assert list(await engine.read_range(Table.RECORD, keys[0], LAST_KEY, 3)) == keys[1:4]
     assert list(await engine.read_range(Table.RECORD, "'\\%s", keys[2], 9)) == keys[:2]
     assert await engine.read_range(Table.CLOSING, "", LAST_KEY, 9) == {}
+
+
+async def test_A6_A7_a_deletion_needs_the_stored_policy_and_names_its_object(engine):
+    command = LedgerHarness().command
+    for each in (command(CREDIT, Type.SALE), command(0, Type.CLOSE)):
+        approved(await engine.submit(each))
+    await raise_horizon(engine)
+    policy = Policy(400, "/archive")
+    await engine.submit(order_command(Order(policy=policy, archive=ArchiveOrigin("c1"))))
+    others = None, Policy(399, "/archive"), Policy(400, "/other")
+    for planned in await plan_orders(engine):
+        order = replace(decode_order(planned.memo), policy=policy, objects={DATE: "f" * 16})
+        for wrong in (replace(order, objects={}), *(replace(order, policy=p) for p in others)):
+            assert not (await engine.submit(order_command(wrong))).response_code
+        for deleted in (1, 0):
+            assert deleted_records(await engine.submit(order_command(order))) == deleted
+    rows = await engine.read_range(Table.ARCHIVED, "", LAST_KEY, 9)
+    assert decode_objects(rows.items()) == {f"{DATE}/{'f' * 16}": 2}
 
 
 def plain_day(embedded):

@@ -5,34 +5,25 @@ import random
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
 from pathlib import Path
 
-import grpc.aio
 import pytest
-from msgspec.structs import replace
 
 from deploy.backup import BackupError, archiver, scratch
-from deploy.backup.archive import Archive, ArchiveObject
+from deploy.backup.archive import FORMAT, Archive, ArchiveObject
 from deploy.backup.archive_reader import ArchiveReader
-from deploy.backup.archiver import Archiver
 from deploy.backup.layout import LABEL
-from deploy.clusters.cluster_status import ClusterStatus
 from deploy.hosts.archive import topology_toml
-from deploy.operations.alarms import alarms
-from deploy.topology import Endpoint, Retention, TopologyError, find, load
-from kessai_wire.control_pb2 import NodeStatus
-from node.api import control, retention
+from deploy.topology import TopologyError, load
 from node.engine import StorageDown
 from node.ledger.commands import Service, Type
 from node.ledger.horizon import add_days
-from node.ledger.retention import OPEN, decode_order
-from node.ledger.tables import Table, business_date_of, decode_record
-from node.storage.export import record_fields
+from node.ledger.retention import OPEN
+from node.ledger.tables import Table, business_date_of
 from tests.compatibility.command_line import kessai
-from tests.deploy import small
+from tests.deploy.backup import archiving
 from tests.node.ledger.harness import DATE, approved
-from tests.node.ledger.retained_days import DAY_MS, retained_days
+from tests.node.ledger.retained_days import DAY_MS, plan_for, retained_days
 from tests.node.ledger.test_retention import Ageing
 from tests.waiting import until
 
@@ -40,78 +31,7 @@ FIXTURES = Path(__file__).with_name("fixtures")
 CREDIT = Service.CREDIT
 
 
-class Cluster(Ageing):
-    """One node that answers as those on PostgreSQL do. The archiver shares its clock."""
-
-    def __init__(self, harness):
-        super().__init__()
-        self.harness, self.cluster_id = harness, "c1"
-        self.on_deletion = lambda: None
-
-    def status(self):
-        status = NodeStatus(node="a1", role="writer", serving=True, log_format=self.log_format)
-        status.cluster_id = self.cluster_id
-        retention.add_horizon(status, self.horizon)
-        return status
-
-    async def read_range(self, table, after, end, limit):
-        return dict(islice((row for row in self.storage.scan(table) if after < row[0] < end), 30))
-
-    async def submit(self, command):
-        if decode_order(command.memo).groups:
-            self.on_deletion()
-        return self.apply(command)[0]
-
-    async def serve(self):
-        handlers = [control.build_handler(self), retention.build_handler(self, True)]
-        self.server = grpc.aio.server(handlers=handlers)
-        port = self.server.add_insecure_port("127.0.0.1:0")
-        await self.server.start()
-        self.endpoints = {"a1": Endpoint(f"127.0.0.1:{port}")}
-
-    def archiver(self, days=35, accepted=0):
-        made = self.harness
-        shared = "test", self.endpoints, made.repository, made.encryptor
-        return Archiver(*shared, Retention(days, 10**9), made.log, made.root / "scratch", accepted)
-
-    def trade(self, dates=1):
-        """Settle a sale, a partial refund of it and a close on each date. Returns the sales."""
-        sales = []
-        for _ in range(dates):
-            sales.append(approved(self.do(CREDIT, Type.SALE)).key)
-            approved(self.do(CREDIT, Type.REFUND, 300, of=sales[-1]))
-            self.close()
-            self.now_ms += DAY_MS
-        return sales
-
-    def age(self, dates=1):
-        """Trade on some dates, which then all become too old."""
-        sales = self.trade(dates)
-        self.now_ms += 35 * DAY_MS
-        return sales
-
-    def records(self):
-        rows = self.storage.scan(Table.RECORD)
-        return {key: record_fields(decode_record(row)) for key, row in rows}
-
-    def stored(self):
-        return sorted(self.harness.folder.glob("archive/dates/*/*"))
-
-    def read(self, command, *arguments):
-        key = () if command == "list" else ("-i", self.harness.key)
-        return kessai("backup", "archive", command, self.harness.url, *arguments, *key)
-
-
-@pytest.fixture
-def cluster(harness, monkeypatch):
-    made = Cluster(harness)
-    monkeypatch.setattr(archiver, "wall_ms", lambda: made.now_ms)
-    monkeypatch.setattr(archiver, "_RETRY_S", 0.01)
-    monkeypatch.setattr("deploy.cli.backup_archive.STATE", harness.root)
-    harness._run(made.serve())
-    yield made
-    harness._run(made.server.stop(None))
-    assert not list(harness.root.glob("*/archive-*"))
+cluster = archiving.cluster
 
 
 def archived_records(harness):
@@ -138,8 +58,7 @@ def test_planning_in_small_parts_archives_each_record_once(cluster, harness, mon
         each.pop("follow_ups", None)
     assert {each["key"]: each for each in found} | cluster.records() == before
     kept = json.loads(cluster.read("list", "--json").stdout)["kept"]
-    assert cluster.archive() == kept
-    assert cluster.horizon.removed == len(found), "one plan of the whole ledger finds no more"
+    assert plan_for(cluster.storage, cluster.horizon, cluster.now_ms) == ([], kept)
 
 
 def test_a_first_pass_takes_a_few_dates_at_a_time_and_later_ones_take_one(cluster, harness):
@@ -204,7 +123,7 @@ def test_clocks_that_disagree_stop_retention(cluster, monkeypatch, skew_days):
     monkeypatch.setattr(archiver, "wall_ms", lambda: cluster.now_ms + skew_days * DAY_MS)
     with pytest.raises(BackupError, match="this machine's clock"):
         cluster.archiver().run_once()
-    assert not list(cluster.storage.scan(Table.HORIZON))
+    assert not cluster.horizon.seen
 
 
 def test_deletion_yields_to_a_busy_cluster_but_never_stops():
@@ -323,6 +242,8 @@ def test_lost_objects_stop_retention_until_the_loss_is_accepted(
 
 
 def test_an_archive_that_lacks_what_another_service_deleted_denies_no_payment(cluster, harness):
+    cluster.log_format = 8  # a policy allows no other target
+    cluster.archiver().run_once(is_service=True)
     cluster.trade()
     elsewhere = approved(cluster.do(CREDIT, Type.SALE, terminal="T2", date=DATE)).key
     approved(cluster.do(0, Type.CLOSE, terminal="T2"))
@@ -335,6 +256,7 @@ def test_an_archive_that_lacks_what_another_service_deleted_denies_no_payment(cl
         return await read_range(table, *arguments)
 
     cluster.read_range = delete_before_the_copy
+    Archive(harness.repository).register((), cluster.horizon)
     cluster.archiver().run_once()
     assert not cluster.keys()
     assert cluster.read("find", elsewhere).exit_code == 2
@@ -384,10 +306,15 @@ def test_verify_compares_the_archive_with_what_the_backed_up_ledger_has_deleted(
     lose_everything(cluster.stored()[0])
     assert harness.command("verify")[0] == 1
     assert harness.command("verify", "--no-archive")[0] == 0
+    harness.url = shutil.copytree(harness.folder, harness.root / "rescue")
+    status, result = harness.command("verify")
+    assert (status, result["archive_elsewhere"]) == (0, str(harness.folder))
 
 
-def test_an_archive_of_format_1_is_read(tmp_path):
-    shared = FIXTURES / "archive-format-1", "-i", FIXTURES / "test-key.txt"
+@pytest.mark.parametrize("number", range(1, FORMAT + 1))
+def test_an_archive_of_each_format_is_read(tmp_path, number):
+    shared = FIXTURES / f"archive-format-{number}", "-i", FIXTURES / "test-key.txt"
+    assert kessai("backup", "archive", "find", *shared, f"T9.{DATE}.000001.0200").exit_code == 1
     found = kessai("backup", "archive", "find", *shared, f"T1.{DATE}.000001.0200", "--json")
     assert json.loads(found.stdout)["follow_ups"][0]["amount_minor"] == 300
     exported = kessai("backup", "archive", "export", *shared, str(DATE), "--scratch", tmp_path)
@@ -408,13 +335,8 @@ def test_only_an_objects_own_name_parses_to_it():
 
 
 def test_the_alarm_is_raised_until_retention_runs_and_when_it_falls_behind(cluster):
-    topology = replace(find("one-site-3node"), retention=Retention(35))
-
     def is_raised():
-        names = "horizon", "noted_date", "retained_dates", "log_format"
-        leader = small.status("a1", "leader", **{n: getattr(cluster.status(), n) for n in names})
-        status = ClusterStatus(topology, {"a1": leader}, at_ms=cluster.now_ms)
-        return "retention-stalled" in {each.kind for each in alarms(status)}
+        return "retention-stalled" in cluster.alarms()
 
     cluster.age()
     assert is_raised()
@@ -442,7 +364,7 @@ def test_the_alarm_is_raised_until_retention_runs_and_when_it_falls_behind(clust
 )
 def test_the_retention_table_is_checked_and_reaches_the_hosts(tmp_path, table, problem):
     file = tmp_path / "topology.toml"
-    original = Path(small.__file__).parents[2] / "deploy/topologies/one-site-3node.toml"
+    original = Path(__file__).parents[3] / "deploy/topologies/one-site-3node.toml"
     file.write_text(f"{original.read_text()}\n[retention]\n{table}\n")
     if problem:
         with pytest.raises(TopologyError, match=problem):

@@ -88,6 +88,10 @@ class Centre:
         self.topology, self.folder, self.starts_ms = self.cluster.topology, folder, []
         self.recipient = keys.generate(folder / "key.txt")
         self.repository = Repository(DirectoryTarget(folder / "backup"))
+        file = folder / "topology.toml"
+        file.write_bytes(topology_toml(self.topology))
+        done = kessai("backup", "archive", "set", self.repository.url, "-t", file, "--yes")
+        assert done.exit_code == 0, done.output
         self.pool = stack.enter_context(ThreadPoolExecutor(len(REFUND_AFTER) + 1))
         self.shops = [
             Shop(stack.enter_context(self.client(n)), dates) for n, dates in enumerate(REFUND_AFTER)

@@ -17,9 +17,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from deploy.backup import BackupError
+from deploy.backup import BackupError, ObjectCold
 from deploy.backup.s3 import describe_error
-from deploy.backup.target import open_target
+from deploy.backup.target import open_target, target_url
 from tests.ports import free_port
 
 CHECKSUM = "x-amz-checksum-sha256"
@@ -41,6 +41,14 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(reply)
 
     do_PUT = do_POST = do_DELETE = respond
+
+    def do_GET(self):
+        """Refuse a read, with the object's name as the error code."""
+        reply = f"<Error><Code>{self.path.rpartition('/')[2]}</Code></Error>".encode()
+        self.send_response(403)
+        self.send_header("Content-Length", str(len(reply)))
+        self.end_headers()
+        self.wfile.write(reply)
 
     def log_message(self, *arguments):
         pass
@@ -97,6 +105,22 @@ def test_s3_delete_falls_back_to_single_objects(s3, refused, methods):
         for names in (["a"], ["b", "c"], ["d", "e"]):
             target.delete(names)
     assert [method for method, _ in requests] == methods
+
+
+@pytest.mark.parametrize(
+    ("code", "kind"), [("InvalidObjectState", ObjectCold), ("AccessDenied", BackupError)]
+)
+def test_s3_tells_a_cold_storage_class_from_missing_privileges(s3, code, kind):
+    with s3(), pytest.raises(BackupError) as caught:
+        open_target("s3://bucket").get(code)
+    assert caught.type is kind
+
+
+@pytest.mark.parametrize(
+    "url", ["s3://bucket", "S3://bucket/", "s3://bucket/a/b//", "a/../b/", "~"]
+)
+def test_the_policy_names_a_target_as_the_service_does(s3, url):
+    assert target_url(url) == open_target(url).url
 
 
 def test_s3_error_is_raised_when_every_request_variant_is_refused(s3):

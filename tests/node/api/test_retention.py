@@ -14,6 +14,7 @@ from node.ledger.commands import Service, Type
 from node.ledger.horizon import Calendar, decode_horizon
 from node.ledger.retention import Order
 from node.ledger.retention_plan import LAST_KEY
+from node.ledger.retention_policy import Policy
 from tests.node.api.fake_server import refused, served
 from tests.node.archiving import plan_orders, raise_horizon
 from tests.node.driver.alone import leading
@@ -84,6 +85,19 @@ async def test_range_continues_after_a_key_and_retain_can_be_repeated(tmp_path, 
         orders = [each.memo.encode() for each in await plan_orders(engine)]
         assert [(await retain(control, each)).removed for each in orders * 2] == [2, 1, 0, 0]
         assert not await read(control, "record")
+
+
+async def test_A6_only_an_operator_shortens_the_retention_and_never_below_the_minimum(tmp_path):
+    def request(days):
+        order = Order(policy=Policy(days, "/archive"), is_confirmed=True)
+        return pb.RetainRequest(order=msgspec.json.encode(order))
+
+    assert access.MAY_CALL[access.CONTROL + "SetRetention"] == {Role.OPERATOR}
+    async with node(tmp_path) as (_, control):
+        assert not (await control.SetRetention(request(400))).refused
+        assert "operator" in (await control.Retain(request(35))).refused
+        assert "test_retention" in (await control.SetRetention(request(34))).refused
+        assert not (await control.SetRetention(request(35))).refused
 
 
 @pytest.mark.parametrize("method", ["Range", "Retain"])

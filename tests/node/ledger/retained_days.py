@@ -8,10 +8,11 @@ from itertools import islice
 from msgspec.structs import replace
 
 from node.ledger.apply import apply_payload
-from node.ledger.commands import encode_batch
+from node.ledger.commands import Type, encode_batch
 from node.ledger.horizon import Calendar, add_days, read_horizon
-from node.ledger.retention import Order, order_command
+from node.ledger.retention import Order, decode_order, order_command
 from node.ledger.retention_plan import copy_old_rows, plan
+from node.ledger.retention_policy import ArchiveOrigin, PassReport, Policy
 from node.ledger.tables import MemoryStorage, business_date_of
 from tests.node.ledger.acquired_days import acquired_day
 from tests.node.ledger.harness import DATE, START_MS
@@ -44,6 +45,24 @@ def _redate(command):
     )
     date = business_date_of(key) if command.business_date else 0
     return replace(command, key=key, original_key=original, memo=memo, business_date=date)
+
+
+def under_policy(command, rng):
+    """Give an ARCHIVE command a policy and its objects. Some policies differ from the usual one."""
+    if command.type != Type.ARCHIVE:
+        return command
+    order = decode_order(command.memo)
+    dates = {business_date_of(key) for group in order.groups for key in group.records}
+    order = replace(
+        order,
+        policy=rng.choice([None, Policy(2, "/a"), Policy(1, "/b"), *[Policy(1, "/a")] * 12]),
+        is_confirmed=rng.random() < 0.3,
+        objects=dict.fromkeys(sorted(dates), rng.choice("ab") * 16),
+        adopted={f"20200101/{rng.choice('cd') * 16}": 5},
+        archive=rng.choice([None, ArchiveOrigin("c1", 2, 20200103)]),
+        report=rng.choice([None, PassReport(unclosed_records=1, unclosed_terminals=("M/T",))]),
+    )
+    return order_command(order)
 
 
 def retained_days(seed, length, choose_groups=None):

@@ -18,6 +18,7 @@ from node.ledger.audit import verify
 from node.ledger.commands import (
     ACQUIRER_FORMAT,
     LOG_FORMATS,
+    POLICY_FORMAT,
     RETENTION_FORMAT,
     Dcc,
     Service,
@@ -30,7 +31,7 @@ from node.ledger.tables import MemoryStorage, Table
 from tests.node.ledger.acquired_days import acquired_day
 from tests.node.ledger.days import day
 from tests.node.ledger.harness import OFFER
-from tests.node.ledger.retained_days import retained_days
+from tests.node.ledger.retained_days import retained_days, under_policy
 
 
 def fixture_path(log_format):
@@ -78,6 +79,8 @@ def generate_log(log_format, seed):
 
     if log_format >= RETENTION_FORMAT:  # its orders name rows by digest, so nothing may be varied
         entries = retained_days(seed, 100)
+        if log_format >= POLICY_FORMAT:
+            entries = [(ms, [under_policy(each, rng) for each in batch]) for ms, batch in entries]
         return [encode_batch(ms, tuple(batch), log_format) for ms, batch in entries]
     generate = acquired_day if log_format >= ACQUIRER_FORMAT else day
     return [

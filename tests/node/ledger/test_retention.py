@@ -232,6 +232,12 @@ def test_a_payment_with_too_many_refunds_for_one_request_stays(ledger, monkeypat
         '{"days": 35, "calendar": [19700101, 0, 1]}',
         '{"days": 35, "horizon": 19690101, "calendar": [19700101, 0, 1000000000000000000]}',
         '{"groups": [[{"\\u0000": ""}]]}',
+        '{"policy": [0, "/archive"]}',
+        '{"policy": [35, ""]}',
+        '{"policy": [36, "/archive"], "days": 35}',
+        '{"policy": [35, "/archive"], "adopted": {"\\u0000": 1}}',
+        '{"policy": [35, "/archive"], "objects": {"1": "\\u0000"}}',
+        '{"policy": [35, "/archive"], "report": [false, 99999999999999999999]}',
     ],
 )
 def test_an_invalid_order_changes_nothing(ledger, memo):
@@ -245,6 +251,15 @@ def test_an_order_needs_its_log_format():
     (answer,) = admit([order_command(Order(35))])
     assert isinstance(answer, Refusal)
     assert "kessai upgrade finish" in answer.message
+
+
+@pytest.mark.parametrize("field", ['"policy": null', '"policy": [35, "/archive"]'])
+def test_log_format_8_ignores_an_order_that_its_release_cannot_read(ledger, field):
+    command = replace(order_command(Order()), memo=f'{{"days": 35, {field}}}')
+    ledger.apply(command, log_format=8)
+    assert not ledger.horizon.seen
+    ledger.apply(command)
+    assert ledger.horizon.seen
 
 
 class Sums:

@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from node.engine import StorageDown
 from node.ledger.commands import Service, Type
-from node.ledger.retention import Order, order_command
-from node.postgres import snapshot
+from node.ledger.retention import Order, decode_order, order_command
+from node.ledger.retention_policy import ArchiveOrigin, Policy
+from node.postgres import schema, snapshot
 from node.postgres.writer import Writer
 from tests.node.archiving import plan_orders, raise_horizon
 from tests.node.ledger.harness import DATE, LedgerHarness, approved
@@ -42,7 +43,10 @@ async def test_an_order_takes_the_exclusive_lock_once_and_its_batch_is_settled(
         return lock_statements(writer, footprint)
 
     async with serving(database) as node:
-        orders = await settle_old_day(node)
+        terms = {"policy": Policy(35, "/archive"), "objects": {DATE: "f" * 16}}
+        planned = [decode_order(each.memo) for each in await settle_old_day(node)]
+        orders = [order_command(replace(each, **terms)) for each in planned]
+        await node.submit(order_command(Order(archive=ArchiveOrigin("c1"), **terms)))
         monkeypatch.setattr(Writer, "_lock_statements", record_lock)
         for stan, order in enumerate(orders, 1):
             removal, sale = await asyncio.gather(node.submit(order), node.submit(new_sale(stan)))
@@ -68,6 +72,7 @@ async def test_a_role_without_delete_settles_payments_and_is_refused_only_orders
         refusal, sale = await asyncio.gather(node.submit(order), node.submit(new_sale(1)))
         approved(sale)
         grant = "GRANT DELETE ON kessai.payments, kessai.ledger"
+        assert not schema.raise_log_format(f"{database} user=cannot_delete", [])
         assert grant in refusal.message
         postgres.execute(f"{grant} TO cannot_delete")
         for order in await settle_old_day(node):
@@ -88,3 +93,11 @@ async def test_a_damaged_forward_row_fails_only_the_order_that_needs_it(database
             await order
         assert "forward period:" in node.status().database_alarms[0].message
     assert "period:" in snapshot.audit(database).problem
+
+
+def test_vacuum_does_not_truncate_payments_in_a_new_or_an_upgraded_database(database):
+    query = "SELECT reloptions FROM pg_class WHERE oid = 'kessai.payments'::regclass"
+    assert sql(database, query) == [(["vacuum_truncate=false"],)]
+    sql(database, "ALTER TABLE kessai.payments RESET (vacuum_truncate)")
+    schema.raise_log_format(database, [])
+    assert sql(database, query) == [(["vacuum_truncate=false"],)]
