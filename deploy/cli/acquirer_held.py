@@ -19,7 +19,13 @@ from deploy.clusters.node_client import Control
 from deploy.inputs.summary import count_of
 from deploy.topology import Topology
 from kessai_wire.values import JST
-from node.acquirers.held import DECISIONS_PER_CALL, HeldMessage, PastDecision, reason_error
+from node.acquirers.held import (
+    DECISIONS_PER_CALL,
+    HeldMessage,
+    PastDecision,
+    dismissal_error,
+    reason_error,
+)
 from node.ledger.commands import HELD_FORMAT
 
 _EPILOG: Final = docs_epilog("operations/acquirer-down.md")
@@ -134,6 +140,9 @@ def _decide(
             raise ClusterError(
                 f"not among the held messages: {', '.join(sorted(unknown))}; nothing was changed"
             )
+        if action == "dismiss" and any(each.dismissal_wait_ms for each in messages):
+            latest = max(messages, key=lambda each: each.dismissal_wait_ms)
+            raise ClusterError(f"{dismissal_error(latest)}; nothing was changed")
         if messages and not dry_run:
             actions.confirm([*_tabulate(messages), f"{action} {_sum_up(messages)}"], skip=yes)
             messages = _commit(control, action, messages, reason)

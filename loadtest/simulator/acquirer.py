@@ -216,15 +216,8 @@ class SimAcquirer:
         return response
 
     def settle_by_hand(self, rrn: str) -> None:
-        """Book a message that was sent before, as its staff would if an operator called.
-
-        As the runbook says, the operator calls again about a reversal that may be forgotten.
-        """
-        request = self.observer.messages[rrn]
-        book = partial(self._book, request, AcquirerProfile())
-        book()
-        if request.original_rrn == rrn and not self.settings.remembers_reversals:
-            self._delay(book, self.settings.reverse_again_ms)
+        """Book a message that was sent before, as its staff would if an operator called."""
+        self._book(self.observer.messages[rrn], AcquirerProfile())
 
     def _hold(self, then: Callable[[], None], late: float, fault: str, request: Request) -> None:
         """Call `then` after half of the latency, or with probability `late` much later."""

@@ -150,5 +150,5 @@ def _is_beyond_second_reversal(acquirer: SimAcquirer, trace: PaymentTrace) -> bo
     """Whether an acquirer that forgets reversals charged a payment after two, properly spaced."""
     if acquirer.books.remembers_reversals or not trace.is_charged_after_reversal:
         return False
-    spacing_ms = trace.reversed_ms[-1] - trace.reversed_ms[0]
+    spacing_ms = trace.reversed_ms[-1] - min(trace.reversed_ms + trace.refused_ms)
     return spacing_ms >= acquirer.settings.reverse_again_ms / _FASTEST_CLOCK

@@ -44,12 +44,14 @@ class PaymentTrace:
     `causes` are the hashes of the entries that its messages were sent for. `reversed_ms` lists when
     the acquirer processed the cluster's own reversal, and `charged_ms` is when it first approved
     the payment. `approval_receivers` are the processes that read that approval, and
-    `queued_again` the hashes of the entries in which they queued its reversal.
+    `queued_again` the hashes of the entries in which they queued its reversal. `refused_ms` lists
+    when the acquirer deferred or rejected the reversal.
     """
 
     pending: Committed
     causes: set[bytes] = field(default_factory=set)
     reversed_ms: list[float] = field(default_factory=list)
+    refused_ms: list[float] = field(default_factory=list)
     charged_ms: float | None = None
     approval_receivers: list[VirtualLoop] = field(default_factory=list)
     queued_again: set[bytes] = field(default_factory=set)
@@ -179,6 +181,8 @@ class AcquirerObserver:
         self._sim.emit(EventKind.ACQUIRER_FAULT, acquirer, what)
         if request.original_rrn and request.rrn not in self._processed:
             self.rejected[request.rrn] = response.code
+        if request.original_rrn == request.rrn and request.rrn in self.payments:
+            self.payments[request.rrn].refused_ms.append(self._sim.timeline.now)
 
     def on_processed(self, acquirer: str, request: Request, response: Response) -> None:
         """Record a request that an acquirer has decided, and check the order of advices (Q4)."""

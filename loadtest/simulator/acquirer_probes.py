@@ -149,6 +149,8 @@ class HeldMessageOperator(Probe):
         """Resend a message, or dismiss it. One that was rejected again and again is dismissed."""
         kind = commands.Type.RESEND
         if message.version > 1 or self._rng.random() < 0.3:
+            if message.dismissal_wait_ms:
+                return
             kind = commands.Type.DISMISS
             self._acquirers[message.acquirer].settle_by_hand(message.rrn)
 

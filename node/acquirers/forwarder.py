@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from itertools import islice
@@ -89,6 +90,7 @@ class Forwarder:
         }
         # By terminal, then by RRN and version.
         self._deliveries: dict[str, dict[tuple[str, int], tuple[Sender, Delivery]]] = {}
+        self._held_since: dict[str, dict[tuple[str, int], float]] = {}
         self._first_seen: dict[str, dict[tuple[str, str], float]] = {}
         self._backlogs: dict[str, dict[str, Backlog]] = {}  # by terminal, then acquirer
 
@@ -140,6 +142,19 @@ class Forwarder:
                 sums[name] = sums[name].add(backlog)
         return sums
 
+    def dismissal_wait_ms(self, item: OutboxItem) -> int:
+        """Return how much longer the payment of a held reversal may be on its way, or 0 (Q8).
+
+        The wait starts when this node first sees the message held, so no wall clock affects it.
+        """
+        link = self._links.get(item.command.acquirer)
+        if link is None or not policy.may_precede_payment(item, link.settings.remembers_reversals):
+            return 0
+        now = self._loop.time()
+        held_since = self._held_since.get(terminal_of(item.payment_key), {})
+        held_s = now - held_since.get((item.rrn, item.version), now)
+        return max(0, math.ceil(link.settings.reverse_again_ms - 1000 * held_s))
+
     def _mark_terminal(self, terminal: str) -> None:
         """Schedule a read of one terminal's outbox."""
         self._to_read.setdefault(terminal, set())
@@ -190,6 +205,7 @@ class Forwarder:
                 _log.error("the outbox of terminal %s cannot be read", terminal)
                 continue
             self._record_backlog(terminal, outbox)
+            self._record_held(terminal, outbox)
             self._stop_obsolete_deliveries(terminal, outbox)
             for item in self._items_due(terminal, outbox, own):
                 self._start(terminal, item)
@@ -210,6 +226,13 @@ class Forwarder:
         self._backlogs[terminal] = backlogs
         if not backlogs:
             del self._backlogs[terminal]
+
+    def _record_held(self, terminal: str, outbox: Outbox) -> None:
+        """Remember since when this node has seen each of a terminal's held messages."""
+        before = self._held_since.pop(terminal, {})
+        if held := [(item.rrn, item.version) for item in outbox if item.held_code]:
+            now = self._loop.time()
+            self._held_since[terminal] = {each: before.get(each, now) for each in held}
 
     def _stop_obsolete_deliveries(self, terminal: str, outbox: Outbox) -> None:
         """Stop repeating the messages that have left an outbox, or that are held or changed."""

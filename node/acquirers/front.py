@@ -85,7 +85,7 @@ class AcquirerFront:
         self._forwarder = Forwarder(
             engine, self.links, self._adopt, is_serving=is_serving, is_shared=is_shared
         )
-        self.held = HeldMessages(engine, self._forwarder.mark)
+        self.held = HeldMessages(engine, self._forwarder.mark, self._forwarder.dismissal_wait_ms)
         self.authoriser = Authoriser(
             engine,
             self.links,

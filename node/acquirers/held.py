@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from coordinator.records import PROBE_KEY
 from node.command_queue import Answer
 from node.engine import Engine, StorageDown, Unsupported
 from node.ledger.commands import AcquirerResult, Receipt, Type, result_command
 from node.ledger.services import APPROVED
-from node.ledger.tables import Outbox, OutboxItem, Table, decode_decision, decode_outbox
+from node.ledger.tables import (
+    OutboxItem,
+    Table,
+    decode_decision,
+    decode_outbox,
+    terminal_of,
+)
 
 DECISIONS_PER_CALL: Final = 200
 REASON_LENGTH_MAX: Final = 200
@@ -27,7 +35,7 @@ class HeldMessage(msgspec.Struct, frozen=True):
     """A message that its acquirer rejected with `code`. It has no card data.
 
     `version` tells it from the same message after a resend. `waiting` counts the later messages of
-    its payment, which are not sent before it.
+    its payment, which are not sent before it. It can be dismissed in `dismissal_wait_ms`.
     """
 
     acquirer: str
@@ -43,6 +51,7 @@ class HeldMessage(msgspec.Struct, frozen=True):
     held_at_ms: int
     version: int
     waiting: int = 0
+    dismissal_wait_ms: int = 0
 
 
 class PastDecision(msgspec.Struct, frozen=True):
@@ -64,25 +73,38 @@ def reason_error(reason: str) -> str:
     return f"the reason must be one line of 1 to {REASON_LENGTH_MAX} characters"
 
 
+def dismissal_error(message: HeldMessage) -> str:
+    """Return why a message with a `dismissal_wait_ms` must not be dismissed yet."""
+    return (
+        f"the payment of reversal {message.rrn} may still reach {message.acquirer}, and would stay "
+        f"charged. Wait {math.ceil(message.dismissal_wait_ms / 1000)} s, then ask the acquirer "
+        "about the payment before you dismiss its reversal"
+    )
+
+
 class HeldMessages:
     """Lists, resends and dismisses held messages. Every call raises `EngineError`.
 
-    `on_change` gets the key of a payment whose outbox may have changed.
+    `on_change` gets the key of a payment whose outbox may have changed. `dismissal_wait_ms`
+    returns how long a held item must still stay.
     """
 
-    def __init__(self, engine: Engine, on_change: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        on_change: Callable[[str], None],
+        dismissal_wait_ms: Callable[[OutboxItem], int],
+    ) -> None:
         self._engine = engine
         self._on_change = on_change
+        self._dismissal_wait_ms = dismissal_wait_ms
 
     async def read(self) -> AsyncIterator[list[HeldMessage]]:
         """Yield all held messages, in batches."""
         await self._engine.inquire(PROBE_KEY)  # a stale replica must not report that none is held
         terminals = await self._engine.find_open_outboxes()
         async for rows in self._read_rows(Table.OUTBOX, terminals):
-            try:
-                yield [each for row in rows for each in _list_held(decode_outbox(row))]
-            except msgspec.MsgspecError as problem:
-                raise StorageDown("an outbox cannot be read: run `kessai audit`") from problem
+            yield [each for row in rows for each in self._list_held(row)]
 
     async def read_decisions(self) -> AsyncIterator[list[PastDecision]]:
         """Yield all decisions of operators, in batches."""
@@ -109,6 +131,8 @@ class HeldMessages:
         self, kind: Type, payment_key: str, rrn: str, version: int, *, operator: str, reason: str
     ) -> bool:
         """RESEND or DISMISS a message, and return whether that version of it was still held."""
+        if kind == Type.DISMISS:
+            await self._check_dismissal(payment_key, rrn, version)
         result = AcquirerResult(rrn, "", reason=reason)
         answer = self._engine.submit(result_command(kind, payment_key, result, version, operator))
         answer.add_done_callback(partial(self._on_decided, payment_key))
@@ -117,20 +141,38 @@ class HeldMessages:
             raise Unsupported(receipt.message)
         return receipt.response_code == APPROVED
 
+    async def _check_dismissal(self, payment_key: str, rrn: str, version: int) -> None:
+        """Raise `Unsupported` if it is too early to dismiss a message."""
+        rows = await self._engine.read_rows(Table.OUTBOX, (terminal_of(payment_key),))
+        for message in (each for row in rows.values() for each in self._list_held(row)):
+            if (message.rrn, message.version) == (rrn, version) and message.dismissal_wait_ms:
+                raise Unsupported(dismissal_error(message))
+
     def _on_decided(self, payment_key: str, answer: asyncio.Future[Answer]) -> None:
         """Report a possible change, also after an error, which the caller may not wait for."""
         if not answer.cancelled():
             answer.exception()  # or asyncio logs that it was never retrieved
         self._on_change(payment_key)
 
+    def _list_held(self, row: bytes) -> list[HeldMessage]:
+        """Describe the held messages of an encoded outbox."""
+        try:
+            outbox = decode_outbox(row)
+        except msgspec.MsgspecError as problem:
+            raise StorageDown("an outbox cannot be read: run `kessai audit`") from problem
+        messages = Counter(item.payment_rrn for item in outbox)
+        return [
+            replace(
+                _describe(item),
+                waiting=messages[item.payment_rrn] - 1,
+                dismissal_wait_ms=self._dismissal_wait_ms(item),
+            )
+            for item in outbox
+            if item.held_code
+        ]
 
-def _list_held(outbox: Outbox) -> list[HeldMessage]:
-    """Describe the held messages of an outbox."""
-    messages = Counter(item.payment_rrn for item in outbox)
-    return [_describe(item, messages[item.payment_rrn] - 1) for item in outbox if item.held_code]
 
-
-def _describe(item: OutboxItem, waiting: int = 0) -> HeldMessage:
+def _describe(item: OutboxItem) -> HeldMessage:
     """Describe a held item."""
     command = item.command
     return HeldMessage(
@@ -146,5 +188,4 @@ def _describe(item: OutboxItem, waiting: int = 0) -> HeldMessage:
         item.stamp_ms,
         item.held_at_ms,
         item.version,
-        waiting,
     )

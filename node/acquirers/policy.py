@@ -134,6 +134,11 @@ def is_own_reversal(item: OutboxItem) -> bool:
     return item.rrn == item.original_rrn
 
 
+def may_precede_payment(item: OutboxItem, remembers_reversals: bool) -> bool:
+    """Whether the acquirer may forget this reversal, and then receive and approve its payment."""
+    return is_own_reversal(item) and not item.was_approved and not remembers_reversals
+
+
 class Reply(enum.Enum):
     """What the response to an advice or reversal means for it."""
 
@@ -143,16 +148,20 @@ class Reply(enum.Enum):
     REJECTED = enum.auto()
 
 
-def judge_reply(item: OutboxItem, code: str, codes: Codes, *, is_reversed: bool) -> Reply:
+def judge_reply(
+    item: OutboxItem, code: str, codes: Codes, *, is_reversed: bool, was_refused: bool
+) -> Reply:
     """Interpret the response to an advice or reversal. An unknown code is a rejection (Q8).
 
     `is_reversed` says that the acquirer has accepted an earlier reversal of the same payment.
+    `was_refused` says that it has deferred or rejected an earlier copy of this version.
     """
     if code == APPROVED:
         return Reply.ACCEPTED
     if code in codes.duplicate:
         # A later version may be the duplicate of a copy that was rejected or found nothing.
-        is_applied = item.version == 0 or (is_reversed and is_own_reversal(item))
+        may_have_failed = was_refused or item.version > 0
+        is_applied = not may_have_failed or (is_reversed and is_own_reversal(item))
         return Reply.ACCEPTED if is_applied else Reply.REJECTED
     if code in codes.repeat:
         return Reply.REPEAT

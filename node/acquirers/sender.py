@@ -39,7 +39,8 @@ _URGENT_TYPES: Final = frozenset({Type.REVERSAL, Type.VOID})
 class Delivery:
     """This node's attempts to deliver one version of a message.
 
-    Without `item`, the message is read from the outbox of `terminal` at each turn.
+    Without `item`, the message is read from the outbox of `terminal` at each turn. `was_refused`
+    says that the acquirer's latest response has deferred or rejected it.
     """
 
     terminal: str
@@ -49,6 +50,7 @@ class Delivery:
     is_urgent: bool
     item: OutboxItem | None
     attempts: int = 0
+    was_refused: bool = False
     is_second_reversal: bool = False
     is_over: bool = False
 
@@ -150,7 +152,7 @@ class Sender:
         if item is None or not self._is_due(delivery):
             return None
         is_repeat = delivery.attempts > 0 or item.version > 0
-        reply, code = await self._exchange(item, is_repeat=is_repeat)
+        reply, code = await self._exchange(delivery, item, is_repeat=is_repeat)
         delivery.attempts += 1
         if reply is Reply.REPEAT:
             return _backoff_s(delivery.attempts)
@@ -174,7 +176,9 @@ class Sender:
         """Whether this node serves, and has not seen that the message needs no further attempt."""
         return self._is_serving() and not delivery.is_over
 
-    async def _exchange(self, item: OutboxItem, *, is_repeat: bool) -> tuple[Reply, str]:
+    async def _exchange(
+        self, delivery: Delivery, item: OutboxItem, *, is_repeat: bool
+    ) -> tuple[Reply, str]:
         """Send a message, and return what the response means and its code."""
         link = self._link
         request = policy.request_for(item, is_repeat=is_repeat)
@@ -182,8 +186,13 @@ class Sender:
             return Reply.REPEAT, ""
         is_reversed = item.payment_rrn in self._reversed
         reply = policy.judge_reply(
-            item, response.code, link.settings.codes, is_reversed=is_reversed
+            item,
+            response.code,
+            link.settings.codes,
+            is_reversed=is_reversed,
+            was_refused=delivery.was_refused,
         )
+        delivery.was_refused = reply in (Reply.REPEAT, Reply.REJECTED)
         if reply is Reply.ACCEPTED and item.command.type in _URGENT_TYPES and not is_reversed:
             link.counts["matched_reversals"] += 1
             self._reversed[item.payment_rrn] = None
@@ -218,7 +227,7 @@ class Sender:
         try:
             for attempts in count(1):
                 await self._link.wait_until_up(RETRY_S[-1])
-                reply, code = await self._exchange(reversal, is_repeat=attempts > 1)
+                reply, code = await self._exchange(delivery, reversal, is_repeat=attempts > 1)
                 if reply is Reply.ACCEPTED or await self._queue_in_ledger(reversal):
                     return
                 if reply is Reply.REJECTED and delivery not in self.unrecorded:
@@ -251,6 +260,5 @@ def _backoff_s(attempts: int) -> float:
 
 
 def _needs_second_reversal(link: Link, item: OutboxItem) -> bool:
-    """Whether the acquirer may forget this reversal, and then receive and approve its payment."""
-    may_be_early = policy.is_own_reversal(item) and not item.was_approved
-    return may_be_early and not link.settings.remembers_reversals
+    """Whether a message that has its response must be sent once more, later (Q6)."""
+    return policy.may_precede_payment(item, link.settings.remembers_reversals)

@@ -15,6 +15,7 @@ from deploy.clusters.node_client import Control, ControlError
 from deploy.topology import Endpoint, find
 from kessai_wire.control_pb2 import NodeStatus
 from node.acquirers.held import HeldMessages
+from node.acquirers.policy import is_own_reversal
 from node.api import control, held
 from node.ledger.commands import Type
 from tests.deploy.acquirer.trading_day import TradingDay
@@ -41,7 +42,10 @@ def call(day, monkeypatch):
     engine.status = lambda: NodeStatus(log_format=day.ledger.log_format, acquirers=links)
 
     async def serve(work):
-        handler = held.build_handler(HeldMessages(engine, lambda key: None), None)
+        messages = HeldMessages(
+            engine, lambda key: None, lambda item: 1500 if is_own_reversal(item) else 0
+        )
+        handler = held.build_handler(messages, None)
         server = grpc.aio.server(handlers=[control.build_handler(engine), handler])
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
@@ -141,3 +145,15 @@ def test_malformed_decision_is_not_logged(call, day, wrong):
     with pytest.raises(ControlError) as raised:
         call(lambda connected: connected.decide_held(**fields))
     assert (raised.value.code, day.ledger.index) == (grpc.StatusCode.INVALID_ARGUMENT, index)
+
+
+def test_nothing_is_dismissed_if_one_selected_reversal_must_wait(day, run):
+    reversal = day.give_up(day.queue(Type.SALE))
+    day.ledger.apply(change(Type.HOLD, reversal, "30"))
+    options = "--acquirer", "cards", "--reason", "settled"
+    for preview in ((), ("--dry-run",)):
+        assert reversal.rrn in run("dismiss", *options, *preview, status=1)
+    assert held_codes(day) == [*CODES, "30"]
+    run("dismiss", *options, "--code", "05")
+    run("resend", *options)
+    assert held_codes(day) == ["", "", ""]

@@ -107,7 +107,7 @@ async def test_Q8_decision_on_an_earlier_rejection_has_no_effect():
     assert [(each.rrn, each.code) for each in await list_held(node)] == [(first.rrn, "05")]
 
 
-@pytest.mark.parametrize(("first_code", "held"), [(None, []), ("05", ["94"])])
+@pytest.mark.parametrize(("first_code", "held"), [(None, []), ("05", ["94"]), ("91", ["94"])])
 @in_virtual_time
 async def test_Q8_duplicate_of_a_rejected_message_is_no_acceptance(first_code, held):
     centre = Centre(codes=Codes(duplicate=("94",)))
@@ -133,6 +133,41 @@ async def test_Q6_duplicate_of_a_reversal_that_found_nothing_is_no_acceptance(fi
     await sleep(5)
     assert [each.code for each in await list_held(node)] == held
     assert centre.is_drained() == (not held)
+
+
+@pytest.mark.parametrize("code", ["00", "25"])
+@in_virtual_time
+async def test_duplicate_code_completes_the_second_copy_of_a_reversal_that_was_processed(code):
+    centre = Centre(codes=Codes(duplicate=("94",)), remembers_reversals=False)
+    node = await centre.start_node()
+    replies = [None, ("91", 0.1), (code, 0.1), ("94", 0.1)]
+    centre.cards.script = lambda request: replies.pop(0)
+    declined(await node.submit(centre.sale()), "68")
+    await sleep(40)
+    assert (replies, centre.is_drained()) == ([], True)
+
+
+@both_engines
+@pytest.mark.parametrize(
+    ("remembers_reversals", "sale_code", "must_wait"),
+    [(False, None, True), (True, None, False), (False, "10", False)],
+)
+@in_virtual_time
+async def test_Q8_reversal_is_not_dismissed_while_its_payment_may_still_arrive(
+    is_shared, remembers_reversals, sale_code, must_wait
+):
+    centre = Centre(is_shared=is_shared, remembers_reversals=remembers_reversals)
+    node = await centre.start_node()
+    centre.cards.script = answer(SALE=sale_code, REVERSAL="30")
+    await node.submit(centre.sale())
+    await sleep(29)
+    (message,) = await list_held(node)
+    if must_wait:
+        with pytest.raises(Unsupported, match=message.rrn):
+            await decide(node, Type.DISMISS, message)
+        await sleep(2)
+    assert await decide(node, Type.DISMISS, message)
+    assert centre.is_drained()
 
 
 @in_virtual_time
