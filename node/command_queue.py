@@ -15,7 +15,7 @@ import msgspec
 from node.engine import EngineError, Overloaded
 from node.group_commit import GroupCommit
 from node.ledger.admission import Refusal, RefusalKind, final_answer
-from node.ledger.commands import Command, Receipt, Type
+from node.ledger.commands import Command, Receipt, Type, is_same_request
 from node.settings import Limits
 
 BACKLOG_S: Final = 0.2
@@ -115,7 +115,7 @@ class CommandQueue(ABC):
         future: asyncio.Future[Answer] = self._loop.create_future()
         known = self._by_key.get(command.key)
         if known is not None:
-            if known.command.fingerprint != command.fingerprint:
+            if not is_same_request(known.command.fingerprint, command.fingerprint):
                 future.set_result(
                     Refusal(
                         RefusalKind.KEY_REUSED,

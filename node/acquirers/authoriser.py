@@ -19,7 +19,15 @@ from node.command_queue import Answer
 from node.engine import CommitUnconfirmed, Engine, EngineError, OutcomeUnknown
 from node.ledger.acquired import reversal_of
 from node.ledger.admission import KEY_REUSED_REFUSAL
-from node.ledger.commands import AcquirerResult, Command, Outcome, Receipt, Type, result_command
+from node.ledger.commands import (
+    AcquirerResult,
+    Command,
+    Outcome,
+    Receipt,
+    Type,
+    is_same_request,
+    result_command,
+)
 from node.ledger.services import APPROVED
 from node.ledger.tables import (
     OutboxItem,
@@ -290,7 +298,8 @@ def _answer_to(command: Command, receipt: Receipt | None, *, is_replay: bool = F
     """Return a key's final receipt if it is this command's. Raises `OutcomeUnknown` without one."""
     if receipt is None:  # a forced failover or a restore has discarded the pending payment
         raise OutcomeUnknown()
-    if receipt.fingerprint not in (command.fingerprint, b""):  # a tombstone has none
+    is_tombstone = not receipt.fingerprint
+    if not (is_tombstone or is_same_request(receipt.fingerprint, command.fingerprint)):
         return KEY_REUSED_REFUSAL
     return replace(receipt, replayed=True) if is_replay else receipt
 

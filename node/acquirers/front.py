@@ -31,7 +31,7 @@ from node.engine import (
 )
 from node.ledger.admission import KEY_REUSED_REFUSAL, Refusal
 from node.ledger.apply import Interim
-from node.ledger.commands import Command, Receipt, Service, Type
+from node.ledger.commands import Command, Receipt, Service, Type, is_same_request
 from node.ledger.services import ACQUIRED_SERVICES, ACQUIRED_TYPES
 from node.ledger.tables import OutboxItem
 from node.settings import Acquirer
@@ -184,7 +184,7 @@ class AcquirerFront:
     def _join(self, payment: Pending, command: Command) -> asyncio.Future[Answer]:
         """Return a future for the answer to a payment that is in progress here (Q3)."""
         future: asyncio.Future[Answer] = self._loop.create_future()
-        if command.fingerprint == payment.command.fingerprint:
+        if is_same_request(command.fingerprint, payment.command.fingerprint):
             payment.futures.append(future)
         else:
             future.set_result(KEY_REUSED_REFUSAL)

@@ -23,6 +23,7 @@ from node.ledger.commands import (
     Type,
     fingerprint,
     idempotency_key,
+    with_nonce,
 )
 from node.ledger.services import SETTLEMENT_CURRENCY
 from node.ledger.validation import FieldProblem, check_close, check_settle
@@ -59,7 +60,8 @@ def settle_command(request: pb.SettleRequest) -> Command | list[FieldProblem]:
     content = fingerprint(
         merchant, service, brand, kind, amount, currency, token, original, dcc, card_write
     )
-    return Command(idempotency_key(terminal, date, stan, _TYPE[kind]), content, *fields)
+    key = idempotency_key(terminal, date, stan, _TYPE[kind])
+    return Command(key, with_nonce(content, request.nonce), *fields)
 
 
 def close_command(request: pb.CloseRequest) -> Command | list[FieldProblem]:

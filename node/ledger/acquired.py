@@ -21,6 +21,7 @@ from node.ledger.commands import (
     Service,
     State,
     Type,
+    is_same_request,
     result_command,
 )
 from node.ledger.rules import (
@@ -61,7 +62,7 @@ def hold_payment(ledger: WorkingSet, command: Command) -> Receipt:
     """Make a payment pending at its acquirer, or decline it if it must not be sent (Q1)."""
     outbox = ledger.outbox(command.key)
     if (held := find_pending(outbox, command.key)) is not None:
-        if held.command.fingerprint != command.fingerprint:
+        if not is_same_request(held.command.fingerprint, command.fingerprint):
             return key_reused_receipt(ledger, command)
         return held.pending_receipt(ledger.index, replayed=True)
     if (verdict := _reason_not_to_send(ledger, command)) is not None:

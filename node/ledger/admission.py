@@ -17,6 +17,7 @@ from node.ledger.commands import (
     Receipt,
     State,
     Type,
+    is_same_request,
     newest_format,
 )
 from node.ledger.horizon import Horizon, archived_receipt, needs_archive, read_horizon
@@ -396,7 +397,7 @@ def replay_receipt(record: Record, fingerprint: bytes) -> Receipt | None:
     A tombstone is replayed for any fingerprint.
     """
     first = record.receipt
-    if first.fingerprint == fingerprint or not record.type:
+    if is_same_request(first.fingerprint, fingerprint) or not record.type:
         return msgspec.structs.replace(first, replayed=True)
     return None
 
@@ -409,7 +410,7 @@ def _replay_if_pending(command: Command, outbox: Outbox) -> Receipt | Refusal | 
     item = find_pending(outbox, command.key)
     if item is None:
         return None
-    is_retry = item.command.fingerprint == command.fingerprint
+    is_retry = is_same_request(item.command.fingerprint, command.fingerprint)
     return item.pending_receipt(replayed=True) if is_retry else KEY_REUSED_REFUSAL
 
 

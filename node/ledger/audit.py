@@ -19,6 +19,7 @@ from node.ledger.commands import (
     ServiceTotal,
     Type,
     decode_batch,
+    is_same_request,
 )
 from node.ledger.forward import (
     AccountForward,
@@ -329,7 +330,8 @@ def _record_matches_command(record: Record, command: Command, index: int) -> boo
     if command.acquirer:  # its record has the index of the later entry that resolved it
         index = max(index, record.receipt.index)
     return (
-        (record.receipt.index, record.receipt.fingerprint) == (index, command.fingerprint)
+        record.receipt.index == index
+        and is_same_request(record.receipt.fingerprint, command.fingerprint)
         and (record.merchant, record.service, record.type, record.brand)
         == (command.merchant, command.service, command.type, command.brand)
         and (record.card_token, record.original_key) == (command.card_token, command.original_key)

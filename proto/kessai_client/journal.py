@@ -112,7 +112,7 @@ class TerminalJournal:
 
     def begin_reversal(self, payment: Request) -> Intent:
         """Journal the reversal of a payment, resuming an earlier one unless that failed."""
-        reversal = replace(payment, type=Type.REVERSAL, original_key=payment.key, memo="")
+        reversal = replace(payment, type=Type.REVERSAL, original_key=payment.key, memo="", nonce=0)
         with self._lock_and_catch_up() as file:
             for earlier, result in reversed(self._calls(self._by_original, payment.key)):
                 if earlier == replace(reversal, stan=earlier.stan):
@@ -210,6 +210,13 @@ class TerminalJournal:
         """Return the refusal, if any, which showed that another payment has this request's key."""
         conflicts = self._search(request.key).conflicts
         return next((conflicts[each] for each in conflicts if each.has_same_content(request)), None)
+
+    def find_unknown(self, key: str) -> list[Request]:
+        """List the requests that may have settled under `key`, unless one is known to have."""
+        calls = self._search(key).calls
+        if any(result in SETTLED for _, result in calls):
+            return []
+        return [request for request, result in dict(calls).items() if result is Result.UNKNOWN]
 
     def may_become_valid(self, intent: Intent) -> bool:
         """Whether a refused request might yet succeed, like a refund whose capture is pending.

@@ -153,7 +153,10 @@ def decide_read(call: RecordedCall) -> Outcome:
 
 
 def _is_replay_from_before(record: ResultRecord, unix_ms: float) -> bool:
-    """Whether the reply was settled before `unix_ms`, by more than the clocks may differ."""
+    """Whether the reply was settled before `unix_ms`, by more than the clocks may differ.
+
+    This finds a reused key if the earlier request has no nonce by which the cluster could.
+    """
     reply = record.reply
     if reply is None or not reply.replayed:
         return False

@@ -121,7 +121,8 @@ class Total(msgspec.Struct, frozen=True):
 class Request(msgspec.Struct, frozen=True, omit_defaults=True):
     """A complete request, as it is journaled and retried.
 
-    Reads have no idempotency key. INQUIRE names the key to look up in `target`.
+    Reads have no idempotency key. INQUIRE names the key to look up in `target`. A journaled client
+    gives each new transaction a random `nonce`, which tells it from an equal one with its key.
     """
 
     merchant: str
@@ -142,6 +143,7 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True):
     memo: str = ""
     expected: tuple[Total, ...] = ()
     target: str = ""
+    nonce: int = 0
 
     @property
     def key(self) -> str:
@@ -153,8 +155,13 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True):
         return ""
 
     def has_same_content(self, other: Request) -> bool:
-        """Whether the cluster would take `other` for a retry of this request."""
-        return msgspec.structs.replace(self, memo=other.memo, card_last4=other.card_last4) == other
+        """Whether `other` has this request's key, and the content that a retry must have."""
+        return (
+            msgspec.structs.replace(
+                self, memo=other.memo, card_last4=other.card_last4, nonce=other.nonce
+            )
+            == other
+        )
 
     def to_json(self) -> str:
         """Serialise the request for storage. Later releases can read it."""

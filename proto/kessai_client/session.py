@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import secrets
 import time
 from pathlib import Path
 
@@ -37,6 +38,8 @@ class Session:
         """Validate, journal and send a new request under the next free STAN."""
         validate(request)
         yield from self._cluster.connect()
+        if request.call is Call.SETTLE:
+            request = replace(request, nonce=1 + secrets.randbelow(2**32 - 1))
         intent = self.journal.begin_new(request)
         return (yield from self._settle(intent, sent_before=False, is_new_key=True))
 
@@ -44,13 +47,23 @@ class Session:
         """Validate, journal and send a request under the caller's STAN, which may be a retry.
 
         Unlike `resume`, it sends a refused request again, unless the key is another payment's.
+        That includes a payment of unknown outcome, whose reversal would undo this one.
         """
         validate(request)
         if reversal := (yield from self._finish_reversal(request)):
             return reversal
         if conflict := self.journal.find_conflict(request):
             return Outcome(request, conflict)
+        unknown = _only_valid(self.journal.find_unknown(request.key))
+        if unknown and not any(map(request.has_same_content, unknown)):
+            detail = (
+                f"{request.key} belongs to a different request, whose outcome is unknown. "
+                "Repeat or reverse that one, and give this one a new STAN"
+            )
+            return _unsent(request).as_refused("ALREADY_EXISTS", detail)
         earlier = self.journal.find(request.key)
+        if earlier is not None and earlier.has_same_content(request):
+            request = replace(request, nonce=earlier.nonce)
         sent_before = earlier is not None and self.journal.refusal(request.key) is None
         outcome = yield from self._settle(self.journal.begin(request), sent_before=sent_before)
         # The caller's STAN may be older than this journal, which then lacks its reversal.
@@ -100,13 +113,11 @@ class Session:
 
     def reversible(self, key: str) -> list[Request]:
         """List the journaled payments that a reversal of `key` could undo, the likeliest first."""
-        # Earlier releases also journaled invalid requests, which cannot have been settled.
-        payments = self.journal.reversible(key)
-        return [each for each in payments if not field_problems(replace(each, memo=""))]
+        return _only_valid(self.journal.reversible(key))
 
     def pending(self) -> list[Request]:
         """List the journaled requests of unknown outcome, except those that were dismissed."""
-        return self.journal.pending(with_dismissed=False)
+        return _as_submitted(self.journal.pending(with_dismissed=False))
 
     def dismiss(self, key: str) -> None:
         """Stop listing an archived request, or its reversal, as pending."""
@@ -117,7 +128,7 @@ class Session:
 
     def recent(self) -> list[Request]:
         """List the latest journaled requests, newest first."""
-        return list(dict.fromkeys(request for request, _ in self.journal.requests()))
+        return _as_submitted([request for request, _ in self.journal.requests()])
 
     def _find(self, key: str) -> Request:
         """Return the journaled request with this key, or raise `JournalError`."""
@@ -136,7 +147,7 @@ class Session:
         key = payment.key
         if not self.journal.is_reversed(key):
             return None
-        unsent = Outcome(payment, ResultRecord("", key, Result.UNKNOWN, 0.0, 0.0, 0.0, 0, ""))
+        unsent = _unsent(payment)
         results = set()
         for request in self.journal.pending():
             if request.type == Type.REVERSAL and request.original_key == key:
@@ -192,6 +203,21 @@ class Session:
             if outcome.result is Result.REFUSED:  # it stays pending, and will be resumed
                 return outcome.as_unknown(unknown)
         return outcome
+
+
+def _only_valid(requests: list[Request]) -> list[Request]:
+    """Leave out the invalid requests that earlier releases journaled. They cannot have settled."""
+    return [each for each in requests if not field_problems(replace(each, memo=""))]
+
+
+def _as_submitted(requests: list[Request]) -> list[Request]:
+    """Return each journaled request once, and without its nonce, so that callers can compare it."""
+    return list(dict.fromkeys(replace(each, nonce=0) for each in requests))
+
+
+def _unsent(request: Request) -> Outcome:
+    """Build the unknown outcome of a request for which no call is made."""
+    return Outcome(request, ResultRecord("", request.key, Result.UNKNOWN, 0.0, 0.0, 0.0, 0, ""))
 
 
 def _attribute(outcome: Outcome, intent: Intent) -> Outcome:

@@ -186,6 +186,7 @@ def encode(request: Request) -> Message:
         original_key=request.original_key,
         card_write=cast("pb.CardWrite", request.card_write),
         memo=request.memo,
+        nonce=request.nonce,
     )
     if request.dcc is not None:
         message.dcc.card_amount_minor = request.dcc.card_amount_minor

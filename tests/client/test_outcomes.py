@@ -255,6 +255,34 @@ def test_key_stays_another_payments_after_an_attempt_with_other_content(terminal
 
 
 @using("pay")
+@pytest.mark.parametrize("resolution", ["retry", "reverse"])
+def test_stan_of_an_unknown_payment_is_refused_for_other_content(terminal, ledger, resolution):
+    ledger.script = ["lost", DENIED]
+    assert terminal.send(build()) == "unknown"
+    assert terminal.send(build(), "--stan=1", "--amount=50000") == "refused KEY_REUSED"
+    assert not ledger.ledger
+    assert getattr(terminal, resolution)(build()) == "approved"
+
+
+@using("pay")
+def test_stan_of_a_refused_payment_is_free_for_other_content(terminal, ledger):
+    ledger.script = [INVALID]
+    assert terminal.send(build()).startswith("refused")
+    assert terminal.send(build(), "--stan=1", "--amount=600") == "approved"
+
+
+@using(*JOURNALED, "pay")
+def test_retries_keep_their_nonce_and_a_new_journal_sends_another(terminal, ledger):
+    ledger.script = ["lost", DENIED]
+    assert (terminal.send(build()), terminal.retry(build())) == ("unknown", "approved")
+    shutil.rmtree(terminal.journal)
+    terminal.send(build())
+    first, *retries, other = ledger.nonces
+    assert retries == [first, first]
+    assert len({0, first, other}) == 3
+
+
+@using("pay")
 def test_mistyped_retry_without_a_journal_does_not_block_the_right_one(terminal):
     assert terminal.send(build()) == "approved"
     shutil.rmtree(terminal.journal)

@@ -46,6 +46,7 @@ class FakeSettlementApi:
     received: list[tuple[int, str]] = field(default_factory=list)
     relayed: list[tuple[int, str]] = field(default_factory=list)
     ledger: dict[str, pb.SettleReply] = field(default_factory=dict)
+    nonces: list[int] = field(default_factory=list)
     contents: dict[str, bytes] = field(default_factory=dict)
     endpoints: tuple[str, ...] = ()
     _servers: list[grpc.Server] = field(default_factory=list)
@@ -159,6 +160,8 @@ class _FakeNode(stubs.SettlementServicer):
         key = derive_key(
             request.terminal_id, request.business_date, request.stan, int(request.type)
         )
+        self._api.nonces.append(request.nonce)
+        request.ClearField("nonce")  # as a node of an earlier release ignores it
         return self._settle(key, request.SerializeToString(), context, request.card_token)
 
     def Close(self, request: pb.CloseRequest, context: grpc.ServicerContext) -> pb.CloseReply:
