@@ -204,9 +204,31 @@ class Repository:
         found = (re.fullmatch(r"(\d{12})-(\w+)", name, re.ASCII) for name in names)
         return {each[2]: int(each[1]) for each in found if each}
 
-    def record_restore(self, cluster_id: str, index: int) -> None:
-        """Records in the backup a restored cluster's id and the log index at which it starts."""
-        self.target.put(f"{layout.RESTORES}/{index:012d}-{cluster_id}", b"")
+    def record_restore(self, cluster_id: str, index: int, *, takes_lines: bool = True) -> None:
+        """Record a restored cluster's id, and the log index at which it starts.
+
+        `takes_lines` says that it may have taken the real acquirers over from the earlier ledgers.
+        The record is then empty, like every one that an earlier release wrote.
+        """
+        self.target.put(
+            _restore_name(cluster_id, index), b"" if takes_lines else b"lines unchanged\n"
+        )
+
+    def current_ledgers(self) -> set[str]:
+        """Return the ids of the ledgers that no later one has superseded.
+
+        A ledger supersedes the earlier ones once it is backed up, or if its restore took the lines.
+        A rehearsal does neither, and nor does a restore in place that was interrupted.
+        """
+        if not (timelines := self.timelines()):
+            return set()
+        current = {timelines[-1].cluster_id}
+        for cluster_id, index in sorted(self.restores().items(), key=lambda each: each[1]):
+            if index > timelines[-1].start_index:
+                if not self.target.get(_restore_name(cluster_id, index)):
+                    current.clear()
+                current.add(cluster_id)
+        return current
 
     def _is_finished(self, snapshot: Snapshot) -> bool:
         """Whether the snapshot's upload completed and its deletion has not begun."""
@@ -228,6 +250,11 @@ class Repository:
             yield content
         except ValueError as problem:
             raise ObjectDamaged(f"{self.url}/{name} is corrupt: {problem}") from problem
+
+
+def _restore_name(cluster_id: str, index: int) -> str:
+    """Return the name of the object that records a restore."""
+    return f"{layout.RESTORES}/{index:012d}-{cluster_id}"
 
 
 def _check_digest(content: bytes, digest: str) -> None:

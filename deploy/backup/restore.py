@@ -17,6 +17,7 @@ from deploy.backup.keys import Decryptor
 from deploy.backup.layout import Head, Segment, Snapshot, Timeline
 from deploy.backup.repository import Repository
 from deploy.operations.service_windows import local
+from node.ledger.horizon import Horizon
 from node.ledger.references import failover_offset
 from node.ledger.tables import Table
 from node.replication.log import Entry
@@ -37,7 +38,10 @@ def format_time(at_ms: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The first state of the new cluster `cluster_id`: the old one's ledger at `index`."""
+    """The first state of the new cluster `cluster_id`: the old one's ledger at `index`.
+
+    The new log starts at `start_index`.
+    """
 
     image: Path
     revoked: RevocationList
@@ -45,6 +49,9 @@ class Restored:
     index: int
     last_entry_ms: int
     records: int
+    start_index: int
+    horizon: Horizon
+    lacks_payment_times: bool
     timeline: Timeline | None = None
 
 
@@ -71,10 +78,20 @@ def _assign_new_identity(
     `end_ms` is the newest time that the restore's source knows, or 0.
     """
     old = image.meta
+    horizon = image.horizon()
+    lacks_payment_times = image.lacks_payment_times()
     image.fork(used_serial, wall_ms() - end_ms if end_ms else 0)
     records = tally.rows if (tally := old.tallies.get(Table.RECORD)) else 0
     return Restored(
-        image.file, revoked, image.meta.cluster_id, old.applied_index, old.prune_stamp_ms, records
+        image=image.file,
+        revoked=revoked,
+        cluster_id=image.meta.cluster_id,
+        index=old.applied_index,
+        last_entry_ms=old.prune_stamp_ms,
+        records=records,
+        start_index=image.meta.applied_index,
+        horizon=horizon,
+        lacks_payment_times=lacks_payment_times,
     )
 
 
@@ -104,13 +121,11 @@ class BackupReader:
         until_ms: int | None,
         folder: Path,
         *,
-        record: bool,
         used_serial: int = 0,
     ) -> Restored:
         """Restore a backup's snapshot and log into `folder`, as a ledger with a new cluster id.
 
-        `record` reserves its reference numbers. They are above all that the backup knows of, and
-        above `used_serial`.
+        Its reference numbers are above all that the backup knows of, and above `used_serial`.
         """
         snapshots = self.choose(number, until_ms)
         if number is None and until_ms is None:
@@ -119,11 +134,6 @@ class BackupReader:
         with self.rebuild(snapshots, until_ms, folder) as image:
             serial, end_ms = self._high_water()
             restored = _assign_new_identity(image, max(serial, used_serial), end_ms, revoked)
-        try:
-            if record:
-                self.repository.record_restore(restored.cluster_id, image.meta.applied_index)
-        except BackupError as problem:
-            raise BackupError(f"{problem}; --read-only restores without this record") from problem
         return replace(restored, timeline=snapshots[0].timeline)
 
     def choose(self, number: int | None, until_ms: int | None) -> list[Snapshot]:

@@ -32,7 +32,7 @@ class RestoreRules:
         """Return the restored ledger's record of its lines.
 
         `before` is the destination's record, and `is_in_place` says that the destination held the
-        very ledger that was backed up. Only then is the original known not to serve elsewhere.
+        backup's current ledger. Only then is the original known not to serve elsewhere.
         Raises `BackupError` or `ClusterError` if the ledger would reach the wrong acquirer.
         """
         topology = self.topology

@@ -17,6 +17,7 @@ from deploy.inputs import values
 from deploy.local.folder import Folder
 from deploy.local.line_record import ALLOW_FLAG, LineRecord, LineRecordFile
 from deploy.operations.initialisation import reference_base
+from deploy.operations.original_time import SEND_FLAG
 from deploy.topology import Topology
 from node.ledger.references import serial_of
 
@@ -41,6 +42,12 @@ allow_real_acquirers_option: Final = click.option(
     ALLOW_FLAG,
     is_flag=True,
     help="Let a restored copy, or a ledger with test payments, use the real acquirers.",
+)
+
+send_original_time_option: Final = click.option(
+    SEND_FLAG,
+    is_flag=True,
+    help="Let acquirers that got zeros in ISO 8583 field 90 get the payment's time.",
 )
 
 

@@ -6,6 +6,7 @@ import click
 
 from deploy.cli.actions import record_action
 from deploy.cli.bundle import plan as upgrade_plan
+from deploy.cli.identity import send_original_time_option
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import (
     cli_errors,
@@ -13,8 +14,10 @@ from deploy.cli.options import (
     topology_option,
 )
 from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import poll_nodes
+from deploy.operations import original_time
 from deploy.topology import Topology
-from node.ledger.commands import newest_format
+from node.ledger.commands import ACQUIRER_FORMAT, newest_format
 
 
 @click.group(commands=[upgrade_plan])
@@ -24,18 +27,23 @@ def upgrade() -> None:
 
 @upgrade.command()
 @topology_option
+@send_original_time_option
 @json_option
-def finish(topology: Topology, as_json: bool) -> None:
+def finish(topology: Topology, as_json: bool, send_original_time: bool = False) -> None:
     """Enable the newest log format once every node is upgraded.
 
     Rollback to the old release is impossible afterwards.
     """
     with cli_errors(), connect_to_leader(topology, "finish the upgrade") as control:
-        if 0 < (known := control.status().log_format_max) < newest_format():
+        leader = control.status()
+        if 0 < (known := leader.log_format_max) < newest_format():
             raise ClusterError(
                 f"the upgrade is not finished: the leader runs an earlier release, which reads "
                 f"log format {known}, not {newest_format()}. Upgrade every node first"
             )
+        if leader.log_format == ACQUIRER_FORMAT and not send_original_time:
+            nodes = poll_nodes(topology.control_endpoints, timeout_s=10.0)
+            original_time.check_upgrade(topology, [leader, *nodes.values()])
         reply = control.finish_upgrade()
         if reply.refused:
             raise ClusterError(f"the upgrade is not finished: {reply.refused}")

@@ -16,7 +16,7 @@ from coordinator.records import Keys
 from deploy.clusters import ClusterError, ClusterNotReady, cluster_status
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, NodeStatus, is_in_sync, leader_of
-from deploy.operations import service_windows, site_switch
+from deploy.operations import original_time, service_windows, site_switch
 from deploy.operations.audit import ClusterAudit, audit
 from deploy.operations.cutover import (
     COMPARE_ROUNDS,
@@ -89,6 +89,7 @@ class CutoverRunner:
                 f"card payments would be refused from the copy step on, because acquirers need log "
                 f"format {ACQUIRER_FORMAT}: run `kessai upgrade finish`, or add them afterwards"
             )
+        original_time.check_upgrade(now, [leader])  # a cutover ends with the newest log format
         if missing := set(active_nodes) - leader.in_sync_nodes:
             raise ClusterError(f"{', '.join(sorted(missing))} not in sync: repair that first")
         cutover = Cutover(

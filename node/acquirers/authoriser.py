@@ -20,6 +20,7 @@ from node.engine import CommitUnconfirmed, Engine, EngineError, OutcomeUnknown
 from node.ledger.acquired import reversal_of
 from node.ledger.admission import KEY_REUSED_REFUSAL
 from node.ledger.commands import (
+    HELD_FORMAT,
     AcquirerResult,
     Command,
     Outcome,
@@ -272,6 +273,8 @@ class Authoriser:
         if is_sold is False:
             link.counts["late_approvals"] += 1
             reversal = reversal_of(item, self._clock_ms(), was_approved=True)
+            if self._engine.status().log_format < HELD_FORMAT:  # field 90 still has zeros
+                reversal = replace(reversal, original_stamp_ms=0)
             await self._forwarder.senders[link.settings.name].reverse_late_approval(reversal)
 
     async def _read_is_sold(self, item: OutboxItem) -> bool | None:

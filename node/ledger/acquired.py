@@ -42,7 +42,16 @@ from node.ledger.services import (
     NOT_PERMITTED,
     WORDINGS,
 )
-from node.ledger.tables import Decision, OutboxItem, Record, business_date_of, find_pending
+from node.ledger.tables import (
+    Decision,
+    LedgerStorage,
+    OutboxItem,
+    Record,
+    Table,
+    business_date_of,
+    decode_record,
+    find_pending,
+)
 from node.ledger.working_set import WorkingSet
 
 OUTBOX_MAX: Final = 1000
@@ -214,6 +223,20 @@ def _resolve(ledger: WorkingSet, item: OutboxItem, result: AcquirerResult) -> Re
     if verdict.code == APPROVED and ledger.log_format >= HELD_FORMAT:
         ledger.put_record(replace(ledger.records[command.key], sent_at_ms=item.stamp_ms))
     return receipt
+
+
+def lacks_payment_times(storage: LedgerStorage) -> bool:
+    """Whether acquirers have approved payments, and the ledger has the `sent_at_ms` of none."""
+    if not any(storage.scan(Table.OUTBOX)):  # no acquirer was ever asked
+        return False
+    has_approval = False
+    for _, row in storage.scan(Table.RECORD):
+        record = decode_record(row)
+        if record.sent_at_ms:
+            return False
+        if record.acquirer and record.receipt.outcome == Outcome.APPROVED:
+            has_approval = True
+    return has_approval
 
 
 def reversal_of(item: OutboxItem, stamp_ms: int, *, was_approved: bool = False) -> OutboxItem:

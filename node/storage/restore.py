@@ -20,6 +20,7 @@ import msgspec
 from coordinator.runtime.atomic_files import (
     sync_folder,
 )
+from node.ledger.acquired import lacks_payment_times
 from node.ledger.apply import apply_payload
 from node.ledger.commands import PayloadError, decode_batch
 from node.ledger.horizon import Horizon, read_horizon
@@ -107,6 +108,11 @@ class LedgerImage:
         """Return how many deleted records each archive object holds."""
         with as_store_refused(self.file, "cannot be read"):
             return decode_objects(self._rows.scan(Table.ARCHIVED))
+
+    def lacks_payment_times(self) -> bool:
+        """Whether acquirers have approved payments, and all of them before log format 7."""
+        with as_store_refused(self.file, "cannot be read"):
+            return lacks_payment_times(self._rows)
 
     def fork(self, highest_index: int = 0, age_ms: int = 0) -> None:
         """Give the restored ledger a new cluster id and a higher log index, and close its file.

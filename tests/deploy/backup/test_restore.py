@@ -14,11 +14,13 @@ from coordinator.runtime.clocks import wall_ms
 from coordinator.tls.revocations import read_revocations, save_revocations
 from deploy.backup import install
 from deploy.backup.restore import format_time
+from deploy.hosts.archive import topology_toml
 from node.audit import unapplied_command_lines
 from node.ledger.commands import encode_batch
 from node.ledger.retention import Order, order_command
 from node.replication.log import Entry
 from tests.compatibility.command_line import kessai
+from tests.deploy.local.test_line_record import REAL
 from tests.node.ledger.retained_days import DAY_MS
 from tests.node.storage.parts import acquired_sale, sale
 
@@ -201,3 +203,33 @@ def test_logged_archive_command_is_not_a_possible_payment():
     payload = encode_batch(0, (order_command(Order(35)), sale(1)))
     lines = unapplied_command_lines(Entry(1, 1, payload, b""))
     assert [json.loads(line)["key"] for line in lines] == [sale(1).key]
+
+
+@pytest.mark.parametrize(
+    ("elsewhere", "is_backed_up", "needs_consent"),
+    [((), False, False), ((), True, True), (("--allow-real-acquirers",), False, True)],
+    ids=["rehearsed", "moved and backed up", "moved"],
+)
+def test_superseded_ledger_needs_consent_to_reach_the_acquirer(
+    harness, local, monkeypatch, elsewhere, is_backed_up, needs_consent
+):
+    real = harness.root / "real.toml"
+    real.write_bytes(topology_toml(REAL))
+    (timeline,) = harness.repository.timelines()
+
+    def is_refused(held_id):
+        monkeypatch.setattr(install.LocalNodes, "former_id", lambda _: held_id)
+        status, result = local.restore(
+            "-t", real, "--replace", "--dry-run", "--timeline", timeline.number, "--skip-damaged"
+        )
+        assert bool(status) == ("--allow-real-acquirers" in str(result))
+        return bool(status)
+
+    first = harness.command("restore", "--allow-real-acquirers")[1]["cluster_id"]
+    assert (is_refused(timeline.cluster_id), is_refused(first)) == (True, False)
+    second = harness.command("restore", *elsewhere)[1]["cluster_id"]
+    if is_backed_up:
+        start = harness.repository.restores()[second]
+        later = timeline._replace(number=timeline.number + 1, start_index=start, cluster_id=second)
+        harness.repository.put_head(later, harness.repository.head(timeline))
+    assert (is_refused(first), is_refused(second)) == (needs_consent, False)

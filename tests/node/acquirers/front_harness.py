@@ -58,6 +58,9 @@ class MemoryEngine:
         )
         return check([command])[0] or ledger.apply(command)[0]
 
+    def status(self):
+        return NodeStatus(log_format=self.ledger.log_format)
+
     async def inquire(self, key):
         await asyncio.sleep(COMMIT_S)
         return InquiryResult(inquire(self.ledger.storage, key), self.ledger.index)
