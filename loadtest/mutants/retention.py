@@ -16,15 +16,21 @@ _apply_order: Final = retention.apply_order
 
 
 @mutant("A2", "needs_archive", admission, apply, retention=True)
-def executed_below_horizon(horizon: Horizon, command: Command, has_original: bool) -> bool:
+def executed_below_horizon(
+    horizon: Horizon, command: Command, has_original: bool, *log_format: int
+) -> bool:
     """Mutant: a payment whose key is before the horizon and has no record is executed."""
-    return bool(command.original_key) and needs_archive(horizon, command, has_original)
+    return bool(command.original_key) and needs_archive(horizon, command, has_original, *log_format)
 
 
 @mutant("A2", "needs_archive", admission, apply, retention=True)
-def archived_payment_reversed(horizon: Horizon, command: Command, has_original: bool) -> bool:
+def archived_payment_reversed(
+    horizon: Horizon, command: Command, has_original: bool, *log_format: int
+) -> bool:
     """Mutant: the reversal of an archived payment is approved, as if nothing had been charged."""
-    return needs_archive(horizon, command, has_original or command.type == Type.REVERSAL)
+    return needs_archive(
+        horizon, command, has_original or command.type == Type.REVERSAL, *log_format
+    )
 
 
 @mutant("A3", "apply_order", retention, retention=True)

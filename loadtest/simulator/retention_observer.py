@@ -93,9 +93,15 @@ class RetentionObserver:
                 self._check_deletions(entry, batch.stamp_ms)
 
     def _check_new_records(self, batch: Batch) -> None:
-        """Check that no deleted key, and none below the horizon, gets a record (A2)."""
+        """Check that no deleted key, and none below the horizon, gets a record (A2).
+
+        A reversal may get one below the horizon while its original is in the ledger.
+        """
         self._logged_in_time.update(
-            each.key for each in batch.commands if business_date_of(each.key) >= self._horizon
+            each.key
+            for each in batch.commands
+            if business_date_of(each.key) >= self._horizon
+            or (each.type == Type.REVERSAL and self._rows.get(Table.RECORD, (each.original_key,)))
         )
         for table, key, before, _ in self._rows.changes:
             if table is not Table.RECORD or before is not None or not _is_dated(key):

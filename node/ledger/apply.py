@@ -165,7 +165,7 @@ def apply_payload(storage: LedgerStorage, index: int, payload: bytes) -> tuple[R
         elif command.type == _ARCHIVE and batch.log_format >= RETENTION_FORMAT:
             orders.append((position, command))
         elif horizon.date and needs_archive(
-            horizon, command, command.original_key in ledger.records
+            horizon, command, command.original_key in ledger.records, batch.log_format
         ):
             receipts.append(archived_receipt(horizon, command))
         else:

@@ -38,7 +38,7 @@ LOG_FORMATS: Final[dict[int, str]] = {
     7: "rejected messages are held for an operator; a payment's time; expired holds are released",
     8: "retention: the horizon, and the deletion of archived records",
     9: "the ledger stores its retention policy, and which archive objects hold its deleted records"
-    "; nonces; follow-ups from before the horizon",
+    "; nonces; reversals from before the horizon",
 }
 """The formats of log entries, and what each one brought.
 
@@ -61,8 +61,8 @@ RETENTION_FORMAT: Final = 8
 POLICY_FORMAT: Final = 9
 """The first log format in which the ledger stores its retention policy, and enforces it."""
 
-LATE_FOLLOW_UP_FORMAT: Final = 9
-"""The first log format that executes a follow-up from before the horizon, if it has its payment."""
+LATE_REVERSAL_FORMAT: Final = 9
+"""The first log format that executes a reversal from before the horizon, if it has its payment."""
 
 NONCE_FORMAT: Final = 9
 """The first log format in which a fingerprint may end with its request's nonce."""

@@ -1,7 +1,7 @@
 """The horizon: the business date before which records may have left the ledger (A1, A2).
 
 A key contains its business date. If that date is before the horizon and the key has no record, the
-request may be the retry of an archived payment, so it is never executed.
+request may be the retry of an archived payment, so it is not executed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,14 @@ from typing import Annotated, Final
 
 import msgspec
 
-from node.ledger.commands import Command, Outcome, Receipt, Type
+from node.ledger.commands import (
+    LATE_REVERSAL_FORMAT,
+    Command,
+    Outcome,
+    Receipt,
+    Type,
+    newest_format,
+)
 from node.ledger.retention_policy import ArchiveOrigin, PassReport, Policy
 from node.ledger.services import NAMES_ORIGINAL
 from node.ledger.tables import LedgerStorage, Table, business_date_of
@@ -154,13 +161,27 @@ def read_horizon(storage: LedgerStorage) -> Horizon:
     return _NO_HORIZON if row is None else decode_horizon(row)
 
 
-def needs_archive(horizon: Horizon, command: Command, has_original: bool) -> bool:
+def needs_archive(
+    horizon: Horizon, command: Command, has_original: bool, log_format: int = newest_format()
+) -> bool:
     """Whether a command that has no record may repeat or refer to a deleted one (A2)."""
     if not horizon.date or command.type > Type.CLOSE:  # the server's own commands repeat nothing
         return False
+    if has_original and log_format >= LATE_REVERSAL_FORMAT and _is_same_day_reversal(command):
+        return False  # an earlier attempt would not be deleted before the payment (A4)
     return horizon.covers(command.key) or (
         not has_original and command.type in NAMES_ORIGINAL and horizon.covers(command.original_key)
     )
+
+
+def _is_same_day_reversal(command: Command) -> bool:
+    """Whether a command is a reversal with its payment's terminal and business date.
+
+    Other follow-ups can take the current date. Under an old one, a refund could take the key of a
+    deleted sale.
+    """
+    prefix = f"{command.terminal}.{command.business_date:08d}."
+    return command.type == Type.REVERSAL and command.original_key.startswith(prefix)
 
 
 def archived_receipt(horizon: Horizon, command: Command) -> Receipt:

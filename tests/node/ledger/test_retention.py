@@ -114,6 +114,34 @@ def test_requests_that_need_an_archived_sale_are_refused_and_leave_nothing(ledge
     assert compare_with_entries(ledger.storage, 0, ledger.log) == []
 
 
+def test_reversal_from_before_the_horizon_runs_once_while_its_payment_is_present(ledger):
+    sale = approved(ledger.do(CREDIT, Type.SALE))
+    follow_up = ledger.command(CREDIT, Type.REVERSAL, of=sale.key)
+    ledger.wait(40)
+    assert ledger.archive() == {retention.OPEN: 1}
+    assert ledger.apply(follow_up, log_format=8)[0].outcome == Outcome.ARCHIVED
+    assert ledger.admit(follow_up) is None
+    approved(*ledger.apply(follow_up))
+    ledger.close()
+    ledger.archive()
+    assert all(each.replayed for each in ledger.answers(follow_up))
+    assert compare_with_entries(ledger.storage, 0, ledger.log) == []
+
+    ledger.wait(36)
+    ledger.archive()
+    assert all(each.in_doubt for each in ledger.answers(follow_up))
+    assert not ledger.keys()
+
+
+@pytest.mark.parametrize("kind", [Type.REFUND, Type.REVERSAL])
+def test_follow_up_of_a_current_sale_cannot_take_a_key_of_an_archived_date(ledger, kind):
+    old = archived_sale(ledger)
+    sale = approved(ledger.do(CREDIT, Type.SALE))
+    follow_up = ledger.command(CREDIT, kind, of=sale.key, date=DATE, stan=old.stan)
+    assert {each.kind for each in ledger.answers(follow_up)} == {RefusalKind.ARCHIVED}
+    assert ledger.keys() == {sale.key}
+
+
 def test_a_refused_refund_leaves_its_key_free_for_a_sale(ledger):
     refund = ledger.command(CREDIT, Type.REFUND, of=archived_sale(ledger).key)
     ledger.apply(refund)
