@@ -111,13 +111,17 @@ def install(checkout, source):
         shutil.copytree(source / package, checkout.root / package)
 
 
-def test_rolling_upgrade_from_e60fadf_loses_no_payment_and_no_queued_message(checkout, topology):
-    """It needs the repository's history."""
-    release = checkout.root / "e60fadf"
+def install_release(checkout, commit):
+    """Replace the checkout's code with a release's. It needs the repository's history."""
+    release = checkout.root / commit
     release.mkdir()
-    archive = subprocess.check_output(["git", "archive", "e60fadf", *PACKAGES], cwd=PROJECT)
+    archive = subprocess.check_output(["git", "archive", commit, *PACKAGES], cwd=PROJECT)
     subprocess.run(["tar", "x"], input=archive, cwd=release, check=True)
     install(checkout, release)
+
+
+def test_rolling_upgrade_from_e60fadf_loses_no_payment_and_no_queued_message(checkout, topology):
+    install_release(checkout, "e60fadf")
     start(checkout, topology)
     cluster = checkout.cluster("one-site")
     keys = sell(cluster)
