@@ -122,10 +122,10 @@ def test_reversal_from_before_the_horizon_runs_once_while_its_payment_is_present
     assert ledger.apply(follow_up, log_format=8)[0].outcome == Outcome.ARCHIVED
     assert ledger.admit(follow_up) is None
     approved(*ledger.apply(follow_up))
+    assert compare_with_entries(ledger.storage, 0, ledger.log) == []
     ledger.close()
     ledger.archive()
     assert all(each.replayed for each in ledger.answers(follow_up))
-    assert compare_with_entries(ledger.storage, 0, ledger.log) == []
 
     ledger.wait(36)
     ledger.archive()
