@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from typing import Final
 
 import msgspec
 
@@ -17,6 +18,8 @@ from deploy.backup.target import Target
 from node.replication.log import Entry
 from node.storage.errors import StoreDamaged
 from node.storage.log_table import verify_chain
+
+_LINES_UNCHANGED: Final = b"lines unchanged\n"
 
 
 class Repository:
@@ -208,27 +211,38 @@ class Repository:
         """Record a restored cluster's id, and the log index at which it starts.
 
         `takes_lines` says that it may have taken the real acquirers over from the earlier ledgers.
-        The record is then empty, like every one that an earlier release wrote.
+        The record then says how far the backup had got.
         """
-        self.target.put(
-            _restore_name(cluster_id, index), b"" if takes_lines else b"lines unchanged\n"
-        )
+        content = self._describe_end() if takes_lines else _LINES_UNCHANGED
+        self.target.put(_restore_name(cluster_id, index), content)
 
     def current_ledgers(self) -> set[str]:
-        """Return the ids of the ledgers that no later one has superseded.
+        """Return the ids of the ledgers that no other one has superseded.
 
         A ledger supersedes the earlier ones once it is backed up, or if its restore took the lines.
-        A rehearsal does neither, and nor does a restore in place that was interrupted.
+        The empty record of an earlier release may mean that too. If an earlier ledger's backup has
+        grown since, either may be serving, and none is current.
         """
         if not (timelines := self.timelines()):
             return set()
         current = {timelines[-1].cluster_id}
+        is_contested = False
         for cluster_id, index in sorted(self.restores().items(), key=lambda each: each[1]):
-            if index > timelines[-1].start_index:
-                if not self.target.get(_restore_name(cluster_id, index)):
-                    current.clear()
-                current.add(cluster_id)
-        return current
+            if index <= timelines[-1].start_index:
+                continue
+            content = self.target.get(_restore_name(cluster_id, index))
+            if content != _LINES_UNCHANGED:
+                current.clear()
+                is_contested = content not in (b"", self._describe_end())
+            current.add(cluster_id)
+        return set() if is_contested else current
+
+    def _describe_end(self) -> bytes:
+        """Name the backup's last entry for the record of a restore. Empty if that is unknown."""
+        if timelines := self.timelines():
+            with suppress(ObjectDamaged):
+                return b"lines taken after %d\n" % self.head(timelines[-1]).index
+        return b""
 
     def _is_finished(self, snapshot: Snapshot) -> bool:
         """Whether the snapshot's upload completed and its deletion has not begun."""

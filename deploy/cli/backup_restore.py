@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +29,7 @@ from deploy.hosts.cluster import SshCluster
 from deploy.inputs.summary import count_of
 from deploy.local import started
 from deploy.topology import Topology
+from node.ledger.horizon import Horizon
 
 
 @click.command(epilog=docs_epilog("operations/backup.md"))
@@ -113,7 +113,8 @@ def restore(
         )
         for gap in plan.gaps:
             click.echo(f"Warning: more payments may be left out: {gap}", err=True)
-        _report_archive(plan, target, report)
+        if plan.restored.horizon.removed:
+            report(_describe_archive(plan.restored.horizon))
         if chosen.dry_run:
             _report_preview(plan, topology, as_json)
         else:
@@ -139,20 +140,14 @@ def _apply(plan: RestorePlan, topology: Topology, target: str, as_json: bool) ->
     print_result(as_json, _restore_result_json(plan, topology), summary, end)
 
 
-def _report_archive(plan: RestorePlan, target: str, report: Callable[[str], None]) -> None:
-    """Say where the archive must be, if records have left the restored ledger."""
-    horizon = plan.restored.horizon
-    if not horizon.removed:
-        return
-    records = f"{count_of(horizon.removed, 'record')} from before {horizon.date}"
-    if plan.repository is not None and plan.repository.target.children("archive"):
-        report(f"The archive of {records} must stay in the backup's target, as {target}/archive.")
-    else:
-        click.echo(
-            f"Warning: {target} lacks the archive of {records}. Copy archive/ from the target "
-            "that retention used into the target of the restored cluster's backups",
-            err=True,
-        )
+def _describe_archive(horizon: Horizon) -> str:
+    """Say where the archive of a restored ledger must be."""
+    place = horizon.policy.target if horizon.policy else "the target that retention last used"
+    return (
+        f"The archive of {count_of(horizon.removed, 'record')} from before {horizon.date} is not "
+        f"part of a restore, and must be in {place}. To use another target, copy archive/ there "
+        "and run `kessai backup archive set TARGET`."
+    )
 
 
 def _destination(

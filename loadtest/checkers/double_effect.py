@@ -215,7 +215,7 @@ def _compare_with_log(
     first: dict[str, _Logged] = {}
     for logged_at, command in logged:
         index, known = first.setdefault(command.key, (logged_at, command))
-        if _content(known.fingerprint) != _content(command.fingerprint):
+        if not _has_content(command, known.fingerprint):
             yield f"{command.key} is logged with two contents, at {index} and {logged_at}"
     by_key = {record.key: record for record in records}
     pending = {each.key: each for each in ledger.outbox if not each.original_rrn}
@@ -227,9 +227,7 @@ def _compare_with_log(
             if record is not None:
                 yield f"{key} is an acquirer's result, but has a record of its own"
         elif record is None:
-            is_pending = key in pending and _content(pending[key].fingerprint) == _content(
-                command.fingerprint
-            )
+            is_pending = key in pending and _has_content(command, pending[key].fingerprint)
             if not (is_pending or _may_lack_record(ledger, command)):
                 yield f"{key} is logged at {index} and has no record"
         elif record.type == _TOMBSTONE or record.index <= ledger.meta.prune_index:
@@ -241,10 +239,7 @@ def _compare_with_log(
             key in resolved and (is_pruned or index < record.index)
         ):
             yield f"{key} is recorded at {record.index}, but first logged at {index}"
-        elif (_content(record.fingerprint), record.type) != (
-            _content(command.fingerprint),
-            command.type,
-        ):
+        elif record.type != command.type or not _has_content(command, record.fingerprint):
             yield f"{key} is recorded with different content than was logged at {index}"
     for key, record in by_key.items():
         is_logged = key in first or (is_pruned and key in resolved)
@@ -252,9 +247,9 @@ def _compare_with_log(
             yield f"{key} has a record at {record.index}, but was never logged"
 
 
-def _content(fingerprint: str) -> str:
-    """Return a hexadecimal fingerprint without its nonce, which a retry may lack."""
-    return fingerprint[:32]
+def _has_content(command: Command, fingerprint: str) -> bool:
+    """Whether a command has this fingerprint, apart from the nonce after its 32 digits."""
+    return command.fingerprint[:32] == fingerprint[:32]
 
 
 def _may_lack_record(ledger: Ledger, command: Command) -> bool:

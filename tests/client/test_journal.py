@@ -261,3 +261,14 @@ def test_refused_refund_may_become_valid_if_the_capture_settled_during_the_call(
     finish(journal, capture, Result.OK)
     assert journal.may_become_valid(refund)
     assert not journal.may_become_valid(journal.begin(refund.request))
+
+
+@pytest.mark.parametrize(("stored", "nonce"), [("", 0), (',"nonce":7', 7)])
+def test_stored_request_is_read_with_and_without_a_nonce(journal, stored, nonce):
+    journal.path.parent.mkdir()
+    journal.path.write_text(
+        '{"kind":"intent","ask":"T1/1","key":"T1.20261123.000001.0200","intended_ms":1.0,'
+        '"written_ms":1.0,"request":{"merchant":"M1","terminal":"T1","business_date":20261123,'
+        '"stan":1,"service":1,"type":3,"amount_minor":500' + stored + "}}\n"
+    )
+    assert journal.pending() == [replace(SALE, stan=1, memo="", nonce=nonce)]

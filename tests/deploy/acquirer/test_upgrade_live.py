@@ -137,8 +137,7 @@ def test_rolling_upgrade_from_0_3_0_loses_nothing_and_keeps_archiving(checkout, 
     checkout.shell("./kessai down -t own.toml")
     if "[postgres]" not in topology:
         preview = "./kessai backup restore backups -i key.txt -t own.toml --replace --dry-run"
-        assert "backups/archive" in checkout.shell(preview)
-        assert "lacks the archive" in checkout.shell(f"mv backups/archive elsewhere; {preview}")
+        assert f"must be in {checkout.root / 'backups'}" in checkout.shell(preview)
 
 
 class Line(socketserver.StreamRequestHandler):

@@ -233,3 +233,20 @@ def test_superseded_ledger_needs_consent_to_reach_the_acquirer(
         later = timeline._replace(number=timeline.number + 1, start_index=start, cluster_id=second)
         harness.repository.put_head(later, harness.repository.head(timeline))
     assert (is_refused(first), is_refused(second)) == (needs_consent, False)
+
+
+def test_no_ledger_is_current_if_the_original_goes_on_after_a_move(harness):
+    spare = harness.command("restore", "--allow-real-acquirers")[1]["cluster_id"]
+    assert harness.repository.current_ledgers() == {spare}
+    harness.pay()
+    harness.ship()
+    assert harness.repository.current_ledgers() == set()
+
+
+@pytest.mark.parametrize(
+    ("stored", "count"), [(b"", 1), (b"lines unchanged\n", 2), (b"lines taken after 1\n", 1)]
+)
+def test_each_stored_form_of_a_restore_record_is_read(harness, stored, count):
+    harness.repository.target.put("restores/001073741824-spare", stored)
+    current = harness.repository.current_ledgers()
+    assert ("spare" in current, len(current)) == (True, count)
