@@ -106,6 +106,7 @@ def test_rejected_refunds_are_held_until_an_operator_resolves_them(checkout, top
 
 def install(checkout, source):
     """Replace the checkout's code. Running processes keep what they have loaded."""
+    shutil.copy(source / "kessai.py", checkout.root)
     for package in PACKAGES:
         shutil.rmtree(checkout.root / package)
         shutil.copytree(source / package, checkout.root / package)
@@ -115,7 +116,7 @@ def install_release(checkout, commit):
     """Replace the checkout's code with a release's. It needs the repository's history."""
     release = checkout.root / commit
     release.mkdir()
-    archive = subprocess.check_output(["git", "archive", commit, *PACKAGES], cwd=PROJECT)
+    archive = subprocess.check_output(["git", "archive", commit], cwd=PROJECT)
     subprocess.run(["tar", "x"], input=archive, cwd=release, check=True)
     install(checkout, release)
 
