@@ -225,6 +225,7 @@ class ReportRecord(View, frozen=True):
     """The health report that a coordinator periodically writes to etcd.
 
     `etcd` is the member in use. `at_ms` is its wall clock, which the failover policy ignores.
+    `switching` has its settings of that name; releases up to 0.3.0 report none.
     """
 
     place: str
@@ -234,3 +235,4 @@ class ReportRecord(View, frozen=True):
     etcd: str
     says: str = ""
     proposal: str = ""
+    switching: dict[str, int | str] = {}

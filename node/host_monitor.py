@@ -16,7 +16,7 @@ from coordinator.runtime.installation import build_version
 from coordinator.runtime.settings import SettingsError
 from kessai_wire.control_pb2 import Member, NodeStatus
 from node import ballast
-from node.settings import Peer, Settings, load
+from node.settings import Peer, Settings, load, topology_beside
 
 REFRESH_S: Final = 2.0
 
@@ -50,6 +50,8 @@ class HostMonitor:
         try:
             if self._settings_file is not None:
                 installed = load(self._settings_file)
+                with suppress(OSError):  # an earlier release installed none
+                    report.installed_topology = topology_beside(self._settings_file).read_bytes()
         except SettingsError as problem:
             report.settings_error = str(problem)
         report.pending_settings.extend(pending_settings(self._settings, installed))

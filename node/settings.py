@@ -210,6 +210,14 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return bind_addresses(address, self.paths, self.listen)
 
 
+def topology_beside(settings_file: Path) -> Path:
+    """Return the path of the topology from which a settings file was generated.
+
+    It is a file of its own, because earlier releases reject unknown settings.
+    """
+    return settings_file.with_suffix(".topology")
+
+
 def load(path: Path) -> Settings:
     """Read and check a settings file. Raises `SettingsError` saying what is wrong and where."""
     settings = read(path, Settings)

@@ -306,6 +306,7 @@ class Monitor:
             etcd=self._etcd.endpoint,
             says=self._summary,
             proposal=self._proposal,
+            switching=msgspec.structs.asdict(self._switching),
             **msgspec.structs.asdict(self._health.view(self._awake.now_ms())),
         )
 

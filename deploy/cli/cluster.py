@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from coordinator.tls.connections import CertificateError, Role
 from deploy.cli import extras, options
@@ -31,6 +32,7 @@ from deploy.clusters.etcd_client import admin
 from deploy.clusters.node_client import leader_of
 from deploy.hosts.cluster import SshCluster
 from deploy.local import started
+from deploy.local.edits import check_start, confirm_copies_min
 from deploy.local.etcd_startup import EtcdDegraded
 from deploy.local.folder import Folder
 from deploy.local.migrations import move_legacy_folder
@@ -45,8 +47,10 @@ from deploy.operations.damage import (
 )
 from deploy.operations.etcd_advisories import access_control_warning
 from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
-from deploy.topology import Topology
+from deploy.operations.unapplied_edits import unapplied_edits
+from deploy.topology import DEFAULT, Topology, find, with_certificates
 from deploy.topology.acquirers import likely_mistakes
+from deploy.topology.changes import Edit, describe_edits, find_edits
 
 
 @click.command()
@@ -128,7 +132,7 @@ def up(
     """Start etcd, test acquirers, nodes and coordinators in the background.
 
     Starts only the processes that are not running. Other commands then default to this cluster,
-    unless it is installed on hosts.
+    unless it is installed on hosts. Without --topology, a cluster keeps its stored topology.
 
     A cluster that has lost all its data is refused: use `kessai backup restore`.
     """
@@ -141,12 +145,8 @@ def up(
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         move_legacy_folder(cluster.root, progress_printer(as_json))
-    cut_over = (cluster.root / started.CUT_OVER).exists()
-    if cut_over and not Folder(cluster.root).has_topology(cluster.topology):
-        raise click.ClickException(
-            f"a cutover or reconfiguration has changed {topology.cluster}: "
-            f"`kessai up -t {topology.cluster}` starts it as it is now"
-        )
+        _warn_about_edits(check_start(cluster.root, cluster.topology))
+    _announce_stored_topology(topology, cluster.root)
     started.mark_dead_clusters_down(options.CLUSTERS, but=topology.cluster)
     others = [root.name for root in started.started(options.CLUSTERS) if root != cluster.root]
     running = cluster.running()
@@ -170,6 +170,10 @@ def up(
     with cli_errors():
         require_disk_space(cluster, topology.terminal_endpoints)
         require_undamaged(cluster, new)
+        status = cluster.view()
+    _warn_about_edits(unapplied_edits(status))
+    confirm_copies_min(cluster.root, status)
+    options.remember_topology_file("topology", cluster.root)
     if as_json:
         print_json(_up_result_json(topology, cluster.root, new))
         return
@@ -192,6 +196,26 @@ def up(
         click.echo(f"  coordinators  {names}; site failover is {topology.switching.mode}")
     click.echo("")
     click.echo("Next: kessai status, kessai pay, kessai load. To stop: kessai down")
+
+
+def _announce_stored_topology(topology: Topology, root: Path) -> None:
+    """Say so if a plain `up` starts the default cluster with other than the built-in settings."""
+    source = click.get_current_context().get_parameter_source("topology")
+    built_in = with_certificates(find(str(DEFAULT)), root)
+    if source is not ParameterSource.DEFAULT or topology.cluster != built_in.cluster:
+        return
+    if keys := ", ".join(dict.fromkeys(edit.key for edit in find_edits(topology, built_in))):
+        click.echo(
+            f"Continuing with the stored topology, which differs from {DEFAULT.stem} in {keys}. "
+            "To apply a file, pass --topology",
+            err=True,
+        )
+
+
+def _warn_about_edits(edits: list[Edit]) -> None:
+    """Warn that the start leaves these edits without effect."""
+    if edits:
+        click.echo(f"Warning: a start does not apply every edit: {describe_edits(edits)}", err=True)
 
 
 def _start_cluster(cluster: ProcessCluster | SshCluster, consent: Consent) -> None:
@@ -217,6 +241,7 @@ def _up_on_hosts(topology: Topology, consent: Consent, as_json: bool) -> None:
     with cli_errors():
         require_disk_space(cluster, topology.terminal_endpoints)
         require_undamaged(cluster, new)
+        _warn_about_edits(unapplied_edits(cluster.view()))
     gateway = topology.certificate(Role.GATEWAY)
     print_result(
         as_json,

@@ -26,6 +26,7 @@ from deploy.hosts.agent.system import CONFIG, MANIFEST
 from deploy.inputs.values import InputError
 from deploy.local import started
 from deploy.local.folder import Folder
+from deploy.local.source_file import describe_source_edits, remember_source
 from deploy.topology import DEFAULT, Topology, TopologyError, find, with_certificates
 
 if TYPE_CHECKING:
@@ -48,6 +49,8 @@ class TopologyFile(click.ParamType[Topology]):
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> Topology:
         """Loads the `--topology` value: a built-in name, a file path or a local cluster's name."""
+        if ctx and param and os.path.isfile(path := os.path.expanduser(str(value))):
+            ctx.meta[f"{__name__}.{param.name}"] = Path(path)
         try:
             return find(str(value))
         except TopologyError as problem:
@@ -55,6 +58,13 @@ class TopologyFile(click.ParamType[Topology]):
                 return Folder(CLUSTERS / Path(str(value)).name).topology()
             except ClusterError:
                 self.fail(str(problem), param, ctx)
+
+
+def remember_topology_file(parameter: str, root: Path) -> None:
+    """Record the file that `parameter` named, if any, as the source of the topology in `root`."""
+    if file := click.get_current_context().meta.get(f"{__name__}.{parameter}"):
+        with suppress(OSError):  # the record serves only a warning
+            remember_source(root, file)
 
 
 class NotRunningError(CannotRunError):
@@ -76,6 +86,8 @@ def _option(
         if given is None and not ctx.resilient_parsing:
             with cli_errors():
                 given = default()
+            if given and (edits := describe_source_edits(CLUSTERS / given.cluster, given)):
+                click.echo(f"Warning: {edits}", err=True)
         elif given and must_run(given) and started.is_down(CLUSTERS / given.cluster, given):
             raise NotRunningError(
                 f"{given.cluster} is not up: `kessai up` with the same option starts it"
@@ -122,7 +134,16 @@ def _local_topology() -> Topology | None:
 
 def local_or_default_topology() -> Topology:
     """Return the topology of the cluster that is up, or else the default one."""
-    return _local_topology() or find(str(DEFAULT))
+    return _local_topology() or _default_cluster_topology()
+
+
+def _default_cluster_topology() -> Topology:
+    """Return the default cluster's topology: the stored one, or before its first start the file.
+
+    Raises `ClusterError` if the stored one is unreadable.
+    """
+    built_in = find(str(DEFAULT))
+    return Folder(CLUSTERS / built_in.cluster).topology_to_resume() or built_in
 
 
 def _local_or_announced_default() -> Topology:
@@ -134,7 +155,7 @@ def _local_or_announced_default() -> Topology:
         f"For another one, or a cluster on hosts, {_SELECT_TOPOLOGY}",
         err=True,
     )
-    return find(str(DEFAULT))
+    return _default_cluster_topology()
 
 
 no_hedge_option = click.option(

@@ -1,10 +1,11 @@
-"""`kessai reconfigure`: changes the membership of a running cluster."""
+"""`kessai reconfigure`: changes the membership or `copies_min` of a running cluster."""
 
 from __future__ import annotations
 
 import click
 from msgspec.structs import replace
 
+from coordinator.configuration import majority
 from coordinator.runtime.installation import docs_epilog
 from deploy.cli import options, params
 from deploy.cli.actions import confirm, dry_run_option, operator, record_action, yes_option
@@ -48,27 +49,33 @@ def reconfigure(
     yes: bool,
     as_json: bool,
 ) -> None:
-    """Add, remove or move nodes, etcd members and coordinators without an outage.
+    """Add, remove or move nodes, etcd members and coordinators, or change copies_min, under load.
 
     Edit a copy of the topology file and pass it as --to. After an interruption, the same command
     resumes.
     """
-    new = inherit_defaults(with_certificates(to, options.CLUSTERS / to.cluster), topology)
+    new = with_certificates(to, options.CLUSTERS / to.cluster)
+    folder = Folder(options.CLUSTERS / new.cluster)
+    if new == topology and not new.hosts and not folder.is_compose_twin(new):  # edited in place
+        topology = folder.stored_topology() or topology
+    new = inherit_defaults(new, topology)
     with cli_errors():
         record = Reconfiguration(topology)
         plan = _plan(record, topology, new, instead=instead, allow_downtime=allow_downtime)
-    changes = Difference(plan.old, new).summary()
+    changes = plan.summary()
     steps = [{"action": s.action, "name": s.name or None} for s in plan.steps[plan.done :]]
     result = {"dry_run": dry_run, "changes": changes, "steps": steps, "skipped": plan.done}
     numbered = [f"{number:3}. {step}" for number, step in enumerate(plan.steps, 1)]
     preview = [*changes, *numbered[plan.done :]] or ["nothing to change"]
+    if any(step.copies_min for step in plan.steps):
+        _warn_about_small_sites(new)
     if dry_run or not steps:
         print_result(as_json, result, *preview)
         return
     confirm(preview, skip=yes or as_json)
     record_action(plan.current, "reconfigure-requested", "; ".join(changes))
-    if not new.hosts:
-        (options.CLUSTERS / new.cluster / started.CUT_OVER).touch()
+    if not new.hosts and plan.old != new:
+        (folder.root / started.CUT_OVER).touch()
     try:
         with cli_errors():
             report = progress_printer(as_json)
@@ -79,8 +86,21 @@ def reconfigure(
     except (click.ClickException, KeyboardInterrupt):
         click.echo("The change is unfinished: the same command resumes it.", err=True)
         raise
+    if not new.hosts:
+        options.remember_topology_file("to", folder.root)
     record_action(new, "reconfigured", "; ".join(changes))
     print_result(as_json, result, f"{new.cluster} was reconfigured: use the new file from now on")
+
+
+def _warn_about_small_sites(topology: Topology) -> None:
+    """Warns about each site that cannot meet `copies_min` without the other one."""
+    for site in topology.sites:
+        if majority(len(site.nodes)) < topology.copies_min:
+            click.echo(
+                f"Warning: site {site.name} cannot meet copies_min {topology.copies_min} alone: "
+                "it cannot take over, and payments stop while the other site is unreachable",
+                err=True,
+            )
 
 
 def _plan(
@@ -89,7 +109,7 @@ def _plan(
     """Returns the unfinished reconfiguration plan if it leads to `new`, else a new checked one."""
     if unfinished := record.unfinished:
         if not instead and (unfinished.by, unfinished.new) != (operator(), new):
-            changes = "; ".join(Difference(unfinished.old, unfinished.new).summary())
+            changes = "; ".join(unfinished.summary())
             raise ClusterError(
                 f"{unfinished.by} has an unfinished change ({changes}); if that command has "
                 "exited, pass --instead to continue towards your --to"
@@ -101,6 +121,7 @@ def _plan(
     plan = make_plan(status, new, operator(), allow_downtime=allow_downtime, abandoned=unfinished)
     if plan.steps:
         record.check(plan)
+    if any(step.topology for step in plan.steps):
         _check_destination(old, new)
     return plan
 
@@ -109,7 +130,8 @@ def _check_destination(old: Topology, new: Topology) -> None:
     """Checks the new topology's hosts or local addresses before any process is stopped."""
     cluster = cluster_of(new)
     if isinstance(cluster, SshCluster):
-        cluster.connect()
+        if Difference(old, new).affects_processes:  # a lower copies_min must work with hosts down
+            cluster.connect()
         return
     Folder(cluster.root).topology()  # raises unless `kessai up` started the cluster
     check_local(new)

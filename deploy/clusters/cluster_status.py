@@ -62,6 +62,7 @@ class EtcdRecords:
     reports: tuple[ReportRecord, ...]
     pause: PauseRecord | None = None
     reconfiguration: ReconfigurationProgress | None = None
+    cutover: bytes = b""
 
 
 def with_etcd(
@@ -101,7 +102,7 @@ def read(topology: Topology, role: Role = Role.OPERATOR) -> EtcdRecords:
 async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
     """Reads the cluster's records over an existing etcd connection. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
-    wanted = (keys.configuration, keys.leader, keys.pause, keys.reconfiguration)
+    wanted = (keys.configuration, keys.leader, keys.pause, keys.reconfiguration, keys.cutover)
     outcome = await etcd.transact((), tuple(map(Get, wanted)))
     pause, change = outcome.found.get(keys.pause), outcome.found.get(keys.reconfiguration)
     seen = state_from_outcome(keys, outcome)
@@ -115,6 +116,7 @@ async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
         tuple(report for report in reports if report is not None),
         (PauseRecord.from_json(pause.value) or PauseRecord("unknown", 0)) if pause else None,
         ReconfigurationProgress.from_json(change.value) if change else None,
+        cutover.value if (cutover := outcome.found.get(keys.cutover)) else b"",
     )
 
 
@@ -152,7 +154,7 @@ class ClusterStatus:
     and `etcd_problem` says why; `at_ms` is the wall clock. `etcd_alarms` has the alarm
     (such as NOSPACE) of each member that is running but rejects writes. `refusals` has the reason
     of each node that is running but does not accept the caller's certificates. `etcd_versions` has
-    the version of each member that reported it."""
+    the version of each member that reported it, and `installed` each node's topology."""
 
     topology: Topology
     statuses: Statuses
@@ -165,6 +167,7 @@ class ClusterStatus:
     refusals: Mapping[str, str] = field(default_factory=dict)
     etcd_checks: Mapping[str, etcd_health.Health] = field(default_factory=dict)
     etcd_versions: Mapping[str, str] = field(default_factory=dict)
+    installed: Mapping[str, bytes] = field(default_factory=dict)
 
     def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> ClusterStatus:
         """Returns a copy of the status with the health check result of each etcd member."""
@@ -311,7 +314,13 @@ def fetch_status(
         etcd = {name: answer.result() for name, answer in healthy.items()}
     status = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
     known = {name: version for name, answer in versions.items() if (version := answer.result())}
-    status = replace(status, patroni=members.result(), refusals=refusals, etcd_versions=known)
+    status = replace(
+        status,
+        patroni=members.result(),
+        refusals=refusals,
+        etcd_versions=known,
+        installed=poll.installed,
+    )
     return status.with_etcd_health(etcd)
 
 

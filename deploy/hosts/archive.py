@@ -26,6 +26,8 @@ from deploy.local import etcd
 from deploy.tls.certificates import SERVER_ROLES
 from deploy.topology import EtcdMember, Host, HostService, Node, Topology
 from deploy.topology.acquirers import check_files
+from deploy.topology.installed import encode_installed
+from node.settings import topology_beside
 
 Files = Iterator[tuple[str, bytes]]
 
@@ -96,6 +98,7 @@ def _program_files(topology: Topology, name: str) -> Files:
             installed = yield from relocate_dsn(installed, CONFIG / name)
             installed = yield from _relocate_acquirers(installed, name)
             yield "settings.json", dump(installed.settings(name, DATA / name))
+            yield topology_beside(Path("settings.json")).name, encode_installed(topology)
         case "coordinator":
             yield "settings.json", dump(installed.coordinator_settings(name))
         case "etcd":

@@ -1,9 +1,10 @@
 """The layout of a local cluster's state directory.
 
 topology.json   what was started, for commands that attach later
+source.json     the file that it came from (deploy/local/source_file.py)
 etcd.json       the etcd binary that the members last started with (deploy/local/etcd_record.py)
 identity/       the cluster id, which outlives a loss of the data (coordinator/cluster_id.py)
-settings/       one file per node, coordinator or test acquirer
+settings/       one file per node, coordinator or test acquirer, and the nodes' topology
 acquirers/      each test acquirer's certificates (deploy/local/acquirers.py)
 data/ log/      one directory or file per process
 run/            one pid file per process (deploy/local/program.py)
@@ -36,6 +37,8 @@ from deploy.inputs.values import InputError
 from deploy.operations.damage import DiskFull
 from deploy.topology import Topology, decode, inherit_defaults
 from deploy.topology.acquirers import check_files
+from deploy.topology.installed import encode_installed
+from node.settings import topology_beside
 
 # Every command reads a folder, so what only a start needs is imported where it is used.
 if TYPE_CHECKING:
@@ -105,6 +108,19 @@ class Folder:
         except (OSError, msgspec.MsgspecError) as problem:
             raise ClusterError(f"{path} cannot be read: {problem}") from problem
 
+    def topology_to_resume(self) -> Topology | None:
+        """Return the stored topology for a new start; None if there is none.
+
+        Generated certificates are looked for here, because the folder may have been moved or
+        copied. Raises `ClusterError` if the file is unreadable.
+        """
+        if not (self.root / "topology.json").exists():
+            return None
+        stored = self.topology()
+        if Path(stored.tls).parts[-3:] == (self.root / "certificates").parts[-3:]:
+            return msgspec.structs.replace(stored, tls="")
+        return stored
+
     def has_topology(self, topology: Topology) -> bool:
         """Whether `topology` is the one stored in this folder. Raises `ClusterError` if none is."""
         stored = self.topology()
@@ -153,6 +169,7 @@ class Folder:
                 fault_file = str(self.disk_fault(node.name))
                 settings = msgspec.structs.replace(settings, disk_fault_file=fault_file)
             self.write(self.settings(node.name), dump(settings))
+            self.write(topology_beside(self.settings(node.name)), encode_installed(topology))
         for each in topology.coordinators:
             self.write(
                 self.settings(each.name),

@@ -92,6 +92,11 @@ class Cutover(msgspec.Struct, frozen=True):
         return STEPS[len(self.taken)] if len(self.taken) < len(STEPS) else None
 
     @property
+    def is_in_progress(self) -> bool:
+        """Whether the first step has begun, and the last is not complete."""
+        return bool(self.next and (self.taken or self.begun))
+
+    @property
     def back_by_ms(self) -> int:
         """The latest time at which a rollback can start and end within the service window.
 

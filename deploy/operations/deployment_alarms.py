@@ -18,7 +18,9 @@ from deploy.inputs.values import InputError, parse_duration
 from deploy.operations.acquirer_alarms import acquirer_differences
 from deploy.operations.alarm_types import Alarm
 from deploy.operations.retention_alarms import retention_alarms
+from deploy.operations.unapplied_edits import backup_services, unapplied_edits
 from deploy.topology import HostService, Topology
+from deploy.topology.changes import describe_edits
 
 DISK_LOW_FRACTION: Final = 0.05
 """As in the Prometheus rule KessaiDiskAlmostFull."""
@@ -49,12 +51,17 @@ def topology_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             f"a reconfiguration by {change.by} is unfinished, at step {change.done + 1} of "
             f"{len(change.steps)}: if `kessai reconfigure` has exited, run it again",
         )
-    elif differences := "; ".join(_topology_differences(cluster)):
+    elif differences := describe_edits(unapplied_edits(cluster)) or "; ".join(
+        _settings_differences(cluster)
+    ):
         yield Alarm("topology-mismatch", f"this is not the running topology: {differences}")
 
 
-def _topology_differences(cluster: ClusterStatus) -> Iterator[str]:
-    """Yield each difference between the caller's topology and the one that the nodes have."""
+def _settings_differences(cluster: ClusterStatus) -> Iterator[str]:
+    """Yield the differences in members and routes, which a node reports from its own settings.
+
+    They cover a node that has no installed topology, such as one of an earlier release.
+    """
     if (node := _reference_node(cluster)) is None:
         return
     topology = cluster.topology
@@ -118,12 +125,7 @@ def describe_free(node: NodeStatus) -> str:
 
 def _backup_alarms(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[Alarm]:
     """Yield a "backup-stale" alarm if backups are configured and the latest is too old."""
-    services = [
-        service
-        for host in cluster.topology.hosts
-        for service in host.services
-        if service.command[:2] == ("backup", "run")
-    ]
+    services = backup_services(cluster.topology)
     if not services or not nodes or cluster.topology.postgres:
         return
     if complete_ms := max(node.backup_complete_ms for node in nodes):

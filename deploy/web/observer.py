@@ -94,6 +94,7 @@ class ClusterPoller:
             statuses=statuses,
             at_ms=now_ms,
             patroni=members,
+            installed=dict(poll.installed),
         )
         snapshot = replace(records, cluster=cluster)
         if full_poll:

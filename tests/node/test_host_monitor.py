@@ -10,7 +10,7 @@ from deploy import topology
 from kessai_wire.control_pb2 import NodeStatus
 from node.host_monitor import HostMonitor, pending_settings
 from node.metrics import Metrics
-from node.settings import Limits, Postgres
+from node.settings import Limits, Postgres, topology_beside
 from node.transport.rejections import FORGET_S, RejectedPeers
 
 
@@ -83,3 +83,11 @@ def test_rejected_peer_is_announced_once_and_forgotten_when_it_stops_or_is_accep
     rejected.record_handshake(peer, "duplicate")
     rejected.record_handshake(peer, "")
     assert rejected.current() == {}
+
+
+def test_topology_beside_the_settings_file_is_reported_if_there_is_one(settings, tmp_path):
+    file = tmp_path / "settings.json"
+    file.write_bytes(dump(settings))
+    assert report(HostMonitor(settings, file)).installed_topology == b""
+    topology_beside(file).write_bytes(b"{}")
+    assert report(HostMonitor(settings, file)).installed_topology == b"{}"

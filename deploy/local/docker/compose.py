@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import shlex
 from collections.abc import Sequence
@@ -16,11 +17,14 @@ from coordinator.configuration import majority
 from coordinator.runtime.log_rotation import BACKUPS, MAX_MIB
 from deploy.clusters import ClusterError
 from deploy.local import etcd
+from deploy.local.edits import edits_ignored_at_start
 from deploy.local.folder import Folder
 from deploy.local.processes import coordinator_command, node_command
 from deploy.operations.initialisation import plan_of
 from deploy.topology import Topology, readdressed
+from deploy.topology.changes import describe_edits
 from node.ballast import LIMIT_VARIABLE, SMALL_MIB
+from node.settings import topology_beside
 from node.storage.recovery import DISK
 
 ETCD: Final = Path("/usr/bin/etcd")
@@ -32,12 +36,15 @@ INIT: Final = "init"
 USER: Final = (os.getuid() or 10001, os.getgid() or 10001)
 """The containers' uid and gid: the caller's, or 10001 instead of root."""
 
+_log: Final = logging.getLogger(__name__)
+
 
 def mounts(root: Path, name: str) -> dict[Path, str]:
     """A container's bind mounts and their modes: only its own settings, key and data."""
     folder = Folder(root)
     own = {
         folder.settings(name): "ro",
+        topology_beside(folder.settings(name)): "ro",
         root / "certificates" / ("operator" if name == INIT else name): "ro",
         folder.data(name): "rw",
     }
@@ -93,6 +100,8 @@ def document(
     has_data = any((folder.data(node.name) / DISK).exists() for node in topology.nodes)
     if (former_id := folder.id_file(topology).read()) and not has_data:
         raise LedgerLost(topology.cluster, former_id, command="compose")
+    if ignored := describe_edits(edits_ignored_at_start(root, topology)):
+        _log.warning("a start does not apply every edit: %s", ignored)
     folder.prepare(topology, in_use=False)
     folder.identity.mkdir(exist_ok=True)
     _write_bootstrap_request(topology, folder)

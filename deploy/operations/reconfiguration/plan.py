@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from deploy.topology import Topology
+from deploy.topology.changes import Applied, find_edits
 
 
 class Action(StrEnum):
@@ -25,6 +26,7 @@ class Action(StrEnum):
     JOIN = "join"
     START = "start"
     RESTART = "restart"
+    SET_COPIES_MIN = "set-copies-min"
 
 
 _DESCRIPTIONS: Final = {
@@ -34,18 +36,20 @@ _DESCRIPTIONS: Final = {
     Action.JOIN: "add {} to etcd's members and start it",
     Action.START: "start {} and wait until it is ready",
     Action.RESTART: "restart {} with the new settings",
+    Action.SET_COPIES_MIN: "set copies_min to {copies_min}",
 }
 
 
 class Step(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An action on the process `name` or, for `CONFIGURE`, the `topology` to distribute."""
+    """An action on the process `name`, the `topology` to distribute, or a new `copies_min`."""
 
     action: Action
     name: str = ""
     topology: Topology | None = None
+    copies_min: int = 0
 
     def __str__(self) -> str:
-        return _DESCRIPTIONS[self.action].format(self.name)
+        return _DESCRIPTIONS[self.action].format(self.name, copies_min=self.copies_min)
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -64,6 +68,16 @@ class Plan(msgspec.Struct, frozen=True):
         distributed = [step.topology for step in self.steps[: self.done] if step.topology]
         return distributed[-1] if distributed else self.old
 
+    def summary(self) -> list[str]:
+        """Describe what the plan changes, one process or setting per line."""
+        stored_only = (Applied.AT_ONCE, Applied.BY_BACKUP_SERVICE)
+        edits = find_edits(self.old, self.new)
+        return [
+            *Difference(self.old, self.new).summary(),
+            *(str(step) for step in self.steps if step.copies_min),
+            *(f"store {edit.path}" for edit in edits if edit.rule.applied in stored_only),
+        ]
+
 
 class Difference:
     """The names of the processes that are `added`, `removed`, `moved` or `kept`.
@@ -79,6 +93,11 @@ class Difference:
         both = [name for name in after if name in before]
         self.moved = [name for name in both if before[name] != after[name] or name in unsettled]
         self.kept = [name for name in both if name not in self.moved]
+
+    @property
+    def affects_processes(self) -> bool:
+        """Whether any process is added, removed or moved."""
+        return bool(self.added or self.removed or self.moved)
 
     def summary(self) -> list[str]:
         """Describe each process that a topology change adds, removes or moves, one per line."""
@@ -122,6 +141,19 @@ def make_steps(
     yield from (Step(Action.START, name) for name in clients if name not in change.kept)
     if restart_all or (old.sites, old.etcd) != (new.sites, new.etcd) or new.hosts:
         yield from (Step(Action.RESTART, name) for name in clients if name in change.kept)
+
+
+def with_copies_min(steps: Iterable[Step], change: Difference, running: int) -> tuple[Step, ...]:
+    """Add the step that changes `copies_min` from its `running` value, if one is needed.
+
+    It comes first, so that a lower value ends an outage at once and lets nodes leave. A higher
+    value waits for the changes of processes, because it may need the new nodes.
+    """
+    wanted = change.new.copies_min
+    if wanted == running or change.new.postgres:
+        return tuple(steps)
+    step = Step(Action.SET_COPIES_MIN, copies_min=wanted)
+    return (*steps, step) if wanted > running and change.affects_processes else (step, *steps)
 
 
 def _configure(change: Difference) -> Iterator[Step]:

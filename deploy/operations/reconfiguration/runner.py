@@ -14,8 +14,16 @@ from deploy.clusters import ClusterError, etcd_client, etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, with_etcd
 from deploy.operations.cutover import Cutover
 from deploy.operations.reconfiguration import safety
-from deploy.operations.reconfiguration.plan import Action, Difference, Plan, Step, make_steps
+from deploy.operations.reconfiguration.plan import (
+    Action,
+    Difference,
+    Plan,
+    Step,
+    make_steps,
+    with_copies_min,
+)
 from deploy.operations.rolling_restart import by_restart_order
+from deploy.operations.unapplied_edits import running_copies_min
 from deploy.tls.certificates import has_ca_key
 from deploy.tls.checks import require_usable
 from deploy.topology import Topology
@@ -40,20 +48,26 @@ def make_plan(
     earlier = abandoned.steps if abandoned else ()
     change = Difference(old, new, {step.name for step in earlier} - ready)
     _refuse(safety.unsupported(change))
+    copies_min = running_copies_min(status)
     if abandoned is None:
-        _refuse(f"--topology is not the running one: {why}" for why in safety.mismatches(status))
-        if old == new:
+        outdated = safety.mismatches(status, new)
+        _refuse(f"--topology is not the running one: {why}" for why in outdated)
+        if old == new and copies_min == new.copies_min:
             return Plan(old, new, (), by)
     _refuse(map(etcd_health.describe_alarm, status.etcd_alarms.values()))
-    _refuse(
-        f"{name} is not healthy: repair it first, or replace it in the same change"
-        for name in change.kept
-        if name not in ready
-    )
     nodes = old.terminal_endpoints
     restart_all = any(step.action is Action.RESTART and step.name in nodes for step in earlier)
-    order = by_restart_order(status, nodes, status.leader)
-    steps = (*make_steps(change, ready, order, restart_all=restart_all),)
+    if change.affects_processes or restart_all:
+        _refuse(
+            f"{name} is not healthy: repair it first, or replace it in the same change"
+            for name in change.kept
+            if name not in ready
+        )
+    steps: tuple[Step, ...] = ()
+    if old != new or abandoned or new.hosts:  # a file for hosts may have been edited in place
+        order = by_restart_order(status, nodes, status.leader)
+        steps = tuple(make_steps(change, ready, order, restart_all=restart_all))
+    steps = with_copies_min(steps, change, copies_min)
     _refuse(safety.hazards(steps, status, allow_downtime=allow_downtime))
     return Plan(old, new, steps, by)
 
@@ -91,7 +105,7 @@ class Reconfiguration:
         """
         if found := self._read_etcd_key(self._keys.cutover):
             cutover = msgspec.json.decode(found.value, type=Cutover)
-            if cutover.next and (cutover.taken or cutover.begun):
+            if cutover.is_in_progress:
                 _refuse(["a cutover is in progress: see `kessai cutover status`"])
         if self._read_etcd_key(self._keys.drill):
             _refuse(["a drill is running: wait for it, or run `kessai drill stop`"])

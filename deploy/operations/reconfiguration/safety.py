@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final
 
-from msgspec.structs import fields, replace
+from msgspec.structs import replace
 
 from coordinator.configuration import majority
 from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import fresh
 from deploy.operations.reconfiguration.plan import Action, Difference, Step
+from deploy.operations.unapplied_edits import backup_services, running_copies_min, unapplied_edits
 from deploy.topology import Topology, rules
-
-_CHANGEABLE: Final = ("sites", "etcd", "coordinators", "hosts")
+from deploy.topology.changes import Applied, describe_edits, find_edits
+from node.ledger.commands import POLICY_FORMAT
 
 
 def ready(status: ClusterStatus) -> set[str]:
@@ -41,11 +42,8 @@ def unsupported(change: Difference) -> Iterator[str]:
     old, new = change.old, change.new
     if old.patroni:
         yield "the servers of a local Patroni cluster are fixed"
-    for key in (each.name for each in fields(Topology) if each.name not in _CHANGEABLE):
-        if getattr(old, key) != getattr(new, key):
-            yield f"`{key}` differs: only nodes, etcd members, coordinators and hosts can change"
-    if {replace(s, nodes=()) for s in old.sites} != {replace(s, nodes=()) for s in new.sites}:
-        yield "the sites or their settings differ: only their nodes can change"
+    if refused := [edit for edit in find_edits(old, new) if edit.rule.applied.blocks_reconfigure]:
+        yield describe_edits(refused)
     if bool(old.hosts) != bool(new.hosts):
         yield "a cluster cannot move between this machine and [[hosts]]"
     destinations = {host.name: host.ssh for host in old.hosts}
@@ -68,8 +66,11 @@ def unsupported(change: Difference) -> Iterator[str]:
         yield f"etcd would lose its quorum: at least {needed} members must stay, not {staying}"
 
 
-def mismatches(status: ClusterStatus) -> Iterator[str]:
-    """Yield each difference between the given topology and the nodes that are running."""
+def mismatches(status: ClusterStatus, new: Topology) -> Iterator[str]:
+    """Yield each difference between the given topology and the cluster that is running.
+
+    An outdated file must not undo a setting as a side effect of another change.
+    """
     addresses = status.topology.terminal_endpoints
     for record in status.records.nodes if status.records else ():
         if addresses.get(record.node) != record.terminals:
@@ -77,21 +78,41 @@ def mismatches(status: ClusterStatus) -> Iterator[str]:
     if (leader := status.leader) and not status.topology.postgres:
         for name in sorted(addresses.keys() ^ {leader.node, *(p.node for p in leader.peers)}):
             yield f"the leader {'does not know' if name in addresses else 'also knows'} {name}"
+    old = status.topology
+    sets_copies_min = not old.postgres and (old == new or old.copies_min != new.copies_min)
+    for edit in unapplied_edits(status):
+        if edit.rule.applied is Applied.BY_BACKUP_SERVICE:
+            is_side_effect = bool(backup_services(new)) and old.retention == new.retention
+        else:
+            is_side_effect = not (edit.key == "copies_min" and sets_copies_min)
+        if is_side_effect:
+            yield describe_edits([edit])
+
+
+def elected_leader(status: ClusterStatus) -> NodeStatus | None:
+    """Return the leader, even if it has too few copies to serve."""
+    leaders = (each for each in status.statuses.values() if each and each.role == "leader")
+    return max(leaders, key=lambda each: each.epoch, default=None)
 
 
 def hazards(steps: Iterable[Step], status: ClusterStatus, *, allow_downtime: bool) -> Iterator[str]:
     """Simulates reconfiguration steps, and yields each way in which they would stop payments."""
     topology, up = status.topology, ready(status)
+    copies_min = running_copies_min(status)
     for step in steps:
         if step.topology:
             topology = step.topology
             if topology.etcd == status.topology.etcd:  # an even number of members is transient
                 yield from (f"while old and new run together: {x}" for x in rules.broken(topology))
+        elif step.action is Action.SET_COPIES_MIN:
+            copies_min = step.copies_min
+            yield from _copies_min_hazards(copies_min, topology, status, up)
         elif step.action in (Action.START, Action.JOIN):
             up.add(step.name)
         else:
             restart = step.action is Action.RESTART
-            why = _shortage(step, topology, status.active_site, up) if step.name in up else ""
+            in_effect = replace(topology, copies_min=copies_min)
+            why = _shortage(step, in_effect, status.active_site, up) if step.name in up else ""
             if why and not restart:
                 yield f"stopping {step.name} would leave {why}"
             elif why and not allow_downtime:
@@ -100,6 +121,36 @@ def hazards(steps: Iterable[Step], status: ClusterStatus, *, allow_downtime: boo
                     "node's name needs no restart; or pass --allow-downtime"
                 )
             up = up | {step.name} if restart else up - {step.name}
+
+
+def _copies_min_hazards(
+    wanted: int, topology: Topology, status: ClusterStatus, up: Collection[str]
+) -> Iterator[str]:
+    """Yield the reason why the leader could not set `copies_min` with the nodes in `up`."""
+    leader = elected_leader(status)
+    if leader is None:
+        yield "there is no leader to change copies_min: see `kessai status`"
+        return
+    if leader.log_format_max < POLICY_FORMAT:  # the release that added it also added the RPC
+        yield f"{leader.node} runs a release that cannot change copies_min: upgrade it first"
+    if not leader.serving:  # so no node is ready
+        up = [name for name, each in status.statuses.items() if each and each.leader == leader.node]
+    counts = _count_synchronous(topology, status.active_site, up)
+    if (copies := sum(map(majority, counts.values()))) < wanted:
+        sites = ", ".join(f"{count} in site {site}" for site, count in counts.items())
+        yield (
+            f"copies_min {wanted} cannot be met now: the nodes in sync ({sites}) guarantee only "
+            f"{copies}. Bring the others back first"
+        )
+
+
+def _count_synchronous(topology: Topology, active: str, up: Collection[str]) -> dict[str, int]:
+    """Count the nodes in `up` for each site that takes part in commits."""
+    return {
+        site.name: sum(node.name in up for node in site.nodes)
+        for site in topology.sites
+        if site.name == active or not site.batch_every_ms
+    }
 
 
 def _shortage(step: Step, topology: Topology, active: str, up: Collection[str]) -> str:
@@ -113,15 +164,15 @@ def _shortage(step: Step, topology: Topology, active: str, up: Collection[str]) 
         return "etcd without a quorum" if members < majority(len(topology.etcd)) else ""
     if step.name not in topology.terminal_endpoints:
         return ""
-    counts = {site.name: sum(n.name in left for n in site.nodes) for site in topology.sites}
+    counts = _count_synchronous(topology, active, left)
     if topology.postgres:
         return "" if any(counts.values()) else "no serving node"
     own = topology.site_of(step.name)
-    synchronous = [s.name for s in topology.sites if s.name == active or not s.batch_every_ms]
-    if own in synchronous and not counts[own]:
+    if counts.get(own) == 0:
         return f"no in-sync node in site {own}"
-    copies = sum(majority(counts[name]) for name in synchronous)
-    return f"fewer copies than copies_min ({topology.copies_min})" * (copies < topology.copies_min)
+    if sum(map(majority, counts.values())) < topology.copies_min:
+        return f"fewer copies than copies_min ({topology.copies_min})"
+    return ""
 
 
 def _position(topology: Topology, name: str) -> tuple[str, bool, bool]:

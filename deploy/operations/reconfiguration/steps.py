@@ -11,6 +11,7 @@ from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import Unavailable
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
+from deploy.clusters.node_client import Control, ControlError
 from deploy.clusters.waiting import wait_for_process
 from deploy.operations import etcd_auth
 from deploy.operations.alarms import fresh
@@ -19,9 +20,11 @@ from deploy.operations.reconfiguration.plan import Action, Step
 from deploy.tls import certificates
 from deploy.tls.checks import check_all
 from deploy.topology import Topology
+from deploy.topology.installed import encode_installed
 
 _POLL_INTERVAL_S: Final = 0.3
 _EXIT_CHECK_INTERVAL_S: Final = 5.0
+_REREAD_TIMEOUT_S: Final = 10.0
 
 
 @dataclass
@@ -53,6 +56,25 @@ class StepRunner:
                 self._join_etcd_member(step.name)
             case Action.START | Action.RESTART:
                 self._start(step.name)
+            case Action.SET_COPIES_MIN:
+                self._await(lambda: self._request_copies_min(step.copies_min))
+
+    def _request_copies_min(self, wanted: int) -> str:
+        """Ask the leader for a new `copies_min`. Return what is awaited; empty once etcd has it.
+
+        A leader may fail after it has accepted the request, so only etcd shows the outcome.
+        """
+        status = self.cluster.view()
+        configuration = status.records.configuration if status.records else None
+        if configuration and configuration.copies_min == wanted:
+            return ""
+        if (leader := safety.elected_leader(status)) is None:
+            return "there is no leader"
+        try:
+            with Control(status.topology.control_endpoints[leader.node]) as control:
+                return control.set_copies_min(wanted) or "etcd does not have the new value yet"
+        except ControlError as problem:
+            return str(problem)
 
     def _hazard(self, step: Step) -> str:
         """Return why a reconfiguration step would stop payments now; empty if it is safe.
@@ -96,6 +118,13 @@ class StepRunner:
         for holder in before:
             if holder.role in certificates.SERVER_ROLES and holder.name not in new.programs:
                 etcd_auth.remove_user(new, holder)
+        # Until the nodes have reread their files, `kessai status` would report a mismatch.
+        expected = {encode_installed(new)}
+        self.cluster.wait(
+            lambda: set(self.cluster.view().installed.values()) <= expected,
+            _REREAD_TIMEOUT_S,
+            _POLL_INTERVAL_S,
+        )
 
     def _join_etcd_member(self, name: str) -> None:
         """Add the named member to the etcd cluster, and start it."""

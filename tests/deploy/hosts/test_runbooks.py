@@ -333,7 +333,7 @@ def test_interrupted_reconfiguration_and_outdated_topology_raise_alarms(book, la
     for code in ("reconfiguration-unfinished", "topology-mismatch"):
         lab.await_alarm(code, active=False)
     outdated = lab.await_alarm("topology-mismatch", "-t", "old.toml")
-    assert "a3 is at tokyo-3:7109" in outdated["alarms"][0]
+    assert 'a3.terminals` is "tokyo-3:7109"' in outdated["alarms"][0]
     assert node_values(lab.json("status"), "pending_settings") == [[]] * 6
 
 

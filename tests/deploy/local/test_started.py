@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import click
+import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
 import deploy.cli.options
 from deploy.cli.options import topology_option, topology_or_default
+from deploy.hosts.archive import topology_toml
 from deploy.local import started
 from deploy.local.folder import Folder
 from deploy.local.program import Program
-from deploy.topology import Topology
+from deploy.local.source_file import remember_source
+from deploy.topology import Topology, with_certificates
 from kessai import main
 from tests.deploy import small
 
@@ -100,3 +104,25 @@ def test_up_refuses_the_old_topology_after_a_cutover(clusters: Path) -> None:
     refused = CliRunner().invoke(main, ["up", "-t", "one-site-3node"])
     assert refused.exit_code == 1
     assert "`kessai up -t one-site` starts it as it is now" in refused.output
+
+
+def test_default_cluster_resumes_its_stored_topology_even_in_a_moved_folder(clusters: Path) -> None:
+    mine = msgspec.structs.replace(small.topology("renewed"), tls="")
+    stored = with_certificates(mine, Path("/elsewhere", clusters.name, "renewed"))
+    Folder(clusters).write(clusters / "renewed/topology.json", msgspec.json.encode(stored))
+    assert deploy.cli.options.local_or_default_topology() == mine
+
+
+def test_commands_warn_while_the_source_of_the_stored_topology_has_edits(clusters: Path) -> None:
+    folder = Folder(mark_cluster_up(clusters, "mine"))
+    stored = folder.topology()
+    file = clusters / "mine.toml"
+    file.write_bytes(topology_toml(stored))
+    os.utime(file, (0, 0))
+    remember_source(folder.root, file)
+    file.touch()
+    assert selected_cluster().stderr == ""
+    file.write_bytes(topology_toml(msgspec.structs.replace(stored, copies_min=1)))
+    assert "`copies_min` is 2, not 1" in selected_cluster().stderr
+    folder.prepare(small.topology("mine"), in_use=False)  # from another source
+    assert selected_cluster().stderr == ""

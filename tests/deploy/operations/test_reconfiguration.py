@@ -17,6 +17,7 @@ from deploy.operations.reconfiguration.runner import Reconfiguration, make_plan
 from deploy.operations.reconfiguration.steps import StepRunner
 from deploy.topology import EtcdMember, Host, Node, Site, Topology
 from loadtest.drills.attached.lock import DrillLock
+from node.ledger.commands import POLICY_FORMAT
 from node.settings import Limits, Postgres
 from tests.deploy import small
 
@@ -32,10 +33,12 @@ def topology(nodes="a1 a2 a3", members="e1 e2 e3", **more):
     return replace(Topology("c", "a", 2, (site,), etcd), **more)
 
 
-def status(of=None, down=""):
+def status(of=None, down="", log_format_max=POLICY_FORMAT):
     of = of or topology()
     up = [node.name for node in of.nodes if node.name not in down]
     shared = {
+        "copies_min": of.copies_min,
+        "log_format_max": log_format_max,
         "in_sync": tuple(f"{name}/d{name}" for name in up),
         "peers": tuple(PeerStatus(node.name, "", True, 0, 0) for node in of.nodes[1:]),
     } | ({"serving": True} if of.postgres else {})
@@ -55,6 +58,10 @@ ROLL = "restart a2, restart a3, restart a1"
     ("new", "down", "steps"),
     [
         (topology(), "", ""),
+        (topology(without_acquirer=("DCC",)), "", "configure"),
+        (topology(copies_min=1), "a2 a3", "set-copies-min, configure"),
+        (topology("a1 a2 a3'", copies_min=1), "", "set-copies-min, stop a3, configure, start a3"),
+        (topology("a1 a2 a3 a4", copies_min=3), "", f"configure, {ROLL}, start a4, set-copies-min"),
         (topology("a1 a2 a3'"), "a3", "stop a3, configure, start a3"),
         (topology("a1 a2 a3 a4"), "", f"configure, {ROLL}, start a4"),
         (
@@ -89,8 +96,9 @@ def test_reconfiguration_steps_keep_a_quorum_and_end_at_the_new_topology(new, do
         (topology(members="e1 e2 e4"), "e1", "e1 is not healthy"),
         (topology("a1 a2 b3"), "", "run together.*already used"),
         (topology("a1 a2 e3", "e1 e2 a3"), "", "kind or site"),
-        (topology(copies_min=1), "", "`copies_min` differs"),
-        (topology(cluster="other"), "", "`cluster` differs"),
+        (topology(limits=Limits(batch_commands=1)), "", "`limits.batch_commands` .* restart"),
+        (topology(copies_min=1), "a1", "no leader"),
+        (topology(cluster="other"), "", "`cluster` .* new cluster"),
     ],
 )
 def test_unsafe_reconfiguration_is_refused(new, down, why):
@@ -109,6 +117,26 @@ def test_reconfiguration_detects_an_outdated_topology_file():
     outdated = ClusterStatus(topology(), status(topology("a1 a2 a3 a4")).statuses)
     with pytest.raises(ClusterError, match="not the running one: the leader also knows a4"):
         make_plan(outdated, topology("a1 a2 a3'"), "me")
+
+
+def test_copies_min_is_raised_only_if_enough_nodes_are_in_sync():
+    old = topology(copies_min=1)
+    assert make_plan(status(old, "a3"), topology(), "me").summary() == ["set copies_min to 2"]
+    with pytest.raises(ClusterError, match="copies_min 2 cannot be met"):
+        make_plan(status(old, "a2 a3"), topology(), "me")
+
+
+def test_copies_min_is_not_changed_under_a_leader_of_an_earlier_release():
+    with pytest.raises(ClusterError, match="upgrade it first"):
+        make_plan(status(log_format_max=POLICY_FORMAT - 1), topology(copies_min=1), "me")
+
+
+def test_unapplied_copies_min_is_set_on_request_but_never_as_a_side_effect():
+    file = topology(copies_min=1)
+    running = ClusterStatus(file, status().statuses)
+    assert text(make_plan(running, file, "me")) == "set-copies-min"
+    with pytest.raises(ClusterError, match="not the running one: `copies_min` is 2, not 1"):
+        make_plan(running, topology("a1 a2 a3'", copies_min=1), "me")
 
 
 def test_postgres_reconfiguration_may_stop_one_of_two_nodes():

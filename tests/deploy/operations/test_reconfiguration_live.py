@@ -60,6 +60,31 @@ def test_load_and_restore_commands_use_the_new_address_of_a_moved_node(tmp_path)
         assert ":7209" in checkout.shell("./kessai up")
 
 
+def test_copies_min_is_raised_and_lowered_under_load_and_during_an_outage(tmp_path):
+    with closing(Checkout(tmp_path)) as checkout:
+        shell = checkout.shell
+        text = (tmp_path / "deploy/topologies/renewed-3node.toml").read_text()
+        text = text.replace('mode = "automatic"', 'mode = "manual"')
+        for copies in (2, 3):
+            edited = text.replace("copies_min = 2", f"copies_min = {copies}")
+            (tmp_path / f"{copies}.toml").write_text(edited)
+        shell("./kessai up -t 2.toml; ./kessai down")
+        assert "kessai reconfigure" in shell("./kessai up -t 3.toml", status=1)
+        assert "site failover is manual" in shell("./kessai up; ./kessai status --wait 5m")
+        assert "`switching.mode` is" in shell("./kessai status -t renewed-3node --check", status=1)
+        tls = tmp_path / ".kessai/clusters/renewed/certificates"
+        with paying(f"{checkout.host}:7101", tls, tmp_path):
+            for file in ("3.toml", "2.toml", "3.toml"):
+                assert "`copies_min` is" in shell(f"./kessai status -t {file}")
+                shell(f"./kessai reconfigure -t {file} --to {file}")
+                assert "not the running topology" not in shell(f"./kessai status -t {file}")
+        shell("./kessai stop b1 b2 b3; ! ./kessai pay --amount 1")
+        shell("./kessai reconfigure --to 2.toml; ./kessai pay --terminal T2 --amount 1")
+        assert "cannot be met" in shell("./kessai reconfigure --to 3.toml", status=1)
+        assert "2.toml was edited" in shell("cp 3.toml 2.toml; ./kessai status")
+        shell("./kessai up; ./kessai status --wait 5m; ./kessai audit")
+
+
 def kill_at(checkout, step):
     command = ["./kessai", "reconfigure", "--to", "new.toml"]
     with subprocess.Popen(command, cwd=checkout.root, stdout=subprocess.PIPE, text=True) as process:
