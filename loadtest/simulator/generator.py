@@ -226,6 +226,8 @@ def generate_plan(seed: int, scenario_count: int = _SCENARIOS) -> Plan:
     elif seed % 7 == 6:
         faults += _corruption_before_catch_up(rng, timings, end)
         setup = replace(setup, limits=msgspec.structs.replace(setup.limits, entries_in_memory=4))
+    if seed % 3 == 2:
+        faults += _copies_min_faults(random.Random(f"copies_min/{seed}"), timings, end)
     return Plan(seed, profile.name, setup, tuple(in_order(faults)))
 
 
@@ -285,6 +287,15 @@ def _service_window_faults(rng: random.Random, end_ms: float) -> Iterable[Fault]
     for _ in range(rng.randint(1, 3)):
         at, lasts = round(rng.uniform(FIRST_MS, end_ms)), round(rng.uniform(100, 2_500))
         yield Fault(At(at), FaultKind.WINDOW, Target.EVERYTHING, lasts)
+
+
+def _copies_min_faults(rng: random.Random, timings: Timings, end_ms: float) -> Iterable[Fault]:
+    """Yield requests for a random `copies_min`, some with a fault in the middle of the change."""
+    for _ in range(rng.randint(2, 5)):
+        at_ms = round(rng.uniform(FIRST_MS, end_ms))
+        yield Fault(At(at_ms), FaultKind.SET_COPIES_MIN, Target.LEADER, magnitude=rng.randint(1, 4))
+        if rng.random() < 0.3:
+            yield random_fault(rng, timings, _random_trigger(rng, ProtocolPoint.SENT, at_ms))
 
 
 def _corruption_fault(rng: random.Random, end_ms: float, target: Target) -> Fault:

@@ -153,6 +153,8 @@ class FaultInjector:
                 world.operator.promote(world.setup.nodes[names[0]])
             case FaultKind.WINDOW:
                 world.operator.stop_services(round(fault.for_ms))
+            case FaultKind.SET_COPIES_MIN:
+                world.operator.set_copies_min(names[0], round(fault.magnitude))
             case FaultKind.COMPACT:
                 world.etcd.keyspace.compact()
             case FaultKind.SWITCH_OFF:

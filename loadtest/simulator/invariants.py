@@ -214,6 +214,14 @@ class InvariantChecker:
                 f"{leader} asks for new sets, and has {cover} on {_format_replicas(holders)} only",
             )
 
+    def check_copies_min(self, copies_min: int, cover: int, chain: bytes, disks: Disks) -> None:
+        """Check that the log up to `cover` is on as many disks as a new `copies_min` says (E7)."""
+        holders = _holders(cover, chain, disks)
+        if len(holders) < copies_min:
+            raise Violation(
+                "E7", f"copies_min {copies_min}, but {cover} is on {_format_replicas(holders)} only"
+            )
+
     def check_change_author(self, held: int, revision: int, configuration: Configuration) -> None:
         """Check that a membership change was requested by the leader of its epoch (E4)."""
         change = self.changes.get(held)

@@ -102,6 +102,8 @@ def _check_leader(
             cover = max(replica.state.commit, leader.start_index)
             chain = replica.state.log.at(cover).hash
             invariants.check_change_request(node, cover, chain, request, _all_logs(sim))
+            if (wanted := request.configuration.copies_min) != leader.configuration.copies_min:
+                invariants.check_copies_min(wanted, cover, chain, _all_logs(sim))
 
 
 def _check_commit(sim: SimContext, node: str, leader: Leader, index: int) -> None:

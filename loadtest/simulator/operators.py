@@ -108,6 +108,20 @@ class SimOperator(ExternalHost):
             f"a service window of {for_ms} ms", partial(self._stop_services, for_ms)
         )
 
+    def set_copies_min(self, leader: str, copies_min: int) -> None:
+        """Queue an operator command that asks `leader` for a new `copies_min` (E7)."""
+        what = f"copies_min {copies_min}"
+
+        async def request() -> None:
+            """Send the request once. Raises `SwitchRefused`."""
+            refused = await self._call_node(
+                leader, what, lambda node: node.engine.set_copies_min(copies_min), _STATUS_S
+            )
+            if refused:
+                raise SwitchRefused(refused)
+
+        self._start_command(what, request)
+
     def promote(self, to: str) -> None:
         """Queue an operator command that forces a failover to a site, accepting data loss (X4)."""
         self._start_command(f"promotion of site {to}", partial(self._promote, to))

@@ -204,6 +204,7 @@ class FaultKind(StrEnum):
     SWITCH = "is to become the active site"
     PROMOTE = "is promoted with loss"
     WINDOW = "enters a service window"
+    SET_COPIES_MIN = "is asked to replace copies_min"
     SWITCH_OFF = "is switched off with requests in flight"
     # acquirers
     ACQUIRER_DOWN = "is down"
@@ -268,7 +269,7 @@ class Fault:
     `pick` chooses among matching hosts in name order. `magnitude` is in milliseconds for slow
     disks, links and acquirers, clock jumps and CPU stalls. It is a fraction for loss, duplication,
     clock drift and the other faults of acquirers. For a flipped bit in the log, it is the number of
-    newer entries.
+    newer entries. For a change of `copies_min`, it is the new value.
     """
 
     when: When
