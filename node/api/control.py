@@ -51,11 +51,6 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
         """Handle the `Control.Audit` RPC: audit the ledger and return the report."""
         return await engine.audit(request.at_index, request.incremental and not request.rederive)
 
-    async def set_copies_min(request: pb.SetCopiesMinRequest) -> pb.SetCopiesMinReply:
-        """Handle the `Control.SetCopiesMin` RPC: start the change, or return the refusal."""
-        refused = await require_embedded_engine().set_copies_min(request.copies_min)
-        return pb.SetCopiesMinReply(refused=refused)
-
     return grpc.method_handlers_generic_handler(
         SERVICE,
         {
@@ -75,7 +70,10 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
             "FinishUpgrade": unary_handler(
                 pb.FinishUpgradeRequest, lambda request: engine.finish_upgrade(request.copies_min)
             ),
-            "SetCopiesMin": unary_handler(pb.SetCopiesMinRequest, set_copies_min),
+            "SetCopiesMin": unary_handler(
+                pb.SetCopiesMinRequest,
+                lambda request: _set_copies_min(require_embedded_engine(), request),
+            ),
             "Course": unary_handler(
                 pb.CourseRequest, lambda request: engine.recent_batches(request.after_index)
             ),
@@ -108,6 +106,13 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
 async def _read_rows(engine: Engine, table: Table, request: pb.RowsRequest) -> pb.RowsReply:
     """Serve an RPC that reads the rows with the requested keys from one ledger table."""
     return pb.RowsReply(rows=await engine.read_rows(table, set(request.keys)))
+
+
+async def _set_copies_min(
+    engine: QuorumLog, request: pb.SetCopiesMinRequest
+) -> pb.SetCopiesMinReply:
+    """Handle the `Control.SetCopiesMin` RPC: start the change, or return the refusal."""
+    return pb.SetCopiesMinReply(refused=await engine.set_copies_min(request.copies_min))
 
 
 async def _update_registry(
