@@ -116,6 +116,8 @@ def test_rolling_upgrade_from_0_3_0_loses_nothing_and_keeps_archiving(checkout, 
             assert read_json(checkout, "upgrade finish")["log_format"] == newest_format()
             await_archiving(cluster, receipts)
     await_queue(cluster, queued=0, held=0)
+    # The service may have been stopped amid a date, which cannot be exported until it is complete.
+    checkout.shell("./kessai backup run --once --to backups --recipient $(cat recipient.txt)")
 
     records = of_kind("record", export_current_ledger(cluster.topology.control_endpoints))
     for date in read_json(checkout, "backup archive list backups")["dates"]:
