@@ -207,7 +207,7 @@ class Archiver:
     def _make_pass(self, horizon: Horizon, found: Catalogue | None) -> Horizon:
         """Check the archive and extend it, unless nothing has changed since the last pass."""
         if self._policy and not horizon.archive:
-            horizon = self._adopt_archive()
+            horizon = self._adopt_archive(found)
         if horizon.date > self._today:
             raise BackupError(
                 f"the horizon {horizon.date} is in the future: lower it with "
@@ -230,17 +230,18 @@ class Archiver:
         self._finished = self._read_horizon()
         return self._finished
 
-    def _adopt_archive(self) -> Horizon:
+    def _adopt_archive(self, found: Catalogue | None) -> Horizon:
         """Store the policy, and have the ledger list the objects of its earlier deletions."""
         self._send(Order())  # first, so that the service of an earlier release deletes no more
         horizon = self._read_horizon()
         check = self._start_check(horizon)
-        found = check.compare_counts()
+        counted = check.compare_counts()
         objects = list(check.stored.values()) if horizon.removed else []
         for start in range(0, len(objects), ORDER_ROWS):
             part = objects[start : start + ORDER_ROWS]
             self._send(Order(adopted={each.key: each.records for each in part}))
-        origin = ArchiveOrigin(found.cluster_id, found.missing, found.incomplete_before)
+        cluster_id = (found or counted).cluster_id
+        origin = ArchiveOrigin(cluster_id, counted.missing, counted.incomplete_before)
         self._send(Order(archive=origin))
         return self._read_horizon()
 

@@ -82,8 +82,10 @@ def test_the_archive_follows_its_ledger_to_another_engine_and_admits_no_other(cl
     cluster.trade()
     serve(cluster)
     cluster.cluster_id = "moved"
+    cluster.log_format = POLICY_FORMAT
     cluster.trade()
     assert serve(cluster).removed == 6
+    assert cluster.horizon.archive.cluster_id == "c1"
     cluster.storage = MemoryStorage()
     cluster.cluster_id = "staging"
     cluster.wait(1)
