@@ -42,7 +42,8 @@ def test_compose_file_has_every_process_and_mounts_only_its_own_files(
         key = root / "certificates" / ("operator" if name == "init" else name)
         own = {key, root / "settings" / f"{name}.json", root / "data" / name}
         own |= {root / "identity"} if name == "init" else set()
-        assert seen == {path for path in own if path.exists()}
+        topology_copies = {path.with_suffix(".topology") for path in own if path.suffix == ".json"}
+        assert seen == {path for path in (*own, *topology_copies) if path.exists()}
         assert key in seen
         assert service["read_only"]
         assert service["cap_drop"] == ["ALL"]
