@@ -14,6 +14,7 @@ import msgspec
 
 from kessai_wire.control_pb2 import (
     AuditReply,
+    CorrectTimeReply,
     CourseReply,
     FenceReply,
     FinishUpgradeReply,
@@ -209,6 +210,10 @@ class Engine(Payments, Protocol):
 
     async def recent_batches(self, after_index: int) -> CourseReply:
         """Return statistics of the recent batches after an index, and the latency histogram."""
+        ...
+
+    async def correct_time(self, caller_ms: int) -> CorrectTimeReply:
+        """Set the ledger's time to the wall clock, if the caller's clock agrees with that (C3)."""
         ...
 
     async def read_windows(self) -> WindowsReply:

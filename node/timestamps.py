@@ -1,4 +1,4 @@
-"""Log entry timestamps that never go back and tolerate a wrong wall clock (C3)."""
+"""Log entry timestamps that tolerate a wrong wall clock, and go back only if corrected (C3)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class TimestampSource:
         """`clock_ms` is the wall clock; `steady_ms` is monotonic and includes time suspended.
         `alarm` is called once each time the wall clock becomes untrusted.
         """
-        self._clock_ms = clock_ms
+        self.wall_ms = clock_ms
         self._steady_ms = steady_ms
         self._alarm = alarm
         self._offset_ms = -inf  # from the steady clock to the right time
@@ -51,7 +51,7 @@ class TimestampSource:
 
     def _read_clocks(self) -> tuple[float, int, int]:
         """Return the offset to the right time, how far the wall clock is ahead, and a timestamp."""
-        wall_ms, steady_ms, offset_ms = self._clock_ms(), self._steady_ms(), self._offset_ms
+        wall_ms, steady_ms, offset_ms = self.wall_ms(), self._steady_ms(), self._offset_ms
         if offset_ms == -inf:
             offset_ms = max(self._initial_offset(wall_ms - steady_ms), self.last_ms - steady_ms)
         due_ms = int(steady_ms + offset_ms)
@@ -62,6 +62,11 @@ class TimestampSource:
     def observe_applied(self, stamp_ms: int) -> None:
         """Ensure that future timestamps are not earlier than that of an applied log entry."""
         self.last_ms = max(self.last_ms, stamp_ms)
+
+    def reset(self) -> None:
+        """Forget the ledger's time as a restart would, because it may have been corrected."""
+        self._offset_ms = -inf
+        self.last_ms = 0
 
     def observe_peer_clock(self, source: str, wall_ms: int) -> None:
         """Record the current wall clock of another process."""
@@ -77,7 +82,7 @@ class TimestampSource:
         others = self._others.values()
         if not others or any(abs(own_ms - each) <= MAX_CLOCK_AHEAD_MS for each in others):
             return own_ms
-        return median_low([own_ms, *others])  # of two the earlier: time can be put on, not back
+        return median_low([own_ms, *others])  # of two the earlier: it expires nothing
 
     def observe_leader(self, stamp_ms: int) -> None:
         """Move this node's ledger clock forward to a leader's recent timestamp, if it is behind."""

@@ -13,7 +13,7 @@ from kessai_wire.control_pb2 import WindowsReply
 from node.command_queue import Answer
 from node.engine import Overloaded
 from node.ledger.admission import Refusal
-from node.ledger.commands import Command
+from node.ledger.commands import Command, control_command
 from node.ledger.windows import (
     Windows,
     boundary_command,
@@ -31,7 +31,8 @@ class WindowKeeper:
 
     `read_windows(refused)` builds the reply with the stored schedule, and `record(kind, detail)`
     logs an event. With `retries_failed_marks`, a boundary whose command fails is submitted again.
-    Otherwise that happens only after `forget_boundary`.
+    Otherwise that happens only after `forget_boundary`. `logged_ms` returns the newest committed
+    timestamp.
     """
 
     def __init__(
@@ -40,13 +41,16 @@ class WindowKeeper:
         submit: Callable[[Command], asyncio.Future[Answer]],
         read_windows: Callable[[str], Awaitable[WindowsReply]],
         record: Callable[[str, str], None],
+        logged_ms: Callable[[], int],
         retries_failed_marks: bool,
     ) -> None:
         self._submit = submit
         self._read_windows = read_windows
         self._record = record
+        self._logged_ms = logged_ms
         self._retries_failed_marks = retries_failed_marks
         self._marked_boundary_ms = 0
+        self._is_mark_committed = False
 
     async def replace(
         self, text: bytes, current: Windows, now_ms: int, log_format: int
@@ -68,11 +72,20 @@ class WindowKeeper:
 
         The ledger treats another node's copy of the command as a retry.
         """
+        if now_ms < self._marked_boundary_ms:  # the time was corrected
+            self.forget_boundary()
         boundary_ms = windows.last_edge_ms(now_ms)
         if boundary_ms > self._marked_boundary_ms:
-            with suppress(Overloaded):  # the next call tries again
-                self._submit(boundary_command(boundary_ms)).add_done_callback(self._on_mark_done)
-                self._marked_boundary_ms = boundary_ms
+            command = boundary_command(boundary_ms)
+        elif self._is_mark_committed and self._logged_ms() < boundary_ms:
+            # The boundary was marked before a correction, and the log must now pass it again.
+            command = control_command(f"mark.{now_ms}", "")
+        else:
+            return
+        with suppress(Overloaded):  # the next call tries again
+            self._submit(command).add_done_callback(self._on_mark_done)
+            self._marked_boundary_ms = boundary_ms
+            self._is_mark_committed = False
 
     def forget_boundary(self) -> None:
         """Make the next `mark_boundary` submit its command, because the last one may be lost."""
@@ -84,7 +97,8 @@ class WindowKeeper:
             self._record(kind, detail)
 
     def _on_mark_done(self, mark: asyncio.Future[Answer]) -> None:
-        """Consume the error of a boundary's command, and forget the boundary if it is retried."""
+        """Note the result of a boundary's command, and forget the boundary if it is retried."""
         has_failed = mark.cancelled() or mark.exception() is not None
+        self._is_mark_committed = not has_failed
         if has_failed and self._retries_failed_marks:
             self.forget_boundary()

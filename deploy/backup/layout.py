@@ -59,10 +59,11 @@ class Timeline(NamedTuple):
         return f"{self.path}/head.json"
 
 
-class Head(msgspec.Struct, frozen=True):
+class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     """The end of a timeline, written after the objects that it covers.
 
     The log is complete up to the time `at_ms`. `revocations` names the newest revocation list.
+    `corrections` has the new time that each correction of the ledger's time set, by its log index.
     """
 
     index: int
@@ -70,6 +71,11 @@ class Head(msgspec.Struct, frozen=True):
     at_ms: int
     recipients: tuple[str, ...]
     revocations: str
+    corrections: dict[int, int] = {}
+
+    def supersedes(self, snapshot: Snapshot) -> bool:
+        """Whether a snapshot adds nothing to this log, and may bear a time that was corrected."""
+        return bool(self.corrections) and snapshot.last_index <= self.index
 
 
 class Segment(NamedTuple):

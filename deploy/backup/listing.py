@@ -42,7 +42,8 @@ def summarise(repository: Repository, timeline: Timeline) -> TimelineSummary:
         timeline.number, timeline.cluster_id, len(repository.segments(timeline))
     )
     try:
-        for each in repository.snapshots(timeline):
+        snapshots = repository.snapshots(timeline)
+        for each in snapshots:
             manifest = repository.manifest(each)
             sizes = manifest.size_bytes, manifest.stored_bytes
             at_ms = repository.complete_ms(each)
@@ -52,7 +53,9 @@ def summarise(repository: Repository, timeline: Timeline) -> TimelineSummary:
         if times := [each.at_ms for each in found.snapshots]:
             head = repository.head(timeline)
             found.recipients = head.recipients
-            found.from_ms, found.until_ms = min(times), max(head.at_ms, *times)
+            dated = zip(snapshots, times, strict=True)
+            later = [at_ms for each, at_ms in dated if not head.supersedes(each)]
+            found.from_ms, found.until_ms = min(times), max([head.at_ms, *later])
     except ObjectDamaged as problem:
         found.problem = str(problem)
     return found

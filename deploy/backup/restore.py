@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import takewhile
 from pathlib import Path
 
 from coordinator.runtime.clocks import wall_ms
@@ -196,9 +195,28 @@ class BackupReader:
             end = max(head.index if head else 0, snapshots[0].last_index)
             entries = self._entries(timeline, image.meta.base, end)
             if until_ms is not None:
-                entries = takewhile(lambda entry: newest_stamp([entry], 0) <= until_ms, entries)
+                entries = self._entries_until(entries, until_ms, head.corrections if head else {})
             image.replay(entries)
             yield image
+
+    def _entries_until(
+        self, entries: Iterator[Entry], until_ms: int, corrections: Mapping[int, int]
+    ) -> Iterator[Entry]:
+        """Yield the log up to a time. What precedes a correction is older, whatever its stamp."""
+        indexes = (index for index, at_ms in corrections.items() if at_ms <= until_ms)
+        corrected = max(indexes, default=0)
+        stamped_later = 0
+        for entry in entries:
+            if newest_stamp([entry], 0) > until_ms:
+                if entry.index > corrected:
+                    break
+                stamped_later += 1
+            yield entry
+        if stamped_later:
+            self._report(
+                f"Warning: entry {corrected} set the ledger's time back, so earlier entries are "
+                f"restored even if they are stamped after --until ({stamped_later:,} in all)"
+            )
 
     def revocations_since(self, first: Timeline) -> dict[str, datetime]:
         """Returns the revoked certificates in the backup, each with its revocation time.
@@ -250,9 +268,11 @@ class BackupReader:
             indexes = [timeline.start_index, *(each.last_index for each in snapshots)]
             indexes += (each.last for each in repository.segments(timeline))
             serials.append(max(indexes) + failover_offset(timeline.discarded))
-            times += (each.at_ms for each in snapshots)
             with suppress(ObjectDamaged):
-                times.append(repository.head(timeline).at_ms)
+                head = repository.head(timeline)
+                times.append(head.at_ms)
+                snapshots = [each for each in snapshots if not head.supersedes(each)]
+            times += (each.at_ms for each in snapshots)
         return max(serials), max(times)
 
     @contextmanager

@@ -164,21 +164,23 @@ class BackupService:
     def _maintain(self, shipped: tuple[Timeline, Head] | None) -> None:
         """Uploads a new snapshot and deletes expired backups, each only if it is due."""
         with self._reporting():
-            if shipped and time.monotonic() >= self._retry_at and self._is_snapshot_due(shipped[0]):
+            if shipped and time.monotonic() >= self._retry_at and self._is_snapshot_due(*shipped):
                 self._snapshot_with_backoff(*shipped)
         # Also after a failed upload: the target may be full.
         if time.monotonic() >= self._prune_at:
             with self._reporting():
                 self._prune()
 
-    def _is_snapshot_due(self, timeline: Timeline) -> bool:
+    def _is_snapshot_due(self, timeline: Timeline, head: Head) -> bool:
         """Whether the backup lacks a recent intact snapshot, and no peer is uploading one."""
         repository, known = self._repository, self._snapshot
         due_ms = wall_ms() - self._schedule.snapshot_every_s * 1000
-        is_recent = known is not None and known.timeline == timeline and known.at_ms > due_ms
+        # A later time than this was wrong, and must not put off the next snapshot.
+        latest_ms = max(head.at_ms, wall_ms()) + _PEER_UPLOAD_MS
+        is_recent = known and known.timeline == timeline and due_ms < known.at_ms <= latest_ms
         if known and is_recent and repository.has_all_parts(known):
             return False
-        stored = repository.snapshots(timeline)[::-1]
+        stored = [each for each in repository.snapshots(timeline)[::-1] if each.at_ms <= latest_ms]
         newest = next(filter(repository.is_verified, stored), None)
         if newest is None:
             if not any(map(repository.has_all_parts, stored)):
@@ -186,7 +188,7 @@ class BackupService:
             return True
         self._record_snapshot(newest)
         uploads = repository.snapshots(timeline, incomplete=True)
-        started_ms = max((each.at_ms for each in uploads), default=0)
+        started_ms = max((each.at_ms for each in uploads if each.at_ms <= latest_ms), default=0)
         return newest.at_ms <= due_ms and started_ms <= max(due_ms, wall_ms() - _PEER_UPLOAD_MS)
 
     def _snapshot_with_backoff(self, timeline: Timeline, head: Head) -> None:

@@ -15,6 +15,7 @@ from deploy.backup.keys import Encryptor
 from deploy.backup.layout import Head, Timeline
 from deploy.backup.repository import Repository
 from deploy.backup.source import ClusterSource, LogBatch, LogGap
+from node.ledger.clock import corrected_time_in
 from node.storage.log_table import newest_stamp
 
 Log = Callable[[str, str], None]
@@ -52,7 +53,7 @@ class LogShipper:
         batch, number = source.read_log(None), newest.number + 1 if newest else 1
         timeline = Timeline(number, batch.committed, *source.lineage, self._keys.fingerprint)
         try:
-            head = self._upload(timeline, batch, source, 0)
+            head = self._upload(timeline, batch, source, None)
         except BackupError:
             with suppress(BackupError):
                 if repository.target.get(timeline.head) is None:  # or each retry would add one
@@ -85,13 +86,13 @@ class LogShipper:
         batch = source.read_log(head)
         goal = batch.committed
         while True:
-            head = self._upload(timeline, batch, source, head.at_ms)
+            head = self._upload(timeline, batch, source, head)
             if head.index >= min(goal, batch.committed):
                 return head
             batch = source.read_log(head)
 
     def _upload(
-        self, timeline: Timeline, batch: LogBatch, source: ClusterSource, at_ms: int
+        self, timeline: Timeline, batch: LogBatch, source: ClusterSource, before: Head | None
     ) -> Head:
         """Uploads one log batch with its revocation list, and returns the new upload position."""
         repository, keys, last = self._repository, self._keys, batch.entries[-1]
@@ -102,11 +103,15 @@ class LogShipper:
         revocations = repository.put_revocations(
             timeline, batch.revocations, keys, overwrite=is_first
         )
-        at_ms = newest_stamp(reversed(batch.entries), at_ms)
+        corrections = dict(before.corrections) if before else {}
+        for entry in batch.entries:
+            if to_ms := corrected_time_in(entry.payload):
+                corrections[entry.index] = to_ms
+        at_ms = newest_stamp(reversed(batch.entries), before.at_ms if before else 0)
         if source.leader is not None and last.index >= source.leader.commit_index:
             # An idle ledger's backup stays current. A time in the future would never be corrected.
             at_ms = max(at_ms, min(source.leader.wall_ms, wall_ms()))
-        head = Head(last.index, last.hash, at_ms, keys.recipients, revocations)
+        head = Head(last.index, last.hash, at_ms, keys.recipients, revocations, corrections)
         repository.put_head(timeline, head)
         self._has_uploaded = True
         return head

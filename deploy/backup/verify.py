@@ -13,7 +13,7 @@ from deploy.backup import ObjectDamaged
 from deploy.backup.archive import Archive, accepted_loss
 from deploy.backup.archive_reader import ArchiveReader
 from deploy.backup.keys import Decryptor
-from deploy.backup.layout import Segment, Snapshot
+from deploy.backup.layout import Head, Segment, Snapshot
 from deploy.backup.repository import Repository
 from deploy.backup.restore import BackupReader
 from node.ledger.horizon import Horizon
@@ -118,7 +118,7 @@ class Verifier:
                 result.until_ms = head.at_ms if head else 0
                 self._check_log(snapshots[0], head.index if head else 0)
                 for snapshot in snapshots:
-                    self._check_snapshot(snapshot, None if snapshot == newest else folder)
+                    self._check_snapshot(snapshot, head, None if snapshot == newest else folder)
         result.revocations = len(reader.revocations_since(timelines[0]))
         with reader.reporting(), reader.rebuild([newest], None, folder) as image:
             self._report("auditing the ledger")
@@ -131,7 +131,7 @@ class Verifier:
                 result.problems.append(f"the audit failed: {report.problem}")
         return result
 
-    def _check_snapshot(self, snapshot: Snapshot, folder: Path | None) -> None:
+    def _check_snapshot(self, snapshot: Snapshot, head: Head | None, folder: Path | None) -> None:
         """Checks that every part of a snapshot is intact.
 
         With a `folder`, it also checks the rows, and that the log continues them.
@@ -139,7 +139,8 @@ class Verifier:
         self._result.snapshots += 1
         with self._reader.reporting():
             manifest = self._repository.manifest(snapshot)
-            self._result.until_ms = max(self._result.until_ms, manifest.complete_ms or 0)
+            if not (head and head.supersedes(snapshot)):
+                self._result.until_ms = max(self._result.until_ms, manifest.complete_ms or 0)
             try:
                 if folder is not None:
                     self._check_rows(snapshot, folder / "ledger.db")

@@ -5,21 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
+from typing import Final
 
 import click
 from msgspec.structs import asdict, replace
 
+from coordinator.runtime.clocks import wall_ms
 from deploy.cli import params
 from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, connect_to_leader, topology_option
 from deploy.clusters import ClusterError
-from deploy.operations import service_windows
+from deploy.clusters.cluster_status import ClusterStatus, poll_nodes
+from deploy.operations import ledger_time, service_windows
 from deploy.topology import Topology
 from node.ledger.windows import Act, Stop, Window, Windows, decode_windows
 
 Change = Callable[[Windows, int], tuple[Window, ...]]
 """Computes the new windows from the current ones and the leader's time."""
+
+_STATUS_TIMEOUT_S: Final = 3.0
 
 
 @click.group()
@@ -34,6 +39,7 @@ def list_(topology: Topology, as_json: bool) -> None:
     """List scheduled, active and past windows."""
     with cli_errors(), connect_to_leader(topology, "list windows") as control:
         reply = control.windows()
+    _warn_of_wrong_time(reply.now_ms)
     _print_windows(decode_windows(reply.windows), reply.now_ms, as_json)
 
 
@@ -80,6 +86,75 @@ def end(topology: Topology, name: str, **options: bool) -> None:
     _submit(topology, change, **options)
 
 
+@window.command("correct-time")
+@topology_option
+@dry_run_option
+@yes_option
+@json_option
+def correct_time(topology: Topology, dry_run: bool, yes: bool, as_json: bool) -> None:
+    """Set the ledger's time to the wall clocks.
+
+    Windows, receipts and the expiry of authorisations follow that time. It can move in either
+    direction, and payments continue.
+    """
+    with cli_errors(), connect_to_leader(topology, "correct the time") as control:
+        reply = control.windows()
+        skew_ms = reply.now_ms - wall_ms()
+        result: dict[str, object] = {
+            "skew_ms": skew_ms,
+            "changes": [],
+            "index": None,
+            "dry_run": dry_run,
+        }
+        if not ledger_time.differs(skew_ms):
+            print_result(as_json, result, "the ledger's time is right: nothing to do")
+            return
+        statuses = poll_nodes(topology.control_endpoints, _STATUS_TIMEOUT_S)
+        if refusal := ledger_time.correction_refusal(ClusterStatus(topology, statuses)):
+            raise ClusterError(f"nothing is changed: {refusal}")
+        changes = list(_describe_correction(decode_windows(reply.windows), reply.now_ms, skew_ms))
+        result["changes"] = changes
+        click.echo("\n".join(changes), err=True)
+        if dry_run:
+            print_result(as_json, result, "dry run: nothing changed")
+            return
+        confirm([], skip=yes or as_json)
+        done = control.correct_time()
+        if done.refused:
+            raise ClusterError(f"nothing is changed: {done.refused}")
+    record_action(topology, "time-corrected", f"entry {done.index}: {changes[0]}")
+    text = f"the ledger's time is {_format_time(done.now_ms)}, from entry {done.index} on"
+    print_result(as_json, result | {"index": done.index}, text)
+
+
+def _describe_correction(windows: Windows, ledger_ms: int, skew_ms: int) -> Iterator[str]:
+    """Yield a line for the change of time, each window that it affects, and what it leaves."""
+    now_ms = ledger_ms - skew_ms
+    direction = "back" if skew_ms > 0 else "forward"
+    span = f"from {_format_time(ledger_ms)} to {_format_time(now_ms)}"
+    yield f"set the ledger's time {direction} {span}"
+    for each in windows.windows:
+        if (before := _window_state(each, ledger_ms)) != _window_state(each, now_ms):
+            warning = " (TAKES EFFECT IMMEDIATELY)" if each.is_open(now_ms) else ""
+            yield f"{line(each, now_ms)}; was {before}{warning}"
+    yield from ledger_time.lasting_effects(skew_ms)
+
+
+def _format_time(at_ms: int) -> str:
+    """Format a Unix time to the second."""
+    return service_windows.local(at_ms, "%Y-%m-%d %H:%M:%S JST")
+
+
+def _warn_of_wrong_time(ledger_ms: int) -> None:
+    """Warn if the ledger's time, which has just been read, is not this machine's."""
+    if ledger_time.differs(skew_ms := ledger_ms - wall_ms()):
+        click.echo(
+            f"Warning: {ledger_time.describe_skew(skew_ms)} this machine's clock, and windows "
+            "follow the ledger: see `kessai window correct-time --dry-run`",
+            err=True,
+        )
+
+
 def _submit(
     topology: Topology,
     change: Change,
@@ -91,6 +166,7 @@ def _submit(
     """Previews a change to the service windows, confirms it and sends it to the leader."""
     with cli_errors(), connect_to_leader(topology, "change windows") as control:
         reply = control.windows()
+        _warn_of_wrong_time(reply.now_ms)
         before = decode_windows(reply.windows)
         after = Windows(before.revision + 1, change(before, reply.now_ms))
         if refusal := before.refusal(after, reply.now_ms):

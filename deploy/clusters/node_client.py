@@ -196,6 +196,13 @@ class Control:
             reply: control_pb2.WindowsReply = self._stub.OrderWindows(request, timeout=10.0)
         return reply
 
+    def correct_time(self) -> control_pb2.CorrectTimeReply:
+        """Ask the leader to set the ledger's time to its wall clock, which ours must confirm."""
+        request = control_pb2.CorrectTimeRequest(wall_ms=wall_ms())
+        with _rpc_errors(self.endpoint):
+            reply: control_pb2.CorrectTimeReply = self._stub.CorrectTime(request, timeout=10.0)
+        return reply
+
     def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         """Read the rows that exist for `keys` from the node's REGISTRY or HISTORY table."""
         call = {Table.REGISTRY: self._stub.Registry, Table.HISTORY: self._stub.WindowHistory}[table]

@@ -74,6 +74,9 @@ ALARM_TYPES: Final = {
     "certificate-expiring": AlarmType(
         "warning", "certificates", "{} の証明書の期限が間近", advisory=True
     ),
+    "ledger-time-wrong": AlarmType(
+        "critical", "clock-wrong", "台帳の時刻がずれています", advisory=True
+    ),
     "clock-skew": AlarmType("warning", "clock-wrong", "{} の時刻がずれています", advisory=True),
     "reference-numbers-low": AlarmType(
         "warning", "disk-sizing", "取引の参照番号の残りが僅少", advisory=True

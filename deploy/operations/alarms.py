@@ -29,6 +29,7 @@ from deploy.operations.deployment_alarms import (
     topology_alarms,
 )
 from deploy.operations.disk_alarms import ballast_alarms, full_disk_alarms, rebuild_space_alarms
+from deploy.operations.ledger_time import ledger_time_alarms
 from deploy.operations.network_alarms import explain_silence, late_acquirer_alarms, network_alarms
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
@@ -72,6 +73,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
         *topology_alarms(cluster),
         *ledger[:critical],
         *urgent_acquirer_alarms(cluster),
+        *ledger_time_alarms(cluster),
         *ledger[critical:],
         *late_acquirer_alarms(cluster),
         *acquirer_alarms(cluster),

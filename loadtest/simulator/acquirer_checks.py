@@ -18,12 +18,9 @@ from loadtest.simulator.acquirer import SimAcquirer
 from loadtest.simulator.acquirer_observer import PaymentTrace
 from loadtest.simulator.events import EventKind
 from loadtest.simulator.invariants import Violation
-from loadtest.simulator.operators import STOPPED
 from loadtest.simulator.plan import UNIX_AT_ZERO_MS
 from loadtest.simulator.world import World
-from node.ledger.commands import Service
-from node.ledger.tables import Table, decode_record, find_open_outboxes
-from node.ledger.windows import read_schedule
+from node.ledger.tables import find_open_outboxes
 
 CHECKER: Final = "acquirer_books"
 
@@ -48,27 +45,9 @@ def why_not_approving(world: World, since_ms: float) -> str:
         approved_ms = (
             each.processed_at_ms for each in acquirer.books.entries if each.approval_code
         )
-        is_idle = max(approved_ms, default=0) < UNIX_AT_ZERO_MS + since_ms
-        if is_idle and not _is_stopped_by_stuck_window(world, acquirer):
+        if max(approved_ms, default=0) < UNIX_AT_ZERO_MS + since_ms:
             return f"{name} approved no payment"
     return ""
-
-
-def _is_stopped_by_stuck_window(world: World, acquirer: SimAcquirer) -> bool:
-    """Whether a service window stops all of an acquirer's services for the rest of the run.
-
-    After every clock has jumped ahead and been corrected, the log's time stands still (C3).
-    """
-    if any(Service[name] not in STOPPED for name in acquirer.settings.services):
-        return False
-    for process in (node.running for node in world.nodes.values() if node.running):
-        rows = process.store.copy_rows()
-        stamps = (decode_record(row).receipt.settled_at_ms for _, row in rows.scan(Table.RECORD))
-        log_ms = max(stamps, default=0)
-        is_ahead = log_ms > world.wall_ms() + world.setup.liveness_ms
-        if is_ahead and read_schedule(rows).open_at(log_ms):
-            return True
-    return False
 
 
 def why_not_drained(world: World) -> str:

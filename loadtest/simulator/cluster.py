@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import replace
 from itertools import product
 from typing import Final, TypeVar
 
@@ -192,7 +193,8 @@ class SimulatedCluster(Cluster):
         loop, process = self.world.nodes[node].loop, self.world.nodes[node].running
         if loop is not None and process is not None and not loop.paused:
             loop.enter(lambda: found.append(node_status(process.engine.status())))
-        return found[0] if found else None
+        skew_ms = round(self.world.nodes[node].clock_error_ms)
+        return replace(found[0], clock_skew_ms=skew_ms) if found else None
 
     def view(self) -> ClusterStatus:
         """Return the cluster's status, as reported by the nodes and stored in etcd."""

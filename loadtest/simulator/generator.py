@@ -228,6 +228,8 @@ def generate_plan(seed: int, scenario_count: int = _SCENARIOS) -> Plan:
         setup = replace(setup, limits=msgspec.structs.replace(setup.limits, entries_in_memory=4))
     if seed % 3 == 2:
         faults += _copies_min_faults(random.Random(f"copies_min/{seed}"), timings, end)
+    if seed % 4 == 1:
+        faults += _time_corrections(random.Random(f"time/{seed}"), end)
     return Plan(seed, profile.name, setup, tuple(in_order(faults)))
 
 
@@ -296,6 +298,24 @@ def _copies_min_faults(rng: random.Random, timings: Timings, end_ms: float) -> I
         yield Fault(At(at_ms), FaultKind.SET_COPIES_MIN, Target.LEADER, magnitude=rng.randint(1, 4))
         if rng.random() < 0.3:
             yield random_fault(rng, timings, _random_trigger(rng, ProtocolPoint.SENT, at_ms))
+
+
+def _time_corrections(rng: random.Random, end_ms: float) -> Iterable[Fault]:
+    """Yield a jump of every clock that the ledger follows, and its correction once they return.
+
+    The ledger follows through an operator's correction, or through a restart of every node.
+    """
+    jump_at, return_at = sorted(round(rng.uniform(FIRST_MS, end_ms)) for _ in range(2))
+    jump_ms = rng.choice((-60_000.0, 8_000.0, 3_600_000.0))
+    everything = Target.EVERYTHING
+    yield Fault(
+        At(jump_at), FaultKind.CLOCK_JUMP, everything, return_at - jump_at + 1, magnitude=jump_ms
+    )
+    if rng.random() < 0.25:
+        yield Fault(At(jump_at + 1), FaultKind.CRASH, everything, 300.0)
+    else:
+        yield Fault(At(jump_at + 1), FaultKind.CORRECT_TIME, everything, magnitude=jump_ms)
+    yield Fault(At(return_at + rng.randint(2, 500)), FaultKind.CORRECT_TIME, everything)
 
 
 def _corruption_fault(rng: random.Random, end_ms: float, target: Target) -> Fault:

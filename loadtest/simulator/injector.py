@@ -155,6 +155,8 @@ class FaultInjector:
                 world.operator.stop_services(round(fault.for_ms))
             case FaultKind.SET_COPIES_MIN:
                 world.operator.set_copies_min(names[0], round(fault.magnitude))
+            case FaultKind.CORRECT_TIME:
+                world.operator.correct_time(fault.magnitude)
             case FaultKind.COMPACT:
                 world.etcd.keyspace.compact()
             case FaultKind.SWITCH_OFF:

@@ -16,7 +16,7 @@ from coordinator.keyvalue import Delete, Put
 from coordinator.monitor.settings import Mode
 from coordinator.records import PauseRecord
 from loadtest.client.history import SETTLED, Intent, ResultRecord
-from loadtest.simulator import acquirer_checks, sufficiency
+from loadtest.simulator import acquirer_checks, ledger_time, sufficiency
 from loadtest.simulator.events import EventKind, Observation, SimEvent
 from loadtest.simulator.injector import FaultInjector
 from loadtest.simulator.invariants import Violation
@@ -277,6 +277,7 @@ class LastingFaults:
                 return ""
             if world.timeline.now - began >= limit_ms:
                 return f"{missing} in {limit_ms / 1000:.0f} s"
+            ledger_time.correct_if_wrong(world)  # or a service window may never end
             world.run(world.timeline.now + _POLL_MS)
 
     def _commits_wait_for_slow_member(self) -> bool:

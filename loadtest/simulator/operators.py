@@ -122,6 +122,15 @@ class SimOperator(ExternalHost):
 
         self._start_command(what, request)
 
+    def correct_time(self, clock_error_ms: float = 0.0) -> None:
+        """Queue a correction of the ledger's time, from a machine whose clock has that error."""
+        self._start_command("a correction of the time", partial(self._correct_time, clock_error_ms))
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no command is running or queued."""
+        return not self._work
+
     def promote(self, to: str) -> None:
         """Queue an operator command that forces a failover to a site, accepting data loss (X4)."""
         self._start_command(f"promotion of site {to}", partial(self._promote, to))
@@ -195,6 +204,21 @@ class SimOperator(ExternalHost):
             return await process.engine.replace_windows(encode_windows(wanted))
 
         reply = await self._call_node(leader.node, "a service window", add_window, _CALL_TIMEOUT_S)
+        if reply.refused:
+            raise SwitchRefused(reply.refused)
+
+    async def _correct_time(self, clock_error_ms: float) -> None:
+        """Ask the leader to set the ledger's time to its wall clock (C3)."""
+        leader = await self._leader()
+        if leader is None:
+            raise SwitchRefused("there is no leader")
+        now_ms = self._sim.wall_ms(clock_error_ms)
+        reply = await self._call_node(
+            leader.node,
+            "a correction",
+            lambda process: process.engine.correct_time(now_ms),
+            _CALL_TIMEOUT_S,
+        )
         if reply.refused:
             raise SwitchRefused(reply.refused)
 

@@ -205,6 +205,7 @@ class FaultKind(StrEnum):
     PROMOTE = "is promoted with loss"
     WINDOW = "enters a service window"
     SET_COPIES_MIN = "is asked to replace copies_min"
+    CORRECT_TIME = "has the ledger's time corrected"
     SWITCH_OFF = "is switched off with requests in flight"
     # acquirers
     ACQUIRER_DOWN = "is down"
@@ -270,6 +271,7 @@ class Fault:
     disks, links and acquirers, clock jumps and CPU stalls. It is a fraction for loss, duplication,
     clock drift and the other faults of acquirers. For a flipped bit in the log, it is the number of
     newer entries. For a change of `copies_min`, it is the new value.
+    For a correction of the time, it is the error of the operator's clock.
     """
 
     when: When

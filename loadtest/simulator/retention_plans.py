@@ -59,7 +59,7 @@ def _delay(fault: Fault, ms: float) -> Fault:
 def clocks_jump_a_year(retention: Retention, target: Target, at_ms: float) -> list[Fault]:
     """Return faults that restart some nodes with a wall clock that is 365 business dates ahead.
 
-    If every node does, the ledger's time jumps too, and never returns (C3).
+    If every node does, the ledger's time jumps too, until the operator corrects it (C3).
     """
     return [
         Fault(At(at_ms), FaultKind.CLOCK_JUMP, target, magnitude=365.0 * retention.day_ms),

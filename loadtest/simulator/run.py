@@ -26,7 +26,7 @@ from typing import Final
 from loadtest.checkers import Finding, Verdict, run_checkers
 from loadtest.checkers.double_effect import reissued_references
 from loadtest.client.history import SETTLED, ResultRecord
-from loadtest.simulator import acquirer_checks, final_checks
+from loadtest.simulator import acquirer_checks, final_checks, ledger_time
 from loadtest.simulator.acquirer_plans import generate_acquirer_plan
 from loadtest.simulator.acquirer_probes import HeldMessageOperator
 from loadtest.simulator.events import EventKind, Listener, Observation, Step
@@ -106,6 +106,7 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         has_recovered = _check_liveness(world, excused)
         if words := final_checks.window_violation(world):
             raise Violation("service windows", words)
+        ledger_time.check_order(world)
         evidence = final_checks.collect_evidence(world)
         findings = run_checkers(evidence)
         _raise_on_findings(findings, excused)
@@ -160,7 +161,8 @@ def _check_liveness(world: World, excused: str) -> bool:
         _wait_for_recovery(
             world,
             lambda since: (
-                _why_not_serving(world, since)
+                ledger_time.correct_if_wrong(world)
+                or _why_not_serving(world, since)
                 or acquirer_checks.why_not_approving(world, since)
                 or final_checks.why_not_in_sync(world)
             ),

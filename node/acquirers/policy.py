@@ -121,7 +121,8 @@ def decline_unsent(command: Command, cause: str) -> AcquirerResult:
 
 def may_repeat(item: OutboxItem, detects_duplicates: bool, now_ms: int) -> bool:
     """Whether a pending payment that may have been sent before may be sent again (Q5)."""
-    return detects_duplicates and now_ms - item.stamp_ms <= REPEAT_AGE_MAX_MS
+    # After a correction of the time, a timestamp far in the future says nothing about its age.
+    return detects_duplicates and abs(now_ms - item.stamp_ms) <= REPEAT_AGE_MAX_MS
 
 
 def is_sale_of(receipt: Receipt, item: OutboxItem) -> bool:

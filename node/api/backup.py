@@ -62,7 +62,7 @@ class BackupHandler:
             await refuse(context, UNREADABLE)
         if request.complete_ms:
             # A time in the future would hide a stalled backup until it is reached.
-            self.complete_ms = max(self.complete_ms, min(request.complete_ms, wall_ms()))
+            self.complete_ms = min(max(self.complete_ms, request.complete_ms), wall_ms())
             return
         try:
             if request.snapshot:

@@ -41,12 +41,6 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
             )
         return engine
 
-    async def status(request: pb.StatusRequest) -> pb.NodeStatus:
-        """Handle the `Control.Status` RPC: return this node's current status."""
-        reply = engine.status()
-        reply.wall_ms = wall_ms()
-        return reply
-
     async def audit(request: pb.AuditRequest) -> pb.AuditReply:
         """Handle the `Control.Audit` RPC: audit the ledger and return the report."""
         return await engine.audit(request.at_index, request.incremental and not request.rederive)
@@ -54,7 +48,7 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
     return grpc.method_handlers_generic_handler(
         SERVICE,
         {
-            "Status": unary_handler(pb.StatusRequest, status),
+            "Status": unary_handler(pb.StatusRequest, partial(_status, engine)),
             "Handover": unary_handler(
                 pb.HandoverRequest,
                 lambda request: require_embedded_engine().handover(
@@ -81,6 +75,9 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
             "OrderWindows": unary_handler(
                 pb.OrderWindowsRequest, lambda request: engine.replace_windows(request.windows)
             ),
+            "CorrectTime": unary_handler(
+                pb.CorrectTimeRequest, lambda request: engine.correct_time(request.wall_ms)
+            ),
             "Fence": unary_handler(
                 pb.FenceRequest, lambda request: require_embedded_engine().fence(request.epoch)
             ),
@@ -101,6 +98,13 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
             ),
         },
     )
+
+
+async def _status(engine: Engine, request: pb.StatusRequest) -> pb.NodeStatus:
+    """Handle the `Control.Status` RPC: return this node's current status."""
+    reply = engine.status()
+    reply.wall_ms = wall_ms()
+    return reply
 
 
 async def _read_rows(engine: Engine, table: Table, request: pb.RowsRequest) -> pb.RowsReply:

@@ -16,6 +16,7 @@ from node.command_queue import Batch, CommandQueue, OnAnswers, OnBatch, Pending
 from node.engine import EngineError, NotProposed, OutcomeUnknown, StorageDown
 from node.group_commit import Pacer, PipelinedGroupCommit
 from node.ledger.admission import Refusal
+from node.ledger.clock import corrected_time
 from node.ledger.commands import Receipt, encode_batch
 from node.ledger.windows import AdmitAt
 from node.replication.interface import NotProposed as CoreNotProposed
@@ -83,9 +84,10 @@ class Batcher(CommandQueue):
 
     def _prepare(self, batch: Batch) -> None:
         """Answer a batch's duplicate and invalid commands, and queue the rest for replication."""
-        stamp_ms = self.stamps.next()
+        submitted = [pending.command for pending in batch.pending]
+        stamp_ms = corrected_time(submitted) or self.stamps.next()
         try:
-            answers = self._admit([pending.command for pending in batch.pending], stamp_ms)
+            answers = self._admit(submitted, stamp_ms)
         except Exception as problem:  # any error must reach the callers
             reason = f"ledger read failed: {problem}"
             self._batches_in_flight -= 1

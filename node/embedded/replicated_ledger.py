@@ -17,6 +17,7 @@ from coordinator.election.messages import ConfigurationSeen, ElectionEvent
 from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import (
     AuditReply,
+    CorrectTimeReply,
     CourseReply,
     FenceReply,
     FinishUpgradeReply,
@@ -44,6 +45,7 @@ from node.engine import (
 from node.health.monitor import HealthMonitor
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
+from node.ledger.clock import corrected_time, entry_stamp
 from node.ledger.commands import Command, count_settled
 from node.ledger.contracts import RegistryView
 from node.ledger.tables import Table
@@ -56,6 +58,7 @@ from node.replication.messages import Promise
 from node.replication.replica import Halted
 from node.stages import LogTimer
 from node.storage import Storage, StoreClosed, StoreFailed
+from node.time_correction import submit_correction
 from node.window_keeper import WindowKeeper
 
 QUORUM_CHECK_MS = 50
@@ -112,6 +115,7 @@ class ReplicatedLedger:
             submit=lambda command: batcher.submit(command),
             read_windows=self.read_windows,
             record=lambda kind, detail: on_event(core.Event(kind, detail)),
+            logged_ms=lambda: store.stamp_ms,
             retries_failed_marks=True,
         )
         self._pending_requests: dict[int, asyncio.Future[Any]] = {}  # reads and fences
@@ -123,6 +127,7 @@ class ReplicatedLedger:
         self._no_quorum = ""
         self._quorum_checked_at = 0.0
         self._settled = 0
+        self._next_index = 0  # of the entry after the last one that this process applied
         self._recent_batches: deque[tuple[int, int, int]] = deque(maxlen=RECENT_BATCHES_KEPT)
         self._latency_histogram = latency_histogram
         self._log_timer = log_timer
@@ -253,9 +258,9 @@ class ReplicatedLedger:
 
     async def replace_windows(self, text: bytes) -> WindowsReply:
         """Replace the service windows, or reply with the reason for rejecting them."""
-        now_ms = self.batcher.stamps.next()
         if not self._serving:
             return WindowsReply(refused=not_leader_message(self._replica))
+        now_ms = self.batcher.stamps.next()
         log_format = self._replica.state.log_format
         return await self._window_keeper.replace(text, self.windows, now_ms, log_format)
 
@@ -265,8 +270,16 @@ class ReplicatedLedger:
         The reply also carries any `refused` reason.
         """
         windows = await self._read(self._store.windows)
-        now_ms = self.batcher.stamps.next()
+        now_ms = self.batcher.stamps.next() if self._serving else self.batcher.stamps.peek()
         return WindowsReply(windows=encode_windows(windows), now_ms=now_ms, refused=refused)
+
+    async def correct_time(self, caller_ms: int) -> CorrectTimeReply:
+        """Set the ledger's time to the wall clock, if the caller's clock agrees with that (C3)."""
+        state = self._replica.state
+        clocks_ms = {state.me.node: self.batcher.stamps.wall_ms()}
+        return await submit_correction(
+            self.submit, clocks_ms, caller_ms=caller_ms, log_format=state.log_format
+        )
 
     async def handover(self, target: str) -> MoveReply:
         """Start transferring leadership to node `target`, or to any member if it is "" (H1)."""
@@ -331,7 +344,9 @@ class ReplicatedLedger:
         status.overloaded = self.admission.is_overloaded(now)
         status.queue_delay_ms = round(1000 * self.admission.delay_s(now))
         if self._serving:
-            status.open_windows.extend(self.windows.open_at(self.batcher.stamps.next()))
+            now_ms = self.batcher.stamps.next()
+            status.ledger_skew_ms = now_ms - self.batcher.stamps.wall_ms()
+            status.open_windows.extend(self.windows.open_at(now_ms))
         self.health.add_to(status)
         self._extend_status(status)
         return status
@@ -386,11 +401,14 @@ class ReplicatedLedger:
             self._settled += settled
             if self._log_timer:
                 self._log_timer.on_applied(index, len(answers))
-            # A replay's receipt bears the time of what it repeats.
-            stamp_ms = max((each.settled_at_ms for each in answers if not each.replayed), default=0)
+            is_correction = corrected_time(answers) is not None
+            if is_correction or index != self._next_index:  # a snapshot may have skipped one
+                self.batcher.stamps.reset()
+            self._next_index = index + 1
+            stamp_ms = entry_stamp(answers)
             self.batcher.stamps.observe_applied(stamp_ms)
             self._recent_batches.append((index, stamp_ms, settled))
-            if stamp_ms and self._is_fresh_entry(index):
+            if stamp_ms and (self._is_fresh_entry(index) or (is_correction and self._serving)):
                 self.batcher.stamps.observe_leader(stamp_ms)
             if is_control_entry(answers) and self._serving:
                 self._on_control_entry(answers[0].key)
@@ -450,7 +468,7 @@ class ReplicatedLedger:
         was_serving, self._serving = self._serving, replica.serving
         if self._serving and not was_serving:
             # What a snapshot brought was never in an entry seen here (C3).
-            self.batcher.stamps.observe_applied(self._store.prune_stamp_ms)
+            self.batcher.stamps.observe_applied(self._store.stamp_ms)
             try:
                 self.windows = self._store.windows()
                 self._window_keeper.forget_boundary()

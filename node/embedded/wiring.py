@@ -168,9 +168,7 @@ class Wiring:
             environment.steady_ms,
             lambda message: self.log_event("alarm", message),
         )
-        stamps.observe_applied(
-            newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms)
-        )
+        stamps.observe_applied(newest_stamp(reversed(recovered.entries), recovered.stamp_ms))
         return stamps
 
     def _build_session(self) -> Session:

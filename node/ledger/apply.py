@@ -234,8 +234,8 @@ def inquire(storage: LedgerStorage, key: str) -> Record | None:
 class Interim(msgspec.Struct, frozen=True):
     """A terminal's totals since its last close, as of log entry `index`.
 
-    `as_of_ms` is the leader's time of the newest settlement, or earlier where a snapshot was
-    installed since. `merchant` owns the totals; it is empty if the ledger does not record that.
+    `as_of_ms` is the leader's time of the newest settlement. `merchant` owns the totals; it is
+    empty if the ledger does not record that.
     """
 
     totals: tuple[ServiceTotal, ...]

@@ -38,7 +38,7 @@ LOG_FORMATS: Final[dict[int, str]] = {
     7: "rejected messages are held for an operator; a payment's time; expired holds are released",
     8: "retention: the horizon, and the deletion of archived records",
     9: "the ledger stores its retention policy, and which archive objects hold its deleted records"
-    "; nonces; reversals from before the horizon",
+    "; nonces; reversals from before the horizon; corrections of the time",
 }
 """The formats of log entries, and what each one brought.
 

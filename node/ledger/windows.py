@@ -200,7 +200,7 @@ def schedule_command(windows: Windows) -> Command:
 def boundary_command(at_ms: int) -> Command:
     """Build the command that records in the log that a service window starts or ends.
 
-    No later entry has an earlier timestamp, however slow the next leader's clock is.
+    Only a correction returns to an earlier time, however slow the next leader's clock is.
     """
     return control_command(f"edge.{at_ms}", "")
 

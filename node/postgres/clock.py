@@ -21,6 +21,7 @@ class LedgerClock:
     def __init__(self, alarm: Callable[[str], None]) -> None:
         self.has_reference = False
         self._proposed_ms = 0
+        self._last_stamp_ms = 0
         self._source = TimestampSource(lambda: self._proposed_ms, steady_ms, alarm)
 
     def set_reference(self, now_ms: int) -> None:
@@ -31,6 +32,12 @@ class LedgerClock:
     def limit(self, proposed_ms: int, last_stamp_ms: int) -> int:
         """Return the timestamp for a batch: `proposed_ms`, corrected if the clock has jumped."""
         self._proposed_ms = proposed_ms
+        if last_stamp_ms < self._last_stamp_ms:  # after a correction, the reference is ahead
+            self._source.last_ms = last_stamp_ms
+            now_ms = self._source.peek()
+            self._source.reset()
+            self._source.observe_leader(now_ms)
+        self._last_stamp_ms = last_stamp_ms
         self._source.observe_leader(last_stamp_ms)
         self._source.last_ms = last_stamp_ms  # the ledger's order counts, also after a restore
         return self._source.next()

@@ -14,6 +14,7 @@ import msgspec
 
 from kessai_wire.control_pb2 import (
     AuditReply,
+    CorrectTimeReply,
     CourseReply,
     FinishUpgradeReply,
     NodeStatus,
@@ -49,6 +50,7 @@ from node.postgres.writer import Transaction, Writer
 from node.settings import Postgres, Settings
 from node.stages import BatchTiming
 from node.telemetry import Telemetry
+from node.time_correction import submit_correction
 from node.window_keeper import WindowKeeper
 
 T = TypeVar("T")
@@ -98,6 +100,7 @@ class PostgresLedger:
             submit=self.submit,
             read_windows=self.read_windows,
             record=record,
+            logged_ms=lambda: self._last.stamp_ms if self._last else 0,
             # Every commit marks the boundary, so a mark on a damaged row would repeat unpaced.
             retries_failed_marks=False,
         )
@@ -187,6 +190,14 @@ class PostgresLedger:
         current = windows.read_schedule(seen.rows)
         return await self._window_keeper.replace(text, current, seen.stamp_ms, seen.meta.log_format)
 
+    async def correct_time(self, caller_ms: int) -> CorrectTimeReply:
+        """Set the ledger's time to the wall clock, if the caller's clock agrees with that (C3)."""
+        seen = await self.committer.fetch()
+        clocks_ms = {self._settings.node: seen.wall_ms, "the database": seen.position.clock_ms}
+        return await submit_correction(
+            self.submit, clocks_ms, caller_ms=caller_ms, log_format=seen.meta.log_format
+        )
+
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
         """Switch the ledger to the newest log format, if every node has run this release.
 
@@ -273,6 +284,7 @@ class PostgresLedger:
             _, standbys = parse_standbys(last.position.synchronous_standby_names)
             status.database_primary = self._writer.server
             status.database_standbys.extend(standbys)
+            status.ledger_skew_ms = last.stamp_ms - last.wall_ms
             status.open_windows.extend(windows.read_schedule(last.rows).open_at(last.stamp_ms))
 
     def _on_failure(self, problem: str) -> None:

@@ -107,3 +107,7 @@ DELETE FROM ledger WHERE tab = $1 AND key = ANY (ARRAY(SELECT json_array_element
 PREPARE advance (text, bigint, bigint, integer) AS
 INSERT INTO writer (node, batch_index, stamp_ms, log_format_max) VALUES ($1, $2, $3, $4)
 ON CONFLICT (node) DO UPDATE SET batch_index = $2, stamp_ms = $3, log_format_max = $4;
+
+-- The ledger's time is the newest of all nodes. Needs the exclusive ledger lock.
+PREPARE correct_time (bigint) AS
+UPDATE writer SET stamp_ms = $1 WHERE node >= '';

@@ -21,6 +21,7 @@ from psycopg.conninfo import make_conninfo
 
 from coordinator.runtime.clocks import steady_ms, wall_ms
 from node.ledger.admission import Refusal
+from node.ledger.clock import corrected_time
 from node.ledger.commands import Receipt, newest_format
 from node.ledger.tables import DELETED, Table
 from node.postgres import alarms, numbering, schema
@@ -63,13 +64,15 @@ _WRITES: Final = {b"insert_payments": b"'[]'", b"update_payments": b"'[]'", b"wr
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """A batch's answers, and the rows and settings that it saw."""
+    """A batch's answers, and the rows, settings and node's wall clock that it saw."""
 
     answers: list[Receipt | Refusal]
     rows: TransactionRows
     meta: schema.DatabaseMeta
     position: Position
     stamp_ms: int
+    wall_ms: int
+    is_correction: bool
 
     @property
     def index(self) -> int:
@@ -232,6 +235,7 @@ class Writer:
         """
         footprint, begin = work.predict_footprint(), b"BEGIN"
         read_position = b"EXECUTE read_position(%r)" % bool(work.commands)
+        corrected_ms = corrected_time(work.commands)
         while True:
             *_, meta_text, fetched, position_text = await session.execute(
                 begin,
@@ -254,7 +258,9 @@ class Writer:
                 position = self._check_position(position_text, meta)
             found = ((tab, key, bytes.fromhex(value)) for tab, key, value in _decode_rows(fetched))
             rows = TransactionRows(footprint, found)
-            stamp_ms = self._clock.limit(position.stamp_ms(wall_ms()), position.last_stamp_ms)
+            now_ms = wall_ms()
+            stamp_ms = self._clock.limit(position.stamp_ms(now_ms), position.last_stamp_ms)
+            stamp_ms = corrected_ms or stamp_ms
             try:
                 with identify_damaged_rows(rows.fetched):
                     registry = self._registry.view(rows)
@@ -269,7 +275,15 @@ class Writer:
             except RowsMissing:
                 continue
             if rows.is_complete:
-                return Transaction(answers, rows, meta, position, stamp_ms)
+                return Transaction(
+                    answers,
+                    rows,
+                    meta,
+                    position,
+                    stamp_ms,
+                    now_ms,
+                    is_correction=bool(corrected_ms),
+                )
             # An order has now found its other rows, without having held up any other node for it.
             footprint.exclusive |= bool(work.archive_orders)
 
@@ -342,6 +356,8 @@ class Writer:
         row = (session.literal(self._node), transaction.index, transaction.stamp_ms)
         with identify_damaged_rows(transaction.rows.fetched):
             writes = list(_write_statements(session, transaction.rows))
+        if transaction.is_correction:
+            writes.append(b"EXECUTE correct_time(%d)" % transaction.stamp_ms)
         bounds = await session.execute(
             *writes,
             b"EXECUTE advance(%b, %d, %d, %d)" % (*row, newest_format()),

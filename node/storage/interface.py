@@ -140,6 +140,11 @@ class Storage(ABC):
         return self._rounds.disk.meta.prune_index
 
     @property
+    def stamp_ms(self) -> int:
+        """The timestamp of the newest applied, non-empty log entry (C3)."""
+        return self._rounds.stamp_ms
+
+    @property
     def prune_stamp_ms(self) -> int:
         """The timestamp of the newest non-empty log entry that has been pruned (C3)."""
         return self._rounds.disk.meta.prune_stamp_ms

@@ -162,13 +162,15 @@ class Recovered(msgspec.Struct, frozen=True):
     """The verified state that a replica recovers from disk at startup.
 
     `entries` is the log's tail after `base`: all unapplied entries, and as many earlier ones as
-    requested. `notes` are warnings that involve no data loss.
+    requested. `notes` are warnings that involve no data loss. `stamp_ms` is the timestamp of the
+    newest applied, non-empty entry.
     """
 
     meta: Meta
     base: Entry
     entries: tuple[Entry, ...]
     notes: tuple[str, ...] = ()
+    stamp_ms: int = 0
 
     @property
     def end(self) -> Entry:
@@ -184,15 +186,6 @@ class Recovered(msgspec.Struct, frozen=True):
         if self.end.index and not self.end.epoch and not self.meta.promised:
             return self.meta.cluster_id, self.end.index
         return msgspec.UNSET
-
-    @property
-    def stamp_ms(self) -> int:
-        """The timestamp of the newest applied, non-empty entry in memory, or 0.
-
-        A timestamp that is too early is still valid for interim totals (R2).
-        """
-        applied = self.meta.applied_index
-        return newest_stamp((e for e in reversed(self.entries) if e.index <= applied), 0)
 
 
 def needs_full_check(database: Database) -> bool:
@@ -307,4 +300,5 @@ def check_log(disk: Disk, entries_in_memory: int) -> Recovered:
             f"log: entry {mark.index} is not the one that was confirmed: another copy of this "
             "disk was restored"
         )
-    return Recovered(meta, base, tail)
+    applied = map(disk.entry_at, range(meta.applied_index, meta.prune_index, -1))
+    return Recovered(meta, base, tail, stamp_ms=newest_stamp(applied, meta.prune_stamp_ms))

@@ -22,6 +22,7 @@ from coordinator.runtime.atomic_files import (
 )
 from node.ledger.acquired import lacks_payment_times
 from node.ledger.apply import apply_payload
+from node.ledger.clock import entry_stamp
 from node.ledger.commands import PayloadError, decode_batch
 from node.ledger.horizon import Horizon, read_horizon
 from node.ledger.references import RESTORE_GAP, SERIAL_LIMIT, restore_index
@@ -82,7 +83,7 @@ class LedgerImage:
                     receipts = apply_payload(pending, last.index, last.payload)
                 except PayloadError as problem:
                     raise StoreDamaged(f"log: entry {last.index}: {problem}") from problem
-                stamp_ms = max([stamp_ms, *(receipt.settled_at_ms for receipt in receipts)])
+                stamp_ms = entry_stamp(receipts) or stamp_ms
                 if pending.pending >= _FLUSH_ROWS:
                     self._flush(pending.changes, last, stamp_ms)
                     pending = PendingRows(self._rows)

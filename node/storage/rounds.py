@@ -17,6 +17,7 @@ from typing import Final, Protocol
 import msgspec
 
 from node.ledger.apply import apply_payload
+from node.ledger.clock import entry_stamp
 from node.ledger.commands import Receipt
 from node.ledger.tables import LedgerStorage
 from node.replication.interface import HaltCause, Install, Write
@@ -24,6 +25,7 @@ from node.replication.log import Entry
 from node.storage.errors import IndexPassed, InvalidWrite, SnapshotFailed, StoreFailed
 from node.storage.hard_state import Mark
 from node.storage.ledger_tables import Changes
+from node.storage.log_table import newest_stamp
 from node.storage.requests import (
     Apply,
     Bind,
@@ -307,8 +309,7 @@ class WriteScheduler:
             with self.changing:
                 answers = apply_payload(self.rows, entry.index, entry.payload)
                 self.applied = entry.index
-                for answer in answers:
-                    self.stamp_ms = max(self.stamp_ms, answer.settled_at_ms)
+                self.stamp_ms = entry_stamp(answers) or newest_stamp([entry], self.stamp_ms)
             receipts.append((entry.index, answers))
         if receipts:
             self.listener.applied(plan.applied, receipts)
@@ -355,7 +356,7 @@ class WriteScheduler:
             yield partial(disk.set_high_water, disk.mark.promised, applied.index, applied.hash)
         with self.changing:
             yield partial(disk.install, install, file)
-            # The newest entry's time is not in a snapshot: that of before stays true, if early.
+            self.stamp_ms = disk.meta.prune_stamp_ms
             self.applied = offer.index
             self.rows = UnflushedRows(disk.rows)
         self.plan.end = disk.meta.base

@@ -125,8 +125,7 @@ class SalesReader:
             self._index_new_rows(view.connection, deadline)
             self._discover_terminals(view.connection, day, deadline)
             records = self._read_records(view, merchant, day)
-            # Installing a snapshot advances only the second of these times.
-            yield MerchantDay(view.rows, max(as_of_ms, view.meta.prune_stamp_ms), records)
+            yield MerchantDay(view.rows, as_of_ms, records)
 
     def _read_records(self, view: ReadView, merchant: str, day: int) -> Iterator[tuple[str, bytes]]:
         """Yield the day's records at the merchant's terminals, including those not yet flushed."""

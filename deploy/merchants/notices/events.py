@@ -9,6 +9,7 @@ import msgspec
 
 from deploy.merchants.wording import public_fields
 from node.ledger.windows import Revision, Window, Windows
+from node.timestamps import MAX_CLOCK_AHEAD_MS
 
 
 class Kind(enum.StrEnum):
@@ -53,9 +54,12 @@ def advance(cursor: Cursor, later: Iterable[Revision], now_ms: int) -> tuple[Cur
     `later` are the schedule's revisions after the cursor.
     """
     events: list[Event] = []
+    future_ms = now_ms + MAX_CLOCK_AHEAD_MS  # any later time is from before a correction
+    if cursor.through_ms > future_ms:
+        cursor = Cursor(cursor.schedule, now_ms)
     for revision in later:
         # A revision that was in flight at the last poll is stamped before the cursor.
-        at_ms = max(revision.at_ms, cursor.through_ms)
+        at_ms = max(now_ms if revision.at_ms > future_ms else revision.at_ms, cursor.through_ms)
         events += _start_and_end_events(cursor, at_ms)
         events += _schedule_change_events(cursor.schedule, revision, at_ms)
         cursor = Cursor(revision.schedule, at_ms)

@@ -43,7 +43,7 @@ class Feed:
             later.append(Revision(at_ms, current))
         after, events = advance(cursor, later, reply.now_ms)
         if not cursor.through_ms:
-            since_ms = max(reply.now_ms - BACKFILL_MS, self._head.created_ms)
+            since_ms = max(reply.now_ms - BACKFILL_MS, min(self._head.created_ms, reply.now_ms))
             recent = {(w.id, w.start_ms) for w in current.windows if w.end_ms > since_ms}
             events = [
                 each

@@ -84,3 +84,11 @@ def test_merchant_instructions_mention_transit_ic_cards_only_when_e_money_stops(
     """Maintenance notices mention transit cards only if the e-money service is affected."""
     [line] = instructions(Stop(0, (Act.CLOSE,), (service,)))
     assert ("transit IC" in line.en) == ("交通系IC" in line.ja) == (service is Service.E_MONEY)
+
+
+@pytest.mark.parametrize("through_ms", [1, MUCH_LATER])
+def test_notices_continue_after_the_time_was_set_back(through_ms):
+    stamped_ahead = replace(ANNOUNCED, at_ms=MUCH_LATER)
+    cursor, events = advance(Cursor(Windows(), through_ms), [stamped_ahead], START - 1)
+    events += advance(cursor, [], END)[1]
+    assert [each.kind for each in events] == [Kind.ANNOUNCED, Kind.STARTED, Kind.ENDED]

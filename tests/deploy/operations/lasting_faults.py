@@ -114,7 +114,7 @@ class MeteredCluster(SimulatedCluster):
     def view(self):
         status = super().view()
         statuses = {
-            name: node and replace(node, links=self._links_of(name), clock_skew_ms=self._skew(name))
+            name: node and replace(node, links=self._links_of(name))
             for name, node in status.statuses.items()
         }
         checks = {name: self._check_etcd(name, ok) for name, ok in status.etcd.items()}
@@ -127,9 +127,6 @@ class MeteredCluster(SimulatedCluster):
             if source == name
         )
         return node_status(control_pb2.NodeStatus(links=filter(None, found))).links
-
-    def _skew(self, name):
-        return self.world.nodes[name].wall_ms() - self.world.wall_ms()
 
     def _check_etcd(self, name, is_healthy):
         if name not in self.running():

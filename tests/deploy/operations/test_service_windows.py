@@ -132,6 +132,21 @@ def test_window_apply_dry_run_warns_if_a_service_window_starts_immediately(file,
     assert leader.stored == Windows()
 
 
+@pytest.mark.parametrize("behind_ms", [0, DAY])
+def test_window_apply_warns_if_the_ledgers_time_is_wrong(
+    file, leader, capsys, monkeypatch, behind_ms
+):
+    monkeypatch.setattr(cli, "wall_ms", lambda: leader.now_ms + behind_ms)
+    file.write_text(TEXT)
+    cli.apply.callback(None, file)
+    assert ("correct-time" in capsys.readouterr().err) == bool(behind_ms)
+
+
+def test_preview_of_a_correction_names_a_window_that_it_opens(leader):
+    _, opened, *_ = cli._describe_correction(leader.stored, START + DAY, DAY)
+    assert re.fullmatch(r"night: active.*was ended.*IMMEDIATELY.", opened)
+
+
 def test_window_apply_asks_for_confirmation_on_a_tty(leader, monkeypatch):
     monkeypatch.setattr("deploy.cli.actions.is_interactive", lambda: True)
     monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: "n")

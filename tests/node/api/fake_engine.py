@@ -9,6 +9,7 @@ from typing import Any
 
 from kessai_wire.control_pb2 import (
     AuditReply,
+    CorrectTimeReply,
     CourseReply,
     FenceReply,
     FinishUpgradeReply,
@@ -119,6 +120,9 @@ class FakeEngine:
 
     async def recent_batches(self, after_index: int) -> CourseReply:
         return CourseReply(index=[after_index + 1], stamp_ms=[1], settled=[1])
+
+    async def correct_time(self, caller_ms: int) -> CorrectTimeReply:
+        return CorrectTimeReply(now_ms=caller_ms)
 
     async def read_windows(self) -> WindowsReply:
         return WindowsReply(now_ms=1)
