@@ -73,5 +73,5 @@ def _is_running(folder: Path) -> bool:
 def read_unsealed(folder: Path) -> Started:
     """Read the start of a run, with criteria that cannot pass. Raises `EvidenceError`."""
     started = bundle.read_json(folder / STARTED, Started)
-    cause = "it is still running" if _is_running(folder) else "its command ended without a verdict"
+    cause = "it is still running" if _is_running(folder) else "its command was stopped early"
     return replace(started, criteria=replace(started.criteria, unfinished=cause))

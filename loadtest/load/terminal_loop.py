@@ -24,10 +24,11 @@ from typing import Any
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.endpoints import EndpointSelector
 from kessai_client.retry import RetryPolicy
-from kessai_client.transport import AsyncChannelPool, monotonic_ms, run_call_async
+from kessai_client.transport import AsyncChannelPool, monotonic_ms
 from loadtest.client.batch import send_batch
 from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Unsent
 from loadtest.client.request import Request
+from loadtest.load.background_calls import RetryTurns
 from loadtest.load.connections import Connections
 from loadtest.load.meter import Meter
 from loadtest.load.mix import MixedTraffic
@@ -93,6 +94,7 @@ class TerminalLoop:
         self._terminals = list(map(self._create_terminal, plan.own_terminals, clients))
         self._idle: list[tuple[float, int]] = []  # a heap of next slots, with the terminal's index
         self._calls: set[RecordedCall] = set()
+        self._turns = RetryTurns()
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.Handle | None = None
         self._begin_ms: float | None = None
@@ -346,21 +348,26 @@ class TerminalLoop:
             context=terminal.context,
             again=action.again,
         )
-        await self._run_call(terminal, call, on_result)
+        await self._run_call(terminal, call, on_result, in_background=False)
 
     def _reverse(self, terminal: _Terminal, call: RecordedCall, request: Request | None) -> None:
         """Start sending the reversal of a call's payment, if there is one."""
         if request is not None:
             count = partial(self._count, ready_ms=math.inf)
-            self._spawn(self._run_call(terminal, call.reversal(request), count))
+            self._spawn(self._run_call(terminal, call.reversal(request), count, in_background=True))
 
     async def _run_call(
-        self, terminal: _Terminal, call: RecordedCall, on_result: Callable[[RecordedCall], None]
+        self,
+        terminal: _Terminal,
+        call: RecordedCall,
+        on_result: Callable[[RecordedCall], None],
+        *,
+        in_background: bool,
     ) -> None:
         """Run a call with its retries until it is done."""
         self._calls.add(call)
         try:
-            await run_call_async(call, terminal.channels, math.inf, on_result)
+            await self._turns.run(call, terminal.channels, on_result, in_background=in_background)
         finally:
             self._calls.discard(call)
 

@@ -10,7 +10,7 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 from types import ModuleType
@@ -415,8 +415,10 @@ async def run_call_async(
     channels: AsyncChannelPool,
     within_ms: float,
     on_result: Callable[[RecordedCall], None] = lambda call: None,
+    *,
+    sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> None:
-    """Do what `run_call` does, on the event loop."""
+    """Do what `run_call` does, on the event loop. `sleep` waits for the seconds of a backoff."""
     until_ms = monotonic_ms() + within_ms
     action = call.begin()
     reported = call.last
@@ -425,7 +427,7 @@ async def run_call_async(
             attempt = await channels.send(call, action, until_ms - monotonic_ms())
             action = call.on_attempt(attempt)
         else:
-            await asyncio.sleep(_seconds_until(min(action.at_ms, until_ms)))
+            await sleep(_seconds_until(min(action.at_ms, until_ms)))
             if action.at_ms >= until_ms:
                 call.give_up()
             action = call.on_timer()
