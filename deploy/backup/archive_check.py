@@ -74,6 +74,7 @@ class ArchiveCheck:
             missing=missing,
             incomplete_before=before,
             has_backup=self._archive.has_backup(),
+            target=self._archive.url,
         )
 
     def compare_objects(self, objects: dict[str, int], today: int) -> Catalogue:

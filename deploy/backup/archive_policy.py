@@ -48,9 +48,19 @@ def set_command(target: str) -> str:
     return f"`kessai backup archive set {shlex.quote(target)}`"
 
 
+def _is_same_target(one: str, other: str) -> bool:
+    """Whether two URLs or paths are equal once symbolic links are followed."""
+    return os.path.realpath(one) == os.path.realpath(other)
+
+
+def is_copy(found: Catalogue | None, target: str) -> bool:
+    """Whether the catalogue in `target` was written in another one. 0.3.0 did not record where."""
+    return bool(found and found.target and not _is_same_target(found.target, target))
+
+
 def agree_policy(stored: Policy, wanted: Policy) -> Policy:
     """Return the policy for an archiver's orders. Raises `BackupError` if it needs an operator."""
-    if os.path.realpath(wanted.target) != os.path.realpath(stored.target):
+    if not _is_same_target(wanted.target, stored.target):
         raise PassSkipped(
             f"the ledger's archive is in {stored.target}. To move it, copy its folder archive/ "
             f"here and run {set_command(wanted.target)}"
@@ -77,6 +87,8 @@ def is_archive_of(horizon: Horizon, found: Catalogue) -> bool:
     """Whether a catalogue is a ledger's, even if a restore or a move has changed its cluster id."""
     if horizon.archive:
         return horizon.archive.cluster_id == found.cluster_id
+    if horizon.policy:  # it names this target, and the ledger may be from an earlier backup
+        return found.horizon >= horizon.date and found.removed >= horizon.removed > 0
     return found.horizon == horizon.date and found.removed == horizon.removed > 0
 
 

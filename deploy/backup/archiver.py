@@ -194,7 +194,10 @@ class Archiver:
         """
         days = self._retention.days
         if horizon.date:
-            may_start = archive_policy.continues_archive(horizon, found, days)
+            is_safety_copy = not is_service and archive_policy.is_copy(found, self._archive.url)
+            may_start = not is_safety_copy and archive_policy.continues_archive(
+                horizon, found, days
+            )
         else:
             first = self._calendar.horizon_at(add_days(self._today, -days))
             may_start = is_service and not any(old_records(self._read, first))
