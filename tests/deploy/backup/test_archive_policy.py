@@ -270,3 +270,44 @@ def test_a_single_run_reports_the_backup_apart_from_the_pass(
     assert (done.exit_code, result.get("retention")) == (status, outcome)
     assert harness.repository.snapshots(*harness.repository.timelines())
     assert ("why" in done.stderr) == bool(problem)
+
+
+def archive_without_policy(cluster):
+    """Archive one date in log format 8, and return the keys of all sales."""
+    cluster.log_format = POLICY_FORMAT - 1
+    sales = cluster.trade(35)
+    serve(cluster)
+    cluster.trade()
+    assert serve(cluster).removed
+    return sales
+
+
+@pytest.mark.parametrize("log_format", [POLICY_FORMAT - 1, POLICY_FORMAT])
+def test_a_single_run_into_a_copy_deletes_nothing_before_the_first_policy(
+    cluster, harness, log_format
+):
+    sales = archive_without_policy(cluster)
+    copy = shutil.copytree(harness.folder, harness.root / "copy")
+    cluster.log_format = log_format
+    cluster.trade()
+    with pytest.raises(PassSkipped):
+        cluster.new_archiver(url=copy).run_once()
+    assert sales[1] in cluster.keys()
+    cluster.new_archiver().run_once()
+    assert sales[1] not in cluster.keys()
+
+
+def test_an_earlier_ledger_with_a_new_id_continues_the_archive_once_it_is_named(cluster):
+    sales = archive_without_policy(cluster)
+    earlier = MemoryStorage(cluster.storage)
+    cluster.trade()
+    serve(cluster)
+    cluster.storage = earlier
+    cluster.log_format = POLICY_FORMAT
+    cluster.cluster_id = "restored"
+    with pytest.raises(BackupError, match="was not restored from it"):
+        serve(cluster)
+    cluster.set_policy()
+    serve(cluster)
+    assert sales[1] not in cluster.keys()
+    assert cluster.read("find", sales[1]).exit_code == 0
