@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import resource
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 from kessai_client.discovery import new_call
@@ -11,11 +13,13 @@ from kessai_client.endpoints import Directory
 from kessai_client.request import Request
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool, run_call_async
+from loadtest.evidence.delay import LOOP_TURNS
 from loadtest.load.plan import LoadPlan
 
 _CONNECT_MS: Final = 2_000.0
 _CONCURRENT_HANDSHAKES: Final = 8
 _OTHER_FILES: Final = 64
+_RECENT_LAG_S: Final = 1.0
 
 
 class Connections:
@@ -53,6 +57,17 @@ class Connections:
         if not self._is_gateway:
             await self._connect_clients(Directory((leader,)) if leader else self._nodes, inquiry)
         return leader
+
+    def allow_for_lag(self, policy: RetryPolicy, lag_ms: Callable[[float], float]) -> RetryPolicy:
+        """Return the policy for a new call, which must not hedge because the generator lags.
+
+        Unlike real ones, the clients share an event loop. Each of their hedges would open another
+        connection, and add to its lag. A gateway has its connections, and one hedge budget.
+        """
+        if self._is_gateway:
+            return policy
+        delay_ms = LOOP_TURNS * lag_ms(_RECENT_LAG_S)
+        return replace(policy, hedge_after_ms=max(policy.hedge_after_ms, delay_ms))
 
     async def _connect_clients(self, nodes: Directory, inquiry: Request) -> None:
         """Send an inquiry from each client, a few at a time."""

@@ -344,7 +344,7 @@ class TerminalLoop:
             action.request,
             intended_ms=due_ms,
             selector=terminal.selector,
-            policy=self._policy,
+            policy=self._connections.allow_for_lag(self._policy, self._meter.lag.peak_ms),
             context=terminal.context,
             again=action.again,
         )

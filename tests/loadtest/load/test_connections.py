@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import resource
 
 import psutil
 import pytest
 from msgspec.structs import replace
 
+from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool
 from loadtest.drills.drill import DrillError, load
 from loadtest.evidence.metrics import measure
@@ -49,6 +51,16 @@ def test_workers_divide_the_connections(plan, connections, shares):
     workers = [Connections(replace(plan, worker_index=n), AsyncChannelPool()) for n in range(3)]
     assert [len(each.clients) for each in workers] == shares
     assert plan.connection_count == sum(shares)
+
+
+@pytest.mark.parametrize(
+    ("connections", "hedges", "lag_ms", "expected_ms"),
+    [(1, True, 200, 100), (7, True, 5, 100), (7, True, 200, 1200), (7, False, 200, math.inf)],
+)
+def test_only_a_lagging_fleet_hedges_later(plan, connections, hedges, lag_ms, expected_ms):
+    clients = Connections(replace(plan, connections=connections), AsyncChannelPool())
+    policy = clients.allow_for_lag(RetryPolicy().with_hedging(hedges), lambda _: lag_ms)
+    assert policy.hedge_after_ms == expected_ms
 
 
 def test_connections_beyond_the_limit_of_open_files_are_refused(plan, monkeypatch):
