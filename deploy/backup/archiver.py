@@ -155,6 +155,8 @@ class Archiver:
             horizon = self._read_horizon()
             if horizon.policy:
                 self._policy = archive_policy.agree_policy(horizon.policy, wanted)
+                if (days := horizon.policy.days) < wanted.days:
+                    self._log("retention", f"raising the days from {days:,} to {wanted.days:,}")
             self._check_clock()
             found = self._read_own_catalogue(horizon)
             if not horizon.policy:

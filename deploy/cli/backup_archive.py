@@ -23,7 +23,7 @@ from deploy.backup.source import ClusterSource
 from deploy.backup.target import target_url
 from deploy.cli import backup_options as options
 from deploy.cli import params
-from deploy.cli.actions import yes_option
+from deploy.cli.actions import record_action, yes_option
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import CLUSTERS, cli_errors, topology_if_given, topology_option
@@ -84,6 +84,7 @@ def set_policy(target: str, topology: Topology, dry_run: bool, yes: bool, as_jso
         if not dry_run:
             source.discover()
             archive_policy.set_policy(source, retention, url)
+            record_action(topology, "retention-set", "; ".join(_describe_preview(preview)))
     stored = "Stored. A backup service with these days and this target applies it at its next pass."
     result = {**msgspec.structs.asdict(preview), "stored": not dry_run}
     print_result(as_json, result, "Nothing was changed." if dry_run else stored)

@@ -86,7 +86,8 @@ def _option(
         if given is None and not ctx.resilient_parsing:
             with cli_errors():
                 given = default()
-            if given and (edits := describe_source_edits(CLUSTERS / given.cluster, given)):
+            edits = describe_source_edits(CLUSTERS / given.cluster, given) if given else ""
+            if edits and ctx.command.name != "reconfigure":  # that is how they are applied
                 click.echo(f"Warning: {edits}", err=True)
         elif given and must_run(given) and started.is_down(CLUSTERS / given.cluster, given):
             raise NotRunningError(

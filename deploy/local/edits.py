@@ -62,5 +62,5 @@ def check_start(root: Path, topology: Topology) -> list[Edit]:
     if not (root / _CONFIRMED).exists():  # the file may be right: compare it after the start
         ignored = [edit for edit in ignored if edit.key != "copies_min"]
     if refused := describe_edits(edit for edit in ignored if edit.rule.applied.blocks_start):
-        raise ClusterError(f"a start cannot apply this topology: {refused}. {as_it_is}")
+        raise ClusterError(f"a start cannot apply this topology, but {as_it_is}: {refused}")
     return ignored

@@ -382,6 +382,8 @@ def _redundancy(cluster: ClusterStatus) -> Iterator[Alarm]:
         )
     if standby and majority(standby) < copies_min:
         text = f"{standby} in sync in the standby site, copies_min {copies_min}"
+        if standby >= copies_min:
+            text += f", but a commit waits for only {majority(standby)} of them"
         yield Alarm("no-redundancy", f"site failover is impossible: {text}")
     elif standby and majority(standby - 1) < copies_min:
         yield Alarm(

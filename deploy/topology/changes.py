@@ -46,7 +46,7 @@ class Rule:
     remedy: str
 
 
-_RESTART: Final = Rule(Applied.AT_RESTART, "restart the cluster with the edited file")
+_RESTART: Final = Rule(Applied.AT_RESTART, "restart the cluster with `--topology FILE`")
 _RECONFIGURE: Final = "run `kessai reconfigure --to FILE`"
 
 DECLARED: Final[Mapping[Rule, Mapping[str, str]]] = {

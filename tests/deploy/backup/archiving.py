@@ -2,6 +2,7 @@
 
 from contextlib import contextmanager
 from itertools import islice
+from unittest.mock import Mock, patch
 
 import grpc.aio
 import pytest
@@ -56,6 +57,7 @@ class Cluster(Ageing):
         super().__init__()
         self.harness, self.cluster_id = harness, "c1"
         self.on_deletion = lambda: None
+        self.record_action = Mock()
 
     def status(self):
         status = NodeStatus(node="a1", role="writer", serving=True, log_format=self.log_format)
@@ -102,7 +104,8 @@ class Cluster(Ageing):
 
     def set_policy(self, days=35, url=None, options=("--yes", "--json")):
         url = url or self.harness.url
-        return kessai("backup", "archive", "set", url, "-t", self.topology_file(days), *options)
+        with patch("deploy.cli.backup_archive.record_action", self.record_action):
+            return kessai("backup", "archive", "set", url, "-t", self.topology_file(days), *options)
 
     def alarms(self):
         """Return the messages of retention's alarms, by kind."""

@@ -45,11 +45,14 @@ def test_A6_days_rise_with_the_topology_and_fall_only_as_previewed(cluster):
     cluster.trade(40)
     serve(cluster, 40)
     assert serve(cluster, 400).policy.days == 400
+    assert "retention: raising the days from 40 to 400" in cluster.harness.events
     preview = json.loads(cluster.set_policy(options=("--dry-run", "--json")).stdout)
     assert cluster.set_policy(options=()).exit_code == 2
     with pytest.raises(BackupError, match="400 days"):
         serve(cluster, 35)
+    assert not cluster.record_action.called
     assert "400 -> 35" in cluster.set_policy(options=("--yes",)).stdout
+    assert "400 -> 35" in cluster.record_action.call_args.args[2]
     horizon = cluster.new_archiver(35).run_once()
     assert (horizon.date, horizon.removed) == (preview["horizon"], preview["records"])
     assert horizon.removed == 5 * 3
@@ -292,9 +295,9 @@ def test_a_single_run_into_a_copy_deletes_nothing_before_the_first_policy(
     cluster.trade()
     with pytest.raises(PassSkipped):
         cluster.new_archiver(url=copy).run_once()
-    assert sales[1] in cluster.keys()
+    assert cluster.keys() >= {sales[1]}
     cluster.new_archiver().run_once()
-    assert sales[1] not in cluster.keys()
+    assert cluster.keys().isdisjoint(sales[:2])
 
 
 def test_an_earlier_ledger_with_a_new_id_continues_the_archive_once_it_is_named(cluster):
@@ -309,5 +312,5 @@ def test_an_earlier_ledger_with_a_new_id_continues_the_archive_once_it_is_named(
         serve(cluster)
     cluster.set_policy()
     serve(cluster)
-    assert sales[1] not in cluster.keys()
+    assert cluster.keys().isdisjoint(sales[:2])
     assert cluster.read("find", sales[1]).exit_code == 0
