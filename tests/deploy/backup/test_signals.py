@@ -19,14 +19,16 @@ from tests.waiting import LIMIT_S
 STUCK_TARGET = """
 import os, signal, sys, threading
 from deploy.backup.target import DirectoryTarget
-from deploy.cli import backup
+from deploy.cli import backup, backup_options
 from deploy.signals import interrupt_on_signals
 
 def hang(*arguments):
     os.kill(os.getpid(), signal.SIGTERM)
     threading.Event().wait()
 
-DirectoryTarget.get, backup._STOP_GRACE_S, backup._endpoints = hang, 0.1, lambda topology: {}
+DirectoryTarget.get = hang
+backup._STOP_GRACE_S = 0.1
+backup_options.node_endpoints = lambda topology: {}
 with interrupt_on_signals():
     backup.run(sys.argv[1:])
 """

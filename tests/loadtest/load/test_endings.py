@@ -60,7 +60,7 @@ def test_killed_run_with_a_torn_line_has_a_report_but_cannot_be_confirmed(start)
     until(lambda: all(map(has_exited, children)))
     with (folder / HISTORY).open("ab") as history:
         history.write(b'{"kind":"hea\0\0')
-    assert "without a verdict" in reason_in_report()
+    assert "stopped early" in reason_in_report()
     verified = CliRunner().invoke(main, ["verify", str(folder)])
     assert verified.exit_code == 2
     assert "unfinished" in verified.output

@@ -158,7 +158,9 @@ def world_with_payment(*reversed_ms: float, remembers: bool = False) -> tuple[Wo
     """Return a world whose acquirer reversed the payment R1 then, and charged it at 900 ms."""
     world = World(SEED, plan_with(remembers=remembers).setup)
     causes = {PAYMENT_ENTRY.hash, FOLLOW_UP_ENTRY.hash}
-    trace = PaymentTrace(Committed(sale(1), PAYMENT_ENTRY, 0), causes, [*reversed_ms], 900.0)
+    trace = PaymentTrace(
+        Committed(sale(1), PAYMENT_ENTRY, 0), causes, [*reversed_ms], charged_ms=900.0
+    )
     world.acquirer_observer.payments["R1"] = trace
     return world, trace
 

@@ -32,6 +32,7 @@ texts = st.text(max_size=80) | st.sampled_from(
 NUMBERS = {
     FieldDescriptor.TYPE_INT64: st.integers(-2, 5000) | st.integers(-(2**63), 2**63 - 1),
     FieldDescriptor.TYPE_UINT32: st.integers(1, 999_999) | st.integers(0, 2**32 - 1),
+    FieldDescriptor.TYPE_FIXED32: st.integers(0, 2**32 - 1),
     FieldDescriptor.TYPE_ENUM: st.integers(0, 21) | st.integers(-(2**31), 2**31 - 1),
 }
 
