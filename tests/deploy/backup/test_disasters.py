@@ -181,6 +181,7 @@ def test_the_runbook_restores_the_history_after_a_forced_failover(checkout, book
     assert cluster.view().pause
     assert (cluster.root / "data-aside-1/a1/disk").exists()
     checkout.shell(f"{RESTORE} --revocations-only")
+    book.inline("kessai pay --close --merchant SHOP-0001 --terminal T0001")
 
 
 def test_backup_benchmark_measures_backup_verify_restore_and_throughput(checkout):
