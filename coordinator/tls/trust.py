@@ -10,7 +10,6 @@ from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from coordinator.tls.identity import (
     MERCHANT_ROLES,
@@ -44,6 +43,9 @@ class TrustStore:
 
     def fingerprints(self, bundle: str) -> list[str]:
         """Return the SHA-256 of each CA's public key in the named bundle, sorted and in hex."""
+        # Only nodes need this import, which would slow the start of every command.
+        from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
         keys = {
             ca.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
             for ca in self._bundles[bundle]

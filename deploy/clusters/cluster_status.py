@@ -292,14 +292,12 @@ def fetch_status(
     found: EtcdRecords | None = None
     tls = topology.credentials(role)
     endpoints = {node.name: Endpoint(node.peers, tls) for node in topology.nodes}
-    with ThreadPoolExecutor(2 + 2 * len(topology.etcd)) as pool:
+    if tls and topology.etcd:
+        tls.client_context()  # or each thread would build its own
+    with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
         records_future = pool.submit(read, topology, role)
         healthy = {
             member.name: pool.submit(etcd_health.diagnose, member.client, tls, timeout_s)
-            for member in topology.etcd
-        }
-        versions = {
-            member.name: pool.submit(etcd_health.version, member.client, tls, timeout_s)
             for member in topology.etcd
         }
         members = pool.submit(poll_members, topology.database_servers, timeout_s)
@@ -313,7 +311,7 @@ def fetch_status(
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
     status = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
-    known = {name: version for name, answer in versions.items() if (version := answer.result())}
+    known = {name: check.version for name, check in etcd.items() if check.version}
     status = replace(
         status,
         patroni=members.result(),

@@ -23,10 +23,12 @@ class Health:
     """The result of a health check. `problem` is etcd's reason, or the connection error.
 
     `responds` means that the member's process is running, even if it has lost the other members.
+    It has then reported its `version`.
     """
 
     problem: str = ""
     responds: bool = False
+    version: str = ""
 
     @property
     def ok(self) -> bool:
@@ -55,17 +57,13 @@ def diagnose(client: str, tls: Credentials | None = None, timeout_s: float = 1.0
     reply = request(client, tls, timeout_s, "GET", "/version")
     if "etcdserver" not in reply:
         return Health(reply.get("reason") or "unhealthy")
-    return Health(health(client, tls, timeout_s).problem, responds=True)
+    problem = health(client, tls, timeout_s).problem
+    return Health(problem, responds=True, version=str(reply["etcdserver"]))
 
 
 def healthy(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> bool:
     """Whether the etcd member at the address `client` passes its health check."""
     return health(client, tls, timeout_s).ok
-
-
-def version(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> str:
-    """Return the version of the etcd member at the address `client`; empty if it does not say."""
-    return str(request(client, tls, timeout_s, "GET", "/version").get("etcdserver", ""))
 
 
 def describe_alarm(alarm: str) -> str:

@@ -15,7 +15,6 @@ from coordinator.runtime.settings import WILDCARDS
 from deploy.inputs import files
 from deploy.inputs.values import InputError, parse_service, quote
 from deploy.topology.values import Address, Name
-from kessai_client.retry import RetryPolicy
 from node import settings
 from node.acquirers.policy import list_routes
 from node.host_profile import profile_errors
@@ -246,6 +245,8 @@ def likely_mistakes(
 
     `without_acquirer` lists the services whose unrouted payments the ledger is meant to decide.
     """
+    from kessai_client.retry import RetryPolicy  # every command imports this module
+
     services = [each for each in SERVICES if each not in without_acquirer]
     unrouted = [name for name in services if not any(name in each.services for each in acquirers)]
     if unrouted and not all(each.simulated for each in acquirers):
