@@ -5,7 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -48,16 +48,21 @@ class Health:
 
 def health(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> Health:
     """Run the health check of the etcd member at the address `client` (`host:port`)."""
-    reply = request(client, tls, timeout_s, "GET", "/health")
-    return Health("" if reply.get("health") == "true" else reply.get("reason") or "unhealthy")
+    return Health(_problem_in(request(client, tls, timeout_s, "GET", "/health")))
+
+
+def _problem_in(reply: dict[str, Any]) -> str:
+    """Return why a response does not show a healthy member, or "" if it does."""
+    return "" if reply.get("health") == "true" else reply.get("reason") or "unhealthy"
 
 
 def diagnose(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> Health:
     """Run a member's health check, after asking for its version, which needs no other member."""
-    reply = request(client, tls, timeout_s, "GET", "/version")
-    if "etcdserver" not in reply:
-        return Health(reply.get("reason") or "unhealthy")
-    problem = health(client, tls, timeout_s).problem
+    with closing(_connect(client, tls, timeout_s)) as connection:
+        reply = _exchange(connection, "GET", "/version")
+        if "etcdserver" not in reply:
+            return Health(reply.get("reason") or "unhealthy")
+        problem = _problem_in(_exchange(connection, "GET", "/health"))
     return Health(problem, responds=True, version=str(reply["etcdserver"]))
 
 
@@ -99,16 +104,24 @@ def request(
 
     If the request fails, only `reason` is set.
     """
-    connection = (
-        http.client.HTTPSConnection(client, timeout=timeout_s, context=tls.client_context())
-        if tls
-        else http.client.HTTPConnection(client, timeout=timeout_s)
-    )
+    with closing(_connect(client, tls, timeout_s)) as connection:
+        return _exchange(connection, method, path, body)
+
+
+def _connect(client: str, tls: Credentials | None, timeout_s: float) -> http.client.HTTPConnection:
+    """Return a connection to an etcd member, which opens with its first request."""
+    if tls:
+        return http.client.HTTPSConnection(client, timeout=timeout_s, context=tls.client_context())
+    return http.client.HTTPConnection(client, timeout=timeout_s)
+
+
+def _exchange(
+    connection: http.client.HTTPConnection, method: str, path: str, body: str = ""
+) -> dict[str, Any]:
+    """Do what `request` does, on a connection that stays open."""
     try:
         connection.request(method, path, body)
         response = json.loads(connection.getresponse().read())
     except (OSError, http.client.HTTPException, ValueError) as problem:
         return {"reason": str(problem) or type(problem).__name__}
-    finally:
-        connection.close()
     return response if isinstance(response, dict) else {}
