@@ -10,7 +10,7 @@ import sys
 import click
 import pytest
 
-from deploy.operations.alarm_types import ALARM_TYPES
+from deploy.operations.alarms.types import ALARM_TYPES
 from deploy.state import PROJECT
 from kessai import main
 from tests.compatibility.command_line import kessai

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.runtime.installation import install_advice
-from deploy.operations.alarm_types import ALARM_TYPES
+from deploy.operations.alarms.types import ALARM_TYPES
 from tests.house import ROOT, module, parsed, sources, statements, within
 from tests.test_docs import LINK
 from tests.test_wheel import LEFT_OUT
@@ -29,7 +29,7 @@ ALLOWED = {
     "coordinator/runtime/installation.py": "docs/",
     "deploy/ownership.py": ".venv",  # not a message
     "deploy/state.py": ".kessai",
-    "deploy/operations/alarm_types.py": "docs/operations/",  # a stable JSON value
+    "deploy/operations/alarms/types.py": "docs/operations/",  # a stable JSON value
     "loadtest/reports/page.py": "deploy/web/static",  # not a message
     "loadtest/cli/main.py": "Development: ./kessai",  # shown only in a checkout
     # These are about another release's checkout.

@@ -15,9 +15,9 @@ from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
-from deploy.operations.deployment_alarms import describe_free, is_disk_low
+from deploy.operations.alarms.deployment import describe_free, is_disk_low
+from deploy.operations.alarms.network import is_stopped
 from deploy.operations.etcd_advisories import open_advisories
-from deploy.operations.network_alarms import is_stopped
 from deploy.operations.service_windows import local
 from node.ledger.windows import Window
 

@@ -10,7 +10,7 @@ from coordinator.bootstrap import InitialiseError
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError
-from deploy.operations.disk_alarms import describe_full_disks, full_nodes
+from deploy.operations.alarms.disk import describe_full_disks, full_nodes
 
 if TYPE_CHECKING:
     from deploy.clusters.interface import Cluster

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from statistics import median_low
 from typing import Final
 
 from deploy.clusters.cluster_status import ClusterStatus
-from deploy.operations.alarm_types import Alarm
 from node.ledger.commands import CORRECTION_FORMAT
 from node.ledger.services import AUTHORISATION_LIFE_MS
 from node.timestamps import MAX_CLOCK_AHEAD_MS
@@ -35,30 +33,15 @@ def _format_span(span_ms: int) -> str:
     return f"{span_ms / 1000:.1f} s"
 
 
-def _clock_skews_ms(cluster: ClusterStatus) -> list[int]:
+def clock_skews_ms(cluster: ClusterStatus) -> list[int]:
     """List the clocks of this machine and of the nodes that responded, relative to the former."""
     return [0, *(each.clock_skew_ms for each in cluster.statuses.values() if each)]
 
 
-def _most_clocks_differ(cluster: ClusterStatus, skew_ms: int) -> bool:
+def most_clocks_differ(cluster: ClusterStatus, skew_ms: int) -> bool:
     """Whether most clocks contradict a time that is `skew_ms` ahead of this machine's."""
-    clocks_ms = _clock_skews_ms(cluster)
+    clocks_ms = clock_skews_ms(cluster)
     return 2 * sum(differs(skew_ms - each) for each in clocks_ms) > len(clocks_ms)
-
-
-def ledger_time_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield an alarm if the time that payments get differs from most wall clocks."""
-    for node in cluster.serving:
-        skew_ms = node.clock_skew_ms + node.ledger_skew_ms
-        reports_time = node.log_format_max >= CORRECTION_FORMAT
-        if reports_time and _most_clocks_differ(cluster, skew_ms):
-            clocks_ms = median_low(_clock_skews_ms(cluster))
-            yield Alarm(
-                "ledger-time-wrong",
-                f"{describe_skew(skew_ms - clocks_ms)} the clocks: once they are right, "
-                "run `kessai window correct-time`",
-            )
-            return
 
 
 def correction_refusal(cluster: ClusterStatus) -> str:
@@ -68,7 +51,7 @@ def correction_refusal(cluster: ClusterStatus) -> str:
         return "there is no leader"
     if leader.log_format < CORRECTION_FORMAT:
         return f"a correction needs log format {CORRECTION_FORMAT}: run `kessai upgrade finish`"
-    if differs(leader.clock_skew_ms) or _most_clocks_differ(cluster, 0):
+    if differs(leader.clock_skew_ms) or most_clocks_differ(cluster, 0):
         nodes = (each for each in cluster.statuses.values() if each)
         names = ", ".join(each.node for each in nodes if differs(each.clock_skew_ms))
         return f"this machine's clock differs from that of {names}: synchronise the clocks first"

@@ -9,8 +9,8 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.operations.alarms.disk import describe_full_disks
 from deploy.operations.damage import DiskFull
-from deploy.operations.disk_alarms import describe_full_disks
 
 _OUTAGE_RUNBOOK: Final = doc_path("operations/two-nodes-lost.md")
 _DISK_RUNBOOK: Final = doc_path("operations/disk-lost.md")

@@ -11,8 +11,8 @@ from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from deploy.downtime import OUTAGE_MS
-from deploy.operations.alarm_types import ALARM_TYPES, Alarm
 from deploy.operations.alarms import alarms, fresh
+from deploy.operations.alarms.types import ALARM_TYPES, Alarm
 from deploy.operations.service_windows import local
 from deploy.web import database as database_view
 from deploy.web.charts import TrafficHistory

@@ -10,7 +10,7 @@ import re
 import subprocess
 import time
 
-from deploy.operations.alarm_types import ALARM_TYPES
+from deploy.operations.alarms.types import ALARM_TYPES
 from deploy.state import PROJECT
 from tests.deploy.hosts.lab import RELAXED_TIMINGS, Lab
 from tests.deploy.runbooks import ON_HOSTS, PAGES, command_blocks

@@ -3,7 +3,7 @@
 import pytest
 
 from deploy.clusters.node_client import PeerStatus
-from deploy.operations.catch_up_alarms import catch_up_alarms
+from deploy.operations.alarms.catch_up import catch_up_alarms
 from tests.deploy.operations.test_deployment_alarms import cluster, with_node
 
 

@@ -9,8 +9,8 @@ from typing import NamedTuple
 import msgspec
 import pytest
 
-from deploy.operations.alarm_types import ALARM_TYPES
 from deploy.operations.alarms import alarms
+from deploy.operations.alarms.types import ALARM_TYPES
 from deploy.state import PROJECT
 from deploy.topology import find
 from loadtest.drills.drill import catalogue

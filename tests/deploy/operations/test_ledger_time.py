@@ -13,6 +13,7 @@ from deploy.clusters.interface import Ability
 from deploy.local.processes import ProcessCluster
 from deploy.operations import ledger_time
 from deploy.operations.alarms import alarms
+from deploy.operations.alarms.clocks import ledger_time_alarms
 from kessai_client import Client
 from node.ledger.commands import CORRECTION_FORMAT
 from tests.deploy import small
@@ -56,7 +57,7 @@ def test_alarm_is_raised_if_most_clocks_contradict_the_ledger(hours, expected):
 
 def test_earlier_release_raises_no_alarm_and_cannot_be_corrected():
     cluster = cluster_with(2, 2, 0, 0, log_format=8)
-    assert not list(ledger_time.ledger_time_alarms(cluster))
+    assert not list(ledger_time_alarms(cluster))
     assert "upgrade finish" in ledger_time.correction_refusal(cluster)
 
 

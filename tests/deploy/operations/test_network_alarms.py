@@ -11,7 +11,7 @@ from deploy.cli import view
 from deploy.clusters.etcd_health import Health
 from deploy.clusters.link_status import AcquirerStatus, LinkStatus
 from deploy.operations.alarms import alarms, faults
-from deploy.operations.network_faults import locate_faults
+from deploy.operations.alarms.network_faults import locate_faults
 from tests.deploy.operations.test_status import (
     LEGACY,
     ONE,

@@ -14,7 +14,7 @@ from deploy.clusters.node_client import leader_of, node_status
 from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
 from deploy.local.postgres.roles import with_database_roles
 from deploy.operations.alarms import alarms, faults
-from deploy.operations.database_alarms import NODE_REPORTED
+from deploy.operations.alarms.database import NODE_REPORTED
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import find
 from deploy.topology.postgres import Postgres

@@ -20,8 +20,8 @@ from deploy.local.acquirers import LocalAcquirer
 from deploy.local.edits import check_start, confirm_copies_min
 from deploy.local.folder import Folder
 from deploy.local.postgres import patroni
+from deploy.operations.alarms.deployment import topology_alarms
 from deploy.operations.cutover import STEPS, Cutover, StepRecord
-from deploy.operations.deployment_alarms import topology_alarms
 from deploy.operations.reconfiguration.plan import Difference
 from deploy.operations.reconfiguration.safety import mismatches, unsupported
 from deploy.state import PROJECT

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import is_in_sync, leader_of
-from deploy.operations.catch_up_alarms import catch_up_alarms
+from deploy.operations.alarms.catch_up import catch_up_alarms
 from deploy.topology import find
 from loadtest.simulator import node as sim_node
 from loadtest.simulator.cluster import SimulatedCluster

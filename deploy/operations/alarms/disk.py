@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from deploy.clusters.cluster_status import ClusterStatus, Statuses
-from deploy.operations.alarm_types import Alarm
+from deploy.operations.alarms.types import Alarm
 
 REBUILD_FACTOR: Final = 4
 """A snapshot needs this many times the ledger: its file, and three times that to install it."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from deploy.clusters.cluster_status import ClusterStatus
-from deploy.operations.alarm_types import Alarm
+from deploy.operations.alarms.types import Alarm
 
 
 def catch_up_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:

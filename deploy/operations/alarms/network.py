@@ -7,14 +7,14 @@ from itertools import combinations
 from typing import Final
 
 from deploy.clusters.cluster_status import ClusterStatus
-from deploy.operations.alarm_types import Alarm
-from deploy.operations.network_faults import (
+from deploy.operations.alarms.network_faults import (
     NetworkFault,
     has_failed,
     is_lossy,
     locate_faults,
     measure_pairs,
 )
+from deploy.operations.alarms.types import Alarm
 
 SLOW_LINK_MS: Final = 50
 """How much longer than twice the topology's `rtt_ms` a round trip between the sites may take."""

@@ -15,9 +15,9 @@ from coordinator.runtime.settings import path_addresses
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.inputs.values import InputError, parse_duration
-from deploy.operations.acquirer_alarms import acquirer_differences
-from deploy.operations.alarm_types import Alarm
-from deploy.operations.retention_alarms import retention_alarms
+from deploy.operations.alarms.acquirer import acquirer_differences
+from deploy.operations.alarms.retention import retention_alarms
+from deploy.operations.alarms.types import Alarm
 from deploy.operations.unapplied_edits import backup_services, unapplied_edits
 from deploy.topology import HostService, Topology
 from deploy.topology.changes import describe_edits

@@ -16,7 +16,7 @@ from deploy.clusters.acquirer_status import (
 )
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import AcquirerStatus, NodeStatus
-from deploy.operations.alarm_types import Alarm
+from deploy.operations.alarms.types import Alarm
 from deploy.topology import Topology
 from node.acquirers.policy import list_routes
 from node.ledger.commands import ACQUIRER_FORMAT

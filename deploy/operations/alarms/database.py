@@ -8,7 +8,7 @@ from typing import Final
 
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.database import DatabaseStatus
-from deploy.operations.alarm_types import Alarm
+from deploy.operations.alarms.types import Alarm
 
 INDEX_ALARM: Final = 0.8
 """The used fraction of the batch index range."""

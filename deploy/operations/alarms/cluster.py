@@ -14,23 +14,23 @@ from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
-from deploy.operations.acquirer_alarms import acquirer_alarms, urgent_acquirer_alarms
-from deploy.operations.alarm_types import Alarm
-from deploy.operations.catch_up_alarms import catch_up_alarms
-from deploy.operations.database_alarms import (
+from deploy.operations.alarms.acquirer import acquirer_alarms, urgent_acquirer_alarms
+from deploy.operations.alarms.catch_up import catch_up_alarms
+from deploy.operations.alarms.clocks import clock_skew_alarms, ledger_time_alarms
+from deploy.operations.alarms.database import (
     INDEX_ALARM,
     database_alarms,
     outage_alarms,
     revocation_alarms,
 )
-from deploy.operations.deployment_alarms import (
+from deploy.operations.alarms.deployment import (
     host_alarms,
     refusal_alarms,
     topology_alarms,
 )
-from deploy.operations.disk_alarms import ballast_alarms, full_disk_alarms, rebuild_space_alarms
-from deploy.operations.ledger_time import ledger_time_alarms
-from deploy.operations.network_alarms import explain_silence, late_acquirer_alarms, network_alarms
+from deploy.operations.alarms.disk import ballast_alarms, full_disk_alarms, rebuild_space_alarms
+from deploy.operations.alarms.network import explain_silence, late_acquirer_alarms, network_alarms
+from deploy.operations.alarms.types import Alarm
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
 
@@ -42,9 +42,6 @@ EVICTIONS_ALARM: Final = 3
 
 _MISSED_BATCHES: Final = 3
 _MIN_STANDBY_SILENCE_MS: Final = 5_000
-
-SKEW_ALARM_MS: Final = 1000
-"""Well below `QUIET_ALARM_MS`, at which skew would make a coordinator look down."""
 
 QUIET_ALARM_MS: Final = 5000
 """A coordinator counts as down after this long without a report."""
@@ -107,7 +104,7 @@ def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_redundancy(cluster),
         *_etcd_member_alarms(cluster, has_link_fault=has_link_fault),
         *_coordinator_alarms(cluster),
-        *_clock_skew_alarms(cluster),
+        *clock_skew_alarms(cluster),
         *_certificate_expiry_alarms(cluster),
         *_reference_number_alarms(cluster),
         *_failover_paused_alarms(cluster),
@@ -124,7 +121,7 @@ def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterat
         yield from revocation_alarms(cluster)
     yield from _overload_alarms(cluster)
     yield from database_alarms(cluster, database)
-    yield from _clock_skew_alarms(cluster)
+    yield from clock_skew_alarms(cluster)
     yield from _certificate_expiry_alarms(cluster)
 
 
@@ -452,14 +449,6 @@ def _coordinator_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             text = f"{where} has not reported for {silent_s:.0f} s"
             text += "; Kessai cannot tell whether it has stopped or is cut off from etcd"
             yield Alarm("coordinator-down", text, coordinator.name)
-
-
-def _clock_skew_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield an alarm for each node whose wall clock is too far off."""
-    for name, status in cluster.statuses.items():
-        if status and abs(skew_ms := status.clock_skew_ms) > SKEW_ALARM_MS:
-            offset = f"{abs(skew_ms) / 1000:.1f} s {'ahead of' if skew_ms > 0 else 'behind'}"
-            yield Alarm("clock-skew", f"the clock of {name} is {offset} this machine's", name)
 
 
 def _page_checksum_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
-from deploy.operations.alarm_types import Alarm
+from deploy.operations.alarms.types import Alarm
 from deploy.topology import Retention
 from node.ledger.commands import RETENTION_FORMAT
 from node.ledger.horizon import add_days
