@@ -2,7 +2,18 @@
 
 A hedge never asks for relaying. A follower therefore only names its leader, so hedges neither get
 stuck behind a hung leader nor add to the load of a slow one. They continue until some node settles
-the request or names another leader.
+the request or names another leader. Only a retry uses another path to the same node.
+
+An attempt is late after three times the median of the last seven latencies, and at least
+`hedge_after_ms`. What follows a hedge depends on its result:
+
+- A receipt decides the attempt.
+- After a hint that names the same leader, or none, the next hedge waits for a quarter of
+  `hedge_after_ms`, or a tenth of the wait so far if that is longer. Retry delays are honoured.
+- A hint that names another leader is followed at once, and the first time that costs no token.
+- A refusal waits for the open sends, because one of them may still settle.
+- Overload, also of the first send, pauses hedging for a second, or for a longer requested delay.
+- A hedge without a response stays open, and a further node is tried once it is late too.
 
 Calls that share a `HedgeBudget` search together: they take turns, avoid the nodes that left another
 call's hedge unanswered, and all follow the first call that a new leader settles. A card

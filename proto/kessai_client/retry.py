@@ -227,7 +227,11 @@ class RetryState:
     def _retry(
         self, event: AttemptFailed, now_ms: float, random: Callable[[], float]
     ) -> Send | WaitUntil:
-        """Choose the node to try after a failed attempt, and return a send or a backoff."""
+        """Choose the node to try after a failed attempt, and return a send or a backoff.
+
+        An overloaded node is alive, so another is tried only after every fourth rejection.
+        A first attempt whose connection fails is retried at another node at once.
+        """
         if event.at_acquirer:
             self._selector.mark_reachable(self._endpoint, self._address)
             self._acquirer_waits += 1
