@@ -103,7 +103,7 @@ def test_relative_links_and_anchors_resolve(page: Path) -> None:
         assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
 
 
-HISTORY_PAGES = (ROOT / "CHANGELOG.md", DOCS / "upgrading.md")
+HISTORY_PAGES = (ROOT / "CHANGELOG.md", DOCS / "upgrading.md", *DOCS.glob("upgrading/*.md"))
 # An abbreviated commit hash has a letter and a digit; a version is not part of an address.
 COMMIT = re.compile(r"(?<![\w./-])(?=\d*[a-f])(?=[a-f]*\d)(?:[\da-f]{7}|[\da-f]{40})\b")
 VERSION = re.compile(r"(?<![\w.])0\.\d+\.\d+(?!\.?\d)")
@@ -212,10 +212,15 @@ def linked_files(page: Path) -> set[Path]:
 
 def test_manual_index_lists_every_page_or_the_index_of_its_folder() -> None:
     listed = linked_files(DOCS / "README.md")
-    for folder in ("operations", "decisions"):
-        index = (DOCS / folder / "README.md").resolve()
+    indexes = {
+        "operations": "operations/README.md",
+        "decisions": "decisions/README.md",
+        "upgrading": "upgrading.md",
+    }
+    for folder, name in indexes.items():
+        index = (DOCS / name).resolve()
         assert index in listed
-        listed |= {page for page in linked_files(index) if page.parent == index.parent}
+        listed |= {page for page in linked_files(index) if page.parent.name == folder}
     pages = {page.resolve() for page in DOCS.rglob("*.md") if page != DOCS / "README.md"}
     assert pages - listed == set()
 

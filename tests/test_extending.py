@@ -64,7 +64,7 @@ def versions(heading: str, kind: str) -> list[str]:
 def with_current_paths(diff: str) -> str:
     """Rewrite the file paths in a released patch to the files that now hold its lines.
 
-    docs/upgrading.md describes these moves.
+    docs/upgrading/ describes these moves.
     """
     header = "--- a/{0}\n+++ b/{0}\n".format
     services = header("node/ledger/services.py")

@@ -1,4 +1,4 @@
 """Aliases for the Python names of earlier releases.
 
-docs/upgrading.md lists them, and tests/compatibility checks them against those releases.
+docs/upgrading/ lists them, and tests/compatibility checks them against those releases.
 """

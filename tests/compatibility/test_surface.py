@@ -145,7 +145,7 @@ def removed_options(command):
 
 
 def test_the_upgrade_guide_names_everything_that_was_removed():
-    guide = (PROJECT / "docs" / "upgrading.md").read_text("utf-8")
+    guide = "".join(page.read_text("utf-8") for page in PROJECT.glob("docs/upgrading/*.md"))
     removed = {line for release in RELEASES for line in lines(release, "removed.txt")}
     names = {re.split(r"[ .]", re.split(r" =|\(", line)[0])[-1] for line in removed}
     assert {*names, *removed_options(main)} <= set(re.findall(r"[\w-]+", guide))
