@@ -96,7 +96,12 @@ class GroupCommit:
 class PipelinedGroupCommit(GroupCommit):
     """Starts batches without waiting for earlier ones, so a payment waits for one round trip only.
 
-    The pacer sets the gap between them, up to `batch_interval_ms`.
+    The pacer sets the gap between them, up to `batch_interval_ms`. Two rules lengthen it:
+
+    - While a batch is in flight, the gap is at least `MIN_GAP_S`, and at least the commit time
+      divided by `batches_under_way`. Only this rule can exceed `batch_interval_ms`.
+    - If `GROUP_SIZE` or more callers were answered together and nothing else arrived meanwhile,
+      the next batch waits about one commit time for them. A fixed pool then stays in one batch.
     """
 
     def __init__(self, limits: Limits, pacer: Pacer) -> None:

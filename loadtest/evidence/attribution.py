@@ -2,6 +2,25 @@
 
 A stage is where a request waited, and a cause is why. They differ when a request queues behind
 slow ones: that time is charged to whatever made those slow.
+
+- A wait in the node's queue is charged to a slow batch's disk or link, up to `QUEUED_BATCHES` times
+  the batch's duration. `SLOW_RESOURCE_MS` says when a batch is slow.
+- Retries are charged to that disk or link if the same node served the terminal before, and had a
+  slow batch during the request.
+- A node whose loop lags by `STARVED_MS` is short of CPU. Its queue is charged to PROCESSING, as is
+  the part of its other times that the lag explains. Once that has lasted `STARVATION_MS`, so are
+  retries, including those of the leadership transfer that may follow.
+- The waits for a core during a request are charged to MACHINE, whichever stage they delayed. The
+  wait for an acquirer is not.
+
+A terminal sends one request at a time, so a slow request delays the next. That delay is charged to
+the causes of the slow request. A request is slow in any of these cases:
+
+- Its batch was slow, or its node was short of CPU.
+- It spent `CONGESTED_MS` outside its batch, or `SLOW_RESPONSE_MS` in all.
+- It waited `STARVED_MS` for a core.
+
+If the previous request was not slow, the cause is TERMINALS: there are too few for the rate.
 """
 
 from __future__ import annotations
@@ -94,7 +113,8 @@ class ResponseTime(NamedTuple):
 def split_response_time(record: ResultRecord) -> ResponseTime:
     """Split a response time into the generator's own part, retries and the last attempt.
 
-    The generator gets as much as its lag can explain of what the node has not reported.
+    The generator gets as much as its lag can explain of what the node has not reported. That is
+    up to `LOOP_TURNS` times its longest lag, or all of that time if it lagged by `STARVED_MS`.
     """
     total_ms = max(0.0, record.heard_ms - (record.sent_ms or record.intended_ms))
     retry_ms = total_ms if _is_unanswered(record) else min(record.retry_ms, total_ms)
