@@ -105,6 +105,9 @@ class NodeStatus:
     log_format_max: int = 0
     slow_cause: str = ""
     slow_detail: str = ""
+    slow_site: str = ""
+    slow_site_detail: str = ""
+    slow_site_failed: bool = False
     build: str = ""
     uptime_ms: int = 0
     cluster_cas: tuple[str, ...] = ()
