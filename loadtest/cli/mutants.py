@@ -122,7 +122,7 @@ def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bo
         show_markdown(trials.table(rows))
     if write:
         caption = f"Run on {datetime.date.today():%d %B %Y}, with seed {seed}."
-        _write(EVIDENCE, trials.MARKERS, [caption, "", *trials.table(rows)])
+        _write(EVIDENCE, trials.MARKERS, [caption, "", *trials.manual_table(rows)])
     return 0 if all(row.as_expected for row in rows) else 1
 
 

@@ -1,4 +1,14 @@
-"""Runs drills on mutated nodes, which must fail, and on unmodified nodes, which must pass."""
+"""Runs drills on mutated nodes, which must fail, and on unmodified nodes, which must pass.
+
+`answers-before-quorum` and `standby-not-counted` violate the two main guarantees: no approval
+without a second disk, and none without the other site. Three mutants need more than a minimal bug:
+
+- `ignores-fences` has a deposed leader that keeps leading, and replicas that acknowledge it despite
+  their promise. With only the first, nothing commits.
+- `replay-applied-twice` skips the check of the idempotency key both before the leader proposes and
+  before each replica applies. Either check alone prevents a duplicate charge.
+- `loses-its-tail` drops many entries, because the last few may not have been acknowledged.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +110,12 @@ def evaluate(trial: Trial, verdict: DrillVerdict, seconds: float) -> TrialResult
 def table(rows: Sequence[TrialResult]) -> list[str]:
     """Format a Markdown table that shows whether the drills detected each deliberate bug."""
     return markdown(_HEADS, [_table_cells(row) for row in rows])
+
+
+def manual_table(rows: Sequence[TrialResult]) -> list[str]:
+    """Format `table` without the violation's text and the duration, which differ in every run."""
+    kept = _HEADS.index("first violation")
+    return markdown(_HEADS[:kept], [_table_cells(row)[:kept] for row in rows])
 
 
 def _table_cells(row: TrialResult) -> tuple[str, ...]:
