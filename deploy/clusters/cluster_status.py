@@ -15,7 +15,7 @@ import msgspec
 
 from coordinator.configuration import Configuration
 from coordinator.election.transactions import state_from_outcome
-from coordinator.event_log import write_event
+from coordinator.event_log import read_events, write_event
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
 from coordinator.records import (
     EventRecord,
@@ -120,6 +120,13 @@ async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
     )
 
 
+async def read_records_and_events(
+    etcd: KeyValueStore, cluster: str
+) -> tuple[EtcdRecords, tuple[EventRecord, ...]]:
+    """Read all that a status needs from etcd. Raises `EtcdRequestError`."""
+    return await read_records(etcd, cluster), tuple(await read_events(etcd, cluster))
+
+
 def record_event(
     topology: Topology, by: str, site: str, kind: str, why: str, epoch: int = 0, index: int = 0
 ) -> None:
@@ -154,7 +161,8 @@ class ClusterStatus:
     and `etcd_problem` says why; `at_ms` is the wall clock. `etcd_alarms` has the alarm
     (such as NOSPACE) of each member that is running but rejects writes. `refusals` has the reason
     of each node that is running but does not accept the caller's certificates. `etcd_versions` has
-    the version of each member that reported it, and `installed` each node's topology."""
+    the version of each member that reported it, and `installed` each node's topology. `events` is
+    the event log, oldest first."""
 
     topology: Topology
     statuses: Statuses
@@ -168,6 +176,7 @@ class ClusterStatus:
     etcd_checks: Mapping[str, etcd_health.Health] = field(default_factory=dict)
     etcd_versions: Mapping[str, str] = field(default_factory=dict)
     installed: Mapping[str, bytes] = field(default_factory=dict)
+    events: tuple[EventRecord, ...] = ()
 
     def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> ClusterStatus:
         """Returns a copy of the status with the health check result of each etcd member."""
@@ -290,12 +299,15 @@ def fetch_status(
     """Queries nodes and etcd concurrently. Unreachable processes are reported, not raised."""
     problem = ""
     found: EtcdRecords | None = None
+    events: tuple[EventRecord, ...] = ()
     tls = topology.credentials(role)
     endpoints = {node.name: Endpoint(node.peers, tls) for node in topology.nodes}
     if tls and topology.etcd:
         tls.client_context()  # or each thread would build its own
     with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
-        records_future = pool.submit(read, topology, role)
+        records_future = pool.submit(
+            with_etcd, topology, lambda etcd: read_records_and_events(etcd, topology.cluster), role
+        )
         healthy = {
             member.name: pool.submit(etcd_health.diagnose, member.client, tls, timeout_s)
             for member in topology.etcd
@@ -306,7 +318,7 @@ def fetch_status(
         if tls and not refusals and not any(statuses.values()):
             refusals = diagnose_handshakes(topology, tls, timeout_s)
         try:
-            found = records_future.result()
+            found, events = records_future.result()
         except EtcdRequestError as caught:
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
@@ -318,6 +330,7 @@ def fetch_status(
         refusals=refusals,
         etcd_versions=known,
         installed=poll.installed,
+        events=events,
     )
     return status.with_etcd_health(etcd)
 

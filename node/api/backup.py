@@ -48,6 +48,8 @@ class BackupHandler:
         self._one_snapshot = asyncio.Lock()
         self.complete_ms = 0
         """The time up to which a backup service last reported its backup to be complete."""
+        self.interval_ms = 0
+        """The time between that service's reports; 0 if it has promised no more."""
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Build the gRPC handler for the `Backup` method on the control port."""
@@ -63,6 +65,7 @@ class BackupHandler:
         if request.complete_ms:
             # A time in the future would hide a stalled backup until it is reached.
             self.complete_ms = min(max(self.complete_ms, request.complete_ms), wall_ms())
+            self.interval_ms = request.interval_ms
             return
         try:
             if request.snapshot:

@@ -298,6 +298,7 @@ class Node:
         self._traffic.add_to(status)
         status.links.extend(self._peers.statuses())
         status.backup_complete_ms = self._backup.complete_ms
+        status.backup_interval_ms = self._backup.interval_ms
         retention.add_horizon(status, self._horizon)
         status.rejected_peers.extend(
             RejectedPeer(node=peer.node, reason=reason)

@@ -30,7 +30,9 @@ from deploy.operations.alarms.deployment import (
 )
 from deploy.operations.alarms.disk import ballast_alarms, full_disk_alarms, rebuild_space_alarms
 from deploy.operations.alarms.network import explain_silence, late_acquirer_alarms, network_alarms
+from deploy.operations.alarms.redundancy import redundancy_alarms
 from deploy.operations.alarms.types import Alarm
+from deploy.operations.failovers import unrecovered_failover
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
 
@@ -50,12 +52,6 @@ QUIET_ALARM_MS: Final = 5000
 def faults(cluster: ClusterStatus) -> list[Alarm]:
     """Return the active alarms that indicate a failure, leaving out the advisory ones."""
     return [alarm for alarm in alarms(cluster) if not alarm.type.advisory]
-
-
-def tolerates_node_loss(leader: NodeStatus) -> bool:
-    """Whether payments continue with one node fewer in the active site."""
-    copies = majority(len(leader.in_sync) - 1) + majority(len(leader.standby_in_sync))
-    return copies >= leader.copies_min
 
 
 def alarms(cluster: ClusterStatus) -> list[Alarm]:
@@ -101,7 +97,7 @@ def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_nodes(cluster),
         *_slow_node_alarms(cluster),
         *_page_checksum_alarms(cluster),
-        *_redundancy(cluster),
+        *redundancy_alarms(cluster),
         *_etcd_member_alarms(cluster, has_link_fault=has_link_fault),
         *_coordinator_alarms(cluster),
         *clock_skew_alarms(cluster),
@@ -129,6 +125,16 @@ def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
     """Return the failover coordinators' health reports, leaving out stale ones."""
     reports = cluster.records.reports if cluster.records else ()
     return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
+
+
+def hidden_leaders(cluster: ClusterStatus) -> dict[str, str]:
+    """Map each unreachable node that a coordinator sees serving to that coordinator's location."""
+    return {
+        node.node: report.place
+        for report in fresh(cluster)
+        for node in report.nodes
+        if node.reach is Reach.SERVES and not cluster.statuses.get(node.node)
+    }
 
 
 def _lost_data_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
@@ -170,9 +176,7 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             # No word of a restore: nodes also restart when their disks fill. `up` can tell.
             reasons = ["no node is reachable; `kessai up` starts them, or says why it cannot"]
         text = "; ".join(reasons) or "no leader is serving"
-        seen = (node for report in fresh(cluster) for node in report.nodes)
-        serving = {node.node for node in seen if node.reach is Reach.SERVES}
-        if hidden := ", ".join(sorted(name for name in serving if not statuses.get(name))):
+        if hidden := ", ".join(sorted(hidden_leaders(cluster))):
             text = (
                 f"this host cannot reach {hidden}, which a coordinator saw serving within 5 s; if "
                 "this lasts, payments continue, and either it or this host's network is slow"
@@ -246,6 +250,8 @@ def _standby_down(cluster: ClusterStatus) -> Iterator[Alarm]:
         if site.role == "standby" and reachable.isdisjoint(site.nodes):
             text = "neither this host nor any coordinator reaches its nodes"
             text += explain_silence(cluster, site.nodes)
+            if unrecovered_failover(cluster):
+                text = f"it was the active site until the failover, and {text}"
             yield Alarm("standby-down", f"standby site {site.name} is down: {text}", site.name)
 
 
@@ -355,39 +361,6 @@ def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:
         return f": {status.snapshot}"
     feed = next((peer.feed for peer in leader.peers if peer.node == status.node), "")
     return f" ({feed})" if feed else ""
-
-
-def _redundancy(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield alarms if too few replicas are in sync to survive a node or site failure."""
-    leader = cluster.leader
-    if leader is None:
-        return
-    active, standby, copies_min = (
-        len(leader.in_sync),
-        len(leader.standby_in_sync),
-        leader.copies_min,
-    )
-    if not tolerates_node_loss(leader):
-        count = active + standby
-        text = f"{count} in sync, copies_min {copies_min}"
-        yield Alarm("no-redundancy", f"one more failure stops payments: {text}")
-    if standby and majority(active) < copies_min:
-        yield Alarm(
-            "no-redundancy",
-            f"losing the standby site stops payments: {active} in sync in the active one, "
-            f"copies_min {copies_min}",
-        )
-    if standby and majority(standby) < copies_min:
-        text = f"{standby} in sync in the standby site, copies_min {copies_min}"
-        if standby >= copies_min:
-            text += f", but a commit waits for only {majority(standby)} of them"
-        yield Alarm("no-redundancy", f"site failover is impossible: {text}")
-    elif standby and majority(standby - 1) < copies_min:
-        yield Alarm(
-            "no-redundancy",
-            f"one more failure in the standby site disables site failover: {standby} in sync "
-            f"there, copies_min {copies_min}",
-        )
 
 
 def _etcd_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:

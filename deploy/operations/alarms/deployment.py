@@ -7,19 +7,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
-from itertools import pairwise
 from typing import Final
 
 from coordinator.runtime.settings import path_addresses
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
-from deploy.inputs.values import InputError, parse_duration
 from deploy.operations.alarms.acquirer import acquirer_differences
+from deploy.operations.alarms.backup import backup_alarms
 from deploy.operations.alarms.retention import retention_alarms
 from deploy.operations.alarms.types import Alarm
-from deploy.operations.unapplied_edits import backup_services, unapplied_edits
-from deploy.topology import HostService, Topology
+from deploy.operations.unapplied_edits import unapplied_edits
+from deploy.topology import Topology
 from deploy.topology.changes import describe_edits
 
 DISK_LOW_FRACTION: Final = 0.05
@@ -27,9 +25,6 @@ DISK_LOW_FRACTION: Final = 0.05
 
 LOCAL_DISK_LOW_BYTES: Final = 1_000_000_000
 """A local cluster shares a workstation's disk, so it must also have less than this free."""
-
-BACKUP_STALE_S: Final = 360.0
-"""How far the backup may be behind, beyond its upload interval."""
 
 
 def refusal_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
@@ -106,7 +101,7 @@ def host_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         if node.settings_error:
             text = f"{name} could not restart with its settings file: {node.settings_error}"
             yield Alarm("settings-invalid", text, name)
-    yield from _backup_alarms(cluster, list(nodes.values()))
+    yield from backup_alarms(cluster)
     yield from retention_alarms(cluster)
 
 
@@ -121,28 +116,3 @@ def describe_free(node: NodeStatus) -> str:
     """Formats the free space of a node that reports it, as in `1.2 GB (4%)`."""
     percent = 100 * node.disk_free_bytes // node.disk_size_bytes
     return f"{node.disk_free_bytes / 1e9:.1f} GB ({percent}%)"
-
-
-def _backup_alarms(cluster: ClusterStatus, nodes: list[NodeStatus]) -> Iterator[Alarm]:
-    """Yield a "backup-stale" alarm if backups are configured and the latest is too old."""
-    services = backup_services(cluster.topology)
-    if not services or not nodes or cluster.topology.postgres:
-        return
-    if complete_ms := max(node.backup_complete_ms for node in nodes):
-        age_s = (cluster.at_ms - complete_ms) / 1000
-        text = f"the backup is {age_s / 60:.0f} minutes behind"
-    elif not all(node.build for node in nodes):
-        return  # an upgrade is in progress, and a service of an earlier release reports nothing
-    else:
-        age_s = max(node.uptime_ms for node in nodes) / 1000
-        text = f"no backup has been reported since the nodes started, {age_s / 60:.0f} minutes ago"
-    if age_s > BACKUP_STALE_S + min(map(_upload_interval_s, services)):
-        yield Alarm("backup-stale", f"{text}: see `kessai logs {services[0].name}`")
-
-
-def _upload_interval_s(service: HostService) -> float:
-    """Returns the `--interval` of a backup service, or 0 if its command has no valid one."""
-    words = [part for word in service.command for part in word.split("=", 1)]
-    with suppress(InputError):
-        return parse_duration(dict(pairwise(words)).get("--interval", "0"))
-    return 0.0

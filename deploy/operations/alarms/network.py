@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from itertools import combinations
 from typing import Final
 
@@ -31,7 +32,8 @@ _MIN_PAYMENTS: Final = 5
 
 def network_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield alarms for links that are down, one-way, lossy or slow, and for their effects."""
-    yield from map(_link_alarm, locate_faults(cluster))
+    for fault in locate_faults(cluster):
+        yield replace(_link_alarm(fault), affects=_nodes_behind(cluster, fault))
     yield from _slow_link_alarms(cluster)
     yield from _relayed_leader_alarms(cluster)
     yield from _nodes_without_etcd_alarms(cluster)
@@ -100,6 +102,19 @@ def _link_alarm(fault: NetworkFault) -> Alarm:
     return Alarm("link-down", f"{where} {text}; the nodes at both ends are running{doubt}", name)
 
 
+def _nodes_behind(cluster: ClusterStatus, fault: NetworkFault) -> frozenset[str]:
+    """Return the nodes that the leader reaches with losses, or over no path, because of `fault`."""
+    leader = cluster.leader.node if cluster.leader else ""
+    faulty = fault.measurements
+    with_other_path = {pair[:2] for pair in measure_pairs(cluster) if pair not in faulty}
+    found: set[str] = set()
+    for (first, second, _), links in faulty.items():
+        is_masked = (first, second) in with_other_path and not any(map(is_lossy, links.values()))
+        if leader in (first, second) and not is_masked:
+            found.add(second if first == leader else first)
+    return frozenset(found)
+
+
 def _slow_link_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if even the fastest round trip between two synchronous sites is slow."""
     topology = cluster.topology
@@ -120,6 +135,7 @@ def _slow_link_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
                 f"the link between sites {one} and {other} is slow: the fastest round trip takes "
                 f"{fastest_ms} ms, and the topology's rtt_ms is {topology.rtt_ms:g}",
                 f"{one}-{other}",
+                affects=frozenset({one, other} - {cluster.active_site}),
             )
 
 

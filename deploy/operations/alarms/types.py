@@ -172,11 +172,18 @@ class Alarm:
     """A cluster condition that needs an operator's attention.
 
     `kind` is a key of `ALARM_TYPES`; `about` is the node, site or other subject, if any.
+    Several are joined with ", ". `affects` names the nodes or sites concerned, if `about` does not.
     """
 
     kind: str
     sentence: str
     about: str = ""
+    affects: frozenset[str] | None = None
+
+    @property
+    def subjects(self) -> frozenset[str]:
+        """The names of the processes, sites or acquirers that the alarm concerns."""
+        return frozenset(self.about.split(", ")) if self.affects is None else self.affects
 
     @property
     def type(self) -> AlarmType:

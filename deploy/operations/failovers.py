@@ -1,0 +1,84 @@
+"""Finds the recent failovers in a cluster's events. No I/O."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, Literal
+
+import msgspec
+
+from coordinator.failover_cause import FailoverCause
+from coordinator.records import EventRecord
+from deploy.clusters.cluster_status import ClusterStatus
+
+RECENT_MS: Final = 3_600_000
+
+_TEXT_UP_TO_0_3_0: Final = {
+    "site-switch": r"site (?P<to>\S+) is active instead of (?P<previous>\S+):",
+    "failover": r"(?P<previous>\S+) to \S+: (?P<cause>[^;]+);",
+}
+
+
+class Failover(msgspec.Struct, frozen=True):
+    """An unplanned change of the active site, or of the leader within a site.
+
+    `cause` is empty if the event has none, and `detail` is the event's text.
+    """
+
+    kind: Literal["site", "leader"]
+    previous: str
+    to: str
+    at_ms: int
+    cause: str
+    detail: str
+
+
+def recent_failovers(cluster: ClusterStatus) -> list[Failover]:
+    """Return the last hour's latest site failover and latest leader failover, in that order.
+
+    A site failover stays for longer if its former site has not been in sync since.
+    """
+    recent = [each for each in _failovers(cluster) if abs(cluster.at_ms - each.at_ms) <= RECENT_MS]
+    latest = {each.kind: each for each in recent}
+    site = unrecovered_failover(cluster) or latest.get("site")
+    return [each for each in (site, latest.get("leader")) if each]
+
+
+def unrecovered_failover(cluster: ClusterStatus) -> Failover | None:
+    """Return the site failover from which the present standby has not returned, if any."""
+    if cluster.mode != "degraded":
+        return None
+    synced_ms = max((each.at_ms for each in cluster.events if each.kind == "in-sync"), default=0)
+    for each in reversed(_failovers(cluster)):
+        if each.kind == "site" and each.to == cluster.active_site and each.at_ms > synced_ms:
+            return each
+    return None
+
+
+def _failovers(cluster: ClusterStatus) -> list[Failover]:
+    """List every failover in the event log, oldest first."""
+    return [failover for each in cluster.events if (failover := _to_failover(cluster, each))]
+
+
+def _to_failover(cluster: ClusterStatus, event: EventRecord) -> Failover | None:
+    """Convert an event that reports a failover. Return None for any other."""
+    other_sites = [site for site in cluster.topology.sites if site.name != event.site]
+    match event.kind, event.facts or _parse_old_facts(event):
+        case "site-switch", {"previous": str(previous), "to": str(to), **rest}:
+            cause = str(rest.get("cause", ""))
+            return Failover("site", previous, to, event.at_ms, cause, event.why)
+        case "promotion-with-loss", _ if other_sites:
+            lost = other_sites[0].name
+            return Failover("site", lost, event.site, event.at_ms, FailoverCause.FORCED, event.why)
+        case "failover", {"previous": str(previous), "cause": str(cause)}:
+            # The first election after a change of site is a part of that change.
+            if not any(node.name == previous for site in other_sites for node in site.nodes):
+                return Failover("leader", previous, event.source, event.at_ms, cause, event.why)
+    return None
+
+
+def _parse_old_facts(event: EventRecord) -> dict[str, int | str]:
+    """Extract the facts from the text of an event of release 0.3.0 or earlier, which has none."""
+    pattern = _TEXT_UP_TO_0_3_0.get(event.kind)
+    found = re.match(pattern, event.why) if pattern else None
+    return dict(found.groupdict()) if found else {}
