@@ -34,7 +34,7 @@ SALES = 300
 
 def code_block(heading):
     """Return the first code block under a heading of the stock clients page."""
-    return re.search(rf"^## {heading}\n.*?^```\w+\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[1]
+    return re.search(rf"^#+ {heading}\n.*?^```\w+\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[1]
 
 
 def example(heading, cluster):

@@ -1,4 +1,9 @@
-"""The archiver: stores the ledger's old records, then has the ledger delete them (A1 to A7)."""
+"""The archiver: stores the ledger's old records, then has the ledger delete them (A1 to A7).
+
+A pass checks the archive, and copies the old records from a follower to scratch space. It stores
+those that may go, `PART_ROWS` at a time, and reads each object back. It then raises the horizon,
+and has the ledger delete the stored records in log entries of about `ORDER_ROWS`.
+"""
 
 from __future__ import annotations
 

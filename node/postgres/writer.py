@@ -1,7 +1,15 @@
 """Commits one batch as one PostgreSQL transaction.
 
-A transaction locks its rows, reads them and only then draws its index. Transactions that conflict
-therefore commit in index order, and the ledger equals a serial run of all batches in that order.
+1. Take the ledger lock, which payments share. Retention first finds its rows under the shared lock.
+2. Lock the batch's terminals and stored-value accounts in a fixed order. A terminal's lock covers
+   its payments, totals and receipts.
+3. Read the rows, and only then draw the batch index from a sequence.
+4. Run the ledger rules in memory. If they touch a row that was not fetched, roll back and start
+   again with that row included.
+5. Write the changes and the node's `writer` row, and commit.
+
+Transactions that conflict therefore commit in index order, and the ledger equals a serial run of
+all batches in that order.
 
 Reads, replays and rejections also update the node's `writer` row. That makes their commit wait for
 the standbys, so a deposed primary cannot report state that only it holds.

@@ -1,4 +1,9 @@
-"""Follows docs/install.md on seven empty hosts."""
+"""Follows docs/install.md on seven empty hosts.
+
+The tests in this folder use longer timeouts than the defaults. On an idle machine,
+`KESSAI_TIMED=1 ./kessai test -n0 -m soak FILE` runs the page's six commands and the drills with
+the default timeouts and thresholds.
+"""
 
 import re
 
