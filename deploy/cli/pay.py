@@ -257,8 +257,8 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
     settled, was lost or is still in flight. In an outage it retries silently for up to 24 hours.
     It cannot be undone. If it is interrupted, run the same command again.
 
-    Exit status 0: nothing is charged, 1: declined, interrupted or not in the terminal's journal,
-    2: refused or not sent, 3: outcome unknown.
+    Exit status 0: nothing is charged, 1: declined or not in the terminal's journal,
+    2: refused or not sent, 3: outcome unknown, or interrupted while it waits for a response.
     """
     _exit_if_invalid(check_key(key), as_json)
     advice = f"The payment may still be charged. Repeat: kessai reverse {key}"
