@@ -141,6 +141,7 @@ class NodeStatus:
     unclosed_records: int = 0
     unclosed_terminals: tuple[str, ...] = ()
     ledger_skew_ms: int = 0
+    snapshot_bytes: int = 0
     backup_interval_ms: int = 0
 
     @property
