@@ -127,6 +127,11 @@ class SimDisk:
         return self.meta.promised
 
     @property
+    def syncs(self) -> int:
+        """Return the number of syncs, each of which this disk counts as a commit."""
+        return self.commits
+
+    @property
     def last_index(self) -> int:
         """Return the index of the last log entry on this disk."""
         return len(self.entries)

@@ -54,6 +54,7 @@ class Database:
         self.file = folder / DATABASE
         self.vfs: str | None = None
         self.commits = 0
+        self.syncs = 0
         self.commit_seconds = 0.0
         self.before_install: Callable[[], None] = lambda: None
         """Called before all rows become others."""
@@ -129,6 +130,7 @@ class Database:
         started = time.perf_counter()
         self.high_water.record_mark(promised, index, chain)
         self.commit_seconds += time.perf_counter() - started
+        self.syncs += 1
 
     def commit(self, plan: TransactionPlan) -> None:
         """Atomically truncate the log, append entries and replace the meta row."""
@@ -299,6 +301,7 @@ class Database:
         SYNC_DELAY.wait()
         self.commit_seconds += time.perf_counter() - started
         self.commits += 1
+        self.syncs += 1
         self._pages += page_count
 
 

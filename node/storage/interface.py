@@ -163,6 +163,11 @@ class Storage(ABC):
         return self._rounds.disk.commits
 
     @property
+    def syncs(self) -> int:
+        """The number of syncs in `fsync_seconds`: of transactions and of the high-water record."""
+        return self._rounds.disk.syncs
+
+    @property
     def fsync_seconds(self) -> float:
         """The total seconds spent in commits, including the high-water record's syncs."""
         return self._rounds.disk.commit_seconds

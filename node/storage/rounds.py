@@ -99,6 +99,11 @@ class Disk(Protocol):
     """The time that syncing took, of the high-water record too."""
 
     @property
+    def syncs(self) -> int:
+        """Return the number of syncs that `commit_seconds` covers."""
+        ...
+
+    @property
     def meta(self) -> Meta:
         """Return the stored disk and cluster ids, epoch, and applied and pruned log indexes."""
         ...
