@@ -288,6 +288,12 @@ class Metrics(Collector):
                 "cause",
                 {cause: now.slow_cause == cause for cause in CAUSES},
             ),
+            (
+                "kessai_site_slow",
+                "1 while the disks of this node's site are slow",
+                "site",
+                {now.site: bool(now.slow_site) and now.slow_site == now.site},
+            ),
             ("kessai_peer_lag", "Replication lag in log entries", "peer", lag),
             ("kessai_peer_snapshots", "Snapshots offered since it caught up", "peer", snapshots),
             ("kessai_peer_connected", "1 while the peer is connected", "peer", connected),

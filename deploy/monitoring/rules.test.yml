@@ -208,6 +208,16 @@ tests:
         eval_time: 20m
         exp_samples: *firing
 
+  - name: KessaiSiteSlow
+    interval: 1m
+    input_series:
+      - {series: 'kessai_site_slow{cluster="firing"}', values: 0x10 1 0x10}
+      - {series: 'kessai_site_slow{cluster="quiet"}', values: 1 0x20}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiSiteSlow", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: *firing
+
   - name: KessaiNodeRestarting
     interval: 1m
     input_series:

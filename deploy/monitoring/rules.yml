@@ -143,6 +143,12 @@ groups:
         annotations:
           summary: '{{ $labels.node }} was much slower than its peers: check its {{ $labels.cause }}'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/slow-node.md'
+      - alert: KessaiSiteSlow
+        expr: max by (cluster, site) (max_over_time(kessai_site_slow[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the disks of site {{ $labels.site }} were slow: check its storage'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/slow-node.md#a-slow-site'
       - alert: KessaiNodeRestarting
         expr: changes(process_start_time_seconds{job=~".*kessai-node"}[15m]) > 3
         labels: {severity: warning}

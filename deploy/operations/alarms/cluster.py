@@ -31,6 +31,7 @@ from deploy.operations.alarms.deployment import (
 from deploy.operations.alarms.disk import ballast_alarms, full_disk_alarms, rebuild_space_alarms
 from deploy.operations.alarms.network import explain_silence, late_acquirer_alarms, network_alarms
 from deploy.operations.alarms.redundancy import redundancy_alarms
+from deploy.operations.alarms.slow_site import slow_site_alarms
 from deploy.operations.alarms.types import Alarm
 from deploy.operations.failovers import unrecovered_failover
 from deploy.operations.service_windows import local
@@ -85,6 +86,7 @@ def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_availability_alarms(cluster),
         *_cluster_id_mismatch_alarms(cluster),
         *_etcd_alarms(cluster),
+        *slow_site_alarms(cluster),
         *_overload_alarms(cluster),
         *_limited_services_alarms(cluster),
         *_standby_down(cluster),

@@ -35,6 +35,7 @@ ALARM_TYPES: Final = {
     "etcd-faulty": AlarmType("critical", "etcd-restored", "etcd が破損、リーダー交代不可"),
     "overloaded": AlarmType("warning", "overload", "{} が過負荷、要求の一部を拒否"),
     "slow-node": AlarmType("warning", "slow-node", "{} が他のノードより大幅に低速", advisory=True),
+    "slow-site": AlarmType("warning", "slow-node", "サイト {} のディスクが低速", advisory=True),
     "services-limited": AlarmType(
         "warning", "promotion-with-loss", "サイト {} は一部サービスのみ", advisory=True
     ),
