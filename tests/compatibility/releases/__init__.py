@@ -5,7 +5,8 @@ A folder is named after its release's version, or after its commit for the relea
 surface.txt      the output of tests/compatibility/surface.py
 json-keys.txt    the keys of each command's JSON output
 frames.txt       the output of tests/compatibility/acquirer_frames.py
-removed.txt      lines of those two files that no longer hold; docs/upgrading/ gives the reasons
+doc-links.txt    the output of tests/compatibility/doc_links.py
+removed.txt      lines of the first two files that no longer hold; docs/upgrading/ gives the reasons
 servers.tar.xz   the node, the coordinator, and the generators of their settings and certificates
 drills.tar.xz    the built-in drills
 evidence*.tar.xz the evidence of one drill each
