@@ -159,7 +159,7 @@ class _Win(msgspec.Struct):
 
     attempt: Attempt
     deadline_ms: int
-    retry_at_ms: int | None = None
+    read_at_ms: int | None  # None while a read is in flight
 
 
 class Election:
@@ -206,7 +206,7 @@ class Election:
         """Return the time of the election's next timeout or retry, or None if there is none."""
         times = [self._campaigns.wake_ms, self._changes.wake_ms, *self._deleting.values()]
         for win in self._wins.values():
-            times += [win.retry_at_ms, win.deadline_ms]
+            times += [win.read_at_ms, win.deadline_ms]
         return min((time for time in times if time is not None), default=None)
 
     def step(self, input: Input, now_ms: int) -> Output:
@@ -236,15 +236,23 @@ class Election:
                 self._on_failure(input, out)
             case Ticked():
                 self._on_tick(out)
+        self._request_confirmations(out)
         return out
 
     # --- Having won (T3) ----------------------------------------------------------------------
+
+    def _request_confirmations(self, out: Output) -> None:
+        """Read etcd for each win that only the watch has shown, or whose last read has failed."""
+        for epoch, win in self._wins.items():
+            if win.read_at_ms is not None and self._now_ms >= win.read_at_ms:
+                win.read_at_ms = None
+                out.requests.append(Confirm(win.attempt.put.record.nonce, epoch))
 
     def _on_confirmed(self, epoch: int, out: Output) -> None:
         """Announce an election win that etcd confirmed, or resign if no longer in sync (T3)."""
         win = self._wins.get(epoch)
         if win is None:
-            return  # it is over already
+            return  # it is another replica's, or was decided already
         if self.configuration is None or self._me not in self.configuration.active_set:
             self._abandon_win(epoch, "not in the active site's in-sync set", out)
             return
@@ -318,8 +326,7 @@ class Election:
         attempt = self._campaigns.take_winner(nonce)
         if attempt is not None:
             deadline_ms = max(attempt.deadline_ms, self._now_ms + self._campaign_ms)
-            self._wins[epoch] = _Win(attempt, deadline_ms)
-            out.requests.append(Confirm(nonce, epoch))
+            self._wins[epoch] = _Win(attempt, deadline_ms, self._now_ms)
         elif epoch != self._held and epoch not in self._wins and epoch not in self._deleting:
             self._delete_leader_key(epoch, out)
 
@@ -338,8 +345,7 @@ class Election:
                 self._changes.on_response(change, answer.succeeded, seen, self._now_ms, out)
             case ReadBack(ChangeConfiguration() as change):
                 self._changes.on_response(change, False, seen, self._now_ms, out)
-            case Confirm(_, epoch):
-                self._on_confirmed(epoch, out)
+        self._on_confirmed(seen.epoch, out)  # every response is a linearizable read
 
     def _on_failure(self, failed: Unknown | NotDone, out: Output) -> None:
         """Schedule a retry or a read-back after a failed etcd request."""
@@ -359,7 +365,7 @@ class Election:
                 self._changes.schedule_unknown(change, self._now_ms)
             case Confirm(_, epoch):
                 if epoch in self._wins:
-                    self._wins[epoch].retry_at_ms = again_ms
+                    self._wins[epoch].read_at_ms = again_ms
             case Resign(epoch):
                 if epoch in self._deleting:
                     self._deleting[epoch] = again_ms
@@ -372,9 +378,6 @@ class Election:
         for epoch, win in list(self._wins.items()):
             if now_ms >= win.deadline_ms:
                 self._abandon_win(epoch, "the configuration could not be read in time", out)
-            elif win.retry_at_ms is not None and now_ms >= win.retry_at_ms:
-                win.retry_at_ms = None
-                out.requests.append(Confirm(win.attempt.put.record.nonce, epoch))
         for epoch, at_ms in list(self._deleting.items()):
             if at_ms is not None and now_ms >= at_ms:
                 self._delete_leader_key(epoch, out)

@@ -116,8 +116,7 @@ def campaigning() -> ElectionHarness:
 def winner(epoch: int = 10) -> ElectionHarness:
     """An election that holds the leader key at `epoch`."""
     node = campaigning()
-    node.step(Answered(put(), True, seen(epoch, mine(epoch))))
-    out = node.step(Answered(Confirm("life1.t1", epoch), True, seen(epoch, mine(epoch))))
+    out = node.step(Answered(put(), True, seen(epoch, mine(epoch))))
     assert Won("t1", epoch, configuration(), 5) in out.events
     return node
 
@@ -171,7 +170,7 @@ def test_E2_leader_rewrites_its_key_for_a_new_campaign_but_not_for_a_new_lease()
     assert only(out.requests) == put("t2", suspected=10, lease=78)
     answer = Answered(put("t2", suspected=10, lease=78), True, seen(12, mine(12, "t2")))
     out = node.step(answer)
-    assert only(out.requests) == Confirm("life1.t2", 12)
+    assert Won("t2", 12, configuration(), 5) in out.events
 
 
 def test_E2_campaign_waits_for_a_lease() -> None:
@@ -192,12 +191,19 @@ def test_E2_campaign_waits_for_a_lease() -> None:
 # --- T3 -------------------------------------------------------------------------------------
 
 
-def test_T3_win_is_reported_only_after_rereading_the_configuration() -> None:
+def test_T3_winning_transaction_needs_no_second_read() -> None:
+    out = campaigning().step(Answered(put(), True, seen(10, mine(10))))
+    assert Won("t1", 10, configuration(), 5) in out.events
+    assert out.requests == []
+
+
+def test_T3_win_that_the_watch_shows_is_reported_only_after_a_read() -> None:
     """An election winner rereads the cluster configuration from etcd before it acts as leader."""
     node = campaigning()
-    out = node.step(Answered(put(), True, seen(10, mine(10))))
+    out = node.step(seen(10, mine(10)))
     assert only(out.requests) == Confirm("life1.t1", 10)
     assert out.events == [ConfigurationSeen(configuration(), 5)]
+    assert node.step(Answered(ReadBack(put()), True, seen(9))).events == []  # from before the win
     out = node.step(Answered(Confirm("life1.t1", 10), True, seen(11, mine(10))))
     assert out.events == [Won("t1", 10, configuration(), 5), LeaderSeen(10, "a", "disk-a", 10)]
 
@@ -207,7 +213,7 @@ def test_T3_winner_deletes_its_leader_key_if_it_is_not_a_member(member: ReplicaI
     """An election winner that is no longer an in-sync replica gives up leadership."""
     node = campaigning()
     value = configuration(member)
-    node.step(Answered(put(), True, seen(10, mine(10), value=value)))
+    node.step(seen(10, mine(10), value=value))
     out = node.step(Answered(Confirm("life1.t1", 10), True, seen(10, mine(10), value=value)))
     assert out.events == [CampaignLost("t1", "not in the active site's in-sync set")]
     assert only(out.requests) == Resign(10)
@@ -219,7 +225,7 @@ def test_T3_winner_deletes_its_leader_key_if_it_is_not_a_member(member: ReplicaI
 def test_T3_failed_confirmation_read_is_retried_until_the_winner_resigns() -> None:
     """An election winner retries reading the configuration, and resigns if that takes too long."""
     node = campaigning()
-    node.step(Answered(put(), True, seen(10, mine(10))))
+    node.step(seen(10, mine(10)))
     confirm = Confirm("life1.t1", 10)
     node.step(NotDone(confirm, "away"))
     node.advance_clock(RETRY_MS)
@@ -244,7 +250,7 @@ def test_E3_campaign_with_unknown_outcome_wins_if_the_leader_key_has_its_nonce()
     node.advance_clock(RETRY_MS)
     assert node.step(Ticked()).requests == [ReadBack(put())]
     out = node.step(Answered(ReadBack(put()), True, seen(11, mine(10))))
-    assert only(out.requests) == Confirm("life1.t1", 10)
+    assert Won("t1", 10, configuration(), 5) in out.events
 
 
 def test_E3_campaign_is_resent_if_the_read_back_shows_the_old_state() -> None:
@@ -257,7 +263,7 @@ def test_E3_campaign_is_resent_if_the_read_back_shows_the_old_state() -> None:
     assert only(out.requests) == put(suspected=8)
     # The first copy won in between: the second finds our own nonce.
     out = node.step(Answered(put(suspected=8), False, seen(11, mine(10))))
-    assert only(out.requests) == Confirm("life1.t1", 10)
+    assert Won("t1", 10, configuration(), 5) in out.events
 
 
 def timed_out_campaign(*answers: Input) -> ElectionHarness:
@@ -279,7 +285,7 @@ UNKNOWN = Unknown(put(), "no answer")
         ([UNKNOWN], LeaderChanged(20, 20, mine(20))),
         # Nothing was under way when it was given up.
         ([UNKNOWN, NotDone(ReadBack(put()), "away")], LeaderChanged(20, 20, mine(20))),
-        ([], Answered(put(), True, seen(20, mine(20)))),
+        ([], LeaderChanged(20, 20, mine(20))),
     ],
 )
 @pytest.mark.parametrize("confirmed", [True, False])
@@ -300,6 +306,11 @@ def test_E3_win_after_a_campaign_timeout_is_confirmed_and_reported(
         node.advance_clock(CAMPAIGN_MS)
         out = node.step(Ticked())
         assert (out.events, out.requests) == ([], [Resign(20)])
+
+
+def test_E3_winning_response_after_a_campaign_timeout_is_reported() -> None:
+    out = timed_out_campaign().step(Answered(put(), True, seen(20, mine(20))))
+    assert Won("t1", 20, configuration(), 5) in out.events
 
 
 def test_E3_node_does_not_delete_the_leader_key_of_another_disk_with_its_name() -> None:
