@@ -380,11 +380,7 @@ class Follower(msgspec.Struct):
             if self.handover_epoch and self.handover_epoch == self.leader_epoch:
                 self._campaign(0, f"{self.leader} has switched to this site", "switch", now)
                 return
-            # Spread the candidates a little: the first one usually spares the others the try.
-            if (
-                now - self.key_absent_since
-                >= self.state.timings.heartbeat_ms * self.stagger_factor / 2
-            ):
+            if now - self.key_absent_since >= self._candidate_delay_ms():
                 self._campaign(0, "the leader key is absent", "no leader", now)
             return
         if not self.suspects_leader(now):
@@ -405,6 +401,17 @@ class Follower(msgspec.Struct):
                 "refused" if self.refused else "silent",
                 now,
             )
+
+    def _candidate_delay_ms(self) -> float:
+        """Return how long to wait without a leader key, so that usually one candidate campaigns.
+
+        After a site failover, the member with the lowest name goes first, without a delay.
+        """
+        identity = self.state.identity
+        has_site_changed = identity.peers.get(self.leader, identity.site) != identity.site
+        if has_site_changed and self.state.me == min(self._active_set()):
+            return 0.0
+        return self.state.timings.heartbeat_ms * self.stagger_factor / 2
 
     def campaign_if_requested(self, now: float) -> None:
         """Campaign if a requested leadership transfer has now become possible (H1, H2)."""
