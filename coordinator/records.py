@@ -225,7 +225,8 @@ class ReportRecord(View, frozen=True):
     """The health report that a coordinator periodically writes to etcd.
 
     `etcd` is the member in use. `at_ms` is its wall clock, which the failover policy ignores.
-    `switching` has its settings of that name; releases up to 0.3.0 report none.
+    `switching` has its settings of that name, and `nearest_etcd` is the member in its location.
+    Releases up to 0.3.0 report neither.
     """
 
     place: str
@@ -236,3 +237,4 @@ class ReportRecord(View, frozen=True):
     says: str = ""
     proposal: str = ""
     switching: dict[str, int | str] = {}
+    nearest_etcd: str = ""

@@ -49,6 +49,7 @@ async def switch_active_site(
     stamp: EventStamp,
     place: str = "",
     revision: int = 0,
+    seen: EtcdState | None = None,
     automatic: bool = False,
 ) -> Switched:
     """Make a standby site the active site in etcd, and record an event for the switch (E5).
@@ -58,9 +59,10 @@ async def switch_active_site(
     made. `revision`, where given, is the configuration's on which the decision rests. Raises
     `SwitchRefused`; `Unavailable` or `Refused` (not done); `OutcomeUnknown` (may yet be done: look
     before anything else). An `automatic` switch is refused while failover is paused.
+    A caller that has just read the configuration passes it as `seen`, which saves a round trip.
     """
     keys = Keys(cluster)
-    seen = state_from_outcome(keys, await etcd.transact((), (Get(keys.configuration),)))
+    seen = seen or state_from_outcome(keys, await etcd.transact((), (Get(keys.configuration),)))
     if seen.configuration is None:
         raise SwitchRefused(
             f"the cluster {cluster} was never initialised, or its configuration cannot be read"

@@ -15,6 +15,7 @@ import uvloop
 
 from coordinator.etcd.client import EtcdClient
 from coordinator.etcd.credentials import EtcdCredentials
+from coordinator.etcd.leader_placement import LeaderPlacement
 from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import UnsupportedVersion
 from coordinator.monitor.monitor import Monitor
@@ -69,6 +70,10 @@ async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:
         asyncio.ensure_future(each)
         for each in (etcd.run_health_checks(), recorder.run(), monitor.run(), certificates)
     ]
+    if settings.external_etcd is None:
+        key, deadline_ms = Keys(settings.cluster).configuration, settings.etcd_deadline_ms
+        placement = LeaderPlacement(settings.etcd, key, deadline_ms, tls, monitor.record_event)
+        work.append(asyncio.ensure_future(placement.run(monitor.wanted_etcd_leaders)))
     started = (
         f"in {settings.place}, {settings.switching.mode}, monitoring {len(settings.nodes)} nodes"
     )

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from coordinator.configuration import Configuration, SwitchRefused
-from coordinator.election.transactions import state_from_outcome
+from coordinator.election.transactions import EtcdState, state_from_outcome
 from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore, Outcome, OutcomeUnknown, Put
 from coordinator.monitor.failover_policy import (
@@ -30,7 +30,7 @@ from coordinator.monitor.failover_policy import (
     failover_delay_ms,
     site_silence_ms,
 )
-from coordinator.monitor.probe import Probe, ProbeChannel
+from coordinator.monitor.probe import Probe, ProbeChannel, any_accepts_connections
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
 from coordinator.monitor.site_health import ProbeResult, ReportTracker, SiteHealth
 from coordinator.records import Keys, Reach, ReportRecord
@@ -104,6 +104,9 @@ class Monitor:
         self._last_event = ""  # the event kind last recorded
         self._outage_reported = False
         self._paused = False
+        self._probes: dict[MonitoredNode, Probe] = {}
+        self._probe_is_late = asyncio.Event()
+        self._nearest_etcd: dict[str, str] = {}  # by the place of each coordinator that reports
 
     async def run(self) -> None:
         """Probe nodes, publish reports and fail over if needed, until cancelled.
@@ -115,6 +118,21 @@ class Monitor:
                 tasks.create_task(self._probe_loop(node))
             tasks.create_task(self._run_rounds())
             tasks.create_task(self._poll_clock())
+            tasks.create_task(self._detect_vanished_site())
+
+    def wanted_etcd_leaders(self) -> tuple[str, ...]:
+        """Return the etcd members that should lead, the witness's before the standby's.
+
+        Only the active site's coordinator names any, and only while that site serves: etcd drops
+        the writes that arrive during a move, which must not be those of a failover.
+        """
+        settings = self._settings
+        if settings.place != self._health.active_site or self._leader_missing.is_set():
+            return ()
+        sites = {node.site for node in settings.nodes}
+        places = sorted(self._nearest_etcd, key=lambda place: place in sites)
+        members = (self._nearest_etcd[place] for place in places)
+        return tuple(each for each in members if each not in ("", settings.etcd[0]))
 
     async def _probe_loop(self, node: MonitoredNode) -> None:
         """Probe one node repeatedly."""
@@ -127,13 +145,14 @@ class Monitor:
 
         channels = [self._dial(each) for each in path_addresses(node.terminals, node.paths)]
         probe = Probe(channels, self._switching.probe_deadline_ms, record_late_response)
+        self._probes[node] = probe
         loop = asyncio.get_running_loop()
         try:
             while True:
                 begun_ms, sent_ms = _now_ms(), self._awake.now_ms()
                 serves = self._health.is_node_serving(node.node)
                 is_vital = serves or self._is_electing(node)
-                alarm = loop.call_later(probe.late_s, self._suspect_fault) if is_vital else None
+                alarm = loop.call_later(probe.late_s, self._on_late_probe) if is_vital else None
                 result = await probe.check(all_paths=self._is_in_doubt(node))
                 if alarm is not None:
                     alarm.cancel()
@@ -150,6 +169,26 @@ class Monitor:
                     await _sleep_until(begun_ms + FOLLOWER_PROBE_MS, wake)
         finally:
             await probe.close()
+
+    def _on_late_probe(self) -> None:
+        """Look at the whole site at once, without waiting for the late probe's deadline."""
+        self._probe_is_late.set()
+        self._suspect_fault()
+
+    async def _detect_vanished_site(self) -> None:
+        """After each late probe, record the active site as silent if it accepts no connection.
+
+        The probes would find the same, but each tries to connect only after it has waited for a
+        response. A busy or hung host still accepts connections, and so gets the whole deadline.
+        """
+        while True:
+            await self._probe_is_late.wait()
+            self._probe_is_late.clear()
+            site, began_ms = self._health.active_site, self._awake.now_ms()
+            probes = [probe for node, probe in self._probes.items() if node.site == site]
+            if not await any_accepts_connections(probes, self._awake.now_ms):
+                self._health.record_unreachable_site(site, began_ms, self._awake.now_ms())
+                self._update_probe_rate()
 
     def _on_silence(self, node: MonitoredNode, *, was_serving: bool) -> None:
         """Allow time for an election if the leader refuses at once; not if a follower fails too."""
@@ -253,7 +292,8 @@ class Monitor:
     async def _publish_report(self) -> Outcome:
         """Write our health report, and read the cluster's state. Raises `EtcdRequestError`."""
         keys, own = self._keys, self._keys.report(self._settings.place)
-        reads = (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
+        reports = map(keys.report, self._nearest_etcd)
+        reads = [Get(key) for key in (keys.configuration, keys.leader, keys.pause, *reports)]
         requests: list[asyncio.Task[Outcome]] = []
         try:
             while not (done := [each for each in requests if each.done()]):
@@ -278,7 +318,9 @@ class Monitor:
         keys = self._keys
         outcome = await self._publish_report()
         self._paused = keys.pause in outcome.found
-        listing = await self._etcd.list(keys.reports)
+        pairs = tuple(pair for key, pair in outcome.found.items() if key.startswith(keys.reports))
+        if not self._has_recent_vote():  # a vote does not wait to discover new coordinators
+            pairs = (await self._etcd.list(keys.reports)).pairs
         self._on_etcd_reachable()
         seen = state_from_outcome(keys, outcome)
         configuration = self._configuration = seen.configuration
@@ -287,14 +329,15 @@ class Monitor:
                 seen.configuration_revision, configuration.active_site, self._awake.now_ms()
             )
             self._update_probe_rate()
-        reports = self._reports.update(listing.pairs, _now_ms())
+        reports = self._reports.update(pairs, _now_ms())
+        self._nearest_etcd = {each.report.place: each.report.nearest_etcd for each in reports}
         mine = self._build_report()
         self._record_outage_change(mine, configuration, seen.epoch)
         revision = seen.configuration_revision
         decision = decide(
             configuration, revision, mine, reports, self._switching, paused=self._paused
         )
-        await self._act_on_decision(decision, revision)
+        await self._act_on_decision(decision, seen)
 
     def _build_report(self) -> ReportRecord:
         """Build this coordinator's current health report."""
@@ -304,6 +347,7 @@ class Monitor:
             at_ms=self._stamp().at_ms,
             mode="paused" if self._paused else self._switching.mode,
             etcd=self._etcd.endpoint,
+            nearest_etcd=self._settings.etcd[0],
             says=self._summary,
             proposal=self._proposal,
             switching=msgspec.structs.asdict(self._switching),
@@ -312,19 +356,19 @@ class Monitor:
 
     # --- Acting -------------------------------------------------------------------------------
 
-    async def _act_on_decision(self, decision: Decision, revision: int) -> None:
+    async def _act_on_decision(self, decision: Decision, seen: EtcdState) -> None:
         """Fail over to the standby site if `decision` says so; otherwise log its event if new."""
         self._summary = decision.why
         self._proposal = decision.why if decision.event == "switch-proposed" else ""
         if decision.to:
             self._summary = f"failing over to site {decision.to}: {decision.why}"
-            await self._fail_over(decision.to, decision.why, revision)
+            await self._fail_over(decision.to, decision.why, seen)
             return
         if decision.event not in ("", self._last_event):  # only when it changes
-            self._record_event(decision.event, decision.why)
+            self.record_event(decision.event, decision.why)
         self._last_event = decision.event
 
-    async def _fail_over(self, to: str, evidence: str, revision: int) -> None:
+    async def _fail_over(self, to: str, evidence: str, seen: EtcdState) -> None:
         """Try to make site `to` the active site in etcd, and log whether that succeeded."""
         try:
             done = await switch_active_site(
@@ -335,7 +379,7 @@ class Monitor:
                 why=evidence,
                 place=self._settings.place,
                 stamp=self._stamp(),
-                revision=revision,
+                seen=seen,
                 automatic=True,
             )
         except SwitchRefused as refused:
@@ -345,7 +389,7 @@ class Monitor:
         else:
             self._log("site-switch", f"revision {done.revision}: {evidence}")
 
-    def _record_event(
+    def record_event(
         self, kind: str, why: str, epoch: int = 0, facts: Mapping[str, int | str] = NO_FACTS
     ) -> None:
         """Write an event to the log, and to the operators' events in etcd."""
@@ -372,7 +416,7 @@ class Monitor:
         else:
             return
         self._outage_reported = not self._outage_reported
-        self._record_event(kind, f"site {mine.active_site} is {what}", epoch, facts)
+        self.record_event(kind, f"site {mine.active_site} is {what}", epoch, facts)
 
     # --- etcd ---------------------------------------------------------------------------------
 
@@ -390,7 +434,7 @@ class Monitor:
             self._etcd_down_since_ms = None
             self._update_probe_rate()
             place = self._settings.place
-            self._record_event("etcd-back", f"etcd was unreachable from {place} for {away_ms} ms")
+            self.record_event("etcd-back", f"etcd was unreachable from {place} for {away_ms} ms")
 
 
 def _now_ms() -> float:

@@ -13,7 +13,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
-from coordinator.monitor.site_health import ProbeResult
+from coordinator.monitor.site_health import TIMED_OUT, ProbeResult
 from coordinator.records import LEADER_SILENT_KEY, NO_RESPONSE, PROBE_HEADER, PROBE_KEY, Reach
 from coordinator.runtime.addresses import split_address
 from coordinator.tls.connections import Credentials, dial
@@ -144,6 +144,11 @@ LATE_S: Final = 0.1
 LATENCY_FACTOR: Final = 3.0
 """Timeouts grow to this multiple of recent latency, to avoid adding load to a busy node."""
 
+_CONNECT_STEP_S: Final = 0.02
+"""How long the first of a site's addresses is tried alone, and how often the clock is read."""
+
+_CONNECT_LIMIT_S: Final = 60.0
+
 _STUCK: Final = 4
 """Consecutive timeouts before reconnecting. TCP can take many seconds to retry a restored path."""
 
@@ -173,6 +178,7 @@ class Probe:
         late: Callable[[ProbeResult], None],
     ) -> None:
         self._paths = tuple(_Path(channel) for channel in channels)
+        self.channels = channels
         self._in_use = self._paths[0]
         self._least_s = deadline_ms / 1000
         self._late = late
@@ -191,6 +197,11 @@ class Probe:
     def _deadline_s(self) -> float:
         """Return the timeout of one probe, scaled to the node's recent latency."""
         return self._adaptive_timeout_s(self._least_s)
+
+    @property
+    def connect_timeout_s(self) -> float:
+        """Return how long the node has to accept a connection."""
+        return self._deadline_s / 2
 
     def _adaptive_timeout_s(self, least_s: float) -> float:
         """Return a probe timeout of at least `least_s`, scaled to the node's recent latency."""
@@ -231,7 +242,7 @@ class Probe:
         reachable = False
         if not response.done():
             reachable, _ = await asyncio.gather(
-                path.channel.accepts_connections(self._deadline_s / 2),
+                path.channel.accepts_connections(self.connect_timeout_s),
                 asyncio.wait({response}, timeout=self._deadline_s / 2),
             )
         if response.done():
@@ -245,7 +256,7 @@ class Probe:
             await path.channel.reconnect()
         if reachable:
             return ProbeResult(Reach.STALLS, NO_RESPONSE)
-        return ProbeResult(Reach.SILENT, "timed out")
+        return TIMED_OUT
 
     async def _inquire(
         self, path: _Path, number: int, response: asyncio.Future[ProbeResult]
@@ -281,3 +292,26 @@ class Probe:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+
+async def any_accepts_connections(probes: Sequence[Probe], awake_ms: Callable[[], float]) -> bool:
+    """Whether any address of the probed nodes accepts a connection within its timeout.
+
+    The timeout runs on the clock `awake_ms`, so a pause of this process is not held against them.
+    """
+    timeout_s = max(probe.connect_timeout_s for probe in probes)
+    channels = [channel for probe in probes for channel in probe.channels]
+    attempts: list[asyncio.Task[bool]] = []
+    try:
+        for group, for_s in ((channels[:1], _CONNECT_STEP_S), (channels[1:], timeout_s)):
+            for channel in group:
+                attempts.append(asyncio.create_task(channel.accepts_connections(_CONNECT_LIMIT_S)))
+            until_ms = awake_ms() + 1000 * for_s
+            while (left_ms := until_ms - awake_ms()) >= 1:
+                await asyncio.sleep(min(_CONNECT_STEP_S, left_ms / 1000))
+                if any(attempt.done() and attempt.result() for attempt in attempts):
+                    return True
+        return False
+    finally:
+        for attempt in attempts:
+            attempt.cancel()

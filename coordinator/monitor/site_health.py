@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 import msgspec
 
@@ -19,6 +20,10 @@ class ProbeResult(msgspec.Struct, frozen=True):
     leader_silent_ms: int = 0
 
 
+TIMED_OUT: Final = ProbeResult(Reach.SILENT, "timed out")
+"""The result for a node that has neither responded nor accepted a connection in time."""
+
+
 class _NodeState(msgspec.Struct):
     """A node's latest probe result and how long it has applied."""
 
@@ -26,6 +31,7 @@ class _NodeState(msgspec.Struct):
     result: ProbeResult
     for_ms: float = 0.0
     leader_silent_ms: int = 0
+    reached_at_ms: float = -math.inf
 
 
 class SiteHealth:
@@ -92,6 +98,8 @@ class SiteHealth:
         if result.reach is not seen.result.reach:
             seen.for_ms = took_ms
         seen.result, seen.leader_silent_ms = result, result.leader_silent_ms
+        if result.reach is not Reach.SILENT:
+            seen.reached_at_ms = now_ms
         if self.is_site_serving:
             self._unserved_ms = 0.0
             self._awaited = False
@@ -102,6 +110,13 @@ class SiteHealth:
                     each.leader_silent_ms = 0
         elif was_served:
             self._unserved_ms = min(took_ms, now_ms - self._served_at_ms)
+
+    def record_unreachable_site(self, site: str, since_ms: float, now_ms: float) -> None:
+        """Record that `site` accepted no connection, unless a probe has reached it meanwhile."""
+        nodes = {node: seen for node, seen in self._nodes.items() if seen.site == site}
+        if all(seen.reached_at_ms < since_ms for seen in nodes.values()):
+            for node in nodes:
+                self.record_probe(node, TIMED_OUT, since_ms, now_ms)
 
     def view(self, now_ms: float) -> View:
         """Return the active site's downtime and each node's latest probe result."""

@@ -97,6 +97,32 @@ def test_coordinators_leave_an_election_alone_unless_a_follower_fails_too(
     assert set(B) <= set(probed), "an election that takes too long is watched closely"
 
 
+def cut_off_site_a(simulation, others):
+    links = {(node, other) for node in A for other in others}
+    simulation.network.cut_links(links | {link[::-1] for link in links}, "test")
+
+
+@pytest.mark.parametrize("phase_ms", [0, 125])
+def test_vanished_site_is_replaced_before_the_deadlines_of_its_probes(simulation, phase_ms):
+    simulation.advance(phase_ms)
+    cut_off_site_a(simulation, (*B, "watch-b", "watch-w", simulation.etcd.name))
+    simulation.advance(660)
+    assert simulation.configuration.active_site == "b"
+
+
+@pytest.mark.parametrize(
+    ("others", "for_ms"), [((*B, "watch-b", "watch-w"), 330), ((*B, "watch-b"), 1_500)]
+)
+def test_site_stays_active_if_it_returns_in_time_or_the_witness_reaches_it(
+    simulation, others, for_ms
+):
+    cut_off_site_a(simulation, others)
+    simulation.advance(for_ms)
+    simulation.network.restore_links()
+    simulation.advance(1_500)
+    assert simulation.configuration.active_site == "a"
+
+
 def test_a_failover_event_names_the_old_leader_and_the_cause(simulation):
     assert not simulation.events("failover")
     old = simulation.leader()

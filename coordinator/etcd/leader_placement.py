@@ -1,0 +1,156 @@
+"""Keeps etcd's leader out of the active site, so that a site failover waits for no etcd election.
+
+The witness is the best place: etcd then keeps its leader whichever site fails. But every write of
+the active site travels to etcd's leader and on to a follower, so a distant witness would slow each
+election within the site. The standby's member leads in that case.
+
+The place is chosen once for each Raft term. Moves become rarer while they do not last, since a
+member that keeps losing the leadership should not keep getting it back.
+
+etcd's `Status` call is not used, because some versions reserve it for `root`. Every response names
+its member and the term, and only the leader accepts `MoveLeader`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+import grpc.aio
+from aetcd import rpc
+
+from coordinator.etcd.endpoints import describe_error
+from coordinator.etcd.member import Member
+from coordinator.runtime.installation import doc_path
+from coordinator.tls.connections import ClientCredentials
+
+CHECK_INTERVAL_S: Final = 0.5
+LONGEST_PAUSE_S: Final = 600.0
+"""The pause after a move doubles up to this, and starts anew after twice as long without one."""
+
+DISTANT_S: Final = 0.015
+"""A member is passed over if its round trip is this much longer than the shortest."""
+
+_SAMPLES: Final = 5
+
+
+class Candidate(NamedTuple):
+    """An etcd member that could lead, with the round trip to it from the active site."""
+
+    endpoint: str
+    member_id: int
+    round_trip_s: float
+
+
+def choose_leader(candidates: Sequence[Candidate]) -> Candidate:
+    """Return the first of the candidates that is not distant."""
+    limit_s = min(each.round_trip_s for each in candidates) + DISTANT_S
+    return next(each for each in candidates if each.round_trip_s <= limit_s)
+
+
+class LeaderPlacement:
+    """Moves the leader of Kessai's own etcd. Never use it on an etcd that the user operates.
+
+    `endpoints` starts with the local member, and `key` is any that this process may read.
+    `record` gets the kind and the description of an event.
+    """
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        key: str,
+        deadline_ms: int,
+        tls: ClientCredentials | None,
+        record: Callable[[str, str], None],
+    ) -> None:
+        self._members = {endpoint: Member(endpoint, tls) for endpoint in endpoints}
+        self._local = endpoints[0]
+        self._key = key.encode()
+        self._deadline_s = deadline_ms / 1000
+        self._record = record
+        self._decided_for: tuple[int, tuple[str, ...]] | None = None
+        self._last_failure = ""
+
+    async def run(self, wanted: Callable[[], tuple[str, ...]]) -> None:
+        """Keep the leader at one of the endpoints that `wanted` returns, until cancelled."""
+        loop = asyncio.get_running_loop()
+        pause_s, moved_at_s = CHECK_INTERVAL_S, -math.inf
+        try:
+            while True:
+                await asyncio.sleep(CHECK_INTERVAL_S)
+                if await self.place(wanted()):
+                    if loop.time() - moved_at_s > 2 * LONGEST_PAUSE_S:
+                        pause_s = CHECK_INTERVAL_S
+                    pause_s, moved_at_s = min(2 * pause_s, LONGEST_PAUSE_S), loop.time()
+                    await asyncio.sleep(pause_s)
+        finally:
+            await self.close()
+
+    async def close(self) -> None:
+        """Close the channels to all members."""
+        await asyncio.gather(*(member.channel.close() for member in self._members.values()))
+
+    async def place(self, wanted: tuple[str, ...]) -> bool:
+        """Make one of `wanted` the leader, preferring the first; return whether etcd was asked to.
+
+        Nothing moves unless all of them, and the local member, are in contact with a quorum.
+        """
+        if not wanted or not self._members.keys() >= set(wanted):
+            return False
+        try:
+            term = (await self._read(self._local, needs_quorum=False)).raft_term
+            if self._decided_for == (term, wanted):
+                return False
+            await asyncio.gather(*(self._read(each, needs_quorum=True) for each in wanted))
+            target = choose_leader([await self._measure(each) for each in wanted])
+        except grpc.aio.AioRpcError:
+            return False  # `status` reports a member that is down
+        try:
+            if await self._move_to(target):
+                term += 1
+                self._record("etcd-leader-moved", f"to the member at {target.endpoint}")
+        except grpc.aio.AioRpcError as problem:
+            why = f"{describe_error(problem)}; see {doc_path('etcd.md')}#where-etcds-leader-is"
+            if why != self._last_failure:
+                self._record("etcd-leader-not-moved", why)
+            self._last_failure = why
+        else:
+            self._decided_for, self._last_failure = (term, wanted), ""
+        return True
+
+    async def _measure(self, endpoint: str) -> Candidate:
+        """Learn a member's id, and the shortest of a few round trips to it."""
+        clock = asyncio.get_running_loop().time
+        shortest_s = math.inf
+        for _ in range(_SAMPLES):
+            began_s = clock()
+            header = await self._read(endpoint, needs_quorum=False)
+            shortest_s = min(shortest_s, clock() - began_s)
+        return Candidate(endpoint, header.member_id, shortest_s)
+
+    async def _read(self, endpoint: str, *, needs_quorum: bool) -> Any:
+        """Read from a member that has a leader, and return the response's header."""
+        member = self._members[endpoint]
+        member.renew()
+        request = rpc.RangeRequest(key=self._key, count_only=True, serializable=not needs_quorum)
+        reply = await member.kv.Range(request, timeout=self._deadline_s, metadata=member.metadata)
+        return reply.header
+
+    async def _move_to(self, target: Candidate) -> bool:
+        """Ask the members in turn to hand over to `target`; return False if it leads already."""
+        request = rpc.MoveLeaderRequest(targetID=target.member_id)
+        refusals = []
+        for endpoint in dict.fromkeys((target.endpoint, *self._members)):
+            member = self._members[endpoint]
+            member.renew()
+            try:
+                await member.maintenance.MoveLeader(request, timeout=self._deadline_s)
+            except grpc.aio.AioRpcError as problem:
+                if problem.code() is not grpc.StatusCode.FAILED_PRECONDITION:  # "not leader"
+                    raise
+                refusals.append(problem)
+            else:
+                return endpoint != target.endpoint
+        raise refusals[-1]

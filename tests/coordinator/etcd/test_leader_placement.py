@@ -1,0 +1,94 @@
+"""The placement of etcd's leader, on a real etcd."""
+
+import asyncio
+from itertools import pairwise
+
+import grpc.aio
+import pytest
+import pytest_asyncio
+
+from coordinator.etcd.leader_placement import Candidate, LeaderPlacement, choose_leader
+from tests.waiting import until_async
+
+
+@pytest.fixture
+def events():
+    return []
+
+
+@pytest_asyncio.fixture
+async def placement(etcd, events):
+    made = LeaderPlacement(etcd.endpoints, "/any", 5_000, None, lambda kind, _: events.append(kind))
+    yield made
+    await made.close()
+
+
+@pytest.mark.parametrize(
+    ("witness_ms", "standby_ms", "chosen"),
+    [(1, 8, "witness"), (20, 8, "witness"), (40, 40, "witness"), (30, 8, "standby")],
+)
+def test_witness_leads_unless_it_is_distant(witness_ms, standby_ms, chosen):
+    witness = Candidate("witness", 1, witness_ms / 1000)
+    assert choose_leader([witness, Candidate("standby", 2, standby_ms / 1000)]).endpoint == chosen
+
+
+@pytest.mark.asyncio
+async def test_leader_moves_to_the_wanted_member_and_is_then_left_alone(etcd, placement, events):
+    for moves in (1, 2):  # the second as after a site switch
+        target = etcd.a_follower()
+        assert await placement.place((etcd.endpoints[target],))
+        await until_async(lambda target=target: etcd.leader() == target)
+        etcd.wait_until_healthy()
+        assert not await placement.place((etcd.endpoints[target],))
+        assert events == ["etcd-leader-moved"] * moves
+
+
+@pytest.mark.asyncio
+async def test_leader_that_is_in_place_is_not_moved(etcd, placement, events):
+    leader = etcd.leader()
+    await placement.place((etcd.endpoints[leader],))
+    assert (etcd.leader(), events) == (leader, [])
+
+
+@pytest.mark.asyncio
+async def test_leader_does_not_move_to_a_member_that_is_down_or_unknown(etcd, placement, events):
+    leader, target = etcd.leader(), etcd.a_follower()
+    etcd.kill(target)
+    for wanted in ((etcd.endpoints[target],), ("127.0.0.1:1",), ()):
+        assert not await placement.place(wanted)
+    assert (etcd.leader(), events) == (leader, [])
+
+
+@pytest.mark.asyncio
+async def test_refused_move_is_tried_again_but_reported_once(etcd, placement, events, monkeypatch):
+    async def deny(_):
+        raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, (), (), "permission denied")
+
+    wanted = (etcd.endpoints[etcd.a_follower()],)
+    with monkeypatch.context() as patch:
+        patch.setattr(placement, "_move_to", deny)
+        assert await placement.place(wanted)
+        assert await placement.place(wanted)
+    await placement.place(wanted)
+    assert events == ["etcd-leader-not-moved", "etcd-leader-moved"]
+
+
+@pytest.mark.asyncio
+async def test_moves_that_do_not_last_become_rarer(placement, monkeypatch):
+    slept_s, moves_s = [], []
+
+    async def sleep(seconds):
+        slept_s.append(seconds)
+
+    async def place(_):
+        moves_s.append(sum(slept_s))
+        if len(moves_s) == 14:
+            raise asyncio.CancelledError
+        return True
+
+    monkeypatch.setattr(placement, "place", place)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    with pytest.raises(asyncio.CancelledError):
+        await placement.run(tuple)
+    gaps_s = [int(after - before) for before, after in pairwise(moves_s)]
+    assert (gaps_s[:4], gaps_s[-2:]) == ([1, 2, 4, 8], [600, 600])
