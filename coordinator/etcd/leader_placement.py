@@ -73,14 +73,14 @@ class LeaderPlacement:
         self._decided_for: tuple[int, tuple[str, ...]] | None = None
         self._last_failure = ""
 
-    async def run(self, wanted: Callable[[], tuple[str, ...]]) -> None:
-        """Keep the leader at one of the endpoints that `wanted` returns, until cancelled."""
+    async def run(self, list_wanted: Callable[[], tuple[str, ...]]) -> None:
+        """Keep the leader at one of the endpoints from `list_wanted`, until cancelled."""
         loop = asyncio.get_running_loop()
         pause_s, moved_at_s = CHECK_INTERVAL_S, -math.inf
         try:
             while True:
                 await asyncio.sleep(CHECK_INTERVAL_S)
-                if await self.place(wanted()):
+                if await self.place(list_wanted):
                     if loop.time() - moved_at_s > 2 * LONGEST_PAUSE_S:
                         pause_s = CHECK_INTERVAL_S
                     pause_s, moved_at_s = min(2 * pause_s, LONGEST_PAUSE_S), loop.time()
@@ -92,11 +92,12 @@ class LeaderPlacement:
         """Close the channels to all members."""
         await asyncio.gather(*(member.channel.close() for member in self._members.values()))
 
-    async def place(self, wanted: tuple[str, ...]) -> bool:
-        """Make one of `wanted` the leader, preferring the first; return whether etcd was asked to.
+    async def place(self, list_wanted: Callable[[], tuple[str, ...]]) -> bool:
+        """Make a wanted member the leader, preferring the first; return whether etcd was asked.
 
         Nothing moves unless all of them, and the local member, are in contact with a quorum.
         """
+        wanted = list_wanted()
         if not wanted or not self._members.keys() >= set(wanted):
             return False
         try:
@@ -107,6 +108,8 @@ class LeaderPlacement:
             target = choose_leader([await self._measure(each) for each in wanted])
         except grpc.aio.AioRpcError:
             return False  # `status` reports a member that is down
+        if list_wanted() != wanted:
+            return False
         try:
             if await self._move_to(target):
                 term += 1

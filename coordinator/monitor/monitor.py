@@ -30,7 +30,13 @@ from coordinator.monitor.failover_policy import (
     failover_delay_ms,
     site_silence_ms,
 )
-from coordinator.monitor.probe import Probe, ProbeChannel, any_accepts_connections
+from coordinator.monitor.probe import (
+    FIRST_ADDRESS_S,
+    UNRESPONSIVE,
+    Probe,
+    ProbeChannel,
+    find_accepting_node,
+)
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
 from coordinator.monitor.site_health import ProbeResult, ReportTracker, SiteHealth
 from coordinator.records import Keys, Reach, ReportRecord
@@ -124,10 +130,14 @@ class Monitor:
         """Return the etcd members that should lead, the witness's before the standby's.
 
         Only the active site's coordinator names any, and only while that site serves: etcd drops
-        the writes that arrive during a move, which must not be those of a failover.
+        the writes that arrive during a move, which must not be those of a failover. Without a
+        standby in sync there is no failover to speed up, and that site may be unfit to lead.
         """
         settings = self._settings
         if settings.place != self._health.active_site or self._leader_missing.is_set():
+            return ()
+        configuration = self._configuration
+        if configuration is None or configuration.members == configuration.active_set:
             return ()
         sites = {node.site for node in settings.nodes}
         places = sorted(self._nearest_etcd, key=lambda place: place in sites)
@@ -185,10 +195,28 @@ class Monitor:
             await self._probe_is_late.wait()
             self._probe_is_late.clear()
             site, began_ms = self._health.active_site, self._awake.now_ms()
-            probes = [probe for node, probe in self._probes.items() if node.site == site]
-            if not await any_accepts_connections(probes, self._awake.now_ms):
+            probes = {node.node: probe for node, probe in self._probes.items() if node.site == site}
+            timeout_s = FIRST_ADDRESS_S + max(each.connect_timeout_s for each in probes.values())
+            search = asyncio.create_task(find_accepting_node(probes))
+            try:
+                if await self._wait_awake(search, 1000 * timeout_s):
+                    continue
                 self._health.record_unreachable_site(site, began_ms, self._awake.now_ms())
                 self._update_probe_rate()
+                # It may still return before the vote is due.
+                has_returned = await self._wait_awake(search, self._switching.agree_ms)
+                if has_returned and not self._health.was_reached(site, began_ms):
+                    now_ms = self._awake.now_ms()
+                    self._health.record_probe(search.result(), UNRESPONSIVE, now_ms, now_ms)
+            finally:
+                search.cancel()
+
+    async def _wait_awake(self, task: asyncio.Task[str], within_ms: float) -> bool:
+        """Return whether `task` ends in time, not counting any pause of this process."""
+        until_ms = self._awake.now_ms() + within_ms
+        while not task.done() and (left_ms := until_ms - self._awake.now_ms()) >= 1:
+            await asyncio.wait({task}, timeout=min(left_ms, CLOCK_POLL_MS) / 1000)
+        return task.done()
 
     def _on_silence(self, node: MonitoredNode, *, was_serving: bool) -> None:
         """Allow time for an election if the leader refuses at once; not if a follower fails too."""

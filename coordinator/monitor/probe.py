@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
 
@@ -138,16 +138,19 @@ T = TypeVar("T")
 UNREACHABLE: Final = ProbeResult(Reach.SILENT, "no connection")
 """The result of a probe that reached no node."""
 
+UNRESPONSIVE: Final = ProbeResult(Reach.STALLS, NO_RESPONSE)
+"""The result for a node that accepts connections, but has not responded."""
+
 LATE_S: Final = 0.1
 """After this long, a probe is also sent over the other network paths."""
 
 LATENCY_FACTOR: Final = 3.0
 """Timeouts grow to this multiple of recent latency, to avoid adding load to a busy node."""
 
-_CONNECT_STEP_S: Final = 0.02
-"""How long the first of a site's addresses is tried alone, and how often the clock is read."""
+FIRST_ADDRESS_S: Final = 0.02
+"""How long one address of a site is tried alone, which spares a busy site the other connections."""
 
-_CONNECT_LIMIT_S: Final = 60.0
+_CONNECT_INTERVAL_S: Final = 0.05
 
 _STUCK: Final = 4
 """Consecutive timeouts before reconnecting. TCP can take many seconds to retry a restored path."""
@@ -255,7 +258,7 @@ class Probe:
             path.timeouts = 0
             await path.channel.reconnect()
         if reachable:
-            return ProbeResult(Reach.STALLS, NO_RESPONSE)
+            return UNRESPONSIVE
         return TIMED_OUT
 
     async def _inquire(
@@ -294,24 +297,26 @@ class Probe:
         return task
 
 
-async def any_accepts_connections(probes: Sequence[Probe], awake_ms: Callable[[], float]) -> bool:
-    """Whether any address of the probed nodes accepts a connection within its timeout.
+async def find_accepting_node(probes: Mapping[str, Probe]) -> str:
+    """Connect to the named nodes until one accepts at any of its addresses, and return its name.
 
-    The timeout runs on the clock `awake_ms`, so a pause of this process is not held against them.
+    TCP repeats a lost connection request only after a second, so new attempts keep starting.
     """
-    timeout_s = max(probe.connect_timeout_s for probe in probes)
-    channels = [channel for probe in probes for channel in probe.channels]
-    attempts: list[asyncio.Task[bool]] = []
+    found: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+    async def connect(node: str, channel: ProbeChannel) -> None:
+        """Make one attempt."""
+        if await channel.accepts_connections(probes[node].connect_timeout_s) and not found.done():
+            found.set_result(node)
+
+    addresses = [(node, channel) for node, probe in probes.items() for channel in probe.channels]
+    attempts = [asyncio.create_task(connect(*addresses[0]))]
     try:
-        for group, for_s in ((channels[:1], _CONNECT_STEP_S), (channels[1:], timeout_s)):
-            for channel in group:
-                attempts.append(asyncio.create_task(channel.accepts_connections(_CONNECT_LIMIT_S)))
-            until_ms = awake_ms() + 1000 * for_s
-            while (left_ms := until_ms - awake_ms()) >= 1:
-                await asyncio.sleep(min(_CONNECT_STEP_S, left_ms / 1000))
-                if any(attempt.done() and attempt.result() for attempt in attempts):
-                    return True
-        return False
+        await asyncio.wait({found}, timeout=FIRST_ADDRESS_S)
+        while not found.done():
+            attempts += [asyncio.create_task(connect(*address)) for address in addresses]
+            await asyncio.wait({found}, timeout=_CONNECT_INTERVAL_S)
+        return found.result()
     finally:
         for attempt in attempts:
             attempt.cancel()

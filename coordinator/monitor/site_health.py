@@ -113,10 +113,16 @@ class SiteHealth:
 
     def record_unreachable_site(self, site: str, since_ms: float, now_ms: float) -> None:
         """Record that `site` accepted no connection, unless a probe has reached it meanwhile."""
-        nodes = {node: seen for node, seen in self._nodes.items() if seen.site == site}
-        if all(seen.reached_at_ms < since_ms for seen in nodes.values()):
-            for node in nodes:
+        if self.was_reached(site, since_ms):
+            return
+        for node, seen in self._nodes.items():
+            if seen.site == site:
                 self.record_probe(node, TIMED_OUT, since_ms, now_ms)
+
+    def was_reached(self, site: str, since_ms: float) -> bool:
+        """Whether a probe has reached any node of `site` since that time."""
+        nodes = self._nodes.values()
+        return any(seen.site == site and seen.reached_at_ms >= since_ms for seen in nodes)
 
     def view(self, now_ms: float) -> View:
         """Return the active site's downtime and each node's latest probe result."""

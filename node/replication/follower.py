@@ -380,7 +380,7 @@ class Follower(msgspec.Struct):
             if self.handover_epoch and self.handover_epoch == self.leader_epoch:
                 self._campaign(0, f"{self.leader} has switched to this site", "switch", now)
                 return
-            if now - self.key_absent_since >= self._candidate_delay_ms():
+            if now - self.key_absent_since >= self._candidate_delay_ms(now):
                 self._campaign(0, "the leader key is absent", "no leader", now)
             return
         if not self.suspects_leader(now):
@@ -402,14 +402,15 @@ class Follower(msgspec.Struct):
                 now,
             )
 
-    def _candidate_delay_ms(self) -> float:
+    def _candidate_delay_ms(self, now: float) -> float:
         """Return how long to wait without a leader key, so that usually one candidate campaigns.
 
         After a site failover, the member with the lowest name goes first, without a delay.
         """
         identity = self.state.identity
         has_site_changed = identity.peers.get(self.leader, identity.site) != identity.site
-        if has_site_changed and self.state.me == min(self._active_set()):
+        is_unplanned = now - self.last_contact_at > self.state.timings.suspicion_ms
+        if has_site_changed and is_unplanned and self.state.me == min(self._active_set()):
             return 0.0
         return self.state.timings.heartbeat_ms * self.stagger_factor / 2
 

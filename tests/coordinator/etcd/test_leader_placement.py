@@ -8,7 +8,14 @@ import pytest
 import pytest_asyncio
 
 from coordinator.etcd.leader_placement import Candidate, LeaderPlacement, choose_leader
-from tests.waiting import until_async
+from deploy.local.processes import ProcessCluster
+from deploy.operations.site_switch import switch
+from tests.deploy import small
+from tests.waiting import until, until_async
+
+
+def always(wanted):
+    return lambda: wanted
 
 
 @pytest.fixture
@@ -36,17 +43,17 @@ def test_witness_leads_unless_it_is_distant(witness_ms, standby_ms, chosen):
 async def test_leader_moves_to_the_wanted_member_and_is_then_left_alone(etcd, placement, events):
     for moves in (1, 2):  # the second as after a site switch
         target = etcd.a_follower()
-        assert await placement.place((etcd.endpoints[target],))
+        assert await placement.place(always((etcd.endpoints[target],)))
         await until_async(lambda target=target: etcd.leader() == target)
         etcd.wait_until_healthy()
-        assert not await placement.place((etcd.endpoints[target],))
+        assert not await placement.place(always((etcd.endpoints[target],)))
         assert events == ["etcd-leader-moved"] * moves
 
 
 @pytest.mark.asyncio
 async def test_leader_that_is_in_place_is_not_moved(etcd, placement, events):
     leader = etcd.leader()
-    await placement.place((etcd.endpoints[leader],))
+    await placement.place(always((etcd.endpoints[leader],)))
     assert (etcd.leader(), events) == (leader, [])
 
 
@@ -55,8 +62,15 @@ async def test_leader_does_not_move_to_a_member_that_is_down_or_unknown(etcd, pl
     leader, target = etcd.leader(), etcd.a_follower()
     etcd.kill(target)
     for wanted in ((etcd.endpoints[target],), ("127.0.0.1:1",), ()):
-        assert not await placement.place(wanted)
+        assert not await placement.place(always(wanted))
     assert (etcd.leader(), events) == (leader, [])
+
+
+@pytest.mark.asyncio
+async def test_move_is_abandoned_if_a_failover_begins_meanwhile(etcd, placement):
+    leader = etcd.leader()
+    assert not await placement.place([(), (etcd.endpoints[etcd.a_follower()],)].pop)
+    assert etcd.leader() == leader
 
 
 @pytest.mark.asyncio
@@ -67,9 +81,9 @@ async def test_refused_move_is_tried_again_but_reported_once(etcd, placement, ev
     wanted = (etcd.endpoints[etcd.a_follower()],)
     with monkeypatch.context() as patch:
         patch.setattr(placement, "_move_to", deny)
-        assert await placement.place(wanted)
-        assert await placement.place(wanted)
-    await placement.place(wanted)
+        assert await placement.place(always(wanted))
+        assert await placement.place(always(wanted))
+    await placement.place(always(wanted))
     assert events == ["etcd-leader-not-moved", "etcd-leader-moved"]
 
 
@@ -92,3 +106,15 @@ async def test_moves_that_do_not_last_become_rarer(placement, monkeypatch):
         await placement.run(tuple)
     gaps_s = [int(after - before) for before, after in pairwise(moves_s)]
     assert (gaps_s[:4], gaps_s[-2:]) == ([1, 2, 4, 8], [600, 600])
+
+
+@pytest.mark.soak
+def test_coordinators_return_the_leader_to_the_witness_also_after_a_switch(tmp_path):
+    with ProcessCluster(small.two_sites(), tmp_path, owned=True) as cluster:
+        cluster.start()
+        until(lambda: cluster.etcd_leader() == "e3")
+        switch(cluster.topology, "b", by="test")
+        cluster.kill(["e3"])
+        until(lambda: cluster.etcd_leader() in ("e1", "e2"))
+        cluster.start(["e3"])
+        until(lambda: cluster.etcd_leader() == "e3")

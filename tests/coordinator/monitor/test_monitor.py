@@ -123,6 +123,22 @@ def test_site_stays_active_if_it_returns_in_time_or_the_witness_reaches_it(
     assert simulation.configuration.active_site == "a"
 
 
+@pytest.mark.parametrize("phase_ms", [0, 80, 160])
+def test_site_that_accepts_connections_again_in_time_gets_longer_to_respond(simulation, phase_ms):
+    """The pause stands for TCP's backoff, which keeps old connections silent after the outage."""
+    simulation.advance(phase_ms)
+    for node in A:
+        simulation.nodes[node].pause()
+    cut_off_site_a(simulation, (*B, "watch-b", "watch-w"))
+    simulation.advance(330)
+    simulation.network.restore_links()
+    simulation.advance(350)
+    for node in A:
+        simulation.nodes[node].wake()
+    simulation.advance(1_000)
+    assert simulation.configuration.active_site == "a"
+
+
 def test_a_failover_event_names_the_old_leader_and_the_cause(simulation):
     assert not simulation.events("failover")
     old = simulation.leader()

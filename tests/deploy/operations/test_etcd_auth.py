@@ -123,10 +123,11 @@ async def test_coordinator_may_place_etcds_leader_before_version_3_6(topology):
         endpoints, KEYS.configuration, DEADLINE_MS, tls, lambda kind, _: events.append(kind)
     )
     try:
-        assert await placement.place(endpoints)
+        assert await placement.place(lambda: endpoints)
     finally:
         await placement.close()
-    assert events == ([] if etcd.version(etcd.find()) < (3, 6) else ["etcd-leader-not-moved"])
+    is_allowed = etcd.version(etcd.find()).startswith("3.5.")
+    assert events == ([] if is_allowed else ["etcd-leader-not-moved"])
 
 
 def test_new_certificate_has_etcd_access_from_user_creation_until_revocation(topology):
