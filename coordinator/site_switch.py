@@ -48,7 +48,6 @@ async def switch_active_site(
     why: str,
     stamp: EventStamp,
     place: str = "",
-    revision: int = 0,
     seen: EtcdState | None = None,
     automatic: bool = False,
 ) -> Switched:
@@ -56,10 +55,9 @@ async def switch_active_site(
 
     The event names `by` (no slash), `place` and `why`.
     `stamp` is a new one: where the answer is lost, the event under it tells that this switch was
-    made. `revision`, where given, is the configuration's on which the decision rests. Raises
-    `SwitchRefused`; `Unavailable` or `Refused` (not done); `OutcomeUnknown` (may yet be done: look
-    before anything else). An `automatic` switch is refused while failover is paused.
-    A caller that has just read the configuration passes it as `seen`, which saves a round trip.
+    made. `seen`, where given, is the state on which the decision rests; otherwise it is read.
+    Raises `SwitchRefused`; `Unavailable` or `Refused` (not done); `OutcomeUnknown` (may yet be
+    done: look before anything else). An `automatic` switch is refused while failover is paused.
     """
     keys = Keys(cluster)
     seen = seen or state_from_outcome(keys, await etcd.transact((), (Get(keys.configuration),)))
@@ -68,8 +66,6 @@ async def switch_active_site(
             f"the cluster {cluster} was never initialised, or its configuration cannot be read"
         )
     planned = plan_switchover(seen.configuration, to)
-    if revision not in (0, seen.configuration_revision):
-        raise SwitchRefused(_stale_revision_error(revision, seen.configuration_revision))
     why = f"site {to} is active instead of {seen.configuration.active_site}: {why}"
     event = EventRecord(stamp.at_ms, by, place or to, "site-switch", 0, 0, why)
     guards = (Unchanged(keys.pause, 0),) if automatic else ()

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from coordinator.configuration import Configuration, SwitchRefused
+from coordinator.configuration import Configuration, SwitchRefused, switch_refusal
 from coordinator.election.transactions import EtcdState, state_from_outcome
 from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore, Outcome, OutcomeUnknown, Put
@@ -30,15 +30,9 @@ from coordinator.monitor.failover_policy import (
     failover_delay_ms,
     site_silence_ms,
 )
-from coordinator.monitor.probe import (
-    FIRST_ADDRESS_S,
-    UNRESPONSIVE,
-    Probe,
-    ProbeChannel,
-    find_accepting_node,
-)
+from coordinator.monitor.probe import FIRST_ADDRESS_S, Probe, ProbeChannel, find_accepting_node
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
-from coordinator.monitor.site_health import ProbeResult, ReportTracker, SiteHealth
+from coordinator.monitor.site_health import UNRESPONSIVE, ProbeResult, ReportTracker, SiteHealth
 from coordinator.records import Keys, Reach, ReportRecord
 from coordinator.runtime.clocks import AwakeClock, EventStamp, wait_for_event
 from coordinator.runtime.settings import path_addresses
@@ -137,9 +131,9 @@ class Monitor:
         if settings.place != self._health.active_site or self._leader_missing.is_set():
             return ()
         configuration = self._configuration
-        if configuration is None or configuration.members == configuration.active_set:
-            return ()
         sites = {node.site for node in settings.nodes}
+        if configuration is None or all(switch_refusal(configuration, site) for site in sites):
+            return ()
         places = sorted(self._nearest_etcd, key=lambda place: place in sites)
         members = (self._nearest_etcd[place] for place in places)
         return tuple(each for each in members if each not in ("", settings.etcd[0]))
@@ -327,8 +321,8 @@ class Monitor:
             while not (done := [each for each in requests if each.done()]):
                 if not requests or self._has_recent_vote():
                     self._check_outage()
-                    operations = (Put(own, self._build_report().to_json()), *reads)
-                    requests.append(asyncio.create_task(self._etcd.transact((), operations)))
+                    put = Put(own, self._build_report().to_json())
+                    requests.append(asyncio.create_task(self._etcd.transact((), [put, *reads])))
                 await asyncio.wait(
                     requests, timeout=VOTE_REPORT_MS / 1000, return_when=asyncio.FIRST_COMPLETED
                 )

@@ -13,8 +13,8 @@ import msgspec
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
-from coordinator.monitor.site_health import TIMED_OUT, ProbeResult
-from coordinator.records import LEADER_SILENT_KEY, NO_RESPONSE, PROBE_HEADER, PROBE_KEY, Reach
+from coordinator.monitor.site_health import TIMED_OUT, UNRESPONSIVE, ProbeResult
+from coordinator.records import LEADER_SILENT_KEY, PROBE_HEADER, PROBE_KEY, Reach
 from coordinator.runtime.addresses import split_address
 from coordinator.tls.connections import Credentials, dial
 from kessai_wire import settlement_pb2
@@ -137,9 +137,6 @@ T = TypeVar("T")
 
 UNREACHABLE: Final = ProbeResult(Reach.SILENT, "no connection")
 """The result of a probe that reached no node."""
-
-UNRESPONSIVE: Final = ProbeResult(Reach.STALLS, NO_RESPONSE)
-"""The result for a node that accepts connections, but has not responded."""
 
 LATE_S: Final = 0.1
 """After this long, a probe is also sent over the other network paths."""

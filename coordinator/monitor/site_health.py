@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from coordinator.keyvalue import KeyValue
-from coordinator.records import NodeObservation, Reach, ReportRecord, View
+from coordinator.records import NO_RESPONSE, NodeObservation, Reach, ReportRecord, View
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
@@ -22,6 +22,9 @@ class ProbeResult(msgspec.Struct, frozen=True):
 
 TIMED_OUT: Final = ProbeResult(Reach.SILENT, "timed out")
 """The result for a node that has neither responded nor accepted a connection in time."""
+
+UNRESPONSIVE: Final = ProbeResult(Reach.STALLS, NO_RESPONSE)
+"""The result for a node that accepts connections, but has not responded."""
 
 
 class _NodeState(msgspec.Struct):
@@ -95,6 +98,8 @@ class SiteHealth:
         took_ms = now_ms - sent_ms
         was_served = self.is_site_serving
         seen = self._nodes[node]
+        if result == TIMED_OUT and seen.reached_at_ms > sent_ms and seen.result == UNRESPONSIVE:
+            return  # it has accepted a connection since this probe began
         if result.reach is not seen.result.reach:
             seen.for_ms = took_ms
         seen.result, seen.leader_silent_ms = result, result.leader_silent_ms

@@ -15,6 +15,7 @@ from coordinator.configuration import (
     plan_forced_failover,
     plan_switchover,
 )
+from coordinator.election.transactions import state_from_outcome
 from coordinator.etcd.client import EtcdClient
 from coordinator.event_log import read_events
 from coordinator.keyvalue import Get, OutcomeUnknown, Put
@@ -181,9 +182,10 @@ async def test_E5_switchover_based_on_a_stale_configuration_revision_is_refused(
     world: SessionHarness,
 ) -> None:
     older = await put(world, BOTH)
+    read = await world.etcd_client.transact((), (Get(world.keys.configuration),))
     newer = await put(world, BOTH.with_set("a", replicas("a1", "a2")))
     with pytest.raises(SwitchRefused, match=f"at revision {newer}, not {older}; check the status"):
-        await switched(world, revision=older)
+        await switched(world, seen=state_from_outcome(world.keys, read))
     assert (await stored(world))[2]
 
 

@@ -130,9 +130,9 @@ def test_site_that_accepts_connections_again_in_time_gets_longer_to_respond(simu
     for node in A:
         simulation.nodes[node].pause()
     cut_off_site_a(simulation, (*B, "watch-b", "watch-w"))
-    simulation.advance(330)
+    simulation.advance(355)
     simulation.network.restore_links()
-    simulation.advance(350)
+    simulation.advance(300)
     for node in A:
         simulation.nodes[node].wake()
     simulation.advance(1_000)

@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from coordinator.keyvalue import KeyValue
-from coordinator.monitor.site_health import AgedReport, ProbeResult, ReportTracker, SiteHealth
+from coordinator.monitor.site_health import (
+    TIMED_OUT,
+    UNRESPONSIVE,
+    AgedReport,
+    ProbeResult,
+    ReportTracker,
+    SiteHealth,
+)
 from coordinator.records import Reach
 from tests.coordinator.monitor.test_failover_policy import report
 
@@ -169,3 +176,11 @@ def test_site_change_just_after_a_failover_vote_starts_the_failover_cooldown():
     health.record_vote(10.0)
     health.record_configuration(2, "b", 20.0)
     assert health.view(30.0).failover_ms == 10
+
+
+@pytest.mark.parametrize(("sent_ms", "reach"), [(0, Reach.STALLS), (400, Reach.SILENT)])
+def test_timeout_counts_only_if_its_probe_began_after_the_last_accepted_connection(sent_ms, reach):
+    health = SiteHealth({"a1": "a"}, 400, 0)
+    health.record_probe("a1", UNRESPONSIVE, 380, 380)
+    health.record_probe("a1", TIMED_OUT, sent_ms, sent_ms + 500)
+    assert [node.reach for node in health.view(900).nodes] == [reach]
