@@ -1,1 +1,4 @@
-"""Cluster configuration, startup and operation. docs/architecture.md has the code map."""
+"""Cluster configuration, startup and operation, and the back office: sales and reconciliation.
+
+docs/architecture.md has the code map.
+"""

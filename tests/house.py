@@ -33,7 +33,7 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
         "loadtest.bench.etcd_peer",
     ),
     "apsw": (
-        "deploy.acquirer.reconcile",
+        "deploy.reconciliation",
         "deploy.backup.scratch",
         "deploy.merchants.notices.outbox",
         "loadtest.load.replay",

@@ -19,7 +19,7 @@ from deploy.cli.options import cli_errors, cluster_of
 from deploy.cli.processes import started_cluster
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE
-from deploy.inputs.summary import count_of
+from deploy.inputs.tables.summary import count_of
 from deploy.local.folder import Folder
 from deploy.topology import Topology
 

@@ -16,7 +16,7 @@ from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, connect_to_leader, topology_option
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import Control
-from deploy.inputs.summary import count_of
+from deploy.inputs.tables.summary import count_of
 from deploy.topology import Topology
 from kessai_wire.values import JST
 from node.acquirers.held import (

@@ -13,19 +13,19 @@ import click
 
 from coordinator.runtime.installation import docs_epilog
 from coordinator.tls.connections import CertificateError
-from deploy.acquirer import reconcile_output
-from deploy.acquirer.reconcile import Period, open_reconciliation
-from deploy.acquirer.reconcile_accounts import UnbalancedError
-from deploy.acquirer.reconcile_file import parse_business_date
 from deploy.cli import params
 from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import json_option
 from deploy.cli.map_option import map_option
 from deploy.cli.options import topology_option
 from deploy.clusters import ClusterError
-from deploy.inputs.mapping import TableMapping
+from deploy.inputs.tables.mapping import TableMapping
 from deploy.inputs.values import InputError, clean, parse_datetime
 from deploy.operations.ledger_export import export_current_ledger
+from deploy.reconciliation.accounts import UnbalancedError
+from deploy.reconciliation.comparison import Period, open_reconciliation
+from deploy.reconciliation.daily_file import parse_business_date
+from deploy.reconciliation.output import format_json, format_text, write_csv
 from deploy.signals import interrupt_on_signals
 from deploy.topology import Topology
 
@@ -114,10 +114,10 @@ def reconcile(
             )
         if csv_path:
             with _open_output(csv_path) as output:
-                reconcile_output.write_csv(output, reconciliation.read_findings)
+                write_csv(output, reconciliation.read_findings)
         for warning in summary.warnings:
             click.echo(f"Warning: {warning}", err=True)
-        format_lines = reconcile_output.format_json if as_json else reconcile_output.format_text
+        format_lines = format_json if as_json else format_text
         for line in format_lines(summary, reconciliation.read_findings):
             click.echo(line)
     sys.exit(0 if summary.agrees else 1)

@@ -8,8 +8,8 @@ from typing import Final
 
 import click
 
-from deploy.inputs.csv_table import is_table
-from deploy.inputs.mapping import TableMapping, read_mapping
+from deploy.inputs.tables.csv_table import is_table
+from deploy.inputs.tables.mapping import TableMapping, read_mapping
 from deploy.inputs.values import InputError, quote
 
 _METAVAR: Final = "RULE|FILE"

@@ -19,7 +19,7 @@ from deploy.cli.json_output import json_option, print_result
 from deploy.cli.map_option import map_option
 from deploy.cli.options import cli_errors, topology_option
 from deploy.clusters import ClusterError
-from deploy.inputs.mapping import TableMapping
+from deploy.inputs.tables.mapping import TableMapping
 from deploy.merchants import registry, registry_file
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.registry import Change, Registry

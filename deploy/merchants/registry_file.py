@@ -14,13 +14,13 @@ from typing import Any, Final, TextIO
 import msgspec
 
 from deploy.inputs import files, schema, toml_text
-from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
-from deploy.inputs.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.spreadsheet import as_text
-from deploy.inputs.summary import TableSummary
-from deploy.inputs.totals import is_certain
+from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.summary import TableSummary
+from deploy.inputs.tables.totals import is_certain
+from deploy.inputs.tables.vocabulary import MERCHANT, TERMINAL
 from deploy.inputs.values import InputError, did_you_mean, quote
-from deploy.inputs.vocabulary import MERCHANT, TERMINAL
 from deploy.merchants import fields
 from deploy.merchants.registry import Registry
 from node.ledger.registry import Channel, Contact, Merchant

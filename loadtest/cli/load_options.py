@@ -16,7 +16,7 @@ from deploy.cli.deprecated import alias_option
 from deploy.cli.map_option import map_rules_option, parse_rules, select_rules
 from deploy.cli.params import INTEGER, Choice, Duration, Integer, Number
 from deploy.inputs import files
-from deploy.inputs.mapping import TableMapping
+from deploy.inputs.tables.mapping import TableMapping
 from loadtest.cli.params import ChoiceWithRemoved, option_group, refuse_options
 from loadtest.client.services import OFFERED, Service
 from loadtest.gate import ramp

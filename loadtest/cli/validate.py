@@ -12,24 +12,30 @@ from typing import Final
 import click
 
 from deploy import topology
-from deploy.acquirer import reconcile_file
-from deploy.acquirer.reconcile import open_reconciliation
-from deploy.acquirer.reconcile_types import Category
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.map_option import map_option
 from deploy.clusters import ClusterError
-from deploy.inputs.csv_table import Column, CsvTable, is_table
 from deploy.inputs.files import naming, read_toml
-from deploy.inputs.header import HeaderError
-from deploy.inputs.mapping import NO_MAPPING, RULES, TableMapping, format_rule, read_mapping_file
-from deploy.inputs.summary import count_of
+from deploy.inputs.tables.csv_table import Column, CsvTable, is_table
+from deploy.inputs.tables.header import HeaderError
+from deploy.inputs.tables.mapping import (
+    NO_MAPPING,
+    RULES,
+    TableMapping,
+    format_rule,
+    read_mapping_file,
+)
+from deploy.inputs.tables.summary import count_of
+from deploy.inputs.tables.vocabulary import AMOUNT, SERVICE
 from deploy.inputs.values import InputError
-from deploy.inputs.vocabulary import AMOUNT, SERVICE
 from deploy.local.open import choose
 from deploy.merchants import registry_file
 from deploy.merchants.notices import settings as notice_settings
 from deploy.operations import service_windows
+from deploy.reconciliation import daily_file
+from deploy.reconciliation.comparison import open_reconciliation
+from deploy.reconciliation.model import Category
 from deploy.topology.acquirers import check_files, likely_mistakes
 from loadtest.availability import assumptions
 from loadtest.cli.load_options import warn
@@ -177,14 +183,14 @@ def _is_daily(file: Path, mapping: TableMapping) -> bool:
 
     A replay may also have a reference number, so that column alone does not decide.
     """
-    columns = [replace(each, required=each.name == "rrn") for each in reconcile_file.COLUMNS]
+    columns = [replace(each, required=each.name == "rrn") for each in daily_file.COLUMNS]
     try:
         table = _open_header(file, [*columns, SERVICE], mapping)
         first = next(table.scan(), None)
     except HeaderError:
         return "rrn" in mapping.columns
     except InputError:  # its reader reports the problem
-        required = [each for each in reconcile_file.COLUMNS if each.required]
+        required = [each for each in daily_file.COLUMNS if each.required]
         return "rrn" in mapping.columns or (
             _has_header(file, required, mapping)
             and not _has_header(file, [replace(SERVICE, required=True)], mapping)

@@ -19,7 +19,7 @@ import msgspec
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.inputs import files, schema
-from deploy.inputs.mapping import read_mapping
+from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError, did_you_mean, parse_choice
 from deploy.local.open import Kind
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final
 
-from deploy.inputs.summary import count_of
+from deploy.inputs.tables.summary import count_of
 from loadtest.client.history import SETTLED, CallGroup, History, Result
 from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage

@@ -12,8 +12,8 @@ from typing import Annotated, Final
 import msgspec
 
 from deploy.inputs import files, schema
-from deploy.inputs.csv_table import is_table
-from deploy.inputs.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.csv_table import is_table
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.values import InputError, parse_amount
 from loadtest.client.request import Call, Type
 from loadtest.client.services import Service

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from deploy.inputs.summary import count_of
+from deploy.inputs.tables.summary import count_of
 from kessai_client.endpoints import Directory
 from loadtest.client.request import Request
 from loadtest.load.mix import Mix

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
-from deploy.inputs.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.values import InputError, clean, parse_number
 from loadtest.load.schedule import MAX_RATE, MAX_TERMINALS, Profile
 from loadtest.load.summary import TrafficSummary

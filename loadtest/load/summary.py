@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from deploy.inputs.summary import TableSummary
+from deploy.inputs.tables.summary import TableSummary
 from deploy.inputs.values import quote
 
 

@@ -7,8 +7,8 @@ import re
 from datetime import date
 from typing import Final
 
-from deploy.inputs.csv_table import CsvTable, Row
-from deploy.inputs.header import fold
+from deploy.inputs.tables.csv_table import CsvTable, Row
+from deploy.inputs.tables.header import fold
 from deploy.inputs.values import clean, quote
 
 _SAMPLE: Final = 2000  # more than the minutes of a day

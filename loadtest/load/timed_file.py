@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from deploy.inputs.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from loadtest.load.rate_table import load_rate_table
 from loadtest.load.replay.compiler import Replay, compile_replay
 from loadtest.load.schedule import NEAR_PEAK, Profile

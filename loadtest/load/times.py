@@ -10,11 +10,11 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from deploy.inputs import values
-from deploy.inputs.csv_table import Column, CsvTable, Row
-from deploy.inputs.header import list_headings
-from deploy.inputs.mapping import format_rule
+from deploy.inputs.tables.csv_table import Column, CsvTable, Row
+from deploy.inputs.tables.header import list_headings
+from deploy.inputs.tables.mapping import format_rule
+from deploy.inputs.tables.vocabulary import DATE_HEADINGS, DATE_TIME_HEADINGS, TIME_HEADINGS
 from deploy.inputs.values import InputError, quote
-from deploy.inputs.vocabulary import DATE_HEADINGS, DATE_TIME_HEADINGS, TIME_HEADINGS
 from kessai_wire.values import JST
 from loadtest.evidence.replay_rows import TimeKind
 from loadtest.load.time_checks import BareNumbers, IgnoredDates, MidnightCheck

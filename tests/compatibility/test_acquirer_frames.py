@@ -14,8 +14,8 @@ from node.ledger.commands import newest_format
 from tests.compatibility import releases
 from tests.compatibility.acquirer_frames import list_requests
 from tests.deploy import small
-from tests.deploy.acquirer.trading_day import TradingDay
 from tests.deploy.local.test_line_record import REAL, TEST
+from tests.deploy.reconciliation.trading_day import TradingDay
 
 NEWEST = newest_format()
 

@@ -11,7 +11,7 @@ import msgspec
 
 from coordinator.runtime.installation import install_advice
 from deploy.clusters import ClusterError
-from deploy.inputs.mapping import read_mapping
+from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError
 from deploy.local.processes import ProcessCluster
 from deploy.merchants import EXAMPLE, registry_file

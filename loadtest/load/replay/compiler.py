@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import apsw
 
 from deploy.inputs.files import naming
-from deploy.inputs.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.values import InputError, quote
 from loadtest.client.request import PAYS, STAN_MAX, Type
 from loadtest.client.services import Service

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from deploy.inputs import values
-from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
-from deploy.inputs.header import locate_heading
-from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule, normalise
+from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
+from deploy.inputs.tables.header import locate_heading
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule, normalise
+from deploy.inputs.tables.vocabulary import AMOUNT as AMOUNT  # the released location
+from deploy.inputs.tables.vocabulary import OTHER_SERVICE_WORDS, SERVICE, TERMINAL, TYPE, find_type
 from deploy.inputs.values import InputError, UnknownValueError
-from deploy.inputs.vocabulary import AMOUNT as AMOUNT  # the released location
-from deploy.inputs.vocabulary import OTHER_SERVICE_WORDS, SERVICE, TERMINAL, TYPE, find_type
 from loadtest.client.request import TYPE_NAMES, Type
 from loadtest.client.services import Service
 from loadtest.load.replay.totals import SubtotalFinder

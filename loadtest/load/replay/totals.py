@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from deploy.inputs import totals
-from deploy.inputs.csv_table import TOTAL, TRAILER, CsvTable, Row
-from deploy.inputs.mapping import format_rule
+from deploy.inputs.tables import totals
+from deploy.inputs.tables.csv_table import TOTAL, TRAILER, CsvTable, Row
+from deploy.inputs.tables.mapping import format_rule
 from deploy.inputs.values import quote
 
 _LEVELS: Final = 8

@@ -18,7 +18,7 @@ from node.acquirers.held import HeldMessages
 from node.acquirers.policy import is_own_reversal
 from node.api import control, held
 from node.ledger.commands import Type
-from tests.deploy.acquirer.trading_day import TradingDay
+from tests.deploy.reconciliation.trading_day import TradingDay
 from tests.node.acquirers.front_harness import MemoryEngine
 from tests.node.ledger.acquired_days import change, outbox_items
 

@@ -11,8 +11,8 @@ import pytest
 from deploy.clusters.acquirer_status import summarise_acquirers
 from deploy.operations.alarms import alarms
 from deploy.state import PROJECT
-from tests.deploy.acquirer.test_reconcile_live import TERMINALS, paying, reconcile, start
 from tests.deploy.backup.test_disasters import terminal
+from tests.deploy.reconciliation.test_reconcile_live import TERMINALS, paying, reconcile, start
 from tests.deploy.runbooks import Checkout, Runbook, await_state
 from tests.postgres_server import PostgresServer
 from tests.waiting import until

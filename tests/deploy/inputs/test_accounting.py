@@ -8,10 +8,10 @@ from datetime import date, datetime
 import openpyxl
 import pytest
 
-from deploy.inputs.csv_table import Column, CsvTable
-from deploy.inputs.mapping import read_mapping
+from deploy.inputs.tables.csv_table import Column, CsvTable
+from deploy.inputs.tables.mapping import read_mapping
+from deploy.inputs.tables.vocabulary import AMOUNT, MERCHANT, TERMINAL
 from deploy.inputs.values import InputError
-from deploy.inputs.vocabulary import AMOUNT, MERCHANT, TERMINAL
 from deploy.merchants import registry_file
 from loadtest.load.rate_table import RATE
 from loadtest.load.replay.compiler import compile_replay

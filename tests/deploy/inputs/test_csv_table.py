@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from deploy.inputs.csv_table import Column, CsvTable
+from deploy.inputs.tables.csv_table import Column, CsvTable
 from deploy.inputs.values import InputError, parse_amount
 
 ALPHABET = 'a表,;|"#=\t\n'

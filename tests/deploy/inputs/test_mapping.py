@@ -6,10 +6,10 @@ import shlex
 
 import pytest
 
-from deploy.inputs.csv_table import Column, CsvTable
-from deploy.inputs.mapping import format_rule, read_mapping
+from deploy.inputs.tables.csv_table import Column, CsvTable
+from deploy.inputs.tables.mapping import format_rule, read_mapping
+from deploy.inputs.tables.vocabulary import AMOUNT, SERVICE, TERMINAL, TYPE
 from deploy.inputs.values import InputError, parse_signed_amount
-from deploy.inputs.vocabulary import AMOUNT, SERVICE, TERMINAL, TYPE
 
 COLUMNS = (AMOUNT, TYPE, SERVICE, TERMINAL, Column("response_code"))
 WORDS = (

@@ -9,10 +9,10 @@ from datetime import date, datetime, time, timedelta
 import openpyxl
 import pytest
 
-from deploy.inputs import workbook, xlsx_archive
-from deploy.inputs.csv_table import Column, CsvTable
-from deploy.inputs.number_formats import NumberFormat
-from deploy.inputs.records import BrokenCell
+from deploy.inputs.tables import workbook, xlsx_archive
+from deploy.inputs.tables.csv_table import Column, CsvTable
+from deploy.inputs.tables.number_formats import NumberFormat
+from deploy.inputs.tables.records import BrokenCell
 from deploy.inputs.values import InputError
 
 COLUMNS = (

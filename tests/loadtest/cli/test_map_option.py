@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from deploy.inputs.mapping import read_mapping
-from deploy.inputs.vocabulary import AMOUNT, TYPE_WORDS
+from deploy.inputs.tables.mapping import read_mapping
+from deploy.inputs.tables.vocabulary import AMOUNT, TYPE_WORDS
 from deploy.merchants import registry_file
 from kessai import main
 from loadtest.load.mix_file import read_mix

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from deploy.cli import acquirer_reconcile
 from deploy.operations.ledger_export import verify_export
 from deploy.topology import find
-from tests.deploy.acquirer.trading_day import TradingDay, format_csv
+from tests.deploy.reconciliation.trading_day import TradingDay, format_csv
 
 TOPOLOGY = find("renewed-acquirers")
 

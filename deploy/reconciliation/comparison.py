@@ -1,7 +1,7 @@
 """Joins an acquirer's daily file with a ledger export in a temporary database, and compares.
 
-`reconcile_file` and `reconcile_ledger` read the two sides. `reconcile_rules` decides each payment,
-`reconcile_totals` checks the file against itself, and `reconcile_accounts` proves that nothing was
+`daily_file` and `ledger_side` read the two sides. `rules` decides each payment,
+`totals` checks the file against itself, and `accounts` proves that nothing was
 left out.
 """
 
@@ -19,29 +19,29 @@ from typing import Any, Final
 import apsw
 import msgspec
 
-from deploy.acquirer.reconcile_accounts import Accounts, Tally, Unlisted
-from deploy.acquirer.reconcile_file import UNREAD_WARNINGS, DailyFile, OtherRow
-from deploy.acquirer.reconcile_ledger import LedgerSide
-from deploy.acquirer.reconcile_references import ReferenceRestorer
-from deploy.acquirer.reconcile_rules import (
-    FileTraits,
-    compare_payment,
-    compare_unknown_number,
-    report_unclear_row,
-)
-from deploy.acquirer.reconcile_times import CLOCK_TOLERANCE_MS
-from deploy.acquirer.reconcile_totals import StatedTotal, check_totals
-from deploy.acquirer.reconcile_types import (
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.summary import TableSummary
+from deploy.inputs.values import InputError, parse_choice, quote
+from deploy.reconciliation.accounts import Accounts, Tally, Unlisted
+from deploy.reconciliation.daily_file import UNREAD_WARNINGS, DailyFile, OtherRow
+from deploy.reconciliation.ledger_side import LedgerSide
+from deploy.reconciliation.model import (
     Category,
     FileRow,
     Finding,
     LedgerRow,
     LeftOut,
 )
-from deploy.acquirer.reconcile_types import Period as Period
-from deploy.inputs.mapping import NO_MAPPING, TableMapping
-from deploy.inputs.summary import TableSummary
-from deploy.inputs.values import InputError, parse_choice, quote
+from deploy.reconciliation.model import Period as Period
+from deploy.reconciliation.references import ReferenceRestorer
+from deploy.reconciliation.rules import (
+    FileTraits,
+    compare_payment,
+    compare_unknown_number,
+    report_unclear_row,
+)
+from deploy.reconciliation.times import CLOCK_TOLERANCE_MS
+from deploy.reconciliation.totals import StatedTotal, check_totals
 from deploy.topology.acquirers import SERVICES, Acquirer
 from node.acquirers.policy import Router
 from node.host_profile import DEFAULT_CODES, Codes

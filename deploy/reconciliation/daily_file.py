@@ -13,12 +13,15 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
-from deploy.acquirer.reconcile_references import Reference
-from deploy.acquirer.reconcile_references import parse_reference as parse_reference
-from deploy.acquirer.reconcile_references import read_as_number as read_as_number
-from deploy.acquirer.reconcile_times import parse_time
-from deploy.acquirer.reconcile_totals import UNREADABLE_SUM, StatedTotal, read_total
-from deploy.acquirer.reconcile_types import (
+from deploy.inputs import values
+from deploy.inputs.tables import vocabulary
+from deploy.inputs.tables.csv_table import Column, CsvTable, Row
+from deploy.inputs.tables.header import list_headings
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
+from deploy.inputs.tables.records import ABOVE_HEADER, ROW_IN_CELL, FormattedCell
+from deploy.inputs.tables.summary import IGNORED_BY_RULE
+from deploy.inputs.values import InputError, UnknownValueError, quote
+from deploy.reconciliation.model import (
     APPROVED,
     CREDIT_TYPES,
     PAYMENT_TYPES,
@@ -27,13 +30,11 @@ from deploy.acquirer.reconcile_types import (
     Finding,
     LeftOut,
 )
-from deploy.inputs import values, vocabulary
-from deploy.inputs.csv_table import Column, CsvTable, Row
-from deploy.inputs.header import list_headings
-from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule
-from deploy.inputs.records import ABOVE_HEADER, ROW_IN_CELL, FormattedCell
-from deploy.inputs.summary import IGNORED_BY_RULE
-from deploy.inputs.values import InputError, UnknownValueError, quote
+from deploy.reconciliation.references import Reference
+from deploy.reconciliation.references import parse_reference as parse_reference
+from deploy.reconciliation.references import read_as_number as read_as_number
+from deploy.reconciliation.times import parse_time
+from deploy.reconciliation.totals import UNREADABLE_SUM, StatedTotal, read_total
 
 _UTC_UNITS: Final = ("utc", "gmt", "z")
 _CERTAIN_RRN: Final = r"'?(?=\d.*[A-F])[0-9A-F]{12}"

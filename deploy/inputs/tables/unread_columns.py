@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from deploy.inputs import vocabulary as words
-from deploy.inputs.header import fold
-from deploy.inputs.mapping import format_rule, normalise
+from deploy.inputs.tables import vocabulary as words
+from deploy.inputs.tables.header import fold
+from deploy.inputs.tables.mapping import format_rule, normalise
 from deploy.inputs.values import InputError, quote
 
 _MAX_WORD_CHARS: Final = 20

@@ -13,7 +13,7 @@ from datetime import datetime
 from msgspec.structs import astuple, replace
 
 from deploy.acquirer.books import Books
-from deploy.acquirer.reconcile_references import read_as_number
+from deploy.reconciliation.references import read_as_number
 from kessai_wire.values import JST
 from node.acquirers import policy
 from node.ledger.commands import AcquirerResult, Service, Type, idempotency_key, result_command

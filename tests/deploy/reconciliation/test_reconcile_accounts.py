@@ -11,13 +11,13 @@ import openpyxl
 import pytest
 from msgspec.structs import replace
 
-from deploy.acquirer.reconcile_accounts import Accounts
-from deploy.acquirer.reconcile_times import parse_time
+from deploy.reconciliation.accounts import Accounts
+from deploy.reconciliation.times import parse_time
 from kessai_wire.values import JST
 from node.host_profile import DEFAULT_CODES
 from node.ledger.commands import AcquirerResult, Service, Type, result_command
-from tests.deploy.acquirer.conftest import TOPOLOGY
-from tests.deploy.acquirer.test_reconcile_planted import (
+from tests.deploy.reconciliation.conftest import TOPOLOGY
+from tests.deploy.reconciliation.test_reconcile_planted import (
     AMOUNT,
     CODE,
     MERCHANT,
@@ -25,7 +25,7 @@ from tests.deploy.acquirer.test_reconcile_planted import (
     save_workbook,
     shift,
 )
-from tests.deploy.acquirer.trading_day import HEADER, TradingDay, format_csv
+from tests.deploy.reconciliation.trading_day import HEADER, TradingDay, format_csv
 from tests.node.ledger.acquired_days import change
 
 

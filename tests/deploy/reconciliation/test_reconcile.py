@@ -10,12 +10,18 @@ from contextlib import suppress
 
 import pytest
 
-from deploy.acquirer.reconcile_file import parse_business_date
-from deploy.acquirer.reconcile_references import parse_reference, read_as_number
 from deploy.inputs.values import InputError
+from deploy.reconciliation.daily_file import parse_business_date
+from deploy.reconciliation.references import parse_reference, read_as_number
 from node.ledger.commands import Service, Type
 from node.ledger.services import AUTHORISATION_LIFE_MS
-from tests.deploy.acquirer.trading_day import HEADER, TradingDay, format_csv, save_as_excel, trade
+from tests.deploy.reconciliation.trading_day import (
+    HEADER,
+    TradingDay,
+    format_csv,
+    save_as_excel,
+    trade,
+)
 from tests.node.ledger.acquired_days import change, outbox_items
 
 

@@ -13,9 +13,9 @@ from click.testing import CliRunner
 from kessai_wire.values import JST
 from loadtest.cli.validate import validate
 from node.ledger.commands import Type
-from tests.deploy.acquirer.test_reconcile_accounts import categories, other_row, time_out
-from tests.deploy.acquirer.test_reconcile_planted import AMOUNT, CODE, ORIGINAL, RRN, TIME
-from tests.deploy.acquirer.trading_day import HEADER, TradingDay, format_csv
+from tests.deploy.reconciliation.test_reconcile_accounts import categories, other_row, time_out
+from tests.deploy.reconciliation.test_reconcile_planted import AMOUNT, CODE, ORIGINAL, RRN, TIME
+from tests.deploy.reconciliation.trading_day import HEADER, TradingDay, format_csv
 
 HEADINGS = HEADER.split(",")
 

@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from deploy.inputs.header import Column
-from deploy.inputs.records import Record
+from deploy.inputs.tables.header import Column
+from deploy.inputs.tables.records import Record
 from deploy.inputs.values import InputError, quote, to_ascii
 
 _GROUPED_NUMBER: Final = re.compile(r"(?:^|,)[-(¥￥\\▲△ ]*[1-9]\d{0,2},\d{3}(?!\d)")

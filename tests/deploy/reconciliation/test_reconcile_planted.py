@@ -12,7 +12,7 @@ import openpyxl
 import pytest
 
 from node.ledger.commands import Service, Type
-from tests.deploy.acquirer.trading_day import HEADER, TradingDay, save_as_excel, trade
+from tests.deploy.reconciliation.trading_day import HEADER, TradingDay, save_as_excel, trade
 from tests.node.ledger.acquired_days import change
 
 RRN, ORIGINAL, TYPE, AMOUNT, CODE, _, MERCHANT, _, DATE, TIME = range(10)

@@ -10,14 +10,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from deploy.inputs.cell_kinds import RowPattern
 from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
-from deploy.inputs.header import Header, HeaderError, HeaderFinder, fold
-from deploy.inputs.mapping import TableMapping, format_rule, normalise
-from deploy.inputs.records import ABOVE_HEADER, REPEATED_HEADER, Record, Source, csv_sources
-from deploy.inputs.summary import UnreadPart
+from deploy.inputs.tables.cell_kinds import RowPattern
+from deploy.inputs.tables.header import Header, HeaderError, HeaderFinder, fold
+from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise
+from deploy.inputs.tables.records import ABOVE_HEADER, REPEATED_HEADER, Record, Source, csv_sources
+from deploy.inputs.tables.summary import UnreadPart
+from deploy.inputs.tables.workbook import Sheet, read_sheets
 from deploy.inputs.values import InputError, quote
-from deploy.inputs.workbook import Sheet, read_sheets
 
 _SUFFIXES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls")
 _GZIP_SIGNATURE: Final = b"\x1f\x8b"

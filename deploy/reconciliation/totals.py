@@ -17,20 +17,20 @@ from typing import Final
 
 import msgspec
 
-from deploy.acquirer.reconcile_references import Query
-from deploy.acquirer.reconcile_types import (
+from deploy.inputs.tables.csv_table import TOTAL, TRAILER, CsvTable, Row
+from deploy.inputs.tables.mapping import format_rule
+from deploy.inputs.tables.records import ABOVE_HEADER
+from deploy.inputs.tables.summary import TableSummary, count_of
+from deploy.inputs.tables.vocabulary import TYPE_WORDS
+from deploy.inputs.values import INT64_MAX, InputError, parse_date, parse_signed_amount
+from deploy.reconciliation.model import (
     CREDIT_TYPES,
     MESSAGE_TYPES,
     UNDOING_TYPES,
     Category,
     Finding,
 )
-from deploy.inputs.csv_table import TOTAL, TRAILER, CsvTable, Row
-from deploy.inputs.mapping import format_rule
-from deploy.inputs.records import ABOVE_HEADER
-from deploy.inputs.summary import TableSummary, count_of
-from deploy.inputs.values import INT64_MAX, InputError, parse_date, parse_signed_amount
-from deploy.inputs.vocabulary import TYPE_WORDS
+from deploy.reconciliation.references import Query
 
 UNREADABLE_SUM: Final = "the amount of this total cannot be read, so the total is not checked"
 

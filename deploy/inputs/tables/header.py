@@ -9,9 +9,9 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from deploy.inputs.cell_kinds import kind_of
-from deploy.inputs.mapping import NO_MAPPING, TableMapping, format_rule, normalise
-from deploy.inputs.records import MergedCell, Record, Source
+from deploy.inputs.tables.cell_kinds import kind_of
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule, normalise
+from deploy.inputs.tables.records import MergedCell, Record, Source
 from deploy.inputs.values import InputError, did_you_mean, quote
 
 _DECORATION: Final = re.compile(r"[(\[](?:円|¥|jpy|yen|税込|jst|必須|任意)[)\]]|[-_*#\s\ufeff]")

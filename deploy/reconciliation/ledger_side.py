@@ -9,16 +9,16 @@ from typing import Final
 
 import msgspec
 
-from deploy.acquirer.reconcile_accounts import Tally
-from deploy.acquirer.reconcile_references import read_as_number
-from deploy.acquirer.reconcile_types import (
+from deploy.inputs.values import INT64_MAX, InputError
+from deploy.reconciliation.accounts import Tally
+from deploy.reconciliation.model import (
     APPROVED,
     MESSAGE_TYPES,
     PAYMENT_TYPES,
     LedgerRow,
     Period,
 )
-from deploy.inputs.values import INT64_MAX, InputError
+from deploy.reconciliation.references import read_as_number
 from kessai_wire.keys import business_date_of
 from kessai_wire.services import ACQUIRED_SERVICES
 from kessai_wire.values import JST, State, Type

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from xml.etree.ElementTree import Element
 
-from deploy.inputs import xlsx_archive
-from deploy.inputs.number_formats import BUILT_IN, MAX_FORMAT_CHARS, NumberFormat
-from deploy.inputs.records import (
+from deploy.inputs.tables import xlsx_archive
+from deploy.inputs.tables.number_formats import BUILT_IN, MAX_FORMAT_CHARS, NumberFormat
+from deploy.inputs.tables.records import (
     HEADER_WITHIN_LINES,
     MAX_COLUMNS,
     MAX_LINE_CHARS,
@@ -21,8 +21,14 @@ from deploy.inputs.records import (
     MergedCell,
     Record,
 )
+from deploy.inputs.tables.xlsx_archive import (
+    USE_CSV,
+    Archive,
+    SharedTexts,
+    local_name,
+    open_archive,
+)
 from deploy.inputs.values import InputError, quote
-from deploy.inputs.xlsx_archive import USE_CSV, Archive, SharedTexts, local_name, open_archive
 
 MAX_ROWS: Final = 1_048_576
 MAX_SHEETS: Final = 256

@@ -14,7 +14,7 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Final
 
-from deploy.inputs.records import BrokenCell, FormattedCell
+from deploy.inputs.tables.records import BrokenCell, FormattedCell
 
 BUILT_IN: Final = {
     9: "0%",

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from deploy.acquirer.reconcile_types import APPROVED, Category, FileRow, LedgerRow
+from deploy.reconciliation.model import APPROVED, Category, FileRow, LedgerRow
 
 
 class Unlisted(enum.StrEnum):

@@ -8,8 +8,8 @@ from contextlib import suppress
 from datetime import UTC, datetime, time, tzinfo
 from typing import Final
 
-from deploy.acquirer.reconcile_types import FileRow
 from deploy.inputs import values
+from deploy.reconciliation.model import FileRow
 from kessai_wire.values import JST
 
 CLOCK_TOLERANCE_MS: Final = 60_000

@@ -6,11 +6,11 @@ import re
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from deploy.inputs import totals
-from deploy.inputs.header import Column, Header, fold
-from deploy.inputs.mapping import normalise
-from deploy.inputs.records import REPEATED_HEADER, BrokenCell, MergedCell, Record
-from deploy.inputs.summary import IGNORED_BY_RULE
+from deploy.inputs.tables import totals
+from deploy.inputs.tables.header import Column, Header, fold
+from deploy.inputs.tables.mapping import normalise
+from deploy.inputs.tables.records import REPEATED_HEADER, BrokenCell, MergedCell, Record
+from deploy.inputs.tables.summary import IGNORED_BY_RULE
 
 TOTAL: Final = "total"
 """The reason for skipping a total row."""

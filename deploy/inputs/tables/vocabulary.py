@@ -10,7 +10,7 @@ import unicodedata
 from decimal import Decimal
 from typing import Final
 
-from deploy.inputs.header import Column
+from deploy.inputs.tables.header import Column
 
 YEN_PER_UNIT: Final = {
     **dict.fromkeys(["円", "¥", "\\", "jpy", "yen"], Decimal(1)),

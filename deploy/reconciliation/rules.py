@@ -11,14 +11,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from deploy.acquirer.reconcile_times import (
-    CLOCK_TOLERANCE_MS,
-    DELAY_MAX_MS,
-    Order,
-    compare_times,
-    compare_with_approval,
-)
-from deploy.acquirer.reconcile_types import (
+from deploy.inputs.values import clean, quote
+from deploy.reconciliation.model import (
     APPROVED,
     PAYMENT_TYPES,
     UNDOING_TYPES,
@@ -28,7 +22,13 @@ from deploy.acquirer.reconcile_types import (
     LedgerRow,
     Period,
 )
-from deploy.inputs.values import clean, quote
+from deploy.reconciliation.times import (
+    CLOCK_TOLERANCE_MS,
+    DELAY_MAX_MS,
+    Order,
+    compare_times,
+    compare_with_approval,
+)
 from node.host_profile import DEFAULT_CODES, Codes
 from node.ledger.services import NOT_OFFERED
 

@@ -10,12 +10,12 @@ from typing import IO, Final
 
 import msgspec
 
-from deploy.acquirer.reconcile import Summary
-from deploy.acquirer.reconcile_accounts import Accounts, Tally, Unlisted
-from deploy.acquirer.reconcile_types import Category, Finding, Period
-from deploy.inputs.header import list_headings
 from deploy.inputs.spreadsheet import as_text
-from deploy.inputs.summary import count_of
+from deploy.inputs.tables.header import list_headings
+from deploy.inputs.tables.summary import count_of
+from deploy.reconciliation.accounts import Accounts, Tally, Unlisted
+from deploy.reconciliation.comparison import Summary
+from deploy.reconciliation.model import Category, Finding, Period
 from kessai_wire.values import JST
 
 FORMAT: Final = 1

@@ -11,21 +11,21 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final, TypeVar
 
-from deploy.inputs import totals
-from deploy.inputs.applied_mapping import AppliedMapping, adapt_columns
-from deploy.inputs.header import Column as Column
-from deploy.inputs.header import HeaderFinder, fold, locate_heading
-from deploy.inputs.mapping import NO_MAPPING, TableMapping, advise_on_value, format_rule
-from deploy.inputs.records import ABOVE_HEADER, BrokenCell, FormattedCell, MergedCell, Record
-from deploy.inputs.row_kinds import COMMENT, RowKinds
-from deploy.inputs.row_kinds import TOTAL as TOTAL
-from deploy.inputs.row_kinds import TRAILER as TRAILER
-from deploy.inputs.sources import is_table as is_table
-from deploy.inputs.sources import open_table, sample_pattern
-from deploy.inputs.split_numbers import SplitNumbers
-from deploy.inputs.summary import IGNORED_BY_RULE, Lines, TableSummary, UnreadPart
-from deploy.inputs.units import StatedUnits
-from deploy.inputs.unread_columns import UnreadColumns
+from deploy.inputs.tables import totals
+from deploy.inputs.tables.applied_mapping import AppliedMapping, adapt_columns
+from deploy.inputs.tables.header import Column as Column
+from deploy.inputs.tables.header import HeaderFinder, fold, locate_heading
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, advise_on_value, format_rule
+from deploy.inputs.tables.records import ABOVE_HEADER, BrokenCell, FormattedCell, MergedCell, Record
+from deploy.inputs.tables.row_kinds import COMMENT, RowKinds
+from deploy.inputs.tables.row_kinds import TOTAL as TOTAL
+from deploy.inputs.tables.row_kinds import TRAILER as TRAILER
+from deploy.inputs.tables.sources import is_table as is_table
+from deploy.inputs.tables.sources import open_table, sample_pattern
+from deploy.inputs.tables.split_numbers import SplitNumbers
+from deploy.inputs.tables.summary import IGNORED_BY_RULE, Lines, TableSummary, UnreadPart
+from deploy.inputs.tables.units import StatedUnits
+from deploy.inputs.tables.unread_columns import UnreadColumns
 from deploy.inputs.values import InputError, UnknownValueError, parse_signed_amount, quote
 
 _T = TypeVar("_T")

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from typing import Final
 
-from deploy.inputs.header import (
+from deploy.inputs.tables.header import (
     Column,
     advise_on_unit,
     describe_absent_heading,
@@ -18,11 +18,11 @@ from deploy.inputs.header import (
     locate_heading,
     unit_in_heading,
 )
-from deploy.inputs.mapping import TableMapping, format_rule, normalise, normalise_item
-from deploy.inputs.records import BrokenCell, Record
-from deploy.inputs.summary import FILTERED_BY
+from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise, normalise_item
+from deploy.inputs.tables.records import BrokenCell, Record
+from deploy.inputs.tables.summary import FILTERED_BY
+from deploy.inputs.tables.vocabulary import AMOUNT, YEN_PER_UNIT
 from deploy.inputs.values import InputError, clean, did_you_mean, parse_number, quote
-from deploy.inputs.vocabulary import AMOUNT, YEN_PER_UNIT
 
 _AMOUNT_PARTS: Final = re.compile(r"(\D*?)(\d{1,3}(?:,\d{3}){1,5}|\d{1,18})(\.\d{1,9})?(\D*)")
 _LIST_ITEM: Final = re.compile(r"[^,;|/，；｜／、､・･\n]+")

@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
-from deploy.acquirer.reconcile_types import PAYMENT_TYPES, UNDOING_TYPES, FileRow
 from deploy.inputs import values
 from deploy.inputs.values import InputError, quote
+from deploy.reconciliation.model import PAYMENT_TYPES, UNDOING_TYPES, FileRow
 
 Query = Callable[..., Iterator[Any]]
-"""Runs a statement with positional values on the tables of `deploy.acquirer.reconcile`."""
+"""Runs a statement with positional values on the tables of `deploy.reconciliation.comparison`."""
 
 # A declined record does not keep its amount, so its terminal must match instead.
 _HAS_AMOUNT: Final = "iif(code IN ('', '00'), amount = ?, terminal = ?)"

@@ -10,11 +10,11 @@ import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from deploy.inputs.header import Column, advise_on_unit, fold
-from deploy.inputs.mapping import TableMapping, format_rule, normalise
-from deploy.inputs.records import FormattedCell, Record
+from deploy.inputs.tables.header import Column, advise_on_unit, fold
+from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise
+from deploy.inputs.tables.records import FormattedCell, Record
+from deploy.inputs.tables.vocabulary import YEN_PER_UNIT, YEN_WORDS
 from deploy.inputs.values import InputError, quote
-from deploy.inputs.vocabulary import YEN_PER_UNIT, YEN_WORDS
 
 _MAX_NOTE_CHARS: Final = 2000
 _DECLARED: Final = re.compile(

@@ -5,7 +5,7 @@ import pytest
 from node.ledger.commands import Type
 from node.ledger.horizon import read_horizon
 from node.ledger.retention import Order, order_command
-from tests.deploy.acquirer.trading_day import HEADER, format_csv
+from tests.deploy.reconciliation.trading_day import HEADER, format_csv
 from tests.node.ledger.harness import DATE
 from tests.node.ledger.retained_days import DAY_MS, plan_for
 

@@ -1,0 +1,1 @@
+"""Compares an acquirer's daily file with the ledger. `comparison` is the entry point."""
