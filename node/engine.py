@@ -78,6 +78,10 @@ class NoAcquirerLink(LeaderElsewhere):
     """This node cannot reach an acquirer, but another node can; nothing was logged (Q10)."""
 
 
+class SlowStorage(EngineError):
+    """The leader asks a probing coordinator for a failover, because its site is slow (H4)."""
+
+
 class Unsupported(EngineError):
     """The operation does not apply to this engine."""
 

@@ -35,10 +35,10 @@ class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `suspicion_ms` is the election timeout. It grows up to threefold while the leader's messages are
     late. `slow_node_ms` is the least delay for which a node counts as slow (`node.health`); 0 turns
-    that detection off.
+    that detection off. `slow_site_ms` is the same for the fsync time of a whole site (H4).
     """
 
-    OMIT_IF_DEFAULT: ClassVar = ("slow_node_ms",)
+    OMIT_IF_DEFAULT: ClassVar = ("slow_node_ms", "slow_site_ms")
 
     heartbeat_ms: Positive = 50
     suspicion_ms: Positive = 200
@@ -48,6 +48,7 @@ class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     handover_ms: Positive = 200
     retransmit_ms: Positive = 300
     slow_node_ms: Annotated[int, msgspec.Meta(ge=0)] = 20
+    slow_site_ms: Annotated[int, msgspec.Meta(ge=0)] = 40
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -61,7 +61,7 @@ DECLARED: Final[Mapping[Rule, Mapping[str, str]]] = {
         "sites": "batch_every_ms services",
         "switching": "mode probe_ms probe_deadline_ms agree_ms fresh_ms",
         "timings": "heartbeat_ms suspicion_ms eviction_ms etcd_deadline_ms lease_ms handover_ms "
-        "retransmit_ms slow_node_ms",
+        "retransmit_ms slow_node_ms slow_site_ms",
         "limits": "waiting_commands batch_commands batches_under_way batch_interval_ms "
         "message_bytes append_bytes entries_in_memory log_keep_entries snapshot_bytes_s "
         "queue_delay_ms scrub_bytes_s stage_timing held_rows test_retention log_keep_absent_s",

@@ -11,7 +11,7 @@ from loadtest.drills.built_in_topologies import is_unchanged_built_in
 from loadtest.drills.drill import Drill, Thresholds
 
 _FAILOVER_LIMITS: Final = ("longest_gap_ms", "longest_wait_ms", "resumed_ms", "approval_gap_ms")
-_NOT_WAITS: Final = ("mode", "fresh_ms", "slow_node_ms")
+_NOT_WAITS: Final = ("mode", "fresh_ms", "slow_node_ms", "slow_site_ms")
 
 # Each is about three times what a failover or a payment needs.
 _FAILOVER_ROUND_TRIPS: Final = 20

@@ -169,6 +169,12 @@ def within(name: str, topology: Topology) -> frozenset[str]:
     return frozenset((name, *(topology.at(place) if place != name else ())))
 
 
+def nodes_within(names: Iterable[str], topology: Topology) -> set[str]:
+    """Return the nodes that these names of nodes and sites stand for."""
+    targeted = {each for name in names for each in within(name, topology)}
+    return targeted & {node.name for node in topology.nodes}
+
+
 def _resolve_role(role: str, snapshot: RoleSnapshot) -> tuple[str, ...]:
     """Return the processes, sites, links or switches that a role such as `leader` stands for.
 

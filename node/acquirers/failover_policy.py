@@ -94,6 +94,15 @@ def may_succeed(own: Mapping[str, OwnLink], peer: Candidate) -> bool:
     return not peer.is_resting and _find_kept(own) <= _find_confirmed(peer)
 
 
+def may_leave_site(own: Mapping[str, OwnLink], peers: Sequence[Candidate]) -> bool:
+    """Whether the standby has offered to take over from a slow site, and loses no link (H4)."""
+    standby = [peer for peer in peers if not peer.is_local]
+    return any(
+        may_succeed(own, peer) and _is_worth_a_switch(own, standby, Move(peer, frozenset()))
+        for peer in standby
+    )
+
+
 def _rank(move: Move) -> tuple[int, bool, str]:
     """Order moves from best to worst. A slow node with a link is better than any without."""
     return -len(move.gained), move.target.is_slow, move.target.node

@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from coordinator.records import PROBE_KEY
 from node.command_queue import Answer
 from node.engine import Engine, StorageDown, Unsupported
 from node.ledger.commands import AcquirerResult, Receipt, Type, result_command
@@ -28,6 +27,7 @@ from node.ledger.tables import (
 DECISIONS_PER_CALL: Final = 200
 REASON_LENGTH_MAX: Final = 200
 
+_ANY_KEY: Final = "held"  # an inquiry for any key shows that this replica is current
 _ROWS_PER_READ: Final = 64
 
 
@@ -101,14 +101,14 @@ class HeldMessages:
 
     async def read(self) -> AsyncIterator[list[HeldMessage]]:
         """Yield all held messages, in batches."""
-        await self._engine.inquire(PROBE_KEY)  # a stale replica must not report that none is held
+        await self._engine.inquire(_ANY_KEY)  # a stale replica must not report that none is held
         terminals = await self._engine.find_open_outboxes()
         async for rows in self._read_rows(Table.OUTBOX, terminals):
             yield [each for row in rows for each in self._list_held(row)]
 
     async def read_decisions(self) -> AsyncIterator[list[PastDecision]]:
         """Yield all decisions of operators, in batches."""
-        await self._engine.inquire(PROBE_KEY)
+        await self._engine.inquire(_ANY_KEY)
         async for rows in self._read_rows(Table.DECISION, await self._engine.list_decisions()):
             yield [
                 PastDecision(

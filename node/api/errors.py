@@ -27,6 +27,7 @@ from node.engine import (
     NotProposed,
     OutcomeUnknown,
     Overloaded,
+    SlowStorage,
     StorageDown,
     Unsupported,
 )
@@ -188,6 +189,9 @@ _ENGINE_REJECTIONS: Final[dict[type[EngineError], Rejection]] = {
         f"this node has no link to the acquirer, but another node has; {_SAME_KEY}",
         INOPERATIVE,
         retry_same_key=True,
+    ),
+    SlowStorage: Rejection(
+        _UNAVAILABLE, "SLOW_STORAGE", "this site's disks are slow, and the standby's are not"
     ),
     Unsupported: Rejection(grpc.StatusCode.FAILED_PRECONDITION, "UNSUPPORTED", "{error}"),
     NoQuorum: Rejection(

@@ -150,6 +150,13 @@ class Batcher(CommandQueue):
         window = max(self._max_batches, Limits().batches_under_way)
         self._padding_due = window - 1  # EpochStart has taken the first index
 
+    def append_empty_entry(self) -> None:
+        """Make every replica write to its disk, unless a batch in flight already does (H4)."""
+        if self._may_propose() and not self._batches_in_flight:
+            self._batches_in_flight += 1
+            self._admitted.append(Batch([], self._loop.time()))
+            self.propose_admitted()
+
     def propose_admitted(self) -> None:
         """Pass the validated batches to the replica to append to the log, while it accepts them.
 

@@ -2,6 +2,7 @@
 
 A leader asks its peers about their links only while it has lost one, or is slow. It hands over
 within its site itself. For the standby site, it fails the coordinators' probes, and they decide.
+It leaves a slow site in the same way (H4), because that move must not lose a link or a service.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from node.acquirers.failover_policy import (
     OwnLink,
     PeerLink,
     choose_move,
+    may_leave_site,
     may_succeed,
 )
 from node.acquirers.front import AcquirerFront
@@ -47,8 +49,9 @@ RELAPSE_MS: Final = 600_000.0
 
 
 class LinkFailover:
-    """Runs on every node that has acquirers, between `start` and `stop`. Event loop only.
+    """Moves leadership away from a lost link (Q10) or a slow site (H4). Event loop only.
 
+    It runs on every node, between `start` and `stop`.
     `offers_all_services` is false in a site that would stop some services if it became active.
     """
 
@@ -62,6 +65,8 @@ class LinkFailover:
         send: Callable[[str, PeerMessage], None],
         on_event: Callable[[Event], None],
     ) -> None:
+        self.is_leaving_slow_site = False
+        """Set while this node leads in a slow site, and the standby could. Probes then fail."""
         self._driver = driver
         self._front = front
         self._offers_all_services = offers_all_services
@@ -80,9 +85,9 @@ class LinkFailover:
         self._left_at, self._rest_ms = -math.inf, REST_MS[0]
 
     def start(self) -> None:
-        """Start watching the links, if there are any."""
+        """Start answering queries, and watching the links if there are any."""
+        self._is_running = True
         if self._checks:
-            self._is_running = True
             self._tasks.start(self._ask_peers())
             self._tasks.start(self._run())
 
@@ -92,9 +97,18 @@ class LinkFailover:
         self._tasks.cancel()
 
     def on_health(self, health: HealthAssessed) -> None:
-        """Pass a diagnosis to the replica. With acquirers, a slow leader's handover starts here."""
+        """Pass a diagnosis to the replica. If it shows a fault, it is repeated with each sample.
+
+        Leaving a slow site starts here. With acquirers, so does a slow leader's handover.
+        """
         self._health = health
         self._driver.process(replace(health, successors=frozenset()) if self._checks else health)
+        leader = self._driver.replica.role
+        self.is_leaving_slow_site = False
+        if health.site_reason and self._is_running and isinstance(leader, Leader):
+            self._send_queries(leader)
+            peers = self._list_candidates(leader)
+            self.is_leaving_slow_site = may_leave_site(self._observe_links(), peers)
 
     def receive(self, peer: str, message: LinkQuery | LinkReport) -> None:
         """Answer a leader's query, or record a peer's report."""
@@ -136,8 +150,12 @@ class LinkFailover:
             await asyncio.sleep(POLL_S)
             leader = self._driver.replica.role
             if isinstance(leader, Leader) and self._needs_reports(self._observe_links()):
-                for peer in leader.peers:
-                    self._send(peer, LinkQuery(int(self._now_ms())))
+                self._send_queries(leader)
+
+    def _send_queries(self, leader: Leader) -> None:
+        """Ask every peer about its links. A standby that lacks a service does not answer."""
+        for peer in leader.peers:
+            self._send(peer, LinkQuery(int(self._now_ms())))
 
     async def _run(self) -> None:
         """Time the links, and move leadership whenever this node leads and should not."""

@@ -39,6 +39,7 @@ from node.engine import (
     NotLeader,
     OutcomeUnknown,
     Overloaded,
+    SlowStorage,
     StorageDown,
     recent_batches_reply,
 )
@@ -83,6 +84,7 @@ class ReplicatedLedger:
         cluster_id: str,
         terminals: Mapping[str, str],
         connected: Callable[[], Mapping[str, bool]],
+        is_leaving_slow_site: Callable[[], bool],
         on_event: Callable[[core.Event], None],
         on_serving: Callable[[], None],
         extend_status: Callable[[NodeStatus], None],
@@ -108,6 +110,7 @@ class ReplicatedLedger:
         self.cluster_id = cluster_id
         self._terminals = terminals
         self._connected = connected
+        self._is_leaving_slow_site = is_leaving_slow_site
         self.windows = Windows()
         """The service windows, as of the last control command that this leader has applied."""
         self.registry = RegistryView(lambda table, keys: {})  # loaded when this node leads
@@ -180,6 +183,8 @@ class ReplicatedLedger:
 
     async def inquire(self, key: str) -> InquiryResult:
         """Look up an idempotency key with a linearizable read (R1)."""
+        if key == PROBE_KEY and self._is_leaving_slow_site():
+            raise SlowStorage()  # at once: a read may wait for the slow disks
         self._require_serving(probe=key == PROBE_KEY)
         if len(self._pending_requests) + self._inquiries >= READS_BOUND:
             raise Overloaded()

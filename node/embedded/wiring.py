@@ -230,16 +230,17 @@ class Wiring:
         )
 
     def _build_health_monitor(self) -> HealthMonitor:
-        """Build the detector of slow nodes."""
+        """Build the detector of slow nodes and sites."""
         environment = self._environment
         return HealthMonitor(
             self.driver,
             environment.store,
             environment.processor,
-            self._settings.timings.slow_node_ms,
+            self._settings.timings,
             send=environment.send,
             on_event=self._on_event,
             on_assessed=lambda health: self._link_failover.on_health(health),
+            request_write=lambda: self.engine.batcher.append_empty_entry(),
         )
 
     def _build_batcher(self) -> Batcher:
@@ -286,6 +287,7 @@ class Wiring:
                 **{peer.node: peer.terminals for peer in settings.others},
             },
             connected=environment.connected,
+            is_leaving_slow_site=lambda: self._link_failover.is_leaving_slow_site,
             on_event=self._on_event,
             on_serving=self._on_serving,
             extend_status=environment.extend_status,

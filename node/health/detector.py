@@ -180,10 +180,16 @@ class SlowNodeDetector:
             str(self.evidence),
         )
 
+    def allowance_ms(self, now: float) -> float:
+        """Return how much of a commit's or a round trip's time this node's own work may explain."""
+        if now < self._maintenance_until:
+            return math.inf
+        busy_ms = BUSY_ALLOWANCE_MS * max(0.0, self._cpu_share.mean - BUSY_SHARE)
+        return LAG_ALLOWANCE * self._lag.mean + busy_ms
+
     def _find_evidence(self, now: float) -> Evidence | None:
         """Return why this node is slower than its peers (CPU, disk or network), or None."""
-        busy_ms = BUSY_ALLOWANCE_MS * max(0.0, self._cpu_share.mean - BUSY_SHARE)
-        threshold_ms = self._threshold_ms + LAG_ALLOWANCE * self._lag.mean + busy_ms
+        threshold_ms = self._threshold_ms + self.allowance_ms(now)
         # One good link shows that the fault is at the other end of the bad ones.
         link_ms = min((link.delay.sustained for link in self._measured_links(now)), default=0.0)
         if found := self._compare_with_peers(LINK, link_ms, threshold_ms, now):

@@ -8,13 +8,17 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from kessai_wire.control_pb2 import NodeStatus
 from node.health.detector import Sample, SlowNodeDetector
 from node.health.processor import Processor
+from node.health.sites import SlowSiteDetector
 from node.replication import Replica
 from node.replication.interface import Event, HealthAssessed
 from node.replication.leader import Leader
 from node.replication.messages import HealthReport, PeerMessage
+from node.settings import Timings
 from node.storage import Storage
 
 SAMPLE_MS: Final = 100.0
@@ -28,6 +32,10 @@ PENDING_MS: Final = 150.0
 PROBE_VALID_MS: Final = 1_500.0
 """How long the result of a CPU probe is reported. No other probe starts meanwhile."""
 
+IDLE_MS: Final = 1_000.0
+"""While a site counts as failed, the leader requests a write after this long without one."""
+
+_SYNCS_PER_COMMIT: Final = 2  # the log and the high-water record
 _HEALTHY: Final = HealthAssessed()
 
 
@@ -41,21 +49,26 @@ class ReplicaDriver(Protocol):
 
 
 class HealthMonitor:
-    """Runs a `SlowNodeDetector` on a timer, at no cost per request or batch. Event loop only."""
+    """Runs the two detectors on a timer, at no cost per request or batch. Event loop only."""
 
     def __init__(
         self,
         driver: ReplicaDriver,
         store: Storage,
         processor: Processor,
-        threshold_ms: int,
+        timings: Timings,
         *,
         send: Callable[[str, PeerMessage], None],
         on_event: Callable[[Event], None],
         on_assessed: Callable[[HealthAssessed], None],
+        request_write: Callable[[], None],
     ) -> None:
-        """With a `threshold_ms` of 0 it does nothing. `on_assessed` informs the replica."""
+        """With a `slow_node_ms` of 0 it does nothing. `on_assessed` informs the replica.
+
+        `request_write` makes all replicas write, so that an idle cluster notices a site's repair.
+        """
         self._on_assessed = on_assessed
+        self._request_write = request_write
         self._driver = driver
         self._store = store
         self._processor = processor
@@ -65,7 +78,13 @@ class HealthMonitor:
         self._state = driver.replica.state
         identity = self._state.identity
         self._node = identity.replica.node
+        threshold_ms = timings.slow_node_ms
         self._detector = SlowNodeDetector(self._node, identity.site, identity.peers, threshold_ms)
+        self._sites = SlowSiteDetector(
+            self._node,
+            {self._node: identity.site, **identity.peers},
+            max(timings.slow_site_ms, threshold_ms) if timings.slow_site_ms else 0,
+        )
         self._is_enabled = threshold_ms > 0
         # In a site of two, only the other site can show at which end the one link is faulty.
         self._reports_to_all = min(Counter([identity.site, *identity.peers.values()]).values()) < 3
@@ -74,6 +93,8 @@ class HealthMonitor:
         self._sampled_at = self._now_ms()
         self._used_s = processor.used_s()
         self._commits, self._commit_s = store.fsyncs, store.fsync_seconds
+        self._syncs, self._sync_s = store.syncs, store.fsync_seconds
+        self._synced_at = -math.inf
         self._assessed = _HEALTHY
         self._probe: asyncio.Task[None] | None = None
         self._spare_cpu = 0.0
@@ -98,14 +119,20 @@ class HealthMonitor:
         if link is None or self._timer is None:
             return
         link.receive(report, now)
+        if link.report is report:  # otherwise a later one has overtaken it
+            self._sites.receive(peer, report.storage, now)
         if report.wants_probe and self._probe is None and now - self._probed_at > PROBE_VALID_MS:
             self._probe = self._loop.create_task(self._run_cpu_probe())
 
     def add_to(self, status: NodeStatus) -> None:
-        """Add this node's diagnosis to its status."""
+        """Add this node's diagnoses of itself and of the sites to its status."""
         if diagnosis := self._detector.diagnosis:
             status.slow_cause = diagnosis.cause
             status.slow_detail = str(diagnosis)
+        if (found := self._sites.diagnosis) and self._sites.is_measured(found.site):
+            status.slow_site = found.site
+            status.slow_site_detail = str(found)
+            status.slow_site_failed = self._sites.has_failed
 
     def _now_ms(self) -> float:
         """Return the event loop's monotonic time in milliseconds."""
@@ -128,10 +155,43 @@ class HealthMonitor:
             self._on_event(Event("alarm", f"{self._node} is slow: {found}", {"cause": found.cause}))
         elif before is not None and detector.diagnosis is None:
             self._on_event(Event("healthy", f"{self._node} is no longer slow"))
+        self._compare_sites(now)
         self._send_reports(now)
-        previous, self._assessed = self._assessed, detector.assess(now)
+        previous, self._assessed = self._assessed, self._assess(now)
         if not previous == self._assessed == _HEALTHY:
             self._on_assessed(self._assessed)
+
+    def _compare_sites(self, now: float) -> None:
+        """Sample the fsync time and compare the sites. The leader logs a changed diagnosis."""
+        sites = self._sites
+        if syncs := self._store.syncs - self._syncs:
+            before_s, self._sync_s = self._sync_s, self._store.fsync_seconds
+            self._syncs += syncs
+            self._synced_at = now
+            allowance_ms = self._detector.allowance_ms(now) / _SYNCS_PER_COMMIT
+            sites.record_sync(1000 * (self._sync_s - before_s) / syncs, allowance_ms, now)
+        if self._state.configuration is None:
+            return
+        before = sites.diagnosis
+        sites.update(self._state.configuration.active_site, now)
+        if not isinstance(self._driver.replica.role, Leader):
+            return
+        if sites.has_failed and now - self._synced_at >= IDLE_MS:
+            self._request_write()
+        if before is None and (found := sites.diagnosis) is not None:
+            self._on_event(Event("alarm", f"site {found.site} is slow: {found}"))
+        elif before is not None and sites.diagnosis is None:
+            self._on_event(Event("healthy", f"site {before.site} is no longer slow"))
+
+    def _assess(self, now: float) -> HealthAssessed:
+        """Combine the diagnoses of the nodes and of the sites."""
+        found = self._sites.evidence
+        is_own_site = found is not None and found.site == self._state.identity.site
+        return replace(
+            self._detector.assess(now),
+            site_reason=str(found) if is_own_site else "",
+            failed=self._sites.find_failed_nodes(),
+        )
 
     def _take_sample(self, now: float) -> Sample:
         """Measure the event loop lag, CPU share and disk latency since the previous sample."""
@@ -184,7 +244,10 @@ class HealthMonitor:
         is_due = not is_standby or self._reports_to_all or self._samples % STANDBY_EVERY == 0
         spare_cpu = self._spare_cpu if now - self._probed_at <= PROBE_VALID_MS else 0.0
         leader, is_diagnosed = self._driver.replica.leader, self._detector.diagnosis is not None
+        to_all = self._reports_to_all or self._sites.is_comparing
+        storage = self._sites.report()
         for peer, link in self._detector.links.items():
-            is_wanted = link.same_site or self._reports_to_all or (is_diagnosed and peer == leader)
+            is_wanted = link.same_site or to_all or (is_diagnosed and peer == leader)
             if is_wanted and (is_due or peer == self._detector.probe_peer):
-                self._send(peer, self._detector.report_for(peer, spare_cpu, now))
+                report = self._detector.report_for(peer, spare_cpu, now)
+                self._send(peer, replace(report, storage=storage))

@@ -223,7 +223,9 @@ class Leader(msgspec.Struct):
             self.state.emit_event("handover" if site is None else "switch", f"refused: {target}")
             return
         self.move_refused = ""
-        self._begin_transfer(target, site or "", now)
+        # H4: slow disks could not drain within the timeout.
+        slow_reason = self.slow_nodes.health.site_reason if site else ""
+        self._begin_transfer(target, site or "", now, slow_reason)
 
     def on_health(self, health: HealthAssessed, now: float) -> None:
         """Record which nodes are slow, and hand over leadership if this node is slow (H3)."""
@@ -326,6 +328,7 @@ class Leader(msgspec.Struct):
             return  # both would name the same revision of the configuration
         seen = self._view_membership(now)
         due = membership.next_change(self.state, seen, now)
+        due = due or self.slow_nodes.next_site_eviction(self.configuration, seen.responsive)
         due = due or self.slow_nodes.next_eviction(
             self.configuration, self.state.me, seen.responsive
         )
@@ -338,6 +341,7 @@ class Leader(msgspec.Struct):
         deferred = self.slow_nodes.find_deferred(
             self.configuration, self.peers.values(), responsive
         )
+        deferred.update(self.slow_nodes.health.failed)
         deferred.update(p.node for p in self.peers.values() if p.punctuality.defers_admission(now))
         return membership.MembershipView(
             self.configuration,

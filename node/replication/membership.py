@@ -94,7 +94,7 @@ class MembershipView(msgspec.Struct, frozen=True):
     """The leader's view of its peers, from which it decides evictions and admissions.
 
     `responsive` replied within the suspicion timeout, and `live` within the eviction timeout.
-    `deferred` names the nodes that are admitted only if commits need them (S7, S8).
+    `deferred` names the nodes that are admitted only if commits need them (S7, S8, H4).
     Admission requires at least index `caught_up_at`.
     """
 

@@ -151,6 +151,19 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
         return Entry(self.index, self.entry_epoch, b"", self.hash)
 
 
+class StorageReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A node's fsync times and its diagnosis of the sites, for `node.health.sites` (H4).
+
+    `slow_sync_ms` is the least recent time if all were over the limit, and otherwise 0.
+    `peak_sync_ms` is the greatest, or None if unknown.
+    """
+
+    slow_sync_ms: Count = 0
+    peak_sync_ms: Count | None = None
+    slow_site: str = ""
+    has_site_failed: bool = False
+
+
 class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """A node's recent delays and its diagnosis of itself, for `node.health` (H3).
 
@@ -170,6 +183,7 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
     on_probation: bool = False
     wants_probe: bool = False
     spare_cpu_percent: Count = 0
+    storage: StorageReport = StorageReport()
 
 
 class LinkQuery(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):

@@ -1,4 +1,4 @@
-"""The leader's response to slow nodes: it hands over (H3), or evicts a slow follower (S7).
+"""The leader's response to slow nodes: it hands over (H3), or evicts slow followers (S7, H4).
 
 The diagnoses come from `node.health`. Times are milliseconds.
 """
@@ -18,6 +18,7 @@ from coordinator.configuration import (
     switch_refusal,
 )
 from node.replication.interface import HealthAssessed
+from node.replication.membership import without_replicas
 from node.replication.progress import Progress
 
 RETRY_MS: Final = (1_000.0, 60_000.0)
@@ -55,6 +56,18 @@ class SlowNodes(msgspec.Struct):
         self.retry_ms = min(2 * self.retry_ms, RETRY_MS[1])
         return max(fit, key=lambda peer: peer.match)
 
+    def next_site_eviction(
+        self, configuration: Configuration, responsive: Set[ReplicaId]
+    ) -> tuple[Configuration, str] | None:
+        """Return a configuration without a failed standby's slow members, and the reason (H4)."""
+        if not self.health.failed:
+            return None
+        gone = {member for member in configuration.members if member.node in self.health.failed}
+        target = without_replicas(configuration, gone)
+        if target is None or not is_write_quorum(target, responsive):
+            return None
+        return target, _describe_eviction(gone)
+
     def next_eviction(
         self, configuration: Configuration, me: ReplicaId, responsive: Set[ReplicaId]
     ) -> tuple[Configuration, str] | None:
@@ -78,7 +91,7 @@ class SlowNodes(msgspec.Struct):
                 and is_write_quorum(target, responsive)
                 and _allows_failover(target, site)
             ):
-                return target, "evict slow " + " ".join(sorted(map(str, members - kept)))
+                return target, _describe_eviction(members - kept)
         return None
 
     def find_deferred(
@@ -105,6 +118,11 @@ class SlowNodes(msgspec.Struct):
             )
 
         return {peer.node for peer in peers if is_deferred(peer)}
+
+
+def _describe_eviction(replicas: Set[ReplicaId]) -> str:
+    """Name the slow replicas that a change evicts, for events and the status."""
+    return "evict slow " + " ".join(sorted(map(str, replicas)))
 
 
 def _allows_failover(configuration: Configuration, site: str) -> bool:

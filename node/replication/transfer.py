@@ -2,7 +2,7 @@
 
 The leader stops proposing, waits until everything is committed and acknowledged by the target, and
 asks it to campaign. For a switchover, one etcd transaction activates the site and deletes the
-leader key. On timeout, the leader resumes. A slow leader does not wait before it asks (H3).
+leader key. On timeout, the leader resumes. A slow leader does not wait before it asks (H3, H4).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Transfer(msgspec.Struct):
     """A leadership transfer in progress to `target`.
 
     `site` is the site to activate, or "" for a handover. `number` identifies the etcd transaction.
-    `slow_reason` is set if the leader hands over because it is slow. Times are milliseconds.
+    `slow_reason` is set if the leader or its site is slow. Times are milliseconds.
     """
 
     state: State

@@ -17,6 +17,6 @@ def slow_site_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     site = status.slow_site
     role = "active" if site == status.active_site else "standby"
     message = f"the disks of {role} site {site} are slow: {status.slow_site_detail}"
-    if status.slow_site_failed:
+    if status.slow_site_failed and site != status.active_site:
         message += "; it counts as failed until they are fast again"
     yield Alarm("slow-site", message, site)

@@ -12,7 +12,7 @@ from deploy.clusters.interface import Cluster
 from deploy.topology import Topology
 from deploy.topology.acquirers import Simulation
 from loadtest.drills.faults import Fault
-from loadtest.drills.targets import TargetKind, within
+from loadtest.drills.targets import TargetKind, nodes_within
 from loadtest.evidence.events import parse_process_log
 
 _WAITED_MS: Final = 1_000
@@ -144,16 +144,18 @@ class CutAcquirerLine(Fault, frozen=True, tag="cut-acquirer-line"):
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Add the targets' nodes to those whose line is cut."""
-        self._update(cluster, lambda cut: cut | _nodes(cluster.topology, names))
+        self._update(cluster, lambda cut: cut | nodes_within(names, cluster.topology))
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Restore the lines of the targets' nodes."""
-        self._update(cluster, lambda cut: cut - _nodes(cluster.topology, names))
+        self._update(cluster, lambda cut: cut - nodes_within(names, cluster.topology))
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         """Whether every node of the target reports these links as down."""
         statuses, cut = cluster.statuses(), self._acquirers(cluster.topology)
-        nodes = filter(None, (statuses.get(node) for node in _nodes(cluster.topology, [name])))
+        nodes = filter(
+            None, (statuses.get(node) for node in nodes_within([name], cluster.topology))
+        )
         states = {link.state for node in nodes for link in node.acquirers if link.name in cut}
         return states == {"down"}
 
@@ -169,12 +171,6 @@ class CutAcquirerLine(Fault, frozen=True, tag="cut-acquirer-line"):
             now = apply_changes(Behaviour(), read_changes(cluster.acquirer_folder(name)))
             nodes = change(set(getattr(now, key).split()))
             cluster.set_acquirer_behaviour(name, **{key: " ".join(sorted(nodes))})
-
-
-def _nodes(topology: Topology, names: Sequence[str]) -> set[str]:
-    """Return the nodes that these names of nodes and sites stand for."""
-    targeted = {each for name in names for each in within(name, topology)}
-    return targeted & {node.name for node in topology.nodes}
 
 
 def _simulation(cluster: Cluster, name: str) -> Simulation:

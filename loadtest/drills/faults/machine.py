@@ -7,18 +7,18 @@ from collections.abc import Sequence
 from deploy.clusters.interface import Ability, Cluster
 from loadtest.drills.faults import Fault
 from loadtest.drills.halt_reason import cause_of
-from loadtest.drills.targets import TargetKind
+from loadtest.drills.targets import TargetKind, nodes_within
 from node.replication.interface import HaltCause
 from node.storage.faults import DiskFault
 
 
 class SlowDisk(Fault, frozen=True, tag="slow-disk"):
-    """Delay every fsync of a node by `delay_ms`."""
+    """Delay every fsync of a node, or of each node of a site, by `delay_ms`."""
 
     delay_ms: int
 
     needs = frozenset({Ability.DISK_FAULTS})
-    target_kinds = (TargetKind.NODE,)
+    target_kinds = (TargetKind.NODE, TargetKind.SITE)
     words = ("disk of {} slow", "{} ディスク遅延")
 
     @classmethod
@@ -28,16 +28,17 @@ class SlowDisk(Fault, frozen=True, tag="slow-disk"):
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Delay every disk sync of the target nodes by `delay_ms`."""
-        for name in names:
+        for name in sorted(nodes_within(names, cluster.topology)):
             cluster.set_disk(name, DiskFault(slow_sync_ms=self.delay_ms))
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Remove the target nodes' disk delay, and restart any that exited."""
-        _clear_disk_faults(cluster, names)
+        _clear_disk_faults(cluster, sorted(nodes_within(names, cluster.topology)))
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
-        """Whether the node has reported a disk operation that the fault delayed."""
-        return cluster.disk_fault_hit(name)
+        """Whether each node of the target has reported a disk operation that the fault delayed."""
+        hits = {cluster.disk_fault_hit(node) for node in nodes_within([name], cluster.topology)}
+        return None if None in hits else hits == {True}
 
 
 class FullDisk(Fault, frozen=True, tag="full-disk"):

@@ -77,6 +77,8 @@ TABLE = [
     Row("lose-disk standby-node", "node-unreachable", "{}", NODE, "", SIM),
     Row("slow-disk leader delay_ms=300", "slow-node", "{}", "slow-node", "", SIM),
     Row("slow-disk follower delay_ms=100", "slow-node", "{}", "slow-node", "", SIM),
+    Row("slow-disk active-site delay_ms=100", "slow-site", "a", "slow-node", "a", SIM),
+    Row("slow-disk standby-site delay_ms=50", "slow-site", "b", "slow-node", "", SIM),
     Row("full-disk leader", "disk-full", "{}", "disk-full", "", REAL),
     Row("failing-disk leader", "node-halted", "{}", "disk-lost", "", REAL),
     Row("corrupt-disk leader", "node-halted", "{}", "disk-lost", "", REAL),

@@ -59,6 +59,7 @@ def test_every_built_in_fault_declares_its_target_kinds_and_a_way_to_confirm_it(
         (StarveCpu(0.01), "is_paused"),
         (LoseDisk("leader"), "has_empty_disk"),
         (machine.SlowDisk("leader", 5), "disk_fault_hit"),
+        (machine.SlowDisk("active-site", 5), "disk_fault_hit"),
         (machine.FullDisk("leader"), "disk_fault_hit"),
         (machine.FailingDisk("leader"), "disk_fault_hit"),
         (machine.WrongClock("leader", 60), "clock_is_offset"),

@@ -30,6 +30,7 @@ from node.storage.faults import DiskFault
         pytest.param("site-switch", marks=pytest.mark.soak),
         pytest.param("site-loss", marks=pytest.mark.soak),
         pytest.param("site-pause", marks=pytest.mark.soak),
+        pytest.param("site-slow-disks", marks=pytest.mark.soak),
         pytest.param("intersite-cut", marks=pytest.mark.soak),
         pytest.param("switch-down", marks=pytest.mark.soak),
         pytest.param("etcd-away", marks=pytest.mark.soak),

@@ -105,6 +105,17 @@ def test_Q10_switching_mode_decides_if_only_the_standby_site_has_a_link(mode, si
     assert "only site b has a link" in run.details
 
 
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize(("has_link", "sites"), [(True, ["b"]), (False, [])])
+def test_H4_slow_site_is_left_only_for_a_standby_with_its_links(has_link, sites):
+    faults = [Fault(At(CUT_MS), FaultKind.DISK_SLOW, Target.ACTIVE_SITE, 60_000, magnitude=50)]
+    if not has_link:
+        faults.append(cut(REFUSED, Target.STANDBY_SITE))
+    run = Run(replace(TWO_SITES, switching=Switching()), faults, 12_000)
+    assert [leader[0] for leader in run.leaders] == sites
+    assert "site a is slow" in run.details
+
+
 def test_Q10_leadership_does_not_circle_if_each_leader_loses_its_line():
     faults = [cut(REFUSED, Target.LEADER, 1_500, CUT_MS + 2_000 * turn) for turn in range(4)]
     run = Run(ONE_SITE, faults, 8_000)

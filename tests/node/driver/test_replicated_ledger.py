@@ -47,6 +47,7 @@ def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
         terminals={"a1": "127.0.0.1:7101"},
         cluster_id="tokyo",
         connected=dict,
+        is_leaving_slow_site=lambda: False,
         on_event=lambda event: None,
         health=SimpleNamespace(),
         operations=SimpleNamespace(),

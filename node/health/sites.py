@@ -1,0 +1,188 @@
+"""Decides whether a site's disks are too slow (H4). No I/O; times are milliseconds.
+
+Only the duration of an fsync counts, never the wait for one, so a queue of payments is no evidence.
+Every node judges both sites from the same reports. The result therefore survives a change of
+leader, which very slow disks cause by themselves (T10).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from statistics import median_high, median_low
+from typing import Final
+
+import msgspec
+
+from node.health.detector import PROBATION_MS, RATIO, RELAPSE_MS
+from node.health.window import Window
+from node.replication.messages import StorageReport
+
+_INTERVALS: Final = 6
+_INTERVAL_MS: Final = 990.0
+"""Six medians span at least 5 s, because the first and the last need only half an interval each."""
+
+SILENT_MS: Final = 5_000.0
+"""A node counts as running until its reports have been missing for this long."""
+
+_UNKNOWN: Final = StorageReport()
+
+
+class SlowSite(msgspec.Struct, frozen=True):
+    """A slow site's fsync time, and that of the other site."""
+
+    site: str
+    sync_ms: float
+    other_site: str
+    other_sync_ms: float
+
+    def __str__(self) -> str:
+        return (
+            f"an fsync takes {self.sync_ms:.0f} ms, "
+            f"against {self.other_sync_ms:.0f} ms in site {self.other_site}"
+        )
+
+
+class SlowSiteDetector:
+    """One node's comparison of the two sites.
+
+    `evidence` shows that a site is slow now. `diagnosis` is the latest evidence, and remains until
+    that site has been measured as fast. `has_failed` means that the site has been slow as the
+    active site within that time, or has relapsed after such a failure.
+    """
+
+    def __init__(self, node: str, sites: Mapping[str, str], limit_ms: float) -> None:
+        """`sites` maps the names of all nodes to their sites. A `limit_ms` of 0 finds nothing."""
+        self.evidence: SlowSite | None = None
+        self.diagnosis: SlowSite | None = None
+        self.has_failed = False
+        self._node = node
+        self._sites = sites
+        self._site_names = sorted(set(sites.values()))
+        self._is_enabled = limit_ms > 0 and len(self._site_names) == 2
+        self._limit_ms = limit_ms
+        self._syncs = Window(_INTERVALS, _INTERVAL_MS, median_low)
+        self._slow_syncs = Window(_INTERVALS, _INTERVAL_MS, median_low)
+        self._received: dict[str, tuple[StorageReport, float]] = {}
+        self._running: dict[str, StorageReport] = {}  # empty unless the sites are being compared
+        self._compared_since = 0.0
+        self._slow_nodes: set[str] = set()  # at any time during the diagnosis
+        self._slow_at = 0.0
+        self._probation_ms = 0.0
+        self._recoveries: dict[str, tuple[float, float]] = {}  # by site: the time and the probation
+
+    @property
+    def is_comparing(self) -> bool:
+        """Whether a disk is slow somewhere. Only then must reports travel between the sites."""
+        return bool(self._running)
+
+    def record_sync(self, sync_ms: float, allowance_ms: float, now: float) -> None:
+        """Record an fsync time, of which this node's own work may explain `allowance_ms`."""
+        if self._is_enabled:
+            self._syncs.add(sync_ms, now)
+            self._slow_syncs.add(sync_ms if sync_ms >= self._limit_ms + allowance_ms else 0.0, now)
+
+    def receive(self, peer: str, report: StorageReport, now: float) -> None:
+        """Record a peer's report."""
+        if self._is_enabled:
+            self._received[peer] = report, now
+
+    def report(self) -> StorageReport:
+        """Build this node's report."""
+        peak_ms = self._syncs.peak
+        return StorageReport(
+            slow_sync_ms=int(self._slow_syncs.sustained),
+            peak_sync_ms=None if peak_ms is None else math.ceil(peak_ms),
+            slow_site=self.diagnosis.site if self.diagnosis else "",
+            has_site_failed=self.has_failed,
+        )
+
+    def update(self, active_site: str, now: float) -> None:
+        """Compare the sites, and update the diagnosis."""
+        self._collect_reports(now)
+        self.evidence = self._find_evidence() if self.is_comparing else None
+        if self.diagnosis is not None:
+            self._check_recovery(self.diagnosis.site, now)
+        if self.evidence is not None:
+            self._record_evidence(self.evidence, active_site, now)
+
+    def is_measured(self, site: str) -> bool:
+        """Whether any node of `site` currently reports its fsync time."""
+        return any(report.peak_sync_ms is not None for report in self._reports_of(site).values())
+
+    def find_failed_nodes(self) -> frozenset[str]:
+        """Name the slow nodes of the other site if it has failed, unless this one is slow too."""
+        found = self.diagnosis
+        own_site = self._sites[self._node]
+        if not (found and self.has_failed) or found.site == own_site or self._slow_ms(own_site):
+            return frozenset()
+        return frozenset(
+            node
+            for node, report in self._reports_of(found.site).items()
+            if node in self._slow_nodes and report.peak_sync_ms is not None
+        )
+
+    def _check_recovery(self, site: str, now: float) -> None:
+        """End the diagnosis once `site` has passed its probation, or the other site is slow."""
+        if self._peak_ms(site) >= self._limit_ms:
+            self._slow_at = now
+        elif self.evidence is not None or now - self._slow_at >= self._probation_ms:
+            if self.has_failed:
+                self._recoveries[site] = now, self._probation_ms
+            self.diagnosis = None
+            self.has_failed = False
+            self._slow_nodes.clear()
+
+    def _record_evidence(self, evidence: SlowSite, active_site: str, now: float) -> None:
+        """Make `evidence` the diagnosis, and decide whether its site counts as failed."""
+        site = evidence.site
+        if self.diagnosis is None:
+            recovered_at, previous_ms = self._recoveries.get(site, (-math.inf, 0.0))
+            first_ms, longest_ms = PROBATION_MS
+            doubled_ms = min(max(first_ms, 2 * previous_ms), longest_ms)
+            self.has_failed = now - recovered_at < RELAPSE_MS
+            self._probation_ms = doubled_ms if self.has_failed else 0.0
+        # A node that started after the failover learns of it from its peers.
+        failed_sites = {each.slow_site for each in self._running.values() if each.has_site_failed}
+        if site == active_site or site in failed_sites:
+            self.has_failed = True
+        self.diagnosis = evidence
+        self._slow_at = now
+        self._slow_nodes.update(node for node, each in self._running.items() if each.slow_sync_ms)
+
+    def _collect_reports(self, now: float) -> None:
+        """Gather the report of each running node, if any of them gives a reason to compare."""
+        reports = {
+            peer: report for peer, (report, at) in self._received.items() if now - at <= SILENT_MS
+        }
+        reports[self._node] = self.report()
+        if not any(report.slow_sync_ms or report.slow_site for report in reports.values()):
+            self._running = {}
+            return
+        if not self.is_comparing:
+            self._compared_since = now
+        if now - self._compared_since <= SILENT_MS:  # the first to report must not speak for all
+            reports = dict.fromkeys(self._sites, _UNKNOWN) | reports
+        self._running = reports
+
+    def _find_evidence(self) -> SlowSite | None:
+        """Return the site that is slow while the other is adequate and much faster, or None."""
+        for site, other in (self._site_names, self._site_names[::-1]):
+            slow_ms = self._slow_ms(site)
+            other_ms = self._peak_ms(other)
+            if slow_ms and other_ms < self._limit_ms and RATIO * other_ms <= slow_ms:
+                return SlowSite(site, slow_ms, other, other_ms)
+        return None
+
+    def _slow_ms(self, site: str) -> float:
+        """Return the lastingly slow fsync time that at least half of a site's nodes reach, or 0."""
+        return median_high([each.slow_sync_ms for each in self._reports_of(site).values()] or [0])
+
+    def _peak_ms(self, site: str) -> float:
+        """Return the fsync time that a majority of a site has kept within; infinite if unknown."""
+        peaks = [each.peak_sync_ms for each in self._reports_of(site).values()] or [None]
+        return median_high(math.inf if peak_ms is None else peak_ms for peak_ms in peaks)
+
+    def _reports_of(self, site: str) -> dict[str, StorageReport]:
+        """Return the reports of a site's running nodes, by name."""
+        return {node: each for node, each in self._running.items() if self._sites[node] == site}

@@ -1,0 +1,142 @@
+"""A site with slow disks in a simulated cluster (H4)."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from coordinator.monitor.settings import Mode
+from deploy.operations.alarms import alarms
+from loadtest.simulator.context import SimContext
+from tests.loadtest.simulator.test_slow_nodes import TWO_PER_SITE, TWO_SITES, running
+
+soak = pytest.mark.soak
+
+
+def slow_down(run, site, fsync_ms):
+    for node in run.world.setup.sites[site]:
+        run.slow_disk(node, fsync_ms)
+
+
+def slow_sites(run):
+    return [alarm.about for alarm in alarms(run.cluster.view()) if alarm.kind == "slow-site"]
+
+
+@pytest.mark.parametrize(
+    ("topology", "rate", "fsync_ms", "delay_ms"),
+    [
+        (TWO_PER_SITE, 4, 100, 0),
+        pytest.param(TWO_SITES, 10, 400, 0, marks=soak(ci=True)),
+        pytest.param(TWO_SITES, 50, 50, 4, marks=soak),
+        pytest.param(TWO_SITES, 2, 240, 20, marks=soak),
+        pytest.param(TWO_SITES, 10, 700, 4, marks=soak),
+        pytest.param(TWO_SITES, 10, 900, 0, marks=soak),
+        pytest.param(TWO_PER_SITE, 10, 400, 4, marks=soak),
+        pytest.param(TWO_PER_SITE, 10, 900, 4, marks=soak),
+    ],
+)
+def test_H4_slow_site_is_left_within_20_s_and_rejoins_as_the_standby(
+    topology, rate, fsync_ms, delay_ms
+):
+    with running(topology, rate, delay_ms=delay_ms) as run:
+        slow_down(run, "a", fsync_ms)
+        run.assert_masked_within(17)
+        assert (run.leader.site, run.leader.mode, slow_sites(run)) == ("b", "degraded", ["a"])
+        for terminal in run.world.terminals:  # the repair must show without payments
+            terminal.stop()
+        slow_down(run, "a", 0)
+        assert run.cluster.wait(lambda: run.leader.mode == "in sync" and not slow_sites(run), 20, 1)
+        assert run.leader.site == "b"
+
+
+@soak
+@pytest.mark.parametrize("fsync_ms", [100, 400])
+@pytest.mark.parametrize("topology", [TWO_SITES, TWO_PER_SITE])
+def test_H4_slow_followers_end_with_a_leader_that_has_a_successor(topology, fsync_ms):
+    with running(topology, 5) as run:
+        for node in run.followers:
+            run.slow_disk(node, fsync_ms)
+        run.assert_masked_within(12)
+        assert run.leader.site == "b"
+        assert set(run.leader.in_sync_nodes) == {run.first, *run.world.setup.sites["b"]}
+
+
+@soak
+@pytest.mark.parametrize(("mode", "fsync_ms"), [(Mode.MANUAL, 400), (Mode.OBSERVE_ONLY, 100)])
+def test_H4_operator_can_leave_a_slow_site_if_failover_is_not_automatic(mode, fsync_ms):
+    with running(TWO_SITES, 5, mode=mode) as run:
+        slow_down(run, "a", fsync_ms)
+        run.cluster.sleep(13)
+        assert (run.leader.site, slow_sites(run)) == ("a", ["a"])
+        assert run.cluster.switch_site(run.leader.node, "b").started
+        run.assert_masked_within(4)
+        assert run.leader.site == "b"
+
+
+@soak
+@pytest.mark.parametrize(
+    ("a_ms", "b_ms", "settings", "alarmed"),
+    [
+        pytest.param(100, 100, {}, [], id="both slow"),
+        pytest.param(30, 0, {}, [], id="unequal but adequate"),
+        pytest.param(0, 100, {}, ["b"], id="slow standby"),
+        pytest.param(100, 0, {"slow_site_ms": 0}, [], id="off"),
+        pytest.param(100, 0, {"slow_node_ms": 200}, [], id="declared adequate"),
+        pytest.param(100, 0, {"copies_min": 3}, ["a"], id="both sites required"),
+    ],
+)
+def test_H4_nothing_moves_without_a_better_site(a_ms, b_ms, settings, alarmed):
+    with running(TWO_SITES, 4, **settings) as run:
+        slow_down(run, "a", a_ms)
+        slow_down(run, "b", b_ms)
+        run.cluster.sleep(12)
+        assert (run.leader_changes, len(run.leader.in_sync_nodes)) == (0, 6)
+        assert slow_sites(run) == alarmed
+
+
+@soak
+def test_H4_slow_site_is_not_left_for_a_standby_that_lacks_a_service(monkeypatch):
+    full_settings = SimContext.settings
+
+    def settings(world, node):
+        services = ("CREDIT",) if node in world.setup.sites["b"] else ()
+        return replace(full_settings(world, node), services=services)
+
+    monkeypatch.setattr(SimContext, "settings", settings)
+    with running(TWO_SITES, 4) as run:
+        slow_down(run, "a", 100)
+        run.cluster.sleep(12)
+        assert (run.leader_changes, slow_sites(run)) == (0, ["a"])
+
+
+@soak
+def test_H4_failover_waits_until_the_standby_is_in_sync():
+    with running(TWO_SITES, 4) as run:
+        run.cluster.kill(["b1", "b2"])
+        slow_down(run, "a", 100)
+        run.cluster.sleep(15)
+        assert (run.leader_changes, slow_sites(run)) == (0, ["a"])
+        run.cluster.start(["b1", "b2"])
+        run.assert_masked_within(6)
+
+
+@soak
+def test_H4_failed_site_is_readmitted_if_commits_need_it():
+    with running(TWO_PER_SITE, 4) as run:
+        slow_down(run, "a", 100)
+        run.assert_masked_within(11)
+        run.cluster.kill([run.leader.node])
+        run.cluster.sleep(6)
+        assert run.p50_ms(3) < 1_000
+        assert run.leader.standby_in_sync
+
+
+@soak
+@pytest.mark.parametrize(("fsync_ms", "is_masked"), [(100, False), (300, True)])
+def test_pair_without_failover_masks_only_a_disk_that_misses_the_eviction_timeout(
+    fsync_ms, is_masked
+):
+    with running(TWO_PER_SITE, 20, mode=Mode.MANUAL) as run:
+        run.slow_disk(run.first, fsync_ms)
+        run.cluster.sleep(8)
+        assert (run.p50_ms(3) <= 2 * run.steady_ms) == is_masked

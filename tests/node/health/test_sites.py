@@ -1,0 +1,147 @@
+"""The comparison of two sites' disks (H4), on detectors that exchange their reports."""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+import pytest
+
+from node.health.sites import SlowSiteDetector
+from node.replication.messages import HealthReport, StorageReport
+
+SITES = {f"{site}{number}": site for site in "ab" for number in (1, 2, 3)}
+FAST, SLOW, DOWN = (1, 1, 1), (100, 100, 100), (None, None, None)
+STEP_MS = 250
+
+
+class Sites:
+    """Six detectors. An fsync time of None is a node that is down, and 0 one that is idle."""
+
+    def __init__(self, limit_ms=40):
+        self.nodes = {name: SlowSiteDetector(name, SITES, limit_ms) for name in SITES}
+        self.active = "a"
+        self.now = 0
+        self.run(7, FAST, FAST)
+
+    def run(self, seconds, a, b, allowance_ms=0):
+        """Run with these fsync times, and return every site that a node has found to be slow."""
+        found = set()
+        running = {name: ms for name, ms in zip(SITES, a + b, strict=True) if ms is not None}
+        for _ in range(int(1000 * seconds / STEP_MS)):
+            self.now += STEP_MS
+            for name, sync_ms in running.items():
+                node = self.nodes[name]
+                if sync_ms:
+                    node.record_sync(sync_ms, allowance_ms, self.now)
+                node.update(self.active, self.now)
+                report = node.report()
+                found.add(report.slow_site)
+                for peer in running.keys() - {name}:
+                    if node.is_comparing or SITES[peer] == SITES[name]:
+                        self.nodes[peer].receive(name, report, self.now)
+        return found - {""}
+
+    def restart(self, *names):
+        self.nodes.update({name: SlowSiteDetector(name, SITES, 40) for name in names})
+
+    @property
+    def failed(self):
+        return sorted(self.nodes["b1"].find_failed_nodes())
+
+
+@pytest.fixture
+def failed_over():
+    sites = Sites()
+    sites.run(8, SLOW, FAST)
+    sites.active = "b"
+    return sites
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "slow"),
+    [
+        ((40, 40, 40), (10, 10, 10), "a"),
+        ((39, 39, 39), FAST, ""),
+        ((40, 40, 40), (11, 11, 11), ""),
+        (FAST, SLOW, "b"),
+        (SLOW, SLOW, ""),
+        ((900, 900, 900), (40, 40, 40), ""),
+        ((100, 1, 1), FAST, ""),
+        ((1, 100, 100), FAST, "a"),
+        ((1, 100, None), FAST, "a"),
+        (SLOW, (1, 1, 100), "a"),
+        (SLOW, (1, 100, 100), ""),
+        (SLOW, DOWN, ""),
+    ],
+)
+def test_H4_site_is_slow_if_half_of_its_disks_are_and_the_other_site_is_fast(a, b, slow):
+    assert Sites().run(15, a, b) == set(slow)
+
+
+@pytest.mark.parametrize("offset_s", [0, 0.25, 0.5, 0.75])
+@pytest.mark.parametrize("afterwards", [FAST, (0, 0, 0)])
+def test_H4_stall_of_under_5_s_is_no_evidence(offset_s, afterwards):
+    sites = Sites()
+    sites.run(offset_s, FAST, FAST)
+    assert not sites.run(4.75, SLOW, FAST) | sites.run(8, afterwards, afterwards)
+
+
+@pytest.mark.parametrize(("allowance_ms", "slow"), [(60, "a"), (61, ""), (math.inf, "")])
+def test_H4_time_that_the_nodes_own_work_explains_is_no_evidence(allowance_ms, slow):
+    assert Sites().run(8, SLOW, FAST, allowance_ms) == set(slow)
+
+
+def test_limit_of_0_turns_the_comparison_off():
+    assert not Sites(0).run(8, SLOW, FAST)
+
+
+def test_brief_absence_beside_one_slow_disk_is_no_slow_site():
+    sites = Sites()
+    assert not sites.run(15, (100, 1, 1), FAST) | sites.run(4, (100, 1, None), FAST)
+
+
+def test_H4_site_that_becomes_slow_as_the_standby_has_not_failed():
+    sites = Sites()
+    sites.active = "b"
+    assert (sites.run(8, SLOW, FAST), sites.failed) == ({"a"}, [])
+
+
+@pytest.mark.parametrize("restarted", [["a1", "a2", "a3"], ["b1", "b2", "b3"]])
+def test_H4_site_stays_failed_through_restarts(failed_over, restarted):
+    failed_over.run(20, DOWN, FAST)
+    failed_over.restart(*restarted)
+    failed_over.run(2, SLOW, FAST)
+    assert failed_over.failed == ["a1", "a2", "a3"]
+
+
+def test_failed_site_is_kept_out_only_while_the_other_is_not_slow_too(failed_over):
+    failed_over.run(8, SLOW, SLOW)
+    assert not failed_over.failed
+    failed_over.run(2, SLOW, FAST)
+    assert failed_over.failed
+
+
+def test_repair_ends_the_diagnosis_and_the_reports_between_the_sites(failed_over):
+    failed_over.run(4, FAST, FAST)
+    assert failed_over.failed
+    failed_over.run(10, FAST, FAST)
+    assert not any(node.diagnosis or node.is_comparing for node in failed_over.nodes.values())
+
+
+@pytest.mark.parametrize(("after_s", "is_failed"), [(0, True), (1_800, False)])
+def test_H4_site_that_relapses_within_30_minutes_has_failed_again(failed_over, after_s, is_failed):
+    failed_over.run(8, FAST, FAST)
+    assert not failed_over.failed
+    failed_over.now += 1000 * after_s
+    failed_over.run(8, SLOW, FAST)
+    failed_over.run(12, FAST, FAST)  # less than its probation
+    assert bool(failed_over.failed) == is_failed
+    failed_over.run(6, FAST, FAST)
+    assert not failed_over.failed
+
+
+def test_report_of_an_earlier_release_has_no_fsync_times():
+    report = HealthReport(1, 1, 0, 0, storage=StorageReport(100, 100))
+    earlier = msgspec.msgpack.encode(msgspec.to_builtins(report)[:-1])
+    assert msgspec.msgpack.decode(earlier, type=HealthReport).storage == StorageReport()
