@@ -1,22 +1,18 @@
-"""Joins an acquirer's daily file with a ledger export in a temporary database, and compares.
+"""Compares an acquirer's daily file with a ledger export.
 
-`daily_file` and `ledger_side` read the two sides. `rules` decides each payment,
-`totals` checks the file against itself, and `accounts` proves that nothing was
-left out.
+`daily_file` and `ledger_side` read the two sides, and `scratch` joins them. `rules` decides each
+payment, `totals` checks the file against itself, and `accounts` proves that nothing was left out.
 """
 
 from __future__ import annotations
 
 import itertools
-import json
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
-from operator import gt, itemgetter
 from pathlib import Path
 from typing import Any, Final
 
-import apsw
 import msgspec
 
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
@@ -40,59 +36,13 @@ from deploy.reconciliation.rules import (
     compare_unknown_number,
     report_unclear_row,
 )
-from deploy.reconciliation.times import CLOCK_TOLERANCE_MS
+from deploy.reconciliation.scratch import Scratch, open_scratch
 from deploy.reconciliation.totals import StatedTotal, check_totals
 from deploy.topology.acquirers import SERVICES, Acquirer
 from node.acquirers.policy import Router
-from node.host_profile import DEFAULT_CODES, Codes
+from node.host_profile import DEFAULT_CODES
 
-_FILE_ROW: Final = ", ".join(FileRow._fields)
-_LEDGER_ROW: Final = ", ".join(LedgerRow._fields)
-# `payment` is the RRN of the authorisation or sale. `number` is what a spreadsheet makes of `rrn`.
-# A file row's `low` and `high` are set while its RRN is such a number (see `Reference`).
-# `other` has the file's rows that are not compared. `written` is an amount with its sign.
-# A ledger row that `is_due` has its payment compared even if the file does not name it.
-_SCHEMA: Final = f"""
-PRAGMA journal_mode = OFF;
-PRAGMA temp_store = FILE;
-PRAGMA cache_size = -16000;
-CREATE TABLE file (line INTEGER PRIMARY KEY, {", ".join(FileRow._fields[1:])},
-    is_negative, payment, low, high, payment_low, payment_high, is_unclear DEFAULT 0);
-CREATE TABLE other (line INTEGER PRIMARY KEY, type, written, merchant, terminal, business_date,
-    code);
-CREATE VIEW summed AS SELECT * FROM other UNION ALL
-    SELECT line, type, iif(is_negative, -amount, amount), merchant, terminal, business_date, code
-    FROM file;
-CREATE TABLE total (line INTEGER PRIMARY KEY, document);
-CREATE TABLE ledger ({_LEDGER_ROW}, is_due, acquirer, payment, original_key, number);
-CREATE TABLE finding (category, document);
-CREATE INDEX finding_by_category ON finding (category);
-"""
-_INDEX_LEDGER: Final = """
-CREATE INDEX ledger_by_key ON ledger (key) WHERE payment = rrn;
-UPDATE ledger SET acquirer = coalesce((SELECT o.acquirer FROM ledger AS o
-    WHERE o.key = ledger.original_key AND o.payment = o.rrn), acquirer)
-    WHERE payment IS NULL AND is_unsent;
-UPDATE ledger SET payment = coalesce((SELECT o.rrn FROM ledger AS o
-    WHERE o.key = ledger.original_key AND o.payment = o.rrn), rrn) WHERE payment IS NULL;
-CREATE INDEX ledger_by_payment ON ledger (payment);
-CREATE INDEX ledger_by_rrn ON ledger (rrn) WHERE payment != rrn;
-CREATE INDEX ledger_by_number ON ledger (number) WHERE number IS NOT NULL;
-"""
-_PADDING: Final = ", 0" * (len(LedgerRow._fields) - len(FileRow._fields))
-_ROWS_BY_PAYMENT: Final = f"""
-SELECT payment, 0 AS side, line AS position, payment_low IS NULL AS is_exact, {_FILE_ROW}{_PADDING}
-FROM file WHERE NOT is_unclear
-UNION ALL
-SELECT payment, 1, at_ms, 1, {_LEDGER_ROW}
-FROM ledger WHERE acquirer = ?1 AND payment IN (
-    SELECT payment FROM file WHERE NOT is_unclear
-    UNION ALL SELECT payment FROM ledger WHERE acquirer = ?1 AND is_due)
-ORDER BY payment, side, position
-"""
-_FILE_CELLS: Final = slice(4, 4 + len(FileRow._fields))
 _DATES_MAX: Final = 1000
-_TIMES_SAMPLED: Final = 10_000
 
 
 class Total(msgspec.Struct):
@@ -125,30 +75,21 @@ class Summary(msgspec.Struct, frozen=True):
 
 @contextmanager
 def open_reconciliation(path: Path, mapping: TableMapping = NO_MAPPING) -> Iterator[Reconciliation]:
-    """Read a daily file. Raises `InputError`, or `OSError` if the temporary database fails.
-
-    SQLite unlinks a database without a name as soon as it has opened it, so no exit leaves it.
-    """
-    try:
-        with closing(apsw.Connection("")) as database:
-            yield Reconciliation(database, path, mapping)
-    except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as problem:
-        advice = "set TMPDIR to a folder with free space"
-        raise OSError(f"the temporary database failed ({problem}): {advice}") from problem
+    """Read a daily file. Raises `InputError`, or `OSError` if the temporary database fails."""
+    with open_scratch() as scratch:
+        yield Reconciliation(scratch, path, mapping)
 
 
 class Reconciliation:
     """One comparison of a file with the ledger. Memory use does not depend on their sizes."""
 
-    def __init__(self, database: apsw.Connection, path: Path, mapping: TableMapping) -> None:
-        self._database, self._path = database, path
+    def __init__(self, scratch: Scratch, path: Path, mapping: TableMapping) -> None:
+        self._scratch = scratch
+        self._path = path
         self._accounts = Accounts()
         self._totals = {category: Total() for category in Category}
-        database.execute(_SCHEMA).fetchall()
         self._daily = DailyFile(path, mapping)
-        with database:
-            insert = f"INSERT INTO file VALUES ({'?, ' * (len(FileRow._fields) + 6)}0)"
-            database.executemany(insert, self._read_file())
+        scratch.load_file(self._read_file())
         self._input = self._daily.table.summary()
         self._accounts.read.file_rows += self._input.rows  # the reader's own count
         self._warnings = list(self._input.warnings)
@@ -179,26 +120,23 @@ class Reconciliation:
         period = self._complete_period(period)
         settings = [Acquirer(e, "", SERVICES) if isinstance(e, str) else e for e in configured]
         ledger = LedgerSide(period, Router(settings))
-        with self._database:
-            insert = f"INSERT INTO ledger VALUES ({'?, ' * (len(LedgerRow._fields) + 4)}?)"
-            self._database.executemany(insert, ledger.convert(export))
-            self._database.execute(_INDEX_LEDGER)
-            if restored := ReferenceRestorer(self._query).restore():
-                self._warnings.append(
-                    "a spreadsheet has turned RRNs into numbers; "
-                    f"rows matched despite it: {restored:,}"
-                )
-            known = self._count_known_rows()
-            acquirer = self._choose_acquirer(acquirer, [each.name for each in settings], known)
-            codes = next((each.codes for each in settings if each.name == acquirer), DEFAULT_CODES)
-            self._mark_conditional_approvals(codes)
-            left_out = self._daily.count_left_out(codes.conditional)
-            self._warn_of_left_out(left_out)
-            for finding in check_totals(self._query, self._input):
-                self._store(finding)
-            times = self._is_chronological(), self._has_live_times()
-            traits = FileTraits(codes, compares_merchants, *times, period, ledger.horizon)
-            payments = self._store_payments(acquirer, traits)
+        self._scratch.load_ledger(ledger.convert(export))
+        self._scratch.index_ledger()
+        if restored := ReferenceRestorer(self._scratch.query).restore():
+            self._warnings.append(
+                f"a spreadsheet has turned RRNs into numbers; rows matched despite it: {restored:,}"
+            )
+        known = self._scratch.count_known_rows()
+        acquirer = self._choose_acquirer(acquirer, [each.name for each in settings], known)
+        codes = next((each.codes for each in settings if each.name == acquirer), DEFAULT_CODES)
+        self._scratch.mark_conditional_approvals(codes)
+        left_out = self._daily.count_left_out(codes.conditional)
+        self._warn_of_left_out(left_out)
+        for finding in check_totals(self._scratch.query, self._input):
+            self._store(finding)
+        times = self._scratch.is_chronological(), self._scratch.has_live_times()
+        traits = FileTraits(codes, compares_merchants, *times, period, ledger.horizon)
+        payments = self._store_payments(acquirer, traits)
         self._count_other_records(acquirer, ledger)
         self._accounts.check_balance()
         self._check_coverage(acquirer, ledger, is_known=bool(known))
@@ -214,7 +152,7 @@ class Reconciliation:
             self._warnings,
             self._input,
             self._accounts,
-            self._ask("SELECT count(*) FROM total"),
+            self._scratch.ask("SELECT count(*) FROM total"),
             left_out,
         )
 
@@ -223,29 +161,23 @@ class Reconciliation:
 
         Returns what was read, and the count and yen of each type, approved and not.
         """
-        self._mark_conditional_approvals(DEFAULT_CODES)
+        self._scratch.mark_conditional_approvals(DEFAULT_CODES)
         unreadable = self.read_findings(Category.UNREADABLE_ROW)
-        if first := next(itertools.chain(unreadable, check_totals(self._query, self._input)), None):
+        if first := next(
+            itertools.chain(unreadable, check_totals(self._scratch.query, self._input)), None
+        ):
             raise InputError(f"{self._path}: {first.detail}")
         query = """SELECT type, code = '00', count(*), sum(amount) FROM file GROUP BY 1, 2 UNION ALL
             SELECT category, 1, count(*), sum(CAST(document AS TEXT) ->> 'acquirer_minor')
             FROM finding WHERE category != ? GROUP BY 1"""
-        sums = list(self._query(query, Category.UNREAD_PART.value))
+        sums = list(self._scratch.query(query, Category.UNREAD_PART.value))
         return replace(self._input, warnings=self._warnings), sums
 
     def read_findings(self, category: Category) -> Iterator[Finding]:
         """Yield the findings of one category, after `compare`."""
         query = "SELECT document FROM finding WHERE category = ? ORDER BY rowid"
         decode = msgspec.json.Decoder(Finding).decode
-        return (decode(document) for (document,) in self._query(query, category.value))
-
-    def _query(self, query: str, *values: Any) -> Iterator[Any]:
-        """Run a query with positional values, and return its rows."""
-        return self._database.execute(query, values)
-
-    def _ask(self, query: str, *values: Any) -> int:
-        """Run a query for one number. NULL becomes 0."""
-        return int(self._database.execute(query, values).get or 0)
+        return (decode(document) for (document,) in self._scratch.query(query, category.value))
 
     def _store(self, finding: Finding) -> None:
         """Keep a finding, and add it to the total of its category."""
@@ -254,7 +186,7 @@ class Reconciliation:
         total.acquirer_minor += finding.acquirer_minor
         total.ledger_minor += finding.ledger_minor
         document = msgspec.json.encode(finding)
-        self._query("INSERT INTO finding VALUES (?, ?)", finding.category.value, document)
+        self._scratch.query("INSERT INTO finding VALUES (?, ?)", finding.category.value, document)
 
     def _list_differences(self) -> set[Category]:
         """Return the categories that prevent agreement so far."""
@@ -271,10 +203,12 @@ class Reconciliation:
     def _store_other_row(self, row: OtherRow | StatedTotal) -> None:
         """Keep a row of the file that is not compared, and count it unless it is a total."""
         if isinstance(row, StatedTotal):
-            self._query("INSERT INTO total VALUES (?, ?)", row.line, msgspec.json.encode(row))
+            self._scratch.query(
+                "INSERT INTO total VALUES (?, ?)", row.line, msgspec.json.encode(row)
+            )
             return
         *cells, finding = row
-        self._query("INSERT INTO other VALUES (?, ?, ?, ?, ?, ?, ?)", *cells)
+        self._scratch.query("INSERT INTO other VALUES (?, ?, ?, ?, ?, ?, ?)", *cells)
         accounts, amount = self._accounts, abs(row.amount)
         if finding is None:
             accounts.read.add_row(amount)
@@ -286,7 +220,7 @@ class Reconciliation:
 
     def _require_messages(self) -> None:
         """Raise `InputError` if the file has no row that can be compared."""
-        if self._ask("SELECT EXISTS (SELECT 1 FROM file)"):
+        if self._scratch.ask("SELECT EXISTS (SELECT 1 FROM file)"):
             return
         if first := next(self.read_findings(Category.UNREADABLE_ROW), None):
             raise InputError(f"{self._path}: has no transaction that can be read: {first.detail}")
@@ -302,22 +236,18 @@ class Reconciliation:
         if "business_date" not in self._input.columns:
             raise InputError(f"{self._path}: has no business_date column; pass --date or --since")
         query = "SELECT DISTINCT business_date FROM file ORDER BY 1 LIMIT ?"
-        days = tuple(day for (day,) in self._query(query, _DATES_MAX + 1))
+        days = tuple(day for (day,) in self._scratch.query(query, _DATES_MAX + 1))
         if len(days) > _DATES_MAX:
             raise InputError(f"{self._path}: has over {_DATES_MAX:,} business dates; pass --since")
         return replace(period, business_dates=days)
-
-    def _count_known_rows(self) -> dict[str, int]:
-        """Count the file's rows whose payment the ledger has, by that payment's acquirer."""
-        query = """SELECT acquirer, count(DISTINCT line) FROM file JOIN ledger USING (payment)
-            WHERE payment_low IS NULL AND acquirer != '' GROUP BY acquirer ORDER BY acquirer"""
-        return dict(self._query(query))
 
     def _choose_acquirer(
         self, given: str, configured: Collection[str], known: dict[str, int]
     ) -> str:
         """Return the acquirer whose file this is. Raises `InputError` if that is in doubt."""
-        in_ledger = (name for (name,) in self._query("SELECT DISTINCT acquirer FROM ledger"))
+        in_ledger = (
+            name for (name,) in self._scratch.query("SELECT DISTINCT acquirer FROM ledger")
+        )
         names = sorted({*configured, *in_ledger} - {""})
         if not names:
             raise InputError("this cluster has no acquirers, and its ledger has no payment of one")
@@ -337,25 +267,6 @@ class Reconciliation:
             self._warnings.append(f"the ledger has these rows under several acquirers: {owners}")
         return name
 
-    def _mark_conditional_approvals(self, codes: Codes) -> None:
-        """Count them as approvals: the ledger has declined them, but the acquirer has charged."""
-        update = """UPDATE file SET code = '00', is_conditional = 1
-            WHERE type IN ('AUTHORISE', 'SALE') AND code IN (SELECT value FROM json_each(?))"""
-        self._query(update, json.dumps(codes.conditional))
-
-    def _is_chronological(self) -> bool:
-        """Whether no row of the file has an earlier time than the row above it."""
-        query = "SELECT processed_ms FROM file WHERE processed_ms IS NOT NULL ORDER BY line"
-        return not sum(itertools.starmap(gt, itertools.pairwise(self._query(query))))
-
-    def _has_live_times(self) -> bool:
-        """Whether at least half of the first approved payments have the ledger's time."""
-        query = """SELECT 2 * sum(lag <= ?) >= count(*) FROM (
-            SELECT abs(f.processed_ms - l.at_ms) AS lag FROM file AS f CROSS JOIN ledger AS l
-            ON l.payment = f.payment AND l.rrn = f.rrn AND l.type = f.type AND l.code = '00'
-            WHERE f.type IN ('AUTHORISE', 'SALE') AND f.processed_ms IS NOT NULL LIMIT ?)"""
-        return bool(self._ask(query, CLOCK_TOLERANCE_MS, _TIMES_SAMPLED))
-
     def _store_payments(self, acquirer: str, traits: FileTraits) -> int:
         """Compare and count every payment, and store the findings. Return how many there are."""
         payments = 0
@@ -370,19 +281,13 @@ class Reconciliation:
         self, acquirer: str, traits: FileTraits
     ) -> Iterator[tuple[Finding | None, Sequence[FileRow], Sequence[LedgerRow]]]:
         """Yield the result for each payment that the file has or should have, with its rows."""
-        rows = self._query(_ROWS_BY_PAYMENT, acquirer)
-        for payment, group in itertools.groupby(rows, itemgetter(0)):
-            both = list(group)
-            file = [FileRow(*row[_FILE_CELLS]) for row in both if not row[1]]
-            ledger = [LedgerRow(*row[4:]) for row in both if row[1]]
-            if any(row[3] for row in both):
+        for payment, file, ledger, is_exact in self._scratch.read_payments(acquirer):
+            if is_exact:
                 yield compare_payment(payment, file, ledger, traits), file, ledger
             else:
                 for finding, part in compare_unknown_number(payment, file, traits):
                     yield finding, part, ()
-        query = f"SELECT payment, {_FILE_ROW} FROM file WHERE is_unclear"
-        for payment, *cells in self._query(query):
-            row = FileRow(*cells)
+        for payment, row in self._scratch.read_unclear_rows():
             yield report_unclear_row(payment, row), [row], ()
 
     def _count_other_records(self, acquirer: str, ledger: LedgerSide) -> None:
@@ -392,7 +297,9 @@ class Reconciliation:
         tallies[Unlisted.OTHER_MERCHANT].add(ledger.other_merchants)
         query = """SELECT acquirer, count(*), sum(amount) FROM ledger
             WHERE is_covered AND code != '' AND acquirer != ? GROUP BY acquirer"""
-        others = [(name, Tally(0, 0, *sums)) for name, *sums in self._query(query, acquirer)]
+        others = [
+            (name, Tally(0, 0, *sums)) for name, *sums in self._scratch.query(query, acquirer)
+        ]
         categories = {acquirer: Unlisted.DECLINED, "": Unlisted.NO_ACQUIRER}
         for name, tally in (*others, *ledger.without_effect.items()):
             tallies[categories.get(name, Unlisted.OTHER_ACQUIRER)].add(tally)
@@ -414,7 +321,7 @@ class Reconciliation:
                 "unless a restore or a forced failover has discarded all of these payments"
             )
             warning = f"the file may be the wrong one: {message}"
-        elif not self._ask(query, acquirer):
+        elif not self._scratch.ask(query, acquirer):
             message = warning = (
                 f"the ledger has no record of {acquirer} in the file's period, so nothing could "
                 "be found missing: check --date, --since, --until, --merchant and business_date"
@@ -458,9 +365,7 @@ class Reconciliation:
 
     def _warn_of_copied_rows(self) -> None:
         """Point out duplicates that may be copies of a row, and not second charges."""
-        query = """SELECT sum(copies) FROM (SELECT count(*) - 1 AS copies FROM file
-            WHERE code = '00' GROUP BY rrn, payment, type, amount, terminal, processed_ms)"""
-        if copies := self._ask(query):
+        if copies := self._scratch.count_copied_rows():
             self._warnings.append(
                 f"rows that are identical to an earlier row: {copies:,}. If you have joined files "
                 "that overlap, these are not duplicate charges"
@@ -468,10 +373,7 @@ class Reconciliation:
 
     def _warn_of_period(self, acquirer: str, period: Period) -> None:
         """Point out where the period, and not a loss, may explain what the file lacks."""
-        query = """SELECT count(*) FROM ledger WHERE acquirer = ? AND code = '00'
-            AND is_covered AND at_ms > (SELECT max(processed_ms + resolution_ms - 1) FROM file)
-            AND rrn NOT IN (SELECT rrn FROM file)"""
-        if later := self._ask(query, acquirer):
+        if later := self._scratch.count_later_records(acquirer):
             self._warnings.append(
                 f"ledger records newer than the file's last row: {later:,}. If the file was "
                 "written before the day had ended, pass that time as --until"
@@ -481,10 +383,7 @@ class Reconciliation:
                 "the file is expected to have all of several business dates. If it has only "
                 "late rows of one, name the others with --date"
             )
-        query = """SELECT count(DISTINCT merchant) FROM ledger WHERE acquirer = ? AND is_covered
-            AND code = '00' AND merchant NOT IN (
-                SELECT merchant FROM ledger WHERE payment IN (SELECT payment FROM file))"""
-        if merchants := self._ask(query, acquirer):
+        if merchants := self._scratch.count_absent_merchants(acquirer):
             self._warnings.append(
                 f"merchants without any row in the file: {merchants:,}. If the file covers only "
                 "some merchants, name them with --merchant"

@@ -13,7 +13,7 @@ from deploy.inputs.values import InputError, quote
 from deploy.reconciliation.model import PAYMENT_TYPES, UNDOING_TYPES, FileRow
 
 Query = Callable[..., Iterator[Any]]
-"""Runs a statement with positional values on the tables of `deploy.reconciliation.comparison`."""
+"""Runs a statement with positional values on the tables of `deploy.reconciliation.scratch`."""
 
 # A declined record does not keep its amount, so its terminal must match instead.
 _HAS_AMOUNT: Final = "iif(code IN ('', '00'), amount = ?, terminal = ?)"

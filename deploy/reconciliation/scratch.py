@@ -1,0 +1,179 @@
+"""The temporary database in which a daily file is joined with a ledger export."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from operator import gt, itemgetter
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from deploy.reconciliation.model import FileRow, LedgerRow
+from deploy.reconciliation.times import CLOCK_TOLERANCE_MS
+from node.host_profile import Codes
+
+_FILE_ROW: Final = ", ".join(FileRow._fields)
+_LEDGER_ROW: Final = ", ".join(LedgerRow._fields)
+# `payment` is the RRN of the authorisation or sale. `number` is what a spreadsheet makes of `rrn`.
+# A file row's `low` and `high` are set while its RRN is such a number (see `Reference`).
+# `other` has the file's rows that are not compared. `written` is an amount with its sign.
+# A ledger row that `is_due` has its payment compared even if the file does not name it.
+_SCHEMA: Final = f"""
+PRAGMA journal_mode = OFF;
+PRAGMA temp_store = FILE;
+PRAGMA cache_size = -16000;
+CREATE TABLE file (line INTEGER PRIMARY KEY, {", ".join(FileRow._fields[1:])},
+    is_negative, payment, low, high, payment_low, payment_high, is_unclear DEFAULT 0);
+CREATE TABLE other (line INTEGER PRIMARY KEY, type, written, merchant, terminal, business_date,
+    code);
+CREATE VIEW summed AS SELECT * FROM other UNION ALL
+    SELECT line, type, iif(is_negative, -amount, amount), merchant, terminal, business_date, code
+    FROM file;
+CREATE TABLE total (line INTEGER PRIMARY KEY, document);
+CREATE TABLE ledger ({_LEDGER_ROW}, is_due, acquirer, payment, original_key, number);
+CREATE TABLE finding (category, document);
+CREATE INDEX finding_by_category ON finding (category);
+BEGIN;
+"""
+_INDEX_LEDGER: Final = """
+CREATE INDEX ledger_by_key ON ledger (key) WHERE payment = rrn;
+UPDATE ledger SET acquirer = coalesce((SELECT o.acquirer FROM ledger AS o
+    WHERE o.key = ledger.original_key AND o.payment = o.rrn), acquirer)
+    WHERE payment IS NULL AND is_unsent;
+UPDATE ledger SET payment = coalesce((SELECT o.rrn FROM ledger AS o
+    WHERE o.key = ledger.original_key AND o.payment = o.rrn), rrn) WHERE payment IS NULL;
+CREATE INDEX ledger_by_payment ON ledger (payment);
+CREATE INDEX ledger_by_rrn ON ledger (rrn) WHERE payment != rrn;
+CREATE INDEX ledger_by_number ON ledger (number) WHERE number IS NOT NULL;
+"""
+_PADDING: Final = ", 0" * (len(LedgerRow._fields) - len(FileRow._fields))
+_ROWS_BY_PAYMENT: Final = f"""
+SELECT payment, 0 AS side, line AS position, payment_low IS NULL AS is_exact, {_FILE_ROW}{_PADDING}
+FROM file WHERE NOT is_unclear
+UNION ALL
+SELECT payment, 1, at_ms, 1, {_LEDGER_ROW}
+FROM ledger WHERE acquirer = ?1 AND payment IN (
+    SELECT payment FROM file WHERE NOT is_unclear
+    UNION ALL SELECT payment FROM ledger WHERE acquirer = ?1 AND is_due)
+ORDER BY payment, side, position
+"""
+_FILE_CELLS: Final = slice(4, 4 + len(FileRow._fields))
+_TIMES_SAMPLED: Final = 10_000
+
+
+class PaymentRows(NamedTuple):
+    """Both sides of one payment. Unless `is_rrn_exact`, `rrn` is a spreadsheet's number."""
+
+    rrn: str
+    file: list[FileRow]
+    ledger: list[LedgerRow]
+    is_rrn_exact: bool
+
+
+@contextmanager
+def open_scratch() -> Iterator[Scratch]:
+    """Open an empty database. Raises `OSError` if it fails within the block.
+
+    SQLite unlinks a database without a name as soon as it has opened it, so no exit leaves it.
+    """
+    try:
+        with closing(apsw.Connection("")) as database:
+            yield Scratch(database)
+    except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as problem:
+        advice = "set TMPDIR to a folder with free space"
+        raise OSError(f"the temporary database failed ({problem}): {advice}") from problem
+
+
+class Scratch:
+    """The tables of one reconciliation, in a transaction that is never committed."""
+
+    def __init__(self, database: apsw.Connection) -> None:
+        self._database = database
+        database.execute(_SCHEMA).fetchall()
+
+    def query(self, query: str, *values: Any) -> Iterator[Any]:
+        """Run a query with positional values, and return its rows."""
+        return self._database.execute(query, values)
+
+    def ask(self, query: str, *values: Any) -> int:
+        """Run a query for one number. NULL becomes 0."""
+        return int(self._database.execute(query, values).get or 0)
+
+    def load_file(self, rows: Iterable[Sequence[Any]]) -> None:
+        """Fill the table `file`. A row has all of its columns but `is_unclear`."""
+        insert = f"INSERT INTO file VALUES ({'?, ' * (len(FileRow._fields) + 6)}0)"
+        self._database.executemany(insert, rows)
+
+    def load_ledger(self, rows: Iterable[Sequence[Any]]) -> None:
+        """Add rows to the table `ledger`."""
+        insert = f"INSERT INTO ledger VALUES ({'?, ' * (len(LedgerRow._fields) + 4)}?)"
+        self._database.executemany(insert, rows)
+
+    def index_ledger(self) -> None:
+        """Link each follow-up to its payment, once the whole ledger is loaded."""
+        self._database.execute(_INDEX_LEDGER)
+
+    def count_known_rows(self) -> dict[str, int]:
+        """Count the file's rows whose payment the ledger has, by that payment's acquirer."""
+        query = """SELECT acquirer, count(DISTINCT line) FROM file JOIN ledger USING (payment)
+            WHERE payment_low IS NULL AND acquirer != '' GROUP BY acquirer ORDER BY acquirer"""
+        return dict(self.query(query))
+
+    def mark_conditional_approvals(self, codes: Codes) -> None:
+        """Count them as approvals: the ledger has declined them, but the acquirer has charged."""
+        update = """UPDATE file SET code = '00', is_conditional = 1
+            WHERE type IN ('AUTHORISE', 'SALE') AND code IN (SELECT value FROM json_each(?))"""
+        self.query(update, json.dumps(codes.conditional))
+
+    def is_chronological(self) -> bool:
+        """Whether no row of the file has an earlier time than the row above it."""
+        query = "SELECT processed_ms FROM file WHERE processed_ms IS NOT NULL ORDER BY line"
+        return not sum(itertools.starmap(gt, itertools.pairwise(self.query(query))))
+
+    def has_live_times(self) -> bool:
+        """Whether at least half of the first approved payments have the ledger's time."""
+        query = """SELECT 2 * sum(lag <= ?) >= count(*) FROM (
+            SELECT abs(f.processed_ms - l.at_ms) AS lag FROM file AS f CROSS JOIN ledger AS l
+            ON l.payment = f.payment AND l.rrn = f.rrn AND l.type = f.type AND l.code = '00'
+            WHERE f.type IN ('AUTHORISE', 'SALE') AND f.processed_ms IS NOT NULL LIMIT ?)"""
+        return bool(self.ask(query, CLOCK_TOLERANCE_MS, _TIMES_SAMPLED))
+
+    def read_payments(self, acquirer: str) -> Iterator[PaymentRows]:
+        """Yield each payment that the file has or should have, in the order of the RRNs."""
+        rows = self.query(_ROWS_BY_PAYMENT, acquirer)
+        for payment, group in itertools.groupby(rows, itemgetter(0)):
+            both = list(group)
+            yield PaymentRows(
+                rrn=payment,
+                file=[FileRow(*row[_FILE_CELLS]) for row in both if not row[1]],
+                ledger=[LedgerRow(*row[4:]) for row in both if row[1]],
+                is_rrn_exact=any(row[3] for row in both),
+            )
+
+    def read_unclear_rows(self) -> Iterator[tuple[str, FileRow]]:
+        """Yield each row whose payment has several readings, after that payment's number."""
+        query = f"SELECT payment, {_FILE_ROW} FROM file WHERE is_unclear"
+        return ((payment, FileRow(*cells)) for payment, *cells in self.query(query))
+
+    def count_copied_rows(self) -> int:
+        """Count the approved rows that are identical to an earlier row."""
+        query = """SELECT sum(copies) FROM (SELECT count(*) - 1 AS copies FROM file
+            WHERE code = '00' GROUP BY rrn, payment, type, amount, terminal, processed_ms)"""
+        return self.ask(query)
+
+    def count_later_records(self, acquirer: str) -> int:
+        """Count the approvals of the period that the file lacks, and that follow its last row."""
+        query = """SELECT count(*) FROM ledger WHERE acquirer = ? AND code = '00'
+            AND is_covered AND at_ms > (SELECT max(processed_ms + resolution_ms - 1) FROM file)
+            AND rrn NOT IN (SELECT rrn FROM file)"""
+        return self.ask(query, acquirer)
+
+    def count_absent_merchants(self, acquirer: str) -> int:
+        """Count the merchants that have an approval in the period, but no row in the file."""
+        query = """SELECT count(DISTINCT merchant) FROM ledger WHERE acquirer = ? AND is_covered
+            AND code = '00' AND merchant NOT IN (
+                SELECT merchant FROM ledger WHERE payment IN (SELECT payment FROM file))"""
+        return self.ask(query, acquirer)
