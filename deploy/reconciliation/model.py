@@ -16,6 +16,7 @@ PAYMENT_TYPES: Final = frozenset({"AUTHORISE", "SALE"})
 UNDOING_TYPES: Final = frozenset({"VOID", "REVERSAL"})
 CREDIT_TYPES: Final = UNDOING_TYPES | {"REFUND"}
 MESSAGE_TYPES: Final = PAYMENT_TYPES | CREDIT_TYPES | {"CAPTURE"}
+CUT_OFF_MARGIN_MS: Final = 2000
 
 
 class Category(enum.StrEnum):
@@ -65,19 +66,19 @@ class Period:
     """The ledger records that a file should have: those of these business dates and this time.
 
     Dates are YYYYMMDD, and none means all. Times are Unix milliseconds. With `merchants`, the file
-    has only their records.
+    has only their records. A record within `margin_ms` of a time may be on either side of it.
     """
 
     business_dates: tuple[int, ...] = ()
     since_ms: int | None = None
     until_ms: int | None = None
     merchants: tuple[str, ...] = ()
+    margin_ms: int = CUT_OFF_MARGIN_MS
 
     @property
     def first_date(self) -> int:
         """The first of the business dates, or else the date in Japan at the start."""
-        start = datetime.fromtimestamp((self.since_ms or 0) / 1000, JST)
-        return min(self.business_dates, default=int(f"{start:%Y%m%d}"))
+        return min(self.business_dates, default=date_in_japan(self.since_ms or 0))
 
     def overlaps(self, first_date: int, last_date: int, first_ms: int, last_ms: int) -> bool:
         """Whether the period has a part of this range of business dates, and of this time."""
@@ -87,6 +88,19 @@ class Period:
             and (self.until_ms is None or first_ms < self.until_ms)
             and (not dates or any(first_date <= each <= last_date for each in dates))
         )
+
+    def is_late(self, business_date: int, at_ms: int) -> bool:
+        """Whether a record of an earlier business date was settled on a day of the period."""
+        if not self.business_dates or business_date in self.business_dates:
+            return False
+        day = date_in_japan(at_ms)
+        return business_date < day and self.overlaps(day, day, at_ms, at_ms)
+
+
+def date_in_japan(at_ms: int) -> int:
+    """Return the calendar date of a Unix time as the number YYYYMMDD."""
+    moment = datetime.fromtimestamp(at_ms / 1000, JST)
+    return 10_000 * moment.year + 100 * moment.month + moment.day
 
 
 class FileRow(NamedTuple):

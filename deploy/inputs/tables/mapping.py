@@ -7,6 +7,7 @@ A rule is `KEY=VALUE` on the command line, and the same dotted key in a TOML fil
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import unicodedata
 from collections.abc import Collection, Iterable, Iterator
@@ -27,9 +28,12 @@ RULES: Final = {
     "skip": "skip.HEADING=declined",
     "sheet": "sheet=NAME",
     "ignore": "ignore.column=HEADING",
+    "omits": "omits=authorisations",
+    "total": "total.LABEL=count,amount",
 }
 """An example of each kind of rule, by its first key."""
 _PARTS: Final = ("column", "sheet", "line", "format")
+_OMISSIONS: Final = ("authorisations", "voided")
 _FILTERED_COLUMNS: Final = ("service", "type")
 """An unknown value in one of these may mark a row that is no payment."""
 
@@ -55,6 +59,10 @@ class TableMapping:
     ignored_lines: set[int] = field(default_factory=set)
     ignored_formats: set[str] = field(default_factory=set)
     """The columns whose stored numbers are read without the text of their number format."""
+    omits: list[str] = field(default_factory=list)
+    """The kinds of message for which an acquirer's daily file has no rows."""
+    totals: dict[str, str] = field(default_factory=dict)
+    """What each number in a daily file's total means, joined by commas, by the total's label."""
     spellings: dict[tuple[str, str], str] = field(default_factory=dict, compare=False)
     """The text of each `value` rule as it was typed, by its two keys in `values`."""
 
@@ -91,6 +99,8 @@ class TableMapping:
             "ignore.sheet": self.ignored_sheets,
             "ignore.line": sorted(self.ignored_lines),
             "ignore.format": sorted(self.ignored_formats),
+            "omits": self.omits,
+            **{f"total.{label}": [meanings] for label, meanings in self.totals.items()},
         }
         return [f"{key}={value}" for key, values in lists.items() for value in values]
 
@@ -203,7 +213,7 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
         )
     may_be_empty = kind in ("value", "keep", "skip")
     lacks_text = kind == "value" and "." not in subject
-    if bool(subject) == (kind == "sheet") or lacks_text or not (value or may_be_empty):
+    if bool(subject) == (kind in ("sheet", "omits")) or lacks_text or not (value or may_be_empty):
         raise InputError(f"expected a rule such as {RULES[kind]}")
     match kind:
         case "column":
@@ -223,8 +233,24 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
             _append_once(mapping.skip.setdefault(subject, []), value)
         case "sheet":
             _append_once(mapping.sheets, value)
+        case "omits":
+            _append_once(mapping.omits, parse_choice(value, _OMISSIONS))
+        case "total":
+            _set_once(mapping.totals, subject, _parse_total(value))
         case _:
             _add_ignored(mapping, parse_choice(subject, _PARTS), value)
+
+
+def _parse_total(text: str) -> str:
+    """Check and normalise the value of a `total` rule."""
+    meanings = normalise(text)
+    for each in meanings.split(","):
+        if not re.fullmatch(r"count(\+[0-9]{1,3})?|amount|ignore", each):
+            raise InputError(
+                "expected count, count+N, amount or ignore for each number of the total, "
+                f"with commas between them, not {quote(each)}"
+            )
+    return meanings
 
 
 def _add_ignored(mapping: TableMapping, part: str, value: str) -> None:
