@@ -105,7 +105,7 @@ class Monitor:
         self._outage_reported = False
         self._paused = False
         self._probes: dict[MonitoredNode, Probe] = {}
-        self._probe_is_late = asyncio.Event()
+        self._probe_is_slow = asyncio.Event()
         self._nearest_etcd: dict[str, str] = {}  # by the place of each coordinator that reports
 
     async def run(self) -> None:
@@ -156,17 +156,19 @@ class Monitor:
                 begun_ms, sent_ms = _now_ms(), self._awake.now_ms()
                 serves = self._health.is_node_serving(node.node)
                 is_vital = serves or self._is_electing(node)
-                alarm = loop.call_later(probe.late_s, self._on_late_probe) if is_vital else None
+                timers = []
+                if is_vital:
+                    timers.append(loop.call_later(probe.late_s, self._suspect_fault))
+                    timers.append(loop.call_later(probe.unusual_s, self._probe_is_slow.set))
                 result = await probe.check(all_paths=self._is_in_doubt(node))
-                if alarm is not None:
-                    alarm.cancel()
+                for timer in timers:
+                    timer.cancel()
                 self._health.record_probe(node.node, result, sent_ms, self._awake.now_ms())
                 if result.reach is Reach.SILENT:
                     self._on_silence(node, was_serving=serves)
                 self._update_probe_rate()
-                await _sleep_until(
-                    begun_ms + max(self._probe_interval_ms(result), 2000 * probe.recent_latency_s)
-                )
+                latency_ms = min(_now_ms() - begun_ms, 1000 * probe.recent_latency_s)
+                await _sleep_until(begun_ms + max(self._probe_interval_ms(result), 2 * latency_ms))
                 if not self._health.is_node_serving(node.node):
                     is_active = node.site == self._health.active_site
                     wake = self._leader_missing if is_active else self._fault_suspected
@@ -174,20 +176,15 @@ class Monitor:
         finally:
             await probe.close()
 
-    def _on_late_probe(self) -> None:
-        """Look at the whole site at once, without waiting for the late probe's deadline."""
-        self._probe_is_late.set()
-        self._suspect_fault()
-
     async def _detect_vanished_site(self) -> None:
-        """After each late probe, record the active site as silent if it accepts no connection.
+        """After each slow probe, record the active site as silent if it accepts no connection.
 
         The probes would find the same, but each tries to connect only after it has waited for a
         response. A busy or hung host still accepts connections, and so gets the whole deadline.
         """
         while True:
-            await self._probe_is_late.wait()
-            self._probe_is_late.clear()
+            await self._probe_is_slow.wait()
+            self._probe_is_slow.clear()
             site, began_ms = self._health.active_site, self._awake.now_ms()
             probes = {node.node: probe for node, probe in self._probes.items() if node.site == site}
             timeout_s = FIRST_ADDRESS_S + max(each.connect_timeout_s for each in probes.values())

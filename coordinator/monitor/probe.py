@@ -147,6 +147,7 @@ LATENCY_FACTOR: Final = 3.0
 FIRST_ADDRESS_S: Final = 0.02
 """How long one address of a site is tried alone, which spares a busy site the other connections."""
 
+_UNUSUAL_S: Final = 0.04
 _CONNECT_INTERVAL_S: Final = 0.05
 
 _STUCK: Final = 4
@@ -192,6 +193,11 @@ class Probe:
     def late_s(self) -> float:
         """Return the seconds to await a probe's reply before trying the node's other addresses."""
         return self._adaptive_timeout_s(LATE_S)
+
+    @property
+    def unusual_s(self) -> float:
+        """Return the seconds to await a reply before checking that the site accepts connections."""
+        return self._adaptive_timeout_s(_UNUSUAL_S)
 
     @property
     def _deadline_s(self) -> float:

@@ -106,8 +106,26 @@ def cut_off_site_a(simulation, others):
 def test_vanished_site_is_replaced_before_the_deadlines_of_its_probes(simulation, phase_ms):
     simulation.advance(phase_ms)
     cut_off_site_a(simulation, (*B, "watch-b", "watch-w", simulation.etcd.name))
-    simulation.advance(660)
+    simulation.advance(600)
     assert simulation.configuration.active_site == "b"
+
+
+def test_one_slow_response_does_not_make_later_probes_rare(simulation, monkeypatch):
+    for node in B:
+        simulation.nodes[node].pause()
+    simulation.advance(450)
+    for node in B:
+        simulation.nodes[node].wake()
+    simulation.advance(500)
+    probed, record = [], SiteHealth.record_probe
+
+    def note(health, node, *rest):
+        probed.append(node)
+        record(health, node, *rest)
+
+    monkeypatch.setattr(SiteHealth, "record_probe", note)
+    simulation.advance(1_000)
+    assert probed.count(simulation.leader()) >= 4 * len(simulation.coordinators)
 
 
 @pytest.mark.parametrize(
