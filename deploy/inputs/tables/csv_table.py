@@ -211,6 +211,7 @@ class CsvTable:
 
     def summary(self) -> TableSummary:
         """Summarise the rows that the latest iteration over the table read and skipped."""
+        ruled = self._rules.ignored | self._rules.filtered
         return TableSummary(
             format=self._source.description,
             columns={name: self._label(at) for name, at in self.found.items()},
@@ -223,7 +224,18 @@ class CsvTable:
                 *self._rules.describe_unmatched(),
             ],
             unread=list(self.unread),
+            ruled_columns=[self._label(at) for at in sorted(ruled - {*self.found.values()})],
         )
+
+    def require_rules(self) -> None:
+        """Raise `InputError` unless every column and sheet is read, or named by a rule."""
+        parts = [f"column {quote(each)}" for each in self.ignored]
+        parts += [each.place for each in self.unread if each.reason != UnreadPart.IGNORED]
+        if parts:
+            raise InputError(
+                f"{self.path}: --strict needs a rule for {', '.join(parts)}; "
+                "`kessai validate FILE --write-map RULES.toml` writes a mapping to edit"
+            )
 
     def _label(self, at: int) -> str:
         """Return a heading, numbered as in `金額#2` if a column that is read has it too."""

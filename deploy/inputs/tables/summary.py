@@ -36,7 +36,8 @@ class Lines:
 class UnreadPart:
     """A part of a file that holds information and was not read, such as another sheet.
 
-    With `may_hold_rows`, the part may have rows of the table, so the rows read may be incomplete.
+    With `may_hold_rows`, the part could hide a difference: it is a sheet that may have rows of the
+    table, or a column that contradicts the rows that were read.
     """
 
     IGNORED: ClassVar[str] = IGNORED_BY_RULE
@@ -53,6 +54,7 @@ class UnreadPart:
 class TableSummary:
     """`columns` has the heading that each column was read from. `skipped` is keyed by reason.
 
+    The other headings are in `ruled_columns` if a rule names them, and else in `ignored_columns`.
     `warnings` also has the text of each part in `unread` that no rule ignores.
     """
 
@@ -63,6 +65,12 @@ class TableSummary:
     skipped: dict[str, Lines]
     warnings: list[str]
     unread: list[UnreadPart] = field(default_factory=list)
+    ruled_columns: list[str] = field(default_factory=list)
+
+    @property
+    def unread_sheets(self) -> list[UnreadPart]:
+        """The parts in `unread` that are sheets."""
+        return [each for each in self.unread if not each.place.startswith("column")]
 
     def describe(self) -> list[str]:
         """The summary as lines of text, without the warnings."""
