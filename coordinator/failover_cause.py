@@ -21,12 +21,10 @@ class FailoverCause(StrEnum):
 
 def classify_outage(view: View) -> FailoverCause:
     """Summarise what a coordinator's probes have found in the active site."""
-    reasons = {
-        node.reason
-        for node in view.nodes
-        if node.site == view.active_site and node.reach is not Reach.SILENT
-    }
-    if not reasons:
+    nodes = [node for node in view.nodes if node.site == view.active_site]
+    reasons = {node.reason for node in nodes if node.reach is not Reach.SILENT}
+    # A coordinator that sees the site serve was outvoted by those that cannot reach it.
+    if not reasons or any(node.reach is Reach.SERVES for node in nodes):
         return FailoverCause.UNREACHABLE
     if reasons == {NO_RESPONSE}:
         return FailoverCause.HUNG

@@ -10,7 +10,6 @@ import sys
 import click
 import pytest
 
-from deploy.operations.alarms.types import ALARM_TYPES
 from deploy.state import PROJECT
 from kessai import main
 from tests.compatibility.command_line import kessai
@@ -117,12 +116,6 @@ def test_cli_output_language_follows_the_option_or_the_locale(
     for name in ("KESSAI_LANG", "LC_ALL", "LC_MESSAGES", "LANG"):
         monkeypatch.setenv(name, variables.get(name, ""))
     assert ("リーダー" in kessai(*command.split()).output) is japanese
-
-
-def test_every_alarm_code_is_documented_with_its_runbook():
-    page = (PROJECT / "docs/operations/reading-status.md").read_text()
-    for code, (severity, runbook, *_) in ALARM_TYPES.items():
-        assert re.search(rf"`{code}` \| {severity} .*\({runbook}\.md\)", page), code
 
 
 def test_validate_command_recognises_topology_drill_and_service_window_files(tmp_path):

@@ -29,6 +29,7 @@ ALLOWED = {
     "coordinator/runtime/installation.py": "docs/",
     "deploy/ownership.py": ".venv",  # not a message
     "deploy/state.py": ".kessai",
+    "deploy/cli/view.py": "docs/operations/",  # a stable JSON value
     "deploy/operations/alarms/types.py": "docs/operations/",  # a stable JSON value
     "loadtest/reports/page.py": "deploy/web/static",  # not a message
     "loadtest/cli/main.py": "Development: ./kessai",  # shown only in a checkout

@@ -12,6 +12,7 @@ import msgspec
 from deploy.backup import BackupError, PassSkipped
 from deploy.backup.layout import Catalogue
 from deploy.backup.source import ClusterSource
+from deploy.inputs.tables.summary import count_of
 from deploy.topology import Retention
 from node.ledger.horizon import Horizon
 from node.ledger.retention import Order
@@ -67,7 +68,8 @@ def agree_policy(stored: Policy, wanted: Policy) -> Policy:
         )
     if wanted.days < stored.days:
         raise BackupError(
-            f"the ledger keeps {stored.days:,} days, but this topology says {wanted.days:,}: "
+            f"the ledger keeps {count_of(stored.days, 'day')}, "
+            f"but this topology says {wanted.days:,}: "
             f"correct it, or shorten the retention with {set_command(stored.target)}"
         )
     return Policy(wanted.days, stored.target)

@@ -30,6 +30,7 @@ from deploy.backup.repository import Repository
 from deploy.backup.scratch import OldRows, scratch_database
 from deploy.backup.shipping import Log
 from deploy.backup.source import ClusterSource, NodeError
+from deploy.inputs.tables.summary import count_of
 from deploy.state import STATE
 from deploy.topology import Endpoint, Retention
 from kessai_wire.control_pb2 import RetainReply
@@ -210,8 +211,8 @@ class Archiver:
             may_start = is_service and not any(old_records(self._read, first))
         if not may_start:
             raise PassSkipped(
-                f"the ledger has no retention policy. To keep {days:,} days with the archive in "
-                f"this target, run {archive_policy.set_command(self._archive.url)}"
+                f"the ledger has no retention policy. To keep {count_of(days, 'day')} with the "
+                f"archive in this target, run {archive_policy.set_command(self._archive.url)}"
             )
 
     def _make_pass(self, horizon: Horizon, found: Catalogue | None) -> Horizon:

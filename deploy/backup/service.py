@@ -88,6 +88,7 @@ class BackupService:
                 self._upload_snapshot(source, timeline, head)
                 if (shipped := self._ship(source))[0] == timeline:
                     head = shipped[1]
+                    source.report_complete(min(head.at_ms, wall_ms()), interval_ms=0)
         except BackupError:
             with self._reporting():
                 self._prune()  # the target may be full
@@ -157,7 +158,7 @@ class BackupService:
             if (snapshot := self._snapshot) and snapshot.timeline == timeline:
                 complete_ms = min(head.at_ms, wall_ms())
                 self.metrics.last_upload.set(complete_ms / 1000)
-                source.report_complete(complete_ms)
+                source.report_complete(complete_ms, math.ceil(self._schedule.interval_s * 1000))
             return timeline, head
         return None
 

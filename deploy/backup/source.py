@@ -150,12 +150,13 @@ class ClusterSource:
         kind = LogGap if any(isinstance(each, LogGap) for each in problems) else NodeError
         raise kind("; ".join(map(str, problems)))
 
-    def report_complete(self, at_ms: int) -> None:
+    def report_complete(self, at_ms: int, interval_ms: int) -> None:
         """Sends the timestamp of the latest backup to the nodes, for `kessai status` to show.
 
+        `interval_ms` is the time until the next report, or 0 if there will be none.
         Only in-sync nodes get it. Failures are ignored.
         """
-        request = pb.BackupRequest(complete_ms=at_ms)
+        request = pb.BackupRequest(complete_ms=at_ms, interval_ms=interval_ms)
         for node in self.nodes:
             with suppress(NodeError), self._translating_errors(node):
                 list(self._stubs[node].Backup(request, timeout=_REPORT_TIMEOUT_S))

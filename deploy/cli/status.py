@@ -4,28 +4,34 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 import click
+import msgspec
+from rich.console import Group
+from rich.table import Table
 from rich.text import Text
 
 from deploy.cli import params, view
 from deploy.cli.errors import CannotRunError
 from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option
-from deploy.cli.language import tr
 from deploy.cli.options import cli_errors, topology_option
 from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.node_client import Control, ControlError
-from deploy.operations.alarms import alarms, faults
+from deploy.operations.alarms import alarms, faults, fresh
+from deploy.operations.service_windows import local
 from deploy.topology import Topology
 from node.ledger.windows import Window, decode_windows
 
 _EXIT_CODES: Final = {"healthy": 0, "degraded": 1, "down": 2}
 _POLL_INTERVAL_S: Final = 0.5
+_REPORT_WAIT_S: Final = 3.0
+"""How long `--wait` lets the coordinators' reports catch up. One may never reach the leader."""
 
 
 @click.command()
@@ -40,17 +46,33 @@ _POLL_INTERVAL_S: Final = 0.5
     help="Wait until every process is up and in sync (60 s if no duration is given). "
     "After a timeout, exit as with --check.",
 )
+@click.option(
+    "--watch",
+    "watch_s",
+    type=params.Duration(min=0.1, max=86_400),
+    is_flag=False,
+    flag_value="2s",
+    help="Refresh at this interval (2 s if none is given) until interrupted. "
+    "With --json, print one object per line.",
+)
 @json_option
-def status(topology: Topology, check: bool, wait_s: float | None, as_json: bool) -> None:
-    """Show sites, nodes, coordinators, acquirers, installed builds and alarms.
+def status(
+    topology: Topology, check: bool, wait_s: float | None, watch_s: float | None, as_json: bool
+) -> None:
+    """Show whether payments are served, recent failovers, alarms and every process.
 
     Without --check or --wait, exits with 0 if a leader is serving and 1 if not.
     """
+    if watch_s is not None:
+        if check or wait_s is not None:
+            raise click.UsageError("--watch cannot be combined with --check or --wait.")
+        with suppress(KeyboardInterrupt):  # the normal end
+            _watch(topology, watch_s, as_json)
+        return
     try:
         with cli_errors():
-            cluster = await_recovery(topology, wait_s or 0.0)
-            if cluster.is_locked_out:
-                raise ClusterError(alarms(cluster)[0].sentence)
+            cluster = await_recovery(topology, wait_s or 0.0, _REPORT_WAIT_S)
+            _check_access(cluster)
             windows = _fetch_active_windows(cluster)
     except click.ClickException as problem:
         if check or wait_s is not None:  # exit status 1 would mean "degraded, but serving"
@@ -69,12 +91,66 @@ def status(topology: Topology, check: bool, wait_s: float | None, as_json: bool)
     sys.exit(0 if cluster.leader else 1)
 
 
-def await_recovery(topology: Topology, timeout_s: float) -> ClusterStatus:
-    """Polls until the cluster has no faults or the timeout passes. Returns the last status."""
-    deadline = time.monotonic() + timeout_s
-    while faults(cluster := fetch_status(topology)) and time.monotonic() < deadline:
+def await_recovery(topology: Topology, timeout_s: float, reports_s: float = 0.0) -> ClusterStatus:
+    """Poll until the cluster has no faults or the timeout passes. Return the last status.
+
+    Once the faults are gone, wait up to `reports_s` more for every coordinator to see it serve.
+    """
+    faulty_at = time.monotonic()
+    deadline = faulty_at + timeout_s
+    while True:
+        cluster = fetch_status(topology)
+        now = time.monotonic()
+        is_disputed = any(report.awaited or report.unserved_ms for report in fresh(cluster))
+        if faults(cluster):
+            faulty_at = now
+        elif not is_disputed or now >= faulty_at + reports_s:
+            return cluster
+        if now >= deadline:
+            return cluster
         time.sleep(_POLL_INTERVAL_S)
-    return cluster
+
+
+def _check_access(cluster: ClusterStatus) -> None:
+    """Raise `ClusterError` if the nodes refuse our certificate, so that their state is unknown."""
+    if cluster.is_locked_out:
+        raise ClusterError(alarms(cluster)[0].sentence)
+
+
+def _watch(topology: Topology, interval_s: float, as_json: bool) -> None:
+    """Print the status forever: in place on a terminal, and otherwise one after another."""
+    polls = _poll(topology, interval_s)
+    console = plain_console()
+    if as_json:
+        for cluster, windows in polls:
+            click.echo(msgspec.json.format(view.document(cluster, windows), indent=-1))
+    elif sys.stdout.isatty() and console.is_interactive:
+        from rich.live import Live  # a plain `status` does not need it
+
+        with Live(console=console, auto_refresh=False) as live:
+            for cluster, windows in polls:
+                live.update(Group(_timestamp(cluster), *_render(cluster, windows)), refresh=True)
+    else:
+        for cluster, windows in polls:
+            click.echo(_timestamp(cluster))
+            _print_status(cluster, windows)
+
+
+def _poll(topology: Topology, interval_s: float) -> Iterator[tuple[ClusterStatus, list[Window]]]:
+    """Yield the cluster's status and its active service windows once per interval."""
+    while True:
+        due = time.monotonic() + interval_s
+        with cli_errors():
+            cluster = fetch_status(topology)
+            _check_access(cluster)
+            windows = _fetch_active_windows(cluster)
+        yield cluster, windows
+        time.sleep(max(0.0, due - time.monotonic()))
+
+
+def _timestamp(cluster: ClusterStatus) -> str:
+    """Format the line that precedes each status of `--watch`."""
+    return local(cluster.at_ms, "--- %Y-%m-%d %H:%M:%S JST")
 
 
 def _fetch_active_windows(cluster: ClusterStatus) -> list[Window]:
@@ -91,17 +167,16 @@ def _fetch_active_windows(cluster: ClusterStatus) -> list[Window]:
 
 
 def _print_status(cluster: ClusterStatus, windows: Sequence[Window]) -> None:
-    """Prints the headline, tables and alarms of `kessai status` as text."""
+    """Prints `kessai status` as text."""
     console = plain_console(width=None if sys.stdout.isatty() else 160)
-    console.print(view.headline(cluster, windows), soft_wrap=True)
-    for table in view.tables(cluster):
-        console.print(table)
+    for part in _render(cluster, windows):
+        console.print(part, soft_wrap=isinstance(part, Text))
+
+
+def _render(cluster: ClusterStatus, windows: Sequence[Window]) -> Iterator[Text | Table]:
+    """Yield the lines and tables of `kessai status`."""
+    yield from view.summary(cluster, windows)
+    yield Text()
+    yield from view.tables(cluster)
     for line in (*view.etcd_versions(cluster), *view.horizon(cluster), *view.reasons(cluster)):
-        console.print(line, style="dim", soft_wrap=True)
-    raised = alarms(cluster)
-    for alarm in raised:
-        colour = "red" if alarm.type.severity == "critical" else "yellow"
-        label = Text(tr("alarm ", "警報 "), colour)
-        console.print(label, tr(alarm.sentence, alarm.summary_ja), soft_wrap=True)
-    for runbook in dict.fromkeys(alarm.runbook_file for alarm in raised):
-        console.print(f"{tr('runbook', '手順書')}: {runbook}", soft_wrap=True)
+        yield Text(line, "dim")

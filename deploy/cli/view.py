@@ -9,16 +9,26 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
+from coordinator.runtime.installation import doc_path
 from deploy.cli.language import tr
 from deploy.clusters.acquirer_status import UP, AcquirerSummary, summarise_acquirers
 from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
+from deploy.operations.alarms.backup import latest_backup
+from deploy.operations.alarms.causes import group_alarms
 from deploy.operations.alarms.deployment import describe_free, is_disk_low
 from deploy.operations.alarms.network import is_stopped
 from deploy.operations.etcd_advisories import open_advisories
+from deploy.operations.failovers import recent_failovers
 from deploy.operations.service_windows import local
+from deploy.operations.summary import (
+    PAYMENT_STATES,
+    describe_backup,
+    describe_failover,
+    payment_state,
+)
 from node.ledger.windows import Window
 
 _JAPANESE: Final = {
@@ -93,7 +103,7 @@ def health(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
 
 
 def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
-    """Formats the first line of `kessai status`: leader, replication mode, pause, maintenance."""
+    """Formats the first line of `kessai status`: payments, leader, mode, pause and maintenance."""
     parts = [_translate_term("no leader")]
     if database := cluster.database:
         parts = _database_headline(cluster, database)
@@ -120,7 +130,26 @@ def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str
                 f"利用制限中 {window.id}（{end} まで）",
             )
         )
-    return f"{cluster.topology.cluster}: {', '.join(parts)}"
+    payments = tr(*PAYMENT_STATES[payment_state(cluster, open_windows)])
+    return f"{cluster.topology.cluster}: {payments}; {', '.join(parts)}"
+
+
+def summary(cluster: ClusterStatus, open_windows: Sequence[Window]) -> Iterator[Text]:
+    """Yield the lines above the tables: the headline, failovers, the backup and the alarms."""
+    yield Text(headline(cluster, open_windows), "bold" if cluster.leader else "bold red")
+    for failover in recent_failovers(cluster):
+        yield Text(tr(*describe_failover(failover, cluster.at_ms)), "yellow")
+    if backup := describe_backup(cluster):
+        yield Text(tr(*backup))
+    label = tr("runbook to open first", "最初に開く手順書")
+    for cause, consequences, runbook in group_alarms(cluster):
+        colour = "red" if cause.type.severity == "critical" else "yellow"
+        yield Text.assemble((tr("alarm  ", "警報  "), colour), tr(cause.sentence, cause.summary_ja))
+        yield Text(f"  {label}: {doc_path(f'operations/{runbook}.md')}")
+        for each in consequences:
+            style = "red" if each.type.severity == "critical" else "dim"
+            yield Text(f"    - {tr(each.sentence, each.summary_ja)}", style)
+        label = tr("runbook", "手順書")
 
 
 def _database_headline(cluster: ClusterStatus, database: DatabaseStatus) -> list[str]:
@@ -360,8 +389,10 @@ def horizon(cluster: ClusterStatus) -> Iterator[str]:
     """Yield lines with the ledger's retention policy and horizon, if it has them."""
     if cluster.leader and (days := cluster.leader.retention_days):
         target = cluster.leader.archive_target
+        unit = "day" if days == 1 else "days"
         yield tr(
-            f"retention {days} days  archive {target}", f"保持期間 {days} 日  アーカイブ {target}"
+            f"retention {days} {unit}  archive {target}",
+            f"保持期間 {days} 日  アーカイブ {target}",
         )
     if cluster.leader and (date := cluster.leader.horizon):
         yield tr(
@@ -382,6 +413,7 @@ def etcd_versions(cluster: ClusterStatus) -> Iterator[str]:
 def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> bytes:
     """Builds the JSON document that `kessai status --json` prints."""
     leader = cluster.leader
+    raised = alarms(cluster)
     result: dict[str, object] = {
         "cluster": cluster.topology.cluster,
         "leader": leader.node if leader else None,
@@ -406,7 +438,7 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
             for each in cluster.topology.coordinators
         ],
         "acquirers": summarise_acquirers(cluster),
-        "alarms": [each.sentence for each in alarms(cluster)],
+        "alarms": [each.sentence for each in raised],
         "alarm_details": [
             {
                 "code": each.kind,
@@ -416,8 +448,20 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
                 "runbook": each.runbook_path,
                 "runbook_file": each.runbook_file,
             }
-            for each in alarms(cluster)
+            for each in raised
         ],
+        "alarm_groups": [
+            {
+                "cause": raised.index(group.cause),
+                "consequences": [raised.index(each) for each in group.consequences],
+                "runbook": f"docs/operations/{group.runbook}.md",
+            }
+            for group in group_alarms(cluster)
+        ],
+        "at_ms": cluster.at_ms,
+        "payments": payment_state(cluster, open_windows),
+        "failovers": recent_failovers(cluster),
+        "backup": latest_backup(cluster),
         "health": health(cluster, open_windows),
         "horizon": leader.horizon if leader else None,
         "retention": {"days": leader.retention_days, "target": leader.archive_target}

@@ -17,6 +17,7 @@ from coordinator.tls.connections import Role
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.operations.alarms import alarms
+from deploy.operations.failovers import recent_failovers
 from deploy.operations.redundancy import lost_redundancy
 from deploy.topology import Topology
 
@@ -68,6 +69,15 @@ def _metrics(status: ClusterStatus) -> Iterator[Metric]:
     for name, is_missing in lost_redundancy(status).items():
         lost.add_metric((name,), is_missing)
     yield lost
+    failover = GaugeMetricFamily(
+        "kessai_site_failover_timestamp_seconds",
+        "The time of the recent site failover, if there was one",
+        labels=("previous", "to", "cause"),
+    )
+    for found in recent_failovers(status):
+        if found.kind == "site":
+            failover.add_metric((found.previous, found.to, found.cause), found.at_ms / 1000)
+    yield failover
 
 
 @contextmanager

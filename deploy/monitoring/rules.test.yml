@@ -188,6 +188,16 @@ tests:
         eval_time: 1m
         exp_samples: *firing
 
+  - name: KessaiSiteFailover
+    interval: 1m
+    input_series:
+      - {series: 'kessai_site_failover_timestamp_seconds{cluster="firing"}', values: _x19 1140 1140}
+      - {series: 'kessai_site_failover_timestamp_seconds{cluster="quiet"}', values: 0x20}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiSiteFailover", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: *firing
+
   - name: KessaiNodeRebuilt
     interval: 1m
     input_series:

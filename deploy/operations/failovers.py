@@ -13,6 +13,9 @@ from deploy.clusters.cluster_status import ClusterStatus
 
 RECENT_MS: Final = 3_600_000
 
+_EVICTION_MS: Final = 60_000
+"""A site that stays in sync for this long after a failover was not lost in it."""
+
 _TEXT_UP_TO_0_3_0: Final = {
     "site-switch": r"site (?P<to>\S+) is active instead of (?P<previous>\S+):",
     "failover": r"(?P<previous>\S+) to \S+: (?P<cause>[^;]+);",
@@ -48,11 +51,18 @@ def unrecovered_failover(cluster: ClusterStatus) -> Failover | None:
     """Return the site failover from which the present standby has not returned, if any."""
     if cluster.mode != "degraded":
         return None
-    synced_ms = max((each.at_ms for each in cluster.events if each.kind == "in-sync"), default=0)
-    for each in reversed(_failovers(cluster)):
-        if each.kind == "site" and each.to == cluster.active_site and each.at_ms > synced_ms:
-            return each
-    return None
+    switches = [each for each in _failovers(cluster) if each.kind == "site"]
+    if not switches or (latest := switches[-1]).to != cluster.active_site:
+        return None
+    for event in cluster.events:
+        has_returned = event.kind == "in-sync" and event.at_ms > latest.at_ms
+        # Up to 0.3.0, an alarm has no facts that would rule it out.
+        is_loss = event.kind == "alarm" and (
+            not event.facts or event.facts.get("mode") == "degraded"
+        )
+        if has_returned or (is_loss and event.at_ms > latest.at_ms + _EVICTION_MS):
+            return None
+    return latest
 
 
 def _failovers(cluster: ClusterStatus) -> list[Failover]:

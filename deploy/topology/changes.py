@@ -150,9 +150,9 @@ class Edit:
 
     def __str__(self) -> str:
         if isinstance(self.old, msgspec.Struct):
-            return f"the cluster also has `{self.path}`"
+            return f"the installed topology also has `{self.path}`"
         if isinstance(self.new, msgspec.Struct):
-            return f"the cluster has no `{self.path}`"
+            return f"the installed topology has no `{self.path}`"
         old, new = (msgspec.json.encode(each).decode() for each in (self.old, self.new))
         return f"`{self.path}` is {old}, not {new}"
 

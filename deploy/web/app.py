@@ -18,7 +18,7 @@ from deploy.web.observer import ClusterPoller
 from deploy.web.server import Page
 
 _PARTS: Final = (
-    *("title", "asof", "answer", "figures", "alarms", "next"),
+    *("title", "asof", "answer", "figures", "recent", "alarms", "next"),
     *("planned", "map", "course", "events"),
 )
 

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from coordinator.records import Reach
 from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from deploy.downtime import OUTAGE_MS
-from deploy.operations.alarms import alarms, fresh
-from deploy.operations.alarms.types import ALARM_TYPES, Alarm
+from deploy.operations.alarms import fresh
+from deploy.operations.alarms.causes import group_alarms
+from deploy.operations.alarms.cluster import hidden_leaders
+from deploy.operations.alarms.network import is_stopped
+from deploy.operations.failovers import recent_failovers
 from deploy.operations.service_windows import local
+from deploy.operations.summary import (
+    PAYMENT_STATES,
+    describe_backup,
+    describe_failover,
+    payment_state,
+    restricted_until_ms,
+)
+from deploy.web import alarms as alarm_view
 from deploy.web import database as database_view
 from deploy.web.charts import TrafficHistory
 from deploy.web.observer import ConsoleSnapshot
@@ -25,16 +34,16 @@ from deploy.web.redundancy import (
     forecast_failure_impact,
     tolerates_site_loss,
 )
-from node.ledger.windows import Act
 
 _MAX_EVENTS: Final = 8
 _UNREACHABLE: Final = BilingualText("unreachable", "応答なし")
+_STOPPED: Final = BilingualText("stopped", "停止中")
 
 
 def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
     """Builds the template variables of the web console's cluster status page."""
     cluster, now_ms = snapshot.cluster, snapshot.cluster.at_ms
-    takeovers_ms = [each.at_ms for each in snapshot.events if each.kind == "serving"]
+    takeovers_ms = [each.at_ms for each in cluster.events if each.kind == "serving"]
     outage = history.longest_outage(
         now_ms, serving=cluster.leader is not None, takeovers_ms=takeovers_ms
     )
@@ -45,10 +54,12 @@ def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
         "sites": [_site(cluster, site.name) for site in cluster.topology.sites],
         "link": _link(cluster),
         "third": _witness(cluster),
-        "alarms": sorted(map(_alarm, alarms(cluster)), key=lambda each: each["level"] != "bad"),
-        "next": [] if cluster.database else list(forecast_failure_impact(cluster, snapshot.events)),
+        "failovers": [describe_failover(each, now_ms) for each in recent_failovers(cluster)],
+        "backup": describe_backup(cluster),
+        "alarms": [alarm_view.group(cluster, each) for each in group_alarms(cluster)],
+        "next": [] if cluster.database else list(forecast_failure_impact(cluster, cluster.events)),
         "course": history.plots(now_ms, outage),
-        "events": [_event(each) for each in reversed(snapshot.events[-_MAX_EVENTS:])],
+        "events": [_event(each) for each in reversed(cluster.events[-_MAX_EVENTS:])],
         "planned": list(_upcoming_window_rows(snapshot)),
     }
 
@@ -65,23 +76,24 @@ def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
     if database := cluster.database:
         banner = database_view.banner(cluster, database)
     else:
-        banner = _leader_banner(snapshot, leader, counts)
+        banner = _leader_banner(cluster, leader, counts)
     failed = (link.name for node in cluster.serving for link in node.acquirers if link.failed)
     if names := ", ".join(dict.fromkeys(failed)):
         reserve = BilingualText(f"acquirer down: {names}", f"接続先が不通：{names}")
         return banner | {"level": "amber", "reserve": reserve}
-    if until_ms := _restricted_until_ms(snapshot):
+    if until_ms := restricted_until_ms(snapshot.windows, cluster.at_ms):
         clock = local(until_ms, "%H:%M JST")
         reserve = BilingualText(f"restricted until {clock}", f"利用制限中（{clock} まで）")
         return banner | {"level": "amber", "reserve": reserve}
+    if payment_state(cluster, snapshot.windows) == "restricted":
+        return banner | {"level": "amber", "reserve": PAYMENT_STATES["restricted"]}
     return banner
 
 
 def _leader_banner(
-    snapshot: ConsoleSnapshot, leader: NodeStatus, counts: ReplicaCounts
+    cluster: ClusterStatus, leader: NodeStatus, counts: ReplicaCounts
 ) -> dict[str, Any]:
     """The banner while a leader serves, with the failures that the cluster can survive."""
-    cluster = snapshot.cluster
     survives_site_loss = tolerates_site_loss(cluster, counts)
     node = counts.survives(active=1) and can_elect_leader(cluster)
     site = leader.active_site
@@ -96,7 +108,7 @@ def _leader_banner(
         left = BilingualText("one node", "ノード 1 台")
         more = BilingualText(f"not site {site}", f"サイト {site} を失うと決済停止")
     served = [
-        each for each in snapshot.events if each.kind == "serving" and each.epoch == leader.epoch
+        each for each in cluster.events if each.kind == "serving" and each.epoch == leader.epoch
     ]
     since = f" {local(served[-1].at_ms, '%m-%d %H:%M')}" if served else ""
     where = BilingualText(f"in site {site} only", f"サイト {site} のみ")
@@ -128,20 +140,6 @@ def _leader_banner(
     }
 
 
-def _restricted_until_ms(snapshot: ConsoleSnapshot) -> int:
-    """Returns when the maintenance that now blocks payments ends; 0 if there is none."""
-    now_ms = snapshot.cluster.at_ms
-    return max(
-        (
-            window.end_ms
-            for window in snapshot.windows
-            for stop in window.stops
-            if window.is_open(now_ms) and stop.start_ms <= now_ms and Act.PAY in stop.acts
-        ),
-        default=0,
-    )
-
-
 def _no_leader_banner(cluster: ClusterStatus, counts: ReplicaCounts) -> dict[str, Any]:
     """The banner when no leader responds: the cluster is down, or unreachable from here."""
     if not cluster.at_ms:
@@ -152,14 +150,8 @@ def _no_leader_banner(cluster: ClusterStatus, counts: ReplicaCounts) -> dict[str
             "reserve": NONE,
             "facts": facts,
         }
-    serving = [
-        (node.node, report.place)
-        for report in fresh(cluster)
-        for node in report.nodes
-        if node.reach is Reach.SERVES
-    ]
-    if serving:
-        node, place = serving[0]
+    if hidden := hidden_leaders(cluster):
+        node, place = min(hidden.items())
         return {
             "level": "amber",
             "word": BilingualText("Unknown", "確認不可"),
@@ -271,7 +263,7 @@ def _node(
     status, leader = cluster.statuses.get(name), cluster.leader
     lag = next((peer.lag for peer in leader.peers if peer.node == name), 0) if leader else 0
     if status is None:
-        return name, "silent", _UNREACHABLE, NONE
+        return name, "silent", _STOPPED if is_stopped(cluster, [name]) else _UNREACHABLE, NONE
     epoch = BilingualText(f"epoch {status.epoch}", f"エポック {status.epoch}")
     if status is leader:
         return name, "leader", BilingualText("leader", "リーダー"), epoch
@@ -329,67 +321,6 @@ def _witness(cluster: ClusterStatus) -> list[tuple[BilingualText, str, str]]:
     return _control_plane(cluster, places - {site.name for site in topology.sites})
 
 
-# --- alarms --------------------------------------------------------------------------------------
-
-_NEXT_STEPS: Final[dict[str, BilingualText]] = {
-    "unavailable": BilingualText(
-        "Next: start the stopped nodes. If all data is lost, restore a backup instead.",
-        "次に停止中のノードを起動します。全データを失った場合はバックアップから復元します。",
-    ),
-    "standby-down": BilingualText(
-        "Next: start the standby's nodes.", "次に待機系のノードを起動します。"
-    ),
-    "standby-out-of-sync": BilingualText(
-        "Next: if the standby's nodes are running, check the link. Do not switch over.",
-        "待機系が稼働中なら回線を確認します。サイトを切り替えないでください。",
-    ),
-    **dict.fromkeys(
-        (kind for kind, each in ALARM_TYPES.items() if each.runbook == "network-fault"),
-        BilingualText(
-            "Next: check the network. Do not restart a process that is running.",
-            "次にネットワークを確認します。稼働中のプロセスは再起動しないでください。",
-        ),
-    ),
-    "failover-proposed": BilingualText(
-        "Next: decide whether to fail over.", "判断して実行します。"
-    ),
-    "node-unreachable": BilingualText(
-        "Next: find out why it exited.", "次に停止の原因を確認します。"
-    ),
-}
-_COMMANDS: Final = {
-    "unavailable": "kessai up",
-    "cluster-mismatch": "kessai status",
-    "standby-down": "kessai up",
-    "node-unreachable": "kessai logs {} --lines 50",
-    "replica-discarded": "kessai new-disk {}",
-    "node-halted": "kessai logs {} --lines 50",
-    "certificate-expiring": "kessai certificates check",
-    "overloaded": "kessai events",
-    "database-server-down": "kessai logs {}.db --lines 50",
-    "database-degraded": "kessai patronictl list",
-    "etcd-unavailable": "kessai up",
-    "etcd-full": "kessai etcdctl alarm list",
-    "etcd-faulty": "kessai etcdctl alarm list",
-    "etcd-member-down": "kessai up",
-    "coordinator-down": "kessai up",
-    "failover-paused": "kessai resume",
-}
-
-
-def _alarm(alarm: Alarm) -> dict[str, Any]:
-    """The template data of one alarm, with the operator's next step."""
-    # Drop the counter, or screen readers would announce the alarm on every update.
-    sentence = re.sub(r" \(no heartbeat for \d+ s\)", "", strip_disk_ids(alarm.sentence))
-    return {
-        "level": "bad" if alarm.type.severity == "critical" else "amber",
-        "what": BilingualText(sentence, alarm.summary_ja),
-        "step": _NEXT_STEPS.get(alarm.kind, NONE),
-        "command": _COMMANDS.get(alarm.kind, "").format(alarm.about),
-        "runbook": alarm.type.runbook,
-    }
-
-
 # --- events and plans ----------------------------------------------------------------------------
 
 _EVENTS: Final = {
@@ -409,7 +340,7 @@ _EVENTS: Final = {
     "handover": ("", "計画交代"),
     "switch": ("", "サイト切替"),
     "switch-asked": ("", "サイト切替の要求"),
-    "site-switch": ("", "サイト切替"),
+    "site-switch": ("amber", "サイト切替"),
     "promotion-with-loss": ("bad", "データ損失を伴う昇格"),
     "acquirer": ("", "接続先"),
     "window": ("", "利用制限"),

@@ -10,12 +10,10 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from coordinator.etcd.client import EtcdClient as Etcd
-from coordinator.event_log import read_events
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.records import EventRecord
 from coordinator.tls.connections import CertificateError
 from deploy.clusters import etcd_health
-from deploy.clusters.cluster_status import ClusterStatus, read_records
+from deploy.clusters.cluster_status import ClusterStatus, read_records_and_events
 from deploy.clusters.database import poll_members
 from deploy.clusters.etcd_client import connect
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, StatusPoll, leader_of
@@ -32,10 +30,9 @@ _FULL_POLL_EVERY: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class ConsoleSnapshot:
-    """The cluster status, events and service windows from one poll."""
+    """The cluster status and service windows from one poll."""
 
     cluster: ClusterStatus
-    events: tuple[EventRecord, ...] = ()
     windows: tuple[Window, ...] = ()
 
 
@@ -131,13 +128,12 @@ class ClusterPoller:
         """Reads cluster state and events from etcd, and returns the updated console data."""
         name = self._topology.cluster
         try:
-            records = await read_records(etcd, name)
-            found = tuple(await read_events(etcd, name))
+            records, events = await read_records_and_events(etcd, name)
         except EtcdRequestError as problem:
             cluster = replace(self.snapshot.cluster, records=None, etcd_problem=str(problem))
             return replace(self.snapshot, cluster=cluster)
-        cluster = replace(self.snapshot.cluster, records=records, etcd_problem="")
-        return replace(self.snapshot, cluster=cluster, events=found)
+        cluster = replace(self.snapshot.cluster, records=records, events=events, etcd_problem="")
+        return replace(self.snapshot, cluster=cluster)
 
     async def _check_etcd_health(self) -> dict[str, etcd_health.Health]:
         """Runs the health check of every etcd member concurrently; returns the results by name."""

@@ -25,7 +25,8 @@ class Policy(msgspec.Struct, frozen=True, array_like=True):
 
     def __str__(self) -> str:
         """Describe the policy in a message."""
-        return f"{self.days:,} days, with the archive in {self.target}"
+        unit = "day" if self.days == 1 else "days"
+        return f"{self.days:,} {unit}, with the archive in {self.target}"
 
     def allows(self, other: Policy) -> bool:
         """Whether `other` may replace this policy without an operator's confirmation."""

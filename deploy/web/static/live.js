@@ -9,7 +9,10 @@ let pending = {};
 function show() {
   for (const [id, html] of Object.entries(pending)) {
     const part = document.getElementById(id);
-    if (part) part.innerHTML = html;
+    if (!part) continue;
+    const expanded = [...part.querySelectorAll("details[id][open]")];
+    part.innerHTML = html;
+    for (const each of expanded) document.getElementById(each.id)?.setAttribute("open", "");
   }
   pending = {};
 }

@@ -215,6 +215,10 @@ def test_backup_progress_reaches_the_nodes_only_while_uploads_succeed(harness, m
             full.undo()
             now_ms = wall_ms()
             until(lambda: all(each.complete_ms > now_ms for each in nodes))
+    assert all(each.interval_ms for each in nodes)
+    now_ms = wall_ms()
+    harness.service().run_once()
+    assert [(each.complete_ms >= now_ms, each.interval_ms) for each in nodes] == [(True, 0)] * 2
 
 
 def test_backup_fails_instead_of_recreating_a_target_directory_that_vanished(harness):

@@ -76,7 +76,9 @@ def test_stop_and_restart_act_on_the_named_processes_only(shell):
 def test_status_shows_the_leader_and_nodes_as_text_and_json(shell: Shell) -> None:
     result = shell.run("status")
     assert result.exit_code == 0
-    assert re.match(r"renewed: ([ab])[123] leads epoch \d+ in site \1", result.output)
+    assert re.match(
+        r"renewed: payments are served; ([ab])[123] leads epoch \d+ in site \1", result.output
+    )
     as_json = document(shell.run("status", "--json"))
     assert as_json["leader"] in ("a1", "a2", "a3")
     assert isinstance(as_json["nodes"], dict)

@@ -6,6 +6,7 @@ import sys
 UNUSED = {
     *("apsw", "docker", "jinja2", "locust", "prometheus_client", "psutil", "tomlkit"),
     *("deploy.hosts.cluster", "deploy.local.processes", "deploy.tls", "node.replication"),
+    *("deploy.backup", "deploy.inputs.tables", "deploy.web", "rich.live"),
 }
 
 

@@ -21,6 +21,7 @@ HEALTHY = {
     'kessai_alarm{kind="etcd-full"}': lambda s: 1 if s // 60 == 3 else "stale",
     'kessai_redundancy_lost{about="a1"}': lambda s: int(s // 240 == 1),  # a rolling restart
     'kessai_redundancy_lost{about="a2"}': lambda s: int(s // 240 == 2),
+    "kessai_site_failover_timestamp_seconds{}": lambda s: -1800,
     "kessai_settlements_total{}": lambda s: s,
     'kessai_refused_total{reason="no_quorum"}': lambda s: 9000 * (s > 300),  # one failover
     'kessai_settlement_seconds_bucket{le="0.5"}': lambda s: s,
@@ -58,6 +59,7 @@ BROKEN = HEALTHY | {
     "kessai_alarms{}": lambda s: "stale",
     'kessai_alarm{kind="etcd-full"}': lambda s: 1,
     'kessai_redundancy_lost{about="a1"}': lambda s: 1,
+    "kessai_site_failover_timestamp_seconds{}": lambda s: 0,
     'kessai_refused_total{reason="no_quorum"}': lambda s: s,
     'kessai_settlement_seconds_bucket{le="0.5"}': lambda s: 0,
     "kessai_disk_free_bytes{}": lambda s: 4,

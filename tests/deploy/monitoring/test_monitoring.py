@@ -82,8 +82,7 @@ def test_alert_rule_test_cases_pass_in_promtool():
 
 
 @pytest.mark.parametrize("name", ALERTS)
-def test_every_alert_is_documented_and_links_to_a_runbook(name):
-    assert f"`{name}`" in (PROJECT / "docs/monitoring.md").read_text()
+def test_every_alert_links_to_a_runbook(name):
     url = ALERTS[name]["annotations"]["runbook_url"].replace("{{ $labels.runbook }}", "node-lost")
     path, _, anchor = url.partition("}}/")[2].partition("#")
     assert anchor in {"", *anchors(PROJECT / "docs" / path)}

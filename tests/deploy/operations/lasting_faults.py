@@ -13,12 +13,14 @@ from pathlib import Path
 
 import msgspec
 
+from coordinator.event_log import read_events
 from deploy.clusters.directory import directory
 from deploy.clusters.etcd_health import Health
 from deploy.clusters.interface import TERMINALS
 from deploy.clusters.node_client import node_status
 from deploy.local.open import choose, enter, opened
 from deploy.operations.alarms import alarms
+from deploy.operations.alarms.causes import group_alarms
 from deploy.operations.redundancy import lost_redundancy
 from deploy.topology import find
 from kessai_wire import control_pb2
@@ -31,7 +33,7 @@ from loadtest.evidence.events import EventLog
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan
 from loadtest.runs.watch import ClusterObserver
-from loadtest.simulator.cluster import SimulatedCluster
+from loadtest.simulator.cluster import CLUSTER, SimulatedCluster
 from node.transport.link_meter import PROBE_INTERVAL_MS, SETTLE_MS, LinkMeter
 
 FAULT_S = 60
@@ -39,12 +41,16 @@ POLL_S = 5
 
 
 class Poll(msgspec.Struct):
-    """The alarms, as (kind, subject, message), and the subjects of lost redundancy at one time."""
+    """The alarms, as (kind, subject, message), and the subjects of lost redundancy at one time.
+
+    `causes` are the (kind, subject, runbook) of the alarms that `status` does not fold, in order.
+    """
 
     at_s: float
     leader: str
     alarms: list[tuple[str, str, str]]
     lost: list[str]
+    causes: list[tuple[str, str, str]]
 
 
 class Record(msgspec.Struct):
@@ -74,13 +80,16 @@ def observe(cluster, fault):
         raised = [(each.kind, each.about, each.sentence) for each in alarms(status)]
         lost = [name for name, is_missing in lost_redundancy(status).items() if is_missing]
         leader = status.leader.node if status.leader else ""
-        polls.append(Poll((cluster.now_ms() - began_ms) / 1000, leader, raised, lost))
+        causes = [
+            (each.cause.kind, each.cause.about, each.runbook) for each in group_alarms(status)
+        ]
+        polls.append(Poll((cluster.now_ms() - began_ms) / 1000, leader, raised, lost, causes))
     processes = frozenset().union(*(within(name, cluster.topology) for name in names))
     return Record(names[0], sorted(processes), polls), nemesis
 
 
 class MeteredCluster(SimulatedCluster):
-    """A simulated cluster whose status has the links and etcd checks of a real one.
+    """A simulated cluster whose status has the links, events and etcd checks of a real one.
 
     The simulator has no TCP. Here the real `LinkMeter` gets what TCP would tell it: a connection
     needs both directions, is refused by a host without the process, and outlasts a pause.
@@ -118,7 +127,13 @@ class MeteredCluster(SimulatedCluster):
             for name, node in status.statuses.items()
         }
         checks = {name: self._check_etcd(name, ok) for name, ok in status.etcd.items()}
-        return replace(status, statuses=statuses).with_etcd_health(checks)
+        events = self._read_events() if status.records else ()
+        return replace(status, statuses=statuses, events=events).with_etcd_health(checks)
+
+    def _read_events(self):
+        operator = self.world.operator
+        etcd = self.world.etcd_client(operator.name, operator.loop)
+        return tuple(self._run_in_process(operator.loop, lambda: read_events(etcd, CLUSTER)))
 
     def _links_of(self, name):
         found = (

@@ -131,6 +131,31 @@ def test_stale_backup_raises_an_alarm_if_the_topology_has_a_backup_service(
     assert codes(status) == [("backup-stale", "")] * raised
 
 
+@pytest.mark.parametrize(
+    ("reports_min", "is_raised"),
+    [
+        pytest.param([], False, id="no backup"),
+        pytest.param([(6, 1)], False, id="running service"),
+        pytest.param([(8, 1)], True, id="dead service"),
+        pytest.param([(50, 60)], False, id="hourly service"),
+        pytest.param([(600, 0)], False, id="one-off run"),
+        pytest.param([(600, 1), (500, 0)], False, id="retired service"),
+        pytest.param([(600, 0), (500, 1)], True, id="dead service after a one-off run"),
+    ],
+)
+def test_backup_outside_the_topology_is_stale_only_if_it_promised_more(reports_min, is_raised):
+    status = replace(cluster(TWO), at_ms=1000 * MINUTE_MS, records=None)
+    for node, (behind, interval) in zip(status.statuses, reports_min, strict=False):
+        status = with_node(
+            status,
+            node,
+            backup_complete_ms=status.at_ms - behind * MINUTE_MS,
+            backup_interval_ms=interval * MINUTE_MS,
+        )
+    assert codes(status) == ([("backup-stale", "")] if is_raised else [])
+    assert not faults(status)
+
+
 def test_unreported_backup_raises_no_alarm_during_a_rolling_upgrade():
     """The backup service of an earlier release does not report its progress."""
     status = cluster(with_service("backup run"))

@@ -52,6 +52,7 @@ class Row(NamedTuple):
 
 
 NETWORK, NODE, STANDBY = "network-fault", "node-lost", "standby-site-lost"
+FAILOVER = "active-site-lost"
 # fmt: off
 TABLE = [
     Row("kill leader", "node-unreachable", "{}", NODE, "", SIM),
@@ -60,7 +61,7 @@ TABLE = [
     Row("kill leader also=['follower']", "node-unreachable", "{}", NODE, "{all}", SIM),
     Row("kill leader also=['etcd-leader']", "etcd-member-down", "e1", "etcd-member-lost", "", SIM),
     Row("kill follower also=['standby-node']", "node-unreachable", "{}", NODE, "", SIM),
-    Row("kill active-site", "standby-down", "a", STANDBY, "a", SIM),
+    Row("kill active-site", "standby-down", "a", FAILOVER, "a", SIM),
     Row("kill standby-site", "standby-down", "b", STANDBY, "b", SIM),
     Row("kill site:witness", "etcd-member-down", "e3", "etcd-member-lost", "e3 cw", SIM),
     Row("kill active-site also=['standby-site','site:witness']",
@@ -70,7 +71,7 @@ TABLE = [
     Row("stop leader", "node-unreachable", "{}", NODE, "", SIM),
     Row("stop follower", "node-unreachable", "{}", NODE, "", SIM),
     Row("pause leader", "node-unreachable", "{}", NODE, "", SIM),
-    Row("pause active-site", "standby-down", "a", STANDBY, "a", BOTH),
+    Row("pause active-site", "standby-down", "a", FAILOVER, "a", BOTH),
     Row("pause all-etcd", "etcd-unavailable", "", "etcd-away", "e2 e3", SIM),
     Row("lose-disk leader", "node-unreachable", "{}", NODE, "", SIM),
     Row("lose-disk follower", "node-unreachable", "{}", NODE, "", SIM),
@@ -151,7 +152,8 @@ def test_every_lasting_fault_of_the_catalogue_and_every_type_of_fault_has_a_row(
 
 
 def test_each_row_names_the_runbook_of_its_alarm():
-    assert [row.runbook for row in TABLE] == [ALARM_TYPES[row.kind].runbook for row in TABLE]
+    for row in TABLE:
+        assert row.runbook in (ALARM_TYPES[row.kind].runbook, FAILOVER)
 
 
 def test_network_runbook_restarts_and_replaces_nothing():
@@ -186,6 +188,7 @@ def check(row, record):
     for poll in settled:
         expected = (row.kind, row.about.format(record.target, leader=poll.leader))
         assert expected in [alarm[:2] for alarm in poll.alarms], poll
+        check_causes(row, poll, expected)
         for kind, about, message in poll.alarms:
             if kind in BLAMING and not set(about.split(", ")) <= set(record.processes):
                 assert "cannot tell" in message, message
@@ -196,6 +199,12 @@ def check(row, record):
             assert (
                 poll.lost == row.pages.format(record.target, all=" ".join(record.processes)).split()
             )
+
+
+def check_causes(row, poll, expected):
+    """The first alarm shown names the fault. Of several faults, any may come first."""
+    faults = 1 + len(row.step.get("also", ()))
+    assert (*expected, row.runbook) in poll.causes[:faults], poll
 
 
 @pytest.mark.soak

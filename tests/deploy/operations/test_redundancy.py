@@ -76,7 +76,7 @@ def test_exporter_has_a_series_for_every_site_and_process():
 
 def test_headline_does_not_say_in_sync_while_every_node_is_down():
     state = seen(dict.fromkeys(both()), configuration=CONFIGURATION)
-    assert view.headline(state) == "renewed: no leader, no node responds"
+    assert view.headline(state) == "renewed: PAYMENTS ARE DOWN; no leader, no node responds"
 
 
 @pytest.mark.parametrize(

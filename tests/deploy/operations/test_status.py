@@ -152,7 +152,9 @@ def test_reported_leader_is_the_serving_node_with_the_highest_epoch() -> None:
 def test_status_of_a_healthy_two_site_cluster_lists_sites_nodes_and_coordinators() -> None:
     sight = seen(both())
     assert alarms(sight) == []
-    assert view.headline(sight) == "renewed: a1 leads epoch 5 in site a, in sync"
+    assert (
+        view.headline(sight) == "renewed: payments are served; a1 leads epoch 5 in site a, in sync"
+    )
     assert text(view.sites(sight)) == [
         ["a", "active", "serving", "3", "of", "3", "a1", "a2", "a3"],
         ["b", "standby", "in", "sync", "3", "of", "3", "b1", "b2", "b3"],
@@ -288,7 +290,9 @@ def test_status_reads_membership_from_etcd_without_a_leader() -> None:
     )
     statuses: dict[str, NodeStatus | None] = dict.fromkeys(("a1", "a2", "a3", "b1", "b2", "b3"))
     sight = seen(statuses, configuration=configuration)
-    assert view.headline(sight) == "renewed: no leader, no node responds, degraded"
+    assert (
+        view.headline(sight) == "renewed: PAYMENTS ARE DOWN; no leader, no node responds, degraded"
+    )
     assert [(site.role, site.in_sync) for site in sight.sites()] == [
         ("standby", ()),
         ("active", ("b1/db1",)),
@@ -313,7 +317,10 @@ def test_status_labels_an_asynchronous_standby_and_its_batch_lag_raises_no_alarm
     assert alarms(seen({**legacy(), "b1": None}, topology=LEGACY)) == ["b1 is unreachable"]
     b1 = PeerStatus("b1", "db1", True, 1200, 3, "b", "snapshot")
     assert alarms(seen(legacy(peers=(b1,)), topology=LEGACY)) == ["b1 is 1200 entries behind"]
-    assert view.headline(sight) == "legacy: a1 leads epoch 5 in site a, asynchronous standby"
+    assert (
+        view.headline(sight)
+        == "legacy: payments are served; a1 leads epoch 5 in site a, asynchronous standby"
+    )
     assert text(view.sites(sight))[1][:7] == ["b", "standby", "a", "batch", "every", "5", "s"]
     assert text(view.table(sight))[2][:5] == ["b1", "b", "follower", "5", "never"]
 
@@ -367,6 +374,31 @@ def test_status_check_exit_code_distinguishes_healthy_degraded_and_down(
 def test_status_wait_returns_when_the_cluster_has_recovered(run_status):
     result = run_status([DOWN, DEGRADED, HEALTHY], "--wait", "--json")
     assert (result.exit_code, json.loads(result.stdout)["health"]) == (0, "healthy")
+
+
+def test_status_wait_gives_a_coordinator_limited_time_to_see_the_recovery(run_status, monkeypatch):
+    behind = seen(both(), reports=(report("a", unserved_ms=900), report("b"), report("witness")))
+    monkeypatch.setattr("deploy.cli.status._REPORT_WAIT_S", 60)
+    result = run_status([behind, HEALTHY], "--wait")
+    assert (result.exit_code, "900 ms" in result.stdout) == (0, False)
+    monkeypatch.setattr("deploy.cli.status._REPORT_WAIT_S", 0)
+    assert run_status([behind], "--wait", "--check").exit_code == 0
+
+
+def test_status_watch_outlasts_an_outage_and_ends_cleanly(run_status):
+    states = [DOWN, HEALTHY, KeyboardInterrupt()]
+    result = run_status(states, "--watch", "100ms", "--json")
+    found = [json.loads(line)["payments"] for line in result.stdout.splitlines()]
+    assert (found, result.exit_code, result.stderr) == (["down", "served"], 0, "")
+    result = run_status(states, "--watch", "100ms")
+    assert (result.stdout.count("renewed: "), result.exit_code) == (2, 0)
+    assert "\x1b" not in result.stdout
+
+
+@pytest.mark.parametrize("option", ["--check", "--wait", "0", "often"])
+def test_status_watch_rejects_bad_intervals_and_health_checks(run_status, option):
+    result = run_status([], "--watch", option)
+    assert (result.exit_code, "--watch" in result.stderr) == (2, True)
 
 
 def test_open_service_window_is_shown_in_the_status_headline(run_status):

@@ -105,6 +105,6 @@ def test_console_counts_entries_the_standby_site_lacks_as_possible_data_loss(lag
     peers = tuple(PeerStatus(f"b{n}", "", False, lag, 9, "b") for n, lag in enumerate(lags, 1))
     leader = replace(snapshot.cluster.leader, peers=peers, last_index=1080)
     cluster = replace(snapshot.cluster, statuses={**snapshot.cluster.statuses, "a1": leader})
-    rows = page(ConsoleSnapshot(cluster, events), TrafficHistory())["next"]
+    rows = page(ConsoleSnapshot(replace(cluster, events=events)), TrafficHistory())["next"]
     (site_loss,) = (row for row in rows if row[0].en == "all of site a")
     assert site_loss[2].en.startswith(note)

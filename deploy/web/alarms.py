@@ -1,0 +1,104 @@
+"""Builds the console's view of the alarms: each cause, its consequences and the next step."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from coordinator.records import EventRecord
+from deploy.bilingual import BilingualText
+from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
+from deploy.operations.alarms.causes import AlarmGroup
+from deploy.operations.alarms.types import ALARM_TYPES, Alarm
+from deploy.operations.service_windows import local
+from deploy.web.redundancy import NONE
+
+_PROCESS_ACTIONS: Final = ("stop-requested", "restart-requested", "started")
+"""The events whose description is a list of process names."""
+
+_SHUTDOWN_MS: Final = 60_000
+"""A node that records an event this long after a stop request has been started again."""
+
+_NEXT_STEPS: Final[dict[str, BilingualText]] = {
+    "unavailable": BilingualText(
+        "Next: start the stopped nodes. If all data is lost, restore a backup instead.",
+        "次に停止中のノードを起動します。全データを失った場合はバックアップから復元します。",
+    ),
+    "standby-down": BilingualText(
+        "Next: start the standby's nodes.", "次に待機系のノードを起動します。"
+    ),
+    "standby-out-of-sync": BilingualText(
+        "Next: if the standby's nodes are running, check the link. Do not switch over.",
+        "待機系が稼働中なら回線を確認します。サイトを切り替えないでください。",
+    ),
+    **dict.fromkeys(
+        (kind for kind, each in ALARM_TYPES.items() if each.runbook == "network-fault"),
+        BilingualText(
+            "Next: check the network. Do not restart a process that is running.",
+            "次にネットワークを確認します。稼働中のプロセスは再起動しないでください。",
+        ),
+    ),
+    "failover-proposed": BilingualText(
+        "Next: decide whether to fail over.", "判断して実行します。"
+    ),
+    "node-unreachable": BilingualText(
+        "Next: find out why it exited.", "次に停止の原因を確認します。"
+    ),
+}
+_COMMANDS: Final = {
+    "unavailable": "kessai up",
+    "cluster-mismatch": "kessai status",
+    "standby-down": "kessai up",
+    "node-unreachable": "kessai logs {} --lines 50",
+    "replica-discarded": "kessai new-disk {}",
+    "node-halted": "kessai logs {} --lines 50",
+    "certificate-expiring": "kessai certificates check",
+    "overloaded": "kessai events",
+    "database-server-down": "kessai logs {}.db --lines 50",
+    "database-degraded": "kessai patronictl list",
+    "etcd-unavailable": "kessai up",
+    "etcd-full": "kessai etcdctl alarm list",
+    "etcd-faulty": "kessai etcdctl alarm list",
+    "etcd-member-down": "kessai up",
+    "coordinator-down": "kessai up",
+    "failover-paused": "kessai resume",
+}
+
+
+def group(cluster: ClusterStatus, alarms: AlarmGroup) -> dict[str, Any]:
+    """Build the template data of one cause, with the operator's next step."""
+    cause = alarms.cause
+    step = _NEXT_STEPS.get(cause.kind, NONE)
+    command = _COMMANDS.get(cause.kind, "").format(cause.about)
+    if cause.kind == "node-unreachable" and (stop := _find_stop_request(cluster, cause.about)):
+        at = local(stop.at_ms, "%m-%d %H:%M")
+        step = BilingualText(
+            f"{stop.source} stopped it at {at}. Next: start it when that work is done.",
+            f"{stop.source} が {at} に停止しました。作業の終了後に起動します。",
+        )
+        command = f"kessai restart {cause.about}"
+    return {
+        "level": "bad" if alarms.is_critical else "amber",
+        "what": _describe(cause),
+        "consequences": [_describe(each) for each in alarms.consequences],
+        "step": step,
+        "command": command,
+        "runbook": alarms.runbook,
+    }
+
+
+def _describe(alarm: Alarm) -> BilingualText:
+    """Word an alarm without its counter, or screen readers would announce it on every update."""
+    counter = r" \(no heartbeat for \d+ s\)|(?<=has not reported) for \d+ s"
+    return BilingualText(re.sub(counter, "", strip_disk_ids(alarm.sentence)), alarm.summary_ja)
+
+
+def _find_stop_request(cluster: ClusterStatus, node: str) -> EventRecord | None:
+    """Return an operator's request to stop a node, unless the node has been started since."""
+    request = None
+    for event in cluster.events:
+        if event.kind in _PROCESS_ACTIONS and node in event.why.split(", "):
+            request = event if event.kind == "stop-requested" else None
+        elif request and event.source == node and event.at_ms > request.at_ms + _SHUTDOWN_MS:
+            request = None
+    return request
