@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -75,6 +75,8 @@ class BackupService:
         self._sources: set[ClusterSource] = set()
         self._snapshot: Snapshot | None = None
         """The newest snapshot that was verified, or that this service had no room to verify."""
+        self._reported: tuple[Timeline, int] | None = None
+        """The timeline and time of the last report to the nodes."""
         self._intact: dict[Snapshot, bool] = {}
         self._backoff_s = self._retry_at = self._prune_at = 0.0
         self.has_leader = True
@@ -118,6 +120,7 @@ class BackupService:
                     stop.wait(next_at - time.monotonic())
             finally:
                 self.cancel()
+            self._report_stop()
 
     def cancel(self) -> None:
         """Stops the backup service from another thread. A storage call in progress completes."""
@@ -159,8 +162,19 @@ class BackupService:
                 complete_ms = min(head.at_ms, wall_ms())
                 self.metrics.last_upload.set(complete_ms / 1000)
                 source.report_complete(complete_ms, math.ceil(self._schedule.interval_s * 1000))
+                self._reported = timeline, complete_ms
             return timeline, head
         return None
+
+    def _report_stop(self) -> None:
+        """Tell the nodes to expect no more uploads, so that a requested stop raises no alarm."""
+        if self._reported is None:
+            return
+        timeline, complete_ms = self._reported
+        with suppress(BackupError), closing(ClusterSource(self._endpoints)) as source:
+            source.discover()
+            if source.lineage == (timeline.cluster_id, timeline.discarded):
+                source.report_complete(complete_ms, interval_ms=0)
 
     def _maintain(self, shipped: tuple[Timeline, Head] | None) -> None:
         """Uploads a new snapshot and deletes expired backups, each only if it is due."""

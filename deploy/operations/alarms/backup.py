@@ -22,7 +22,7 @@ BACKUP_STALE_S: Final = 360.0
 class BackupReport(msgspec.Struct, frozen=True):
     """The time up to which the backup is complete, and how long ago that is.
 
-    `interval_ms` is 0 for a one-off run, and for a service or node of 0.3.0 or earlier.
+    `interval_ms` is 0 after a one-off run or a requested stop, and up to release 0.3.0.
     """
 
     complete_ms: int
@@ -34,7 +34,8 @@ def latest_backup(cluster: ClusterStatus) -> BackupReport | None:
     """Return the newest report that a reachable node has received since it started."""
     nodes = filter(None, cluster.statuses.values())
     reports = ((node.backup_complete_ms, node.backup_interval_ms) for node in nodes)
-    complete_ms, interval_ms = max(reports, default=(0, 0))
+    # A service that stops repeats its last time without an interval, and a node may miss that.
+    complete_ms, interval_ms = max(reports, key=lambda each: (each[0], not each[1]), default=(0, 0))
     if not complete_ms:
         return None
     return BackupReport(complete_ms, max(0, cluster.at_ms - complete_ms), interval_ms)
@@ -51,7 +52,7 @@ def backup_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         remedy = f"see `kessai logs {services[0].name}`"
     elif backup and backup.interval_ms:
         interval_s = backup.interval_ms / 1000
-        remedy = "check `kessai backup run`, or retire it with a last `kessai backup run --once`"
+        remedy = "`kessai backup run` has died or cannot upload; see its log"
     else:
         return
     if backup:

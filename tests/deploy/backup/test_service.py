@@ -206,16 +206,18 @@ def test_backup_progress_reaches_the_nodes_only_while_uploads_succeed(harness, m
     """Nodes are told that the backup is up to date only once its uploads succeed."""
     monkeypatch.setattr("deploy.backup.source._REPORT_TIMEOUT_S", 120)
     nodes = (harness.a1.backups, harness.a2.backups)
+    earlier_ms = [each.complete_ms for each in nodes]
     harness.pay()
     with monkeypatch.context() as full:
         full.setattr(os, "fsync", no_space)
         with running(harness.service()) as metric:
             until(lambda: metric("errors_total") >= 2)
-            assert [each.complete_ms for each in nodes] == [0, 0]
+            assert [each.complete_ms for each in nodes] == earlier_ms
             full.undo()
             now_ms = wall_ms()
             until(lambda: all(each.complete_ms > now_ms for each in nodes))
-    assert all(each.interval_ms for each in nodes)
+            until(lambda: all(each.interval_ms for each in nodes))
+    assert not any(each.interval_ms for each in nodes)
     now_ms = wall_ms()
     harness.service().run_once()
     assert [(each.complete_ms >= now_ms, each.interval_ms) for each in nodes] == [(True, 0)] * 2

@@ -140,6 +140,7 @@ def test_stale_backup_raises_an_alarm_if_the_topology_has_a_backup_service(
         pytest.param([(50, 60)], False, id="hourly service"),
         pytest.param([(600, 0)], False, id="one-off run"),
         pytest.param([(600, 1), (500, 0)], False, id="retired service"),
+        pytest.param([(600, 1), (600, 0)], False, id="stop that one node missed"),
         pytest.param([(600, 0), (500, 1)], True, id="dead service after a one-off run"),
     ],
 )

@@ -69,7 +69,8 @@ def test_only_voters_outside_the_active_site_are_needed_for_a_site_failover():
 
 
 def test_exporter_has_a_series_for_every_site_and_process():
-    *_, family = AlarmCollector(lambda: seen(without(both(), "b1 b2 b3"))).collect()
+    families = AlarmCollector(lambda: seen(without(both(), "b1 b2 b3"))).collect()
+    (family,) = (each for each in families if each.name == "kessai_redundancy_lost")
     values = {sample.labels["about"]: sample.value for sample in family.samples}
     assert (len(values), sum(values.values()), values["b"]) == (14, 1, 1)
 
