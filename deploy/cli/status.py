@@ -14,6 +14,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from coordinator.records import ReportRecord
 from deploy.cli import params, view
 from deploy.cli.errors import CannotRunError
 from deploy.cli.identity import record_observed_id
@@ -101,14 +102,18 @@ def await_recovery(topology: Topology, timeout_s: float, reports_s: float = 0.0)
     while True:
         cluster = fetch_status(topology)
         now = time.monotonic()
-        is_disputed = any(report.awaited or report.unserved_ms for report in fresh(cluster))
         if faults(cluster):
             faulty_at = now
-        elif not is_disputed or now >= faulty_at + reports_s:
+        elif all(map(_reports_no_outage, fresh(cluster))) or now >= faulty_at + reports_s:
             return cluster
         if now >= deadline:
             return cluster
         time.sleep(_POLL_INTERVAL_S)
+
+
+def _reports_no_outage(report: ReportRecord) -> bool:
+    """Whether a coordinator's assessment, which is a round older than its figures, is normal."""
+    return report.says.endswith("needs no failover")
 
 
 def _check_access(cluster: ClusterStatus) -> None:

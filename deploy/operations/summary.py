@@ -38,6 +38,7 @@ _CAUSES: Final[dict[str, BilingualText]] = {
     FailoverCause.FORCED: BilingualText(
         "forced by an operator, payments may be lost", "強制切替、取引欠落のおそれ"
     ),
+    "": BilingualText("see `kessai events`", "`kessai events` を参照"),  # up to release 0.3.0
 }
 
 _UNITS_S: Final = (
@@ -71,7 +72,7 @@ def restricted_until_ms(windows: Iterable[Window], now_ms: int) -> int:
 def describe_failover(failover: Failover, now_ms: int) -> BilingualText:
     """Describe a failover in one line, with its age and its cause."""
     age = _format_age(now_ms - failover.at_ms)
-    cause = _CAUSES.get(failover.cause, same(failover.cause or failover.detail))
+    cause = _CAUSES.get(failover.cause, same(failover.cause))
     kind_ja = "サイト" if failover.kind == "site" else "リーダー"
     return BilingualText(
         f"{failover.kind} failover {age.en} ago, from {failover.previous} ({cause.en}) "

@@ -34,7 +34,8 @@ class Row(NamedTuple):
     """A fault as in a drill file, its alarm, and the subjects for which lost redundancy pages.
 
     `{}` is the fault's target, `{all}` every process that it hits, and `{leader}` the leader.
-    `pages` is None where it depends on chance.
+    `pages` is None where it depends on chance. `under` is the code and subject of the alarm that
+    `status` shows first, if that is another.
     """
 
     fault: str
@@ -44,6 +45,7 @@ class Row(NamedTuple):
     pages: str | None
     on: tuple[str, ...]
     topology: str = "renewed-3node"
+    under: tuple[str, str] | None = None
 
     @property
     def step(self):
@@ -92,7 +94,8 @@ TABLE = [
     Row("slow between-sites delay_ms=100", "link-slow", "a-b", NETWORK, "", BOTH),
     Row("lossy between-sites share=0.2", "link-lossy", "a-b", NETWORK, None, REAL),
     Row("lossy-node leader share=0.15", "link-lossy", "{}", NETWORK, None, REAL),
-    Row("isolate active-site", "cut-off-from-etcd", "a", NETWORK, "a", SIM),
+    Row("isolate active-site", "cut-off-from-etcd", "a", NETWORK, "a", SIM,
+        under=("link-down", "a-b")),
     Row("isolate leader", "link-down", "{}", NETWORK, "", SIM),
     Row("cut-off leader others='peers'", "link-down", "{}", NETWORK, "", SIM),
     Row("cut-off leader others='peers', way='to'", "link-down", "{}", NETWORK, "", SIM),
@@ -188,13 +191,13 @@ def check(row, record):
     for poll in settled:
         expected = (row.kind, row.about.format(record.target, leader=poll.leader))
         assert expected in [alarm[:2] for alarm in poll.alarms], poll
-        check_causes(row, poll, expected)
+        check_causes(row, poll, row.under or expected)
         for kind, about, message in poll.alarms:
             if kind in BLAMING and not set(about.split(", ")) <= set(record.processes):
                 assert "cannot tell" in message, message
             if kind.startswith("link-"):
                 assert row.runbook == NETWORK, message
-                assert (kind, about) == expected or row.kind == "cut-off-from-etcd", message
+                assert (kind, about) in (expected, row.under), message
         if row.pages is not None:
             assert (
                 poll.lost == row.pages.format(record.target, all=" ".join(record.processes)).split()
