@@ -13,6 +13,7 @@ import msgspec
 
 from coordinator.configuration import Configuration, SwitchRefused, plan_switchover
 from coordinator.election.transactions import EtcdState, state_from_outcome
+from coordinator.failover_cause import FailoverCause
 from coordinator.keyvalue import (
     Delete,
     EtcdRequestError,
@@ -50,10 +51,11 @@ async def switch_active_site(
     place: str = "",
     seen: EtcdState | None = None,
     automatic: bool = False,
+    cause: FailoverCause = FailoverCause.OPERATOR,
 ) -> Switched:
     """Make a standby site the active site in etcd, and record an event for the switch (E5).
 
-    The event names `by` (no slash), `place` and `why`.
+    The event names `by` (no slash), `place`, `cause` and `why`.
     `stamp` is a new one: where the answer is lost, the event under it tells that this switch was
     made. `seen`, where given, is the state on which the decision rests; otherwise it is read.
     Raises `SwitchRefused`; `Unavailable` or `Refused` (not done); `OutcomeUnknown` (may yet be
@@ -66,8 +68,10 @@ async def switch_active_site(
             f"the cluster {cluster} was never initialised, or its configuration cannot be read"
         )
     planned = plan_switchover(seen.configuration, to)
-    why = f"site {to} is active instead of {seen.configuration.active_site}: {why}"
-    event = EventRecord(stamp.at_ms, by, place or to, "site-switch", 0, 0, why)
+    previous = seen.configuration.active_site
+    why = f"site {to} is active instead of {previous}: {why}"
+    facts: dict[str, int | str] = {"previous": previous, "to": to, "cause": cause.value}
+    event = EventRecord(stamp.at_ms, by, place or to, "site-switch", 0, 0, why, facts)
     guards = (Unchanged(keys.pause, 0),) if automatic else ()
     return await _send(etcd, keys, seen.configuration_revision, planned, event, stamp, *guards)
 

@@ -21,6 +21,7 @@ import msgspec
 from coordinator.configuration import Configuration, SwitchRefused, switch_refusal
 from coordinator.election.transactions import EtcdState, state_from_outcome
 from coordinator.event_log import EventRecorder
+from coordinator.failover_cause import classify_outage
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore, Outcome, OutcomeUnknown, Put
 from coordinator.monitor.failover_policy import (
     HUNG_FACTOR,
@@ -400,6 +401,7 @@ class Monitor:
                 stamp=self._stamp(),
                 seen=seen,
                 automatic=True,
+                cause=classify_outage(self._build_report()),
             )
         except SwitchRefused as refused:
             self._log("switch-refused", refused.reason)

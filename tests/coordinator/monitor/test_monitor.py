@@ -66,6 +66,7 @@ def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(
     assert simulation.leader() in B
     (event,) = simulation.events("site-switch")
     assert event.source in ("watch-b", "watch-w")
+    assert event.facts == {"previous": "a", "to": "b", "cause": "unreachable"}
     assert event.why.startswith("site b is active instead of a: site a is unavailable")
     for words in ("unavailable from b (", "and w (", "a1 silent", "a2 silent", "a3 silent"):
         assert words in event.why

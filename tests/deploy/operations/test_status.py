@@ -68,7 +68,8 @@ def both(**changed: object) -> dict[str, NodeStatus | None]:
 def report(place: str, **changed: object) -> ReportRecord:
     """A report of half a second ago."""
     made = what_is_seen_from(place, revision=3)
-    return msgspec.structs.replace(made, **{"at_ms": NOW_MS - 500, "nodes": (), **changed})
+    usual = {"at_ms": NOW_MS - 500, "nodes": (), "says": "site a needs no failover"}
+    return msgspec.structs.replace(made, **(usual | changed))
 
 
 def seen(
@@ -163,7 +164,20 @@ def test_status_of_a_healthy_two_site_cluster_lists_sites_nodes_and_coordinators
     assert [row[0] for row in rows] == ["a1", "a2", "a3", "b1", "b2", "b3"]
     assert rows[5] == ["b3", "b", "follower", "5", "yes", "90", "90", "0", "streaming", "1"]
     assert text(view.coordinators(sight))[2] == (
-        ["cw", "witness", "0.5", "s", "ago", "automatic", "e:1", "site", "a", "serves"]
+        [
+            "cw",
+            "witness",
+            "0.5",
+            "s",
+            "ago",
+            "automatic",
+            "e:1",
+            "site",
+            "a",
+            "needs",
+            "no",
+            "failover",
+        ]
     )
 
 
@@ -377,10 +391,12 @@ def test_status_wait_returns_when_the_cluster_has_recovered(run_status):
 
 
 def test_status_wait_gives_a_coordinator_limited_time_to_see_the_recovery(run_status, monkeypatch):
-    behind = seen(both(), reports=(report("a", unserved_ms=900), report("b"), report("witness")))
+    behind = seen(
+        both(), reports=(report("a", says="no site can serve"), report("b"), report("witness"))
+    )
     monkeypatch.setattr("deploy.cli.status._REPORT_WAIT_S", 60)
     result = run_status([behind, HEALTHY], "--wait")
-    assert (result.exit_code, "900 ms" in result.stdout) == (0, False)
+    assert (result.exit_code, "no site" in result.stdout) == (0, False)
     monkeypatch.setattr("deploy.cli.status._REPORT_WAIT_S", 0)
     assert run_status([behind], "--wait", "--check").exit_code == 0
 
