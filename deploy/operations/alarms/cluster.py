@@ -170,10 +170,8 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if the cluster cannot accept payments."""
     statuses = cluster.statuses
     if cluster.leader is None:
-        from node.storage.errors import FULL  # imports the whole store
-
         nodes = [each for each in statuses.values() if each and each.reason]
-        reasons = sorted({FULL if each.disk_full else each.reason for each in nodes})
+        reasons = sorted({"the disk is full" if each.disk_full else each.reason for each in nodes})
         if not any(statuses.values()):
             # No word of a restore: nodes also restart when their disks fill. `up` can tell.
             reasons = ["no node is reachable; `kessai up` starts them, or says why it cannot"]
