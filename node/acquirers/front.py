@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import NodeStatus
-from node.acquirers.addresses import AddressChooser
 from node.acquirers.authoriser import Authoriser
 from node.acquirers.certificates import LinkExpiry
 from node.acquirers.forwarder import Backlog, Forwarder
@@ -75,12 +74,9 @@ class AcquirerFront:
         self._payments: dict[str, Pending] = {}
         self._adopted: set[str] = set()  # the keys in `_payments` that the forwarder saw pending
         self._expiries = {each.name: LinkExpiry(each) for each in acquirers}
-        self._addresses = {
-            each.name: AddressChooser(each, connect, log, clock_ms) for each in acquirers
-        }
         self.links = {
-            name: Link(each.settings, each.connect, log, clock_ms, self._on_late_response)
-            for name, each in self._addresses.items()
+            each.name: Link(each, connect, log, clock_ms, self._on_late_response)
+            for each in acquirers
         }
         self._forwarder = Forwarder(
             engine, self.links, self._adopt, is_serving=is_serving, is_shared=is_shared
@@ -262,7 +258,7 @@ class AcquirerFront:
             connected = "not-responding" if link.breaker.is_open else "up"
             added.state, added.detail = "down" if link.problem else connected, link.detail
             added.is_connecting = link.is_connecting
-            added.address = self._addresses[name].in_use or link.settings.address
+            added.address = link.addresses.in_use or link.settings.address
             added.is_at_backup = added.address != link.settings.address
             added.in_flight = link.payments_in_flight
             self._expiries[name].add_to(added, self._loop.time())

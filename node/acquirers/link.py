@@ -1,19 +1,25 @@
-"""One acquirer's link: reconnection, matching responses to requests, and the breaker (Q7)."""
+"""One acquirer's link: its connections, matching responses to requests, and the breaker (Q7, Q11).
+
+A link that is up opens its next connection beside the current one, so that no response is lost.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import Final
 
+from msgspec.structs import replace
+
 from coordinator.runtime.clocks import wait_for_event
+from node.acquirers.addresses import LINGER_S, RETURN_S, TRIAL_ECHOES, AddressChooser
 from node.acquirers.messages import (
     MESSAGE_TYPE,
     ONLINE_KINDS,
-    Connect,
+    Connection,
     InvalidMessage,
     Kind,
     Request,
@@ -60,14 +66,14 @@ _RequestId = tuple[str, str]
 class Link:
     """Keeps one acquirer signed on while `run` runs, and exchanges messages with it.
 
-    `on_late_response` gets each response that no request awaits, and returns whether it knows the
-    payment.
+    `connect` opens a connection to the `address` of its argument. `on_late_response` gets each
+    response that no request awaits, and returns whether it knows the payment.
     """
 
     def __init__(
         self,
         settings: Acquirer,
-        connect: Connect,
+        connect: Callable[[Acquirer], Awaitable[Connection]],
         log: Log,
         clock_ms: Callable[[], int],
         on_late_response: Callable[[Link, Response], bool] = lambda link, response: False,
@@ -75,18 +81,25 @@ class Link:
         self.settings = settings
         self.timeout_s = settings.timeout_ms / 1000
         self.breaker = CircuitBreaker()
+        self.addresses = AddressChooser(settings.all_addresses)
         self.counts: Counter[str] = Counter()
         """Totals since the start, by the name of their field in `AcquirerStatus`."""
         self.payments_in_flight = 0
         self.problem = CONNECTING
         """Why the link is down; empty while it is signed on."""
+        self._hung_up_on = ""  # an address that answered only echoes, until the next sign-on
+        self._unreachable: set[str] = set()  # the addresses that accepted no connection last time
         self._on_late_response = on_late_response
         self._loop = asyncio.get_running_loop()
         self._connect = connect
         self._log = log
         self._clock_ms = clock_ms
-        self._session: Session | None = None  # while it is signed on
-        self._readers = Tasks()  # an ended session may still be reading
+        self._current: Session | None = None  # not one that is on trial, or has been replaced
+        self._session: Session | None = None  # the same, while it is signed on
+        self._tasks = Tasks()  # an ended or replaced session may still be reading
+        self._replacing = Tasks()  # runs while the link is signed on
+        self._stalled = asyncio.Event()  # the connection is to be replaced: it answers no payments
+        self._ended = asyncio.Event()
         self._signed_on = asyncio.Event()
         self._signed_on_at = 0.0
         self._reconnected = asyncio.Event()  # clear while new payments wait for a reconnection
@@ -111,27 +124,42 @@ class Link:
                 await self._run_session()
                 await asyncio.sleep(RECONNECT_S[min(self._failures, len(RECONNECT_S) - 1)])
         finally:
-            self._readers.cancel()
+            self._replacing.cancel()
+            self._tasks.cancel()
 
     async def _run_session(self) -> None:
-        """Open a connection, and use it until its session has ended."""
+        """Open a connection, and use it and its replacements until the link is down."""
         started = self._loop.time()
         try:
-            async with awake_timeout(self.setup_limit_s):
-                session = Session(await self._connect(), self)
+            session = await self._open_session(self.addresses.take_next())
         except OSError as problem:
             if isinstance(problem, TimeoutError):
                 self._lengthen_setup_limit()
-            self.on_ended(str(problem) or "the connection timed out")
+            self._record_down(str(problem) or "the connection timed out")
             return
-        self._readers.start(session.read()).add_done_callback(lambda _: session.close())
+        self._current = session
+        self._ended.clear()
         if not await session.sign_on(self.setup_limit_s):
             self._lengthen_setup_limit()
         elif not session.has_ended:  # the next attempt gets the time that this acquirer needs
             needed_s = min(2 * (self._loop.time() - started), SETUP_MAX_S)
             self.setup_limit_s = max(self.timeout_s, needed_s)
-        await session.keep_open()
-        await wait_for_event(session.closed, DRAIN_ALONE_S)
+        self._tasks.start(session.keep_open())
+        await self._ended.wait()
+        await wait_for_event(self._current.closed, DRAIN_ALONE_S)
+
+    async def _open_session(self, address: str) -> Session:
+        """Connect to one address, and start reading. Raises `OSError`."""
+        settings = replace(self.settings, address=address, backup_addresses=())
+        try:
+            async with awake_timeout(self.setup_limit_s):
+                session = Session(await self._connect(settings), address, self)
+        except OSError:
+            self._unreachable.add(address)
+            raise
+        self._unreachable.discard(address)
+        self._tasks.start(session.read()).add_done_callback(lambda _: session.close())
+        return session
 
     def _lengthen_setup_limit(self) -> None:
         """Give the next attempt more time, since a handshake may be slower than any payment."""
@@ -139,19 +167,46 @@ class Link:
 
     def build_network_request(self, kind: Kind) -> Request:
         """Build a sign-on or an echo with a new number."""
-        return Request(kind, f"{next(self._network_requests):012d}", self._clock_ms())
+        rrn = f"{next(self._network_requests):012d}"
+        terminal = self.settings.sign_on_name if kind is Kind.SIGN_ON else ""
+        return Request(kind, rrn, self._clock_ms(), terminal=terminal)
 
     def on_signed_on(self, session: Session) -> None:
-        """Start sending requests on `session`. Earlier timeouts say nothing about it."""
-        self._session, self.problem = session, ""
-        self._signed_on_at = self._timeouts_count_from = self._loop.time()
+        """Start sending requests on `session`, unless it is on trial."""
+        if session is not self._current:
+            return
+        if session.address != self.settings.address:
+            self.log(f"using the backup address {session.address}")
+        self._use_session(session)
+        self.problem = ""
+        self._hung_up_on = ""
+        self._signed_on_at = self._loop.time()
         self.breaker.record_response()
         self._signed_on.set()
         self._reconnected.set()
         self._logged_problems.clear()
         self.log("signed on")
+        self._replacing.start(self._replace_when_due())
 
-    def on_ended(self, problem: str) -> None:
+    def _use_session(self, session: Session) -> None:
+        """Send new requests on `session`. Earlier timeouts say nothing about it."""
+        self._current = self._session = session
+        self.addresses.in_use = session.address
+        self._timeouts_count_from = self._loop.time()
+        self._stalled.clear()
+
+    def on_ended(self, session: Session, problem: str) -> None:
+        """Take the link down, unless `session` is on trial or has been replaced."""
+        if session is not self._current:
+            return
+        if session is self._session:
+            now = self._loop.time()
+            self.addresses.record_disconnection(now, has_answered=session.has_answered)
+        self._replacing.cancel()
+        self._ended.set()
+        self._record_down(problem)
+
+    def _record_down(self, problem: str) -> None:
         """Record why the current session or connection attempt has ended."""
         now, was_signed_on = self._loop.time(), self._session is not None
         was_stable = was_signed_on and now - self._signed_on_at >= RECONNECT_S[-1]
@@ -177,6 +232,11 @@ class Link:
         return self._session is not None and self._session.liveness.is_suspect
 
     @property
+    def has_hung_up(self) -> bool:
+        """Whether it is down because it has closed a stalled connection, and its line works."""
+        return bool(self._hung_up_on) and self._hung_up_on not in self._unreachable
+
+    @property
     def is_connecting(self) -> bool:
         """Whether the link's first attempt to connect has not ended yet."""
         return self.problem == CONNECTING
@@ -190,6 +250,71 @@ class Link:
     def log(self, detail: str) -> None:
         """Log an event about this acquirer."""
         self._log("acquirer", f"{self.settings.name}: {detail}")
+
+    # -- replacing a connection (Q11) --------------------------------------------------------------
+
+    async def _replace_when_due(self) -> None:
+        """Leave a connection that answers no payments, and return to a preferred address."""
+        addresses = self.addresses
+        while True:
+            if await wait_for_event(self._stalled, RETURN_S):
+                await self._leave_stalled_connection()
+            elif await self._replace(addresses.list_preferred(self._loop.time()), TRIAL_ECHOES):
+                self.log(f"returned to {addresses.in_use}")
+
+    async def _leave_stalled_connection(self) -> None:
+        """Replace a connection that answers no payments.
+
+        If no address takes a second sign-on, end this connection: the acquirer may allow only one.
+        Keep it if its address cannot even be reached, or an outage for all would look like a lost
+        line to each leader in turn (Q10).
+        """
+        self._stalled.clear()
+        problem = f"{self.addresses.in_use} answers no payments"
+        candidates = self.addresses.start_replacement(self._loop.time())
+        is_every_address = len(candidates) == len(self.settings.all_addresses)
+        if await self._replace(candidates, echoes=1):
+            self.log(f"{problem}: using a new connection to {self.addresses.in_use}")
+        elif self.addresses.in_use in self._unreachable:
+            self.log(f"{problem}, and accepts no new connection")
+        elif is_every_address and self.breaker.is_open and self._session is not None:
+            self._hung_up_on = self.addresses.in_use
+            self._session.drain(problem)
+
+    async def _replace(self, addresses: list[str], echoes: int) -> bool:
+        """Move to the first of `addresses` that passes a trial, and return whether one did."""
+        for address in addresses:
+            try:
+                session = await self._open_session(address)
+            except OSError:
+                continue
+            try:
+                if await self._run_trial(session, echoes) and self._session is not None:
+                    self._tasks.start(self._close_later(self._session))
+                    self._use_session(session)
+                    self._tasks.start(session.keep_open())
+                    return True
+            finally:
+                if session is not self._session:
+                    session.close()
+        return False
+
+    async def _run_trial(self, session: Session, echoes: int) -> bool:
+        """Sign on and send one echo a second. Return whether all were approved in time."""
+        await session.sign_on(self.setup_limit_s)
+        for _ in range(echoes):
+            if await wait_for_event(session.closed, 1.0):
+                return False
+            echo = self.build_network_request(Kind.ECHO)
+            response = await self._exchange_on(session, echo, self.timeout_s)
+            if response is None or response.code != APPROVED:
+                return False
+        return not session.has_ended
+
+    async def _close_later(self, session: Session) -> None:
+        """Keep a replaced session open for its late responses, and then close it."""
+        await wait_for_event(session.closed, self.timeout_s + LINGER_S)
+        session.close()
 
     # -- requests ----------------------------------------------------------------------------------
 
@@ -216,8 +341,14 @@ class Link:
 
     async def exchange(self, request: Request, timeout_s: float) -> Response | None:
         """Send a request, and return its response, or None after a timeout or a disconnection."""
-        if (session := self._session) is None:
+        if self._session is None:
             return None
+        return await self._exchange_on(self._session, request, timeout_s)
+
+    async def _exchange_on(
+        self, session: Session, request: Request, timeout_s: float
+    ) -> Response | None:
+        """Do the work of `exchange` on one session."""
         identity = (MESSAGE_TYPE[request.kind], request.rrn)
         waiter: Waiter = self._loop.create_future()
         _, waiters = self._waiting.setdefault(identity, (request, []))
@@ -282,15 +413,19 @@ class Link:
         """Update the circuit breaker with a payment's outcome, and log any change of its state.
 
         A timeout does not count if, since `started_at` on the event loop's clock, another payment
-        was answered or the connection was lost.
+        was answered, or the connection was lost or replaced.
         """
         was_open, now = self.breaker.is_open, self._loop.time()
         if is_answered:
             self.breaker.record_response()
+            self.addresses.record_answered_payment()
+            self._stalled.clear()
             self._timeouts_count_from = max(self._timeouts_count_from, now)
         else:
             self.counts["timeouts"] += 1
             if started_at >= self._timeouts_count_from:
                 self.breaker.record_timeout(now)
+                if self.breaker.is_open and now >= self.addresses.may_replace_at:
+                    self._stalled.set()
         if self.breaker.is_open != was_open:
             self.log("responding again" if was_open else "not responding: declining its payments")

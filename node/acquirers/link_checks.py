@@ -42,6 +42,8 @@ class LinkCheck:
 
         A link that is only suspect counts as down if a new leader could repeat its payments.
         Otherwise a handover would decline payments that a stalled acquirer may yet answer.
+        One that has hung up does not count: a peer could show only that its echoes are answered
+        too, and every new leader would hang up in turn.
         """
         now, link = self._now_ms(), self._link
         is_up = not (link.problem or link.is_suspect)
@@ -55,6 +57,8 @@ class LinkCheck:
         is_down = link.problem or (link.is_suspect and link.settings.repeats)
         attempt_ms = 1000 * (link.setup_limit_s + RECONNECT_S[-1])
         reconnect_ms = len(link.settings.all_addresses) * attempt_ms + ECHO_MS
+        if link.has_hung_up:
+            return OwnLink(0.0, reconnect_ms)
         if len(self._resets) == FLAP_RESETS:
             return OwnLink(max(now - self._resets[0], GRACE_MS), reconnect_ms)
         return OwnLink(now - self._since if is_down else 0.0, reconnect_ms)

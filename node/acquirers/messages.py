@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
 import msgspec
@@ -118,7 +117,3 @@ class Connection(Protocol):
     def close(self) -> None:
         """Close the connection at once, and discard what it has not sent."""
         ...
-
-
-Connect = Callable[[], Awaitable[Connection]]
-"""Opens a connection to one acquirer. Raises `OSError`, whose text names the cause."""

@@ -43,21 +43,24 @@ class SessionOwner(Protocol):
         """Count and log a message that was ignored."""
 
     def on_signed_on(self, session: Session) -> None:
-        """Start sending requests on `session`."""
+        """Note that `session` can take requests."""
 
-    def on_ended(self, problem: str) -> None:
-        """Stop sending requests on the current session."""
+    def on_ended(self, session: Session, problem: str) -> None:
+        """Note that `session` takes no more requests."""
 
 
 class Session:
     """Signs on and watches a connection. `read` must run beside `keep_open`.
 
-    A session that has *ended* takes no new requests. If the acquirer has ended it in an orderly
-    way, it stays open until the responses that are due have arrived or timed out.
+    A session that has *ended* takes no new requests. If it was ended in an orderly way,
+    it stays open until the responses that are due have arrived or timed out.
     """
 
-    def __init__(self, connection: Connection, owner: SessionOwner) -> None:
+    def __init__(self, connection: Connection, address: str, owner: SessionOwner) -> None:
         settings = owner.settings
+        self.address = address
+        self.has_answered = False
+        """Whether anything but a sign-off or a refused echo has followed the sign-on."""
         self.liveness = Liveness(settings.echo_ms / 1000, settings.timeout_ms / 1000)
         self.closed = asyncio.Event()
         self._connection = connection
@@ -143,18 +146,22 @@ class Session:
     def _handle(self, response: Response) -> None:
         """Act on one message. Raises `InvalidMessage`."""
         if response is KEEP_ALIVE:
+            self.has_answered = True
             self.liveness.record_keep_alive()
             return
         if response is SIGN_OFF:
-            self._drain("the acquirer signed off")
+            self.drain("the acquirer signed off")
             return
         is_network = response.request_type == MESSAGE_TYPE[Kind.ECHO]
-        if is_network and response.rrn == self._sign_on.rrn:
+        is_sign_on = is_network and response.rrn == self._sign_on.rrn
+        if not is_network or (response.code == APPROVED and not is_sign_on):
+            self.has_answered = True
+        if is_sign_on:
             self._finish_sign_on(response.code)
         elif not is_network or response.rrn not in self._echo_rrns:
             self._owner.deliver(response)
         elif response.code != APPROVED:  # the acquirer may have forgotten the sign-on
-            self._drain(f"the echo was refused with code {response.code}")
+            self.drain(f"the echo was refused with code {response.code}")
         self._ignored = ""
         self.liveness.record_response()
 
@@ -168,7 +175,7 @@ class Session:
         else:
             self.close(f"the sign-on was refused with code {code}")
 
-    def _drain(self, problem: str) -> None:
+    def drain(self, problem: str) -> None:
         """End the session, but keep reading the responses that are due."""
         self._end(problem)
         if not self._waiters:
@@ -179,7 +186,7 @@ class Session:
         if not self.has_ended:
             self._sign_on_over.set()
             self._ended.set()
-            self._owner.on_ended(problem)
+            self._owner.on_ended(self, problem)
 
     def close(self, problem: str = "the connection was closed") -> None:
         """Close the connection at once, and end the wait of its requests."""

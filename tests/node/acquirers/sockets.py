@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 
 from msgspec.structs import replace
 
@@ -85,10 +84,9 @@ async def run_in_background(coroutine):
 async def run_link(address, log=None, **fields):
     """Yield a running `Link`, which appends its log lines to the list `log`."""
     settings, lines = settings_for(address, **fields), [] if log is None else log
-    connect = partial(connect_to_acquirer, settings)
     link = Link(
         settings,
-        connect,
+        connect_to_acquirer,
         lambda kind, detail: lines.append(detail),
         wall_ms,
         lambda link, response: False,
