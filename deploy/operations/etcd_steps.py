@@ -7,7 +7,11 @@ from typing import Final
 from coordinator.runtime.installation import doc_path
 from deploy.operations.etcd_advisories import format_version, open_advisories, parse_version
 
-_LEAST_BEFORE_3_6: Final = (3, 5, 26)
+_MINIMUM_BEFORE: Final[dict[tuple[int, ...], tuple[int, ...]]] = {
+    (3, 6): (3, 5, 32),
+    (3, 7): (3, 6, 11),
+}
+"""For each series, the release that its upgrade guide at etcd.io requires first."""
 
 
 def step_error(old: str, new: str) -> str:
@@ -34,7 +38,8 @@ def step_warning(old: str, new: str) -> str:
         names = [each.name for each in open_advisories(new) if each not in open_advisories(old)]
         reopened = f", which reopens {', '.join(names)}" if names else ""
         return f"Warning: etcd goes back from {old} to {new}{reopened}"
-    if before < _LEAST_BEFORE_3_6 and after >= (3, 6):
-        least = format_version(_LEAST_BEFORE_3_6)
+    minimum = _MINIMUM_BEFORE.get(after[:2])
+    if minimum and before < minimum:
+        least = format_version(minimum)
         return f"Warning: etcd supports an upgrade to {new} only from {least} or later, not {old}"
     return ""
