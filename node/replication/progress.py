@@ -32,6 +32,7 @@ class Progress(msgspec.Struct):
     - `wants_snapshot`: its next entries are pruned, so it is sent only `offer` (M4).
     - `needs_from`: the entry from which it will continue, if known: its own last or a snapshot's.
     - `is_rebuilding`: it has needed a snapshot, and has not caught up since.
+    - `down_since`: when it first refused a connection after its last reply, if it has.
     - `snapshots`: how many different snapshots it was offered since it last caught up.
     - `gap`: how many entries it lacked at `gap_at`, if it is catching up from the log.
     - `is_falling_behind`: that gap was no smaller than the one before.
@@ -65,6 +66,7 @@ class Progress(msgspec.Struct):
     wants_snapshot: bool = False
     needs_from: int | None = None
     is_rebuilding: bool = False
+    down_since: float | None = None
     snapshots: int = 0
     gap: int | None = None
     gap_at: float = 0.0
@@ -138,6 +140,11 @@ class Progress(msgspec.Struct):
         self.advanced_at = now
         return True
 
+    def on_refused(self, now: float) -> None:
+        """Note that the peer's process is down, so that it is not installing a snapshot (M6)."""
+        if self.down_since is None:
+            self.down_since = now
+
     def is_unresponsive(self, member: ReplicaId, now: float) -> bool:
         """Whether replica `member` has been silent long enough to be removed from the in-sync set.
 
@@ -159,6 +166,7 @@ class Progress(msgspec.Struct):
         if now - self.last_contact_at > self.state.timings.eviction_ms:
             self.punctuality.failed_at = now
         self.last_contact_at = now
+        self.down_since = None
         if sender != self.replica:
             # Another disk is another replica: what the former one had counts for nothing.
             self.replica, self.replica_since = sender, now
@@ -211,13 +219,15 @@ class Progress(msgspec.Struct):
     def log_hold(self, now: float) -> LogHold | None:
         """Return the part of the log to retain for this peer, if it is behind (M6).
 
-        A peer is silent while it installs a snapshot, for a time that grows with the ledger.
+        A peer is silent while it installs a snapshot, for a time that grows with the ledger. Only
+        a refused connection shows that such a peer is absent.
         """
         if self.needs_from is None or self.caught_up or self.rolled_back:
             return None
         timings = self.state.timings
         patience_ms = max(timings.eviction_ms, timings.log_keep_absent_ms)
-        if self.is_rebuilding or now - self.last_contact_at <= patience_ms:
+        absent_since = self.down_since if self.is_rebuilding else self.last_contact_at
+        if absent_since is None or now - absent_since <= patience_ms:
             return LogHold(self.node, self.needs_from, self.is_rebuilding)
         return None
 

@@ -251,6 +251,8 @@ class Replica:
                     role.on_loaded(input, now)
             case PeerRefused(node) if isinstance(role, Follower):
                 role.on_peer_refused(node, now)
+            case PeerRefused(node) if isinstance(role, Leader) and node in role.peers:
+                role.peers[node].on_refused(now)
             case HandoverRequested(target) if isinstance(role, Leader):
                 role.transfer(now, wanted=target)
             case HealthAssessed() if isinstance(role, Leader):

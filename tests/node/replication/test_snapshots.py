@@ -12,6 +12,7 @@ from node.replication.interface import (
     Install,
     Loaded,
     Output,
+    PeerRefused,
     Persisted,
     Proposed,
     SnapshotFetched,
@@ -307,6 +308,26 @@ def test_M6_log_is_held_for_a_snapshot_receiver_however_long_it_is_silent() -> N
     assert commit_and_prune(solo, 500) == 21
     (heartbeat,) = sent(solo.tick(50), Append, "a2")
     assert LogHold("a3", 22, is_for_snapshot=True) in heartbeat.holds
+
+
+def test_M6_refused_connection_starts_the_time_limit_for_a_snapshot_receiver() -> None:
+    solo = offering()
+    solo.state.timings = with_fields(solo.state.timings, log_keep_absent_ms=7_200_000)
+    solo.now += 100 * 3_600_000
+    solo.feed(PeerRefused("a3"))
+    solo.now += 119 * 60_000
+    solo.feed(PeerRefused("a3"))
+    assert commit_and_prune(solo, 20) == 21
+    solo.now += 2 * 60_000
+    assert commit_and_prune(solo, 1) == solo.state.pruned > 21
+
+
+def test_M6_snapshot_receiver_that_has_restarted_has_no_time_limit() -> None:
+    solo = offering()
+    solo.feed(PeerRefused("a3"))
+    solo.acked(A3, index=0)
+    solo.now += 100 * 3_600_000
+    assert commit_and_prune(solo, 20) == 21
 
 
 def catching_up() -> ReplicaHarness:
