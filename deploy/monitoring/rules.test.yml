@@ -143,6 +143,9 @@ tests:
       - {series: 'kessai_ledger_bytes{cluster="quiet-room"}', values: 1000+1x110}
       - {series: 'kessai_ledger_bytes{cluster="quiet-shrinking"}', values: 1000-1x110}
       - {series: 'kessai_ledger_bytes{cluster="quiet-new"}', values: _x80 1000+1x30}
+      - {series: 'kessai_ledger_bytes{cluster="quiet-rebuilt", node="a1"}', values: 1000x110}
+      - {series: 'kessai_ledger_bytes{cluster="quiet-rebuilt", node="a2"}', values: 1x50 1000x59}
+      - {series: 'kessai_disk_free_bytes{cluster="quiet-rebuilt", node="a2"}', values: 10440x110}
       - {series: 'kessai_disk_free_bytes{cluster="firing"}', values: 10440x110}
       - {series: 'kessai_disk_free_bytes{cluster="quiet-room"}', values: 11160x110}
       - {series: 'kessai_disk_free_bytes{cluster="quiet-shrinking"}', values: 10440x110}

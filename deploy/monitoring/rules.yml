@@ -115,9 +115,13 @@ groups:
           summary: '{{ $labels.node }} has under 15% free disk space'
           description: Under 15% of a data volume has been free for 5 min
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-sizing.md'
-      # From the ledger's growth, because free space also jumps with each snapshot. It needs six hours of samples.
+      # From the growth of the cluster's largest ledger: free space jumps with each snapshot, and a node's own ledger
+      # when it is rebuilt. It needs six hours of samples.
       - record: node:kessai_disk_full:days
-        expr: kessai_disk_free_bytes / (deriv(kessai_ledger_bytes[1d]) > 0) / 86400 and kessai_ledger_bytes offset 6h
+        expr: >-
+          kessai_disk_free_bytes / on (cluster) group_left ()
+          (deriv((max by (cluster) (kessai_ledger_bytes))[1d:5m]) > 0) / 86400
+          and on (cluster) kessai_ledger_bytes offset 6h
       - alert: KessaiDiskFillingUp
         expr: node:kessai_disk_full:days < 30
         for: 1h

@@ -308,6 +308,7 @@ class Node:
         status.disk_full = self._store.is_full
         status.ledger_bytes = self._store.space.ledger_bytes
         status.log_bytes = self._store.space.log_bytes
+        status.snapshot_bytes = self._store.space.snapshot_bytes
         if self._damage:
             add_damage(status, self._damage, self._rebuilder.state)
 
@@ -320,10 +321,11 @@ class Node:
             self._publish(READY if not isinstance(role, Halted) else f"halted: {role.reason}")
 
     async def _measure_space(self) -> None:
-        """Periodically measure the store's disk space (M6), and read its horizon for the status."""
+        """Periodically measure and return disk space (M6), and read the horizon for the status."""
         while True:
             with contextlib.suppress(StoreClosed, StoreFailed):
                 await asyncio.to_thread(self._store.measure_space)
+                self._store.return_space()
                 self._horizon = await asyncio.to_thread(self._store.horizon)
             await asyncio.sleep(_SPACE_INTERVAL_S)
 

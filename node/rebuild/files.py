@@ -19,6 +19,8 @@ from node.rebuild.policy import DiskIdentity
 from node.storage.database import DATABASE
 from node.storage.errors import LOG_BYTES, free_bytes
 from node.storage.recovery import DISK
+from node.storage.snapshot_files import SnapshotFiles
+from node.storage.space import allocated_bytes
 
 IDENTITY_FILE: Final = "identity.json"
 DAMAGE_FILE: Final = "damage.txt"
@@ -57,8 +59,9 @@ def disk_blocker(folder: Path, max_archives: int) -> str:
             f"earlier rebuilds did not last, so the hardware may be faulty: check it, then move "
             f"{', '.join(kept)} out of {folder}"
         )
-    database = folder / DISK / DATABASE
-    needed = LOG_BYTES + (_SPACE_FACTOR * database.stat().st_size if database.exists() else 0)
+    disk = folder / DISK
+    needed = LOG_BYTES + _SPACE_FACTOR * allocated_bytes(disk / DATABASE)
+    needed -= SnapshotFiles(disk).measure()  # they are deleted, not archived
     if (free := free_bytes(folder)) < needed:
         return f"a new copy needs {needed >> 20} MiB, and {folder} has {free >> 20} MiB left"
     return ""

@@ -19,6 +19,7 @@ from node.replication.log import Entry
 from node.storage import log_table, pages, snapshot
 from node.storage.errors import StoreDamaged, as_store_refused
 from node.storage.faults import SYNC_DELAY, DiskFaults, FaultyVfs
+from node.storage.free_pages import FreePages, can_punch_holes
 from node.storage.hard_state import CLOSED, DOUBTED, HighWater, Mark
 from node.storage.ledger_tables import Changes, Flushed, WriteRows, last_rowid
 from node.storage.rounds import MAX_DEFERRAL_FACTOR
@@ -68,6 +69,8 @@ class Database:
         self._drained_views = 0  # `views.opened` when the last drain began
         self.flushed: dict[object, Flushed] = {}
         """For each snapshot that is being made, what was flushed since its last view."""
+        self.free_pages: FreePages | None = None
+        """None if the file system has no holes, or no checksums protect the freelist."""
         self.download_crcs: dict[Path, int] = {}
         """The CRC that the downloaded snapshot had when it was verified."""
         with as_store_refused(self.file, "cannot be read"):
@@ -90,6 +93,9 @@ class Database:
             with as_store_refused(self.file, "SQLite cannot open it"):
                 self.page_reader = pages.PageReader(self.file)
                 opened.callback(self.page_reader.close)
+                if self.has_checksums and can_punch_holes(folder):
+                    self.free_pages = FreePages(self.file)
+                    opened.callback(self.free_pages.close)
                 self.connection = connect(self.file, self.vfs, _CACHE_KIB)
                 opened.callback(self.connection.close)
                 # For all connections: a container may have no other folder that can be written.
@@ -183,6 +189,9 @@ class Database:
         self.rows.horizon_row = None  # readers will see the new rows before this thread continues
         started = time.perf_counter()
         self.connection.pragma("temp_store", "file")  # all keys are sorted, and need not fit
+        if self.free_pages is not None:
+            # Zeroing would put the whole old ledger into the write-ahead log. Holes erase it later.
+            self.connection.pragma("secure_delete", "fast")
         self.meta = snapshot.replace(self.connection, install, file, self.meta, check_file)
         self.connection.pragma("temp_store", "memory")
         self.rows.forget(self.meta.tallies)
@@ -211,6 +220,14 @@ class Database:
         """Checkpoint any ledger pages at once, so that a new view reads them with checksums."""
         if self.has_unprotected_rows:
             self._copy_frames()
+
+    def checkpoint_fully(self) -> bool:
+        """Checkpoint now unless a view is open, and return whether the file has every commit."""
+        if self.views.is_wal_pinned:
+            return False
+        self._copy_frames()
+        frames, copied = frame_counts(self.connection)
+        return frames == copied
 
     def _note_ledger_frames(self) -> None:
         """Record that the write-ahead log has ledger pages up to its present end."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from concurrent.futures import Future
@@ -300,9 +299,7 @@ class Storage(ABC):
         `StoreFailed` or `StoreClosed`.
         """
         self._check_open()
-        if self._snapshot is None or (
-            self._snapshot.done() and self._snapshot_index <= max(self.prune_index, self._unneeded)
-        ):
+        if self._snapshot is None or (self._snapshot.done() and self._is_snapshot_stale):
             self._snapshot = self._start_snapshot()
         return self._snapshot
 
@@ -333,10 +330,10 @@ class Storage(ABC):
         return made.result()
 
     @property
-    def _snapshot_index(self) -> float:
-        """Return the log index that the latest finished snapshot covers, or -inf without one."""
+    def _is_snapshot_stale(self) -> bool:
+        """Whether there is no finished snapshot from which a peer could continue with the log."""
         made = self._finished_snapshot
-        return made.index if made else -math.inf
+        return made is None or made.index <= max(self.prune_index, self._unneeded)
 
     @abstractmethod
     def snapshot_part(self, index: int, chain: bytes) -> Path:

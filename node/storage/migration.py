@@ -18,7 +18,7 @@ import apsw
 from coordinator.runtime.atomic_files import (
     sync_folder,
 )
-from node.storage import errors, pages, recovery, schema
+from node.storage import errors, pages, recovery, schema, space
 from node.storage.database import DATABASE, HIGH_WATER, Database
 from node.storage.errors import StoreDamaged, StoreFull, as_store_refused
 from node.storage.faults import DiskFaults
@@ -69,7 +69,7 @@ def _copy_if_room(database: Database, copy: Path) -> None:
     """Run `write_verified_copy` for the database. Raises `StoreRefused`, `StoreFull`."""
     with as_store_refused(database.file, "cannot be given page checksums"):
         _remove_unfinished_copy(copy)
-        size = database.connection.pragma("page_count") * pages.PAGE_BYTES
+        size = space.used_bytes(database.connection)
         errors.check_room(copy.parent, size, "a copy of the database")
         write_verified_copy(database.file, copy)
 

@@ -10,7 +10,7 @@ import errno
 import mmap
 import os
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -26,7 +26,7 @@ CHECKSUM_BYTES: Final = 8
 CHUNK_PAGES: Final = 256
 
 ZERO_PAGE: Final = bytes(PAGE_BYTES)
-"""Its checksum is valid. SQLite leaves such pages where it has never written."""
+"""Its checksum is valid. A page that was never written, or is a hole, reads like this."""
 
 _LOCK_PAGE: Final = 2**30 // PAGE_BYTES + 1
 """SQLite reserves this page for file locks."""
@@ -113,11 +113,20 @@ def select_used_pages(read_page: ReadPage, numbers: set[int]) -> set[int]:
 
     The answer can be wrong during a checkpoint. Raises `OSError`.
     """
-    page_count, trunk = struct.unpack_from(">II", read_page(1).ljust(PAGE_BYTES, b"\0"), 28)
+    (page_count,) = struct.unpack_from(">I", read_page(1).ljust(PAGE_BYTES, b"\0"), 28)
     used = {number for number in numbers if number <= page_count and number != _LOCK_PAGE}
+    for _, leaves in walk_freelist(read_page):
+        used.difference_update(leaves)
+        if not used:
+            break
+    return used
+
+
+def walk_freelist(read_page: ReadPage) -> Iterator[tuple[bytes, Sequence[int]]]:
+    """Yield each trunk page of the freelist with the numbers of its leaves, the newest first."""
+    (trunk,) = struct.unpack_from(">I", read_page(1).ljust(PAGE_BYTES, b"\0"), 32)
     visited = set()
-    while used and trunk and trunk not in visited and len(page := read_page(trunk)) == PAGE_BYTES:
+    while trunk and trunk not in visited and len(page := read_page(trunk)) == PAGE_BYTES:
         visited.add(trunk)
         trunk, count, *leaves = struct.unpack(f">{PAGE_BYTES // 4}I", page)
-        used.difference_update(leaves[:count])
-    return used
+        yield page, leaves[:count]

@@ -18,7 +18,7 @@ from coordinator.runtime.atomic_files import (
     sync_folder,
 )
 from node.replication.log import GENESIS_HASH, Entry
-from node.storage import errors, hard_state, ledger_tables, schema
+from node.storage import errors, hard_state, ledger_tables, schema, snapshot
 from node.storage.database import DATABASE, HIGH_WATER, Database
 from node.storage.errors import StoreDamaged, StoreRefused, as_store_refused
 from node.storage.hard_state import CLOSED, Mark, in_use_state
@@ -115,6 +115,7 @@ def set_aside(folder: Path) -> Path:
         disk = folder / DISK
         if not disk.exists():
             raise StoreRefused(disk, "there is no data to move aside")
+        snapshot.delete_leftovers(disk)
         kept = next_archive(folder)
         disk.rename(kept)
         sync_folder(folder)

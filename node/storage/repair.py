@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from coordinator.runtime.atomic_files import sync_folder
-from node.storage import errors, migration, recovery, schema
+from node.storage import errors, migration, recovery, schema, space
 from node.storage.database import DATABASE, HIGH_WATER, Database
 from node.storage.errors import StoreCorrupt, StoreDamaged, StoreRefused, as_store_refused
 from node.storage.faults import DiskFaults
@@ -54,7 +54,7 @@ def _write_copy(disk: Path, copy: Path) -> None:
             if not (disk / name).exists():
                 raise StoreDamaged(f"{name} is missing")
         schema.check_header(source, schema.APPLICATION_ID)
-        size = sum(file.stat().st_size for file in disk.glob(f"{DATABASE}*"))
+        size = sum(map(space.allocated_bytes, disk.glob(f"{DATABASE}*")))
         errors.check_room(disk, size, "a copy of the database")
         copy.mkdir()
         shutil.copymode(disk, copy)

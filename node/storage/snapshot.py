@@ -36,6 +36,11 @@ FOLDER: Final = "snapshots"
 CHUNK_BYTES: Final = 262_144
 """The unit in which a snapshot is verified and sent."""
 
+INSTALL_FACTOR: Final = 3
+"""An installation needs this many times the snapshot's size: its rows and their index, in the
+write-ahead log and then in the database.
+"""
+
 _PART: Final = re.compile(r"(\d+)-[0-9a-f]{64}\.part")
 _FREE_BYTES: Final = 8 * 1024 * 1024
 _LOOK_STEPS: Final = 100_000
@@ -191,6 +196,15 @@ def prepare_download(disk: Path, index: int, chain: bytes) -> Path:
     return mine
 
 
+def list_stale_downloads(disk: Path, applied: int) -> list[Path]:
+    """List the downloads that are of no use to a ledger at index `applied`."""
+    return [
+        file
+        for file in disk.glob(f"{FOLDER}/*.part")
+        if (found := _PART.fullmatch(file.name)) and int(found[1]) <= applied
+    ]
+
+
 def delete_leftovers(disk: Path, applied: int | None = None) -> None:
     """Delete leftover snapshot files, optionally keeping partial downloads still needed.
 
@@ -205,8 +219,7 @@ def delete_leftovers(disk: Path, applied: int | None = None) -> None:
 def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], None]) -> int:
     """Verify a downloaded snapshot and return its CRC, or delete it and raise `SnapshotDamaged`.
 
-    Checks its size, pages, cluster id, index, epoch, chain hash, row checksums and tallies. Raises
-    `OSError` (ENOSPC), and keeps the file, if it is intact but there is no space to install it.
+    Checks its size, pages, cluster id, index, epoch, chain hash, row checksums and tallies.
     `check_open` raises when the store is being closed.
     """
 
@@ -232,8 +245,6 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
         raise SnapshotDamaged(f"{file}: {problem}") from problem
     except OSError as problem:
         raise SnapshotDamaged(f"{file}: cannot be read: {problem.strerror}") from problem
-    # Its rows and their index, in the write-ahead log and then in the database.
-    errors.check_room(file.parent, 3 * file.stat().st_size, "installing a snapshot")
     return crc
 
 

@@ -61,7 +61,7 @@ class SnapshotCopier:
         self._report_damage = report_damage
 
     def make(self, view: ReadView, suffix: str) -> SnapshotFile:
-        """Copy the ledger, beginning with `view`, and delete older files with this suffix.
+        """Copy the ledger, beginning with `view`, to a file with this suffix.
 
         A damaged copy is deleted, reported and made again. If it is damaged again, the ledger
         itself is verified: only that, or a page checksum, raises `StoreDamaged` or `apsw.Error`.
@@ -85,7 +85,7 @@ class SnapshotCopier:
         try:
             with closing(view):
                 # Payments have priority: the last free space is reserved for the log.
-                size = space.measure(view.connection, folder.parent).ledger_bytes
+                size = space.measure(view.connection).ledger_bytes
                 errors.check_room(folder.parent, size, "a copy of the ledger")
                 folder.mkdir(exist_ok=True)
                 file.write_bytes(b"")  # only what is there can be attached
@@ -93,8 +93,6 @@ class SnapshotCopier:
             with file.open("rb") as written:
                 checksums = tuple(map(zlib.crc32, iter(partial(written.read, CHUNK_BYTES), b"")))
             snapshot_check.verify(file, self._check_open)
-            for older in folder.glob(f"*.{suffix}"):
-                older.unlink(missing_ok=True)
             size = file.stat().st_size
             path = file.rename(folder / f"{last.index}-{last.hash.hex()}.{suffix}")
         except (apsw.Error, OSError, StoreDamaged, ValueError) as problem:

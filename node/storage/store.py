@@ -39,6 +39,7 @@ from node.storage.scrub import (
 )
 from node.storage.snapshot import ReadView, SnapshotFile
 from node.storage.snapshot_copy import SnapshotCopier
+from node.storage.snapshot_files import SnapshotFiles
 from node.storage.space import Space, measure
 from node.storage.unflushed_rows import merge
 from node.storage.views import FlushHold, ViewKind
@@ -75,7 +76,9 @@ class Store(Storage):
         rounds.before_view = database.protect_rows
         self._scanners: list[Scanner] = []
         self._space = Space()
-        self._copies: set[Future[Any]] = set()
+        self._snapshot_files = SnapshotFiles(database.file.parent)
+        self._returning: Future[None] | None = None
+        self._jobs: set[Future[Any]] = set()  # `close` waits for those that are running
 
     @staticmethod
     def open(
@@ -158,11 +161,30 @@ class Store(Storage):
         """The result of the last `measure_space`."""
         return self._space
 
+    @property
+    def is_in_maintenance(self) -> bool:
+        """Whether bulk work may slow the disk, including the return of free pages."""
+        return super().is_in_maintenance or bool(self._returning and self._returning.running())
+
     def measure_space(self) -> None:
         """Update `space`. It reads the disk, so call it off the event loop."""
         self._check_open()
+        snapshot_bytes = self._snapshot_files.measure()
         with self._readers.borrow() as connection, read_transaction(connection):
-            self._space = measure(connection, self._file.parent)
+            self._space = measure(connection, snapshot_bytes)
+
+    def return_space(self) -> None:
+        """Start freeing stale snapshots and some free pages, in the background.
+
+        Call it after each `measure_space`, on the thread that calls `make_snapshot`.
+        """
+        self._check_open()
+        if self._finished_snapshot and self._is_snapshot_stale:
+            self._discard_snapshot()
+        if self._space.snapshot_bytes:
+            self._run_in_background(self._delete_stale_downloads)
+        if not self._rounds.views and (self._returning is None or self._returning.done()):
+            self._return_free_pages()
 
     def start(self, listener: Listener) -> None:
         """Start the writer thread and the scanners. Earlier requests are processed first."""
@@ -185,7 +207,7 @@ class Store(Storage):
             self._thread.join()
         self._ended = True
         self._fail_queued_reads(self._rounds.abandon())
-        wait([each for each in self._copies.copy() if each.running()])  # they see that it is closed
+        wait([each for each in self._jobs.copy() if each.running()])  # they see that it is closed
         for job in self._audits.copy():
             job.cancel()
             job.finished.wait()
@@ -232,11 +254,9 @@ class Store(Storage):
         def open_and_unlink(made: SnapshotFile) -> tuple[SnapshotFile, IO[bytes]]:
             """Open a snapshot file, and remove its name."""
             try:
-                return made, made.path.open("r+b")
+                return made, self._snapshot_files.open_and_unlink(made.path)
             except OSError as problem:
                 raise errors.SnapshotFailed(f"cannot open a snapshot: {problem}") from problem
-            finally:
-                errors.delete_quietly(made.path)
 
         return self._copy_ledger(f"backup-{secrets.token_hex(4)}", open_and_unlink)
 
@@ -258,12 +278,20 @@ class Store(Storage):
         return self._read_at(0, open_with_changes, combine, ViewKind.BRIEF)
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
-        """Return the download path for a snapshot, and delete other partial downloads."""
+        """Return the download path for a snapshot, and delete the snapshots that it outdates."""
+        if (made := self._finished_snapshot) and made.index < index:
+            self._discard_snapshot()
         return snapshot.prepare_download(self._file.parent, index, chain)
 
     def check_snapshot(self, path: Path, offer: Offer) -> None:
-        """Verify a downloaded snapshot against its offer. Raises `SnapshotDamaged`."""
+        """Verify a downloaded snapshot against its offer, and check that it can be installed."""
         crc = snapshot.check(path, offer, self._bound, self._check_open)
+        needed = snapshot.INSTALL_FACTOR * path.stat().st_size
+        if self._database.free_pages is None and self._horizon_row():
+            # With retention, every page of the old ledger is then overwritten in one transaction.
+            self.measure_space()
+            needed += self._space.ledger_bytes + self._space.log_bytes
+        errors.check_room(path.parent, needed, "installing a snapshot")
         self._database.download_crcs = {path: crc}
 
     def audit(self, at_index: int, job: AuditJob | None = None) -> Future[AuditReport]:
@@ -391,7 +419,8 @@ class Store(Storage):
 
     def _start_snapshot(self) -> Future[SnapshotFile]:
         """Start copying the current ledger to a snapshot file in the background."""
-        return self._copy_ledger("snapshot", lambda made: made)
+        self._discard_snapshot()
+        return self._copy_ledger(f"snapshot-{secrets.token_hex(4)}", lambda made: made)
 
     def _copy_ledger(self, suffix: str, finish: Callable[[SnapshotFile], T]) -> Future[T]:
         """Make a snapshot file in the background, and return a future of `finish` for it."""
@@ -416,11 +445,48 @@ class Store(Storage):
             finally:
                 del flushed[token]
 
-        done = self._read_at(0, open_view, copy)
-        self._copies.add(done)
-        done.add_done_callback(self._copies.discard)
-        return done
+        return self._track_job(self._read_at(0, open_view, copy))
+
+    def _track_job(self, job: Future[T]) -> Future[T]:
+        """Make `close` wait for a job, and return it."""
+        self._jobs.add(job)
+        job.add_done_callback(self._jobs.discard)
+        return job
 
     def _run_in_background(self, work: Callable[[], None]) -> None:
         """Run `work` on a new daemon thread."""
         threading.Thread(target=work, name="store-reader", daemon=True).start()
+
+    # -- returning disk space --------------------------------------------------------------------
+
+    def _discard_snapshot(self) -> None:
+        """Stop offering any finished snapshot, and delete it in the background."""
+        if made := self._finished_snapshot:
+            self._snapshot = None
+            self._run_in_background(partial(self._snapshot_files.delete, made.path))
+
+    def _delete_stale_downloads(self) -> None:
+        """Delete the downloads that the ledger has overtaken."""
+        for file in snapshot.list_stale_downloads(self._file.parent, self._rounds.applied):
+            self._snapshot_files.delete(file)
+
+    def _return_free_pages(self) -> None:
+        """Start the next slice of `FreePages`, if one is due."""
+        free_pages = self._database.free_pages
+        has_retention = bool(self._database.rows.horizon_row)
+        if free_pages is None or not free_pages.is_due(self._space, must_erase=has_retention):
+            return
+
+        def open_view() -> ReadView:
+            """Open a view of exactly what the database file holds."""
+            if not self._database.checkpoint_fully():
+                raise errors.SnapshotFailed("a reader may still need the free pages")
+            return self._freeze(ViewKind.BACKGROUND)
+
+        def return_slice(view: ReadView) -> None:
+            """Punch holes for a short time, and close the view."""
+            with closing(view):
+                free_pages.return_slice(view, self._check_open)
+
+        job = self._read_at(0, open_view, return_slice, ViewKind.BACKGROUND)
+        self._returning = self._track_job(job)

@@ -21,7 +21,7 @@ class ViewKind(Enum):
     BRIEF = auto()
     """Waits for no other view, and reads the rows that are held in memory too: a sales page."""
     BACKGROUND = auto()
-    """Is cancelled as soon as another view waits: the row scan."""
+    """Is cancelled as soon as another view waits: the row scan, or a slice of `FreePages`."""
 
 
 class FlushHold:

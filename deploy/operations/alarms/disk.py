@@ -45,11 +45,12 @@ def rebuild_space_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         # An incoming snapshot already takes a part of the space that it needs.
         if status is None or not status.disk_size_bytes or status.disk_full or status.snapshot:
             continue
-        needed = REBUILD_FACTOR * status.ledger_bytes
+        # A copy for a backup or a peer is temporary, and the factor allows for it.
+        needed = REBUILD_FACTOR * status.ledger_bytes - status.snapshot_bytes
         if status.disk_free_bytes < needed:
             text = (
-                f"{name} could not be rebuilt: a snapshot needs up to {needed / 1e9:.1f} GB, and "
-                f"{status.disk_free_bytes / 1e9:.1f} GB are free"
+                f"{name} has too little space to be rebuilt: a snapshot needs up to "
+                f"{needed / 1e9:.1f} GB, and {status.disk_free_bytes / 1e9:.1f} GB are free"
             )
             yield Alarm("rebuild-space-low", text, name)
 

@@ -15,6 +15,7 @@ from deploy.operations.damage import (
     require_disk_space,
     require_possible_quorum,
 )
+from node.storage.free_pages import KEPT_SHARE
 from tests.deploy.operations.test_deployment_alarms import cluster, codes, with_node
 
 FULL = {
@@ -55,6 +56,8 @@ def test_restarting_nodes_are_no_reason_to_suggest_a_restore():
     [
         ({}, [("rebuild-space-low", "a2")]),
         ({"disk_free_bytes": 400 * 10**9}, []),
+        ({"disk_free_bytes": 310 * 10**9, "snapshot_bytes": 90 * 10**9}, []),
+        ({"snapshot_bytes": 10**8}, [("rebuild-space-low", "a2")]),
         ({"ledger_bytes": 0}, []),
         ({"disk_size_bytes": 0, "disk_free_bytes": 0}, []),
         ({"snapshot": "index 7: installing"}, []),
@@ -64,6 +67,14 @@ def test_node_needs_four_times_its_ledger_free_to_be_rebuilt(fields, expected):
     sizes = {"ledger_bytes": 10**11, "disk_free_bytes": 399 * 10**9, "disk_size_bytes": 10**12}
     status = with_node(cluster(), "a2", **sizes | fields)
     assert (codes(status), faults(status)) == (expected, [])
+
+
+def test_recommended_volume_has_no_alarm_on_ext4_during_a_backup():
+    ledger = 290 * 10**9
+    volume = 6 * ledger + 5 * 10**9
+    free = int(0.93 * volume - (1 + KEPT_SHARE) * ledger) - ledger - 5 * 10**9
+    sizes = {"ledger_bytes": ledger, "snapshot_bytes": ledger, "disk_size_bytes": volume}
+    assert codes(with_node(cluster(), "a2", disk_free_bytes=free, **sizes)) == []
 
 
 def test_missing_ballast_is_an_advisory_warning():

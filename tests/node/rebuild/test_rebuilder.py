@@ -153,6 +153,14 @@ async def test_rebuild_waits_for_disk_space(harness, monkeypatch):
     assert await harness.holder() is None
 
 
+def test_rebuild_needs_no_space_for_the_holes_of_a_database(tmp_path, monkeypatch):
+    (tmp_path / "disk").mkdir()
+    with (tmp_path / "disk/settlement.db").open("wb") as file:
+        file.truncate(10**9)
+    monkeypatch.setattr(files, "free_bytes", lambda folder: 10**8)
+    assert files.disk_blocker(tmp_path, 1) == ""
+
+
 async def test_rebuild_waits_if_the_disk_cannot_be_written(harness):
     (harness.root / "a1/disk" / files.DAMAGE_FILE).mkdir(parents=True)
     waiting, _ = harness.damage("a1")

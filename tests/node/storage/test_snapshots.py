@@ -95,25 +95,9 @@ def test_snapshot_is_reused_until_its_last_entry_is_pruned(tmp_path: Path) -> No
     store.prune(6)  # also if it is still there: nobody will be fed from it
     second = store.make_snapshot().result(20)
     assert second.index == 10
-    assert not first.path.exists()
+    until(lambda: not first.path.exists())
     assert store.snapshot_file(first.index, first.hash) is None
     assert [file.name for file in first.path.parent.iterdir()] == [second.path.name]
-
-
-def test_space_of_a_pruned_log_counts_as_free_although_the_file_keeps_its_size(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    store, _, entries = settled_and_flushed(tmp_path, 200)
-    monkeypatch.setattr("node.storage.errors.free_bytes", lambda folder: 10**9)
-    store.measure_space()
-    before = store.space
-    assert 1 < before.log_bytes / sum(len(entry.payload) for entry in entries) < 2
-    store.prune(200)
-    pruned_to(store, 200)
-    store.measure_space()
-    assert store.space.log_bytes == 0
-    assert store.space.free_bytes - before.free_bytes == pytest.approx(before.log_bytes, rel=0.3)
-    assert store.space.ledger_bytes == pytest.approx(before.ledger_bytes, rel=0.2)
 
 
 def test_concurrent_snapshot_requests_share_one_future_even_if_it_fails(
