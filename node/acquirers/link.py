@@ -41,6 +41,9 @@ SETUP_MAX_S: Final = 20.0
 DRAIN_ALONE_S: Final = 1.0
 """How long a connection drains after a sign-off before the next one is opened beside it."""
 
+HANG_UP_GRACE_S: Final = 10.0
+"""After closing a stalled connection, a link has its timeout and this long to sign on again."""
+
 HOLD_S: Final = 2.0
 """How long a new payment waits for the first reconnection of a link that was working."""
 
@@ -87,7 +90,7 @@ class Link:
         self.payments_in_flight = 0
         self.problem = CONNECTING
         """Why the link is down; empty while it is signed on."""
-        self._hung_up_on = ""  # an address that answered only echoes, until the next sign-on
+        self._hung_up_at = -math.inf  # on a stalled connection; the next sign-on resets it
         self._unreachable: set[str] = set()  # the addresses that accepted no connection last time
         self._on_late_response = on_late_response
         self._loop = asyncio.get_running_loop()
@@ -179,7 +182,7 @@ class Link:
             self.log(f"using the backup address {session.address}")
         self._use_session(session)
         self.problem = ""
-        self._hung_up_on = ""
+        self._hung_up_at = -math.inf
         self._signed_on_at = self._loop.time()
         self.breaker.record_response()
         self._signed_on.set()
@@ -233,8 +236,8 @@ class Link:
 
     @property
     def has_hung_up(self) -> bool:
-        """Whether it is down because it has closed a stalled connection, and its line works."""
-        return bool(self._hung_up_on) and self._hung_up_on not in self._unreachable
+        """Whether it is down because it has just closed a stalled connection."""
+        return self._loop.time() - self._hung_up_at < self.timeout_s + HANG_UP_GRACE_S
 
     @property
     def is_connecting(self) -> bool:
@@ -278,7 +281,7 @@ class Link:
         elif self.addresses.in_use in self._unreachable:
             self.log(f"{problem}, and accepts no new connection")
         elif is_every_address and self.breaker.is_open and self._session is not None:
-            self._hung_up_on = self.addresses.in_use
+            self._hung_up_at = self._loop.time()
             self._session.drain(problem)
 
     async def _replace(self, addresses: list[str], echoes: int) -> bool:

@@ -42,8 +42,8 @@ class LinkCheck:
 
         A link that is only suspect counts as down if a new leader could repeat its payments.
         Otherwise a handover would decline payments that a stalled acquirer may yet answer.
-        One that has hung up does not count: a peer could show only that its echoes are answered
-        too, and every new leader would hang up in turn.
+        One that has just hung up does not count: a peer could show only that its echoes are
+        answered too, and every new leader would hang up in turn.
         """
         now, link = self._now_ms(), self._link
         is_up = not (link.problem or link.is_suspect)

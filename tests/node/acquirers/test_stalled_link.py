@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.acquirers.addresses import AVOID_S, RETURN_S
+from node.acquirers.link import HANG_UP_GRACE_S
 from node.acquirers.link_checks import LinkCheck
 from node.acquirers.messages import NETWORK_KINDS, Kind
 from node.acquirers.tasks import Tasks
@@ -109,18 +110,22 @@ async def test_Q11_outage_at_every_address_costs_few_connections_and_no_failover
 
 
 @in_virtual_time
-async def test_Q10_link_that_has_hung_up_is_lost_only_if_its_line_fails():
+async def test_Q10_link_that_has_hung_up_is_lost_unless_it_soon_signs_on_again():
     centre, backup, front = await start()
     centre.cards.connect = backup.connect = connect_and_close
-    check = LinkCheck(front.links["cards"], Tasks())
-    for _ in range(4):
-        await trade(centre, front, 10)
+    link = front.links["cards"]
+    check = LinkCheck(link, Tasks())
+    trading = asyncio.create_task(trade(centre, front, 60))
+    while not link.problem:
+        assert not trading.done()
         assert not check.observe().is_lost
-    assert link_status(front).state == "down"
-    del centre.cards.connect
-    centre.cards.is_reachable = False
-    await asyncio.sleep(3)
+        await asyncio.sleep(0.1)
+    check.observe()
+    await asyncio.sleep(HANG_UP_GRACE_S)
+    assert not check.observe().is_lost
+    await asyncio.sleep(link.timeout_s)
     assert check.observe().is_lost
+    await trading
 
 
 @in_virtual_time
