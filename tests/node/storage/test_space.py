@@ -8,6 +8,7 @@ import pytest
 from node.replication.interface import Write
 from node.replication.log import Entry
 from node.storage import free_pages, snapshot
+from node.storage.errors import SnapshotFailed
 from node.storage.log_table import log_after
 from node.storage.pages import PAGE_BYTES
 from node.storage.recovery import set_aside
@@ -144,6 +145,25 @@ def test_pass_over_several_trunks_continues_in_the_next_slice(tmp_path, monkeypa
         return_space(store)
         left_mib.append(round(measured(store).unreturned_bytes / 2**20))
     assert left_mib == [8, 4, 0]
+
+
+def test_slice_counts_as_maintenance_and_gives_way_to_a_waiting_view(tmp_path, monkeypatch):
+    store, listener, entries = with_log(tmp_path)
+    prune(store, 40)
+    walk, snapshots = free_pages.walk_freelist, []
+
+    def ask_for_a_snapshot_and_walk(read_page):
+        until(lambda: store.is_in_maintenance)
+        settle(store, listener, log(1, after=entries[-1]), first_number=41)
+        snapshots.append(store.make_snapshot())
+        until(lambda: any(hold.cancellation for hold in store._rounds.views._holds.copy()))
+        return walk(read_page)
+
+    monkeypatch.setattr(free_pages, "walk_freelist", ask_for_a_snapshot_and_walk)
+    return_space(store)
+    assert isinstance(store._returning.exception(), SnapshotFailed)
+    assert snapshots[0].result(WAIT_S).index == 41
+    until(lambda: not store.is_in_maintenance)
 
 
 def test_damaged_freelist_halts_the_store_and_erases_nothing(tmp_path):
