@@ -8,9 +8,10 @@ recognised from a single step or event.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
+
+import msgspec
 
 from coordinator.election.messages import Campaign, GuardUnknown
 from node.replication import Replica
@@ -166,8 +167,7 @@ ACQUIRER_POINTS: Final = (
 """The points that only a run with acquirers reaches."""
 
 
-@dataclass(frozen=True, slots=True)
-class SimEvent:
+class SimEvent(msgspec.Struct, frozen=True):
     """A timestamped simulation event, such as a crash or lost message, on host `who`."""
 
     at_ms: float
@@ -176,8 +176,7 @@ class SimEvent:
     detail: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class ReplicaSummary:
+class ReplicaSummary(msgspec.Struct, frozen=True):
     """A replica's role, log positions and operations in progress, before or after a step.
 
     `phase` (takeover or leadership), `change` (set change) and `move` (handover or switchover) each
@@ -195,8 +194,7 @@ class ReplicaSummary:
     last: int
 
 
-@dataclass(frozen=True, slots=True)
-class Step:
+class Step(msgspec.Struct, frozen=True):
     """One step of a replica's state machine: input, output, and state before and after."""
 
     at_ms: float

@@ -38,20 +38,22 @@ def check(replica: Replica, *, chain: bool = True) -> None:
     `chain` also verifies the last log hashes, which is slow and only needed after a write.
     """
     state, role, log = replica.state, replica.role, replica.state.log
-    _require(
-        state.applied <= state.apply_requested <= state.commit <= log.last_index,
-        f"applied {state.applied} <= asked {state.apply_requested} <= commit {state.commit} "
-        f"<= last {log.last_index}",
-    )
+    last_index = log.last_index
+    if not state.applied <= state.apply_requested <= state.commit <= last_index:
+        raise Violation(
+            "replica",
+            f"applied {state.applied} <= asked {state.apply_requested} <= commit {state.commit} "
+            f"<= last {last_index}",
+        )
     _require(
         log.base_index <= state.applied or log.base_index == 0, "the window starts above applied"
     )
-    _require(state.durable_index <= log.last_index, "durable beyond the log's end")
+    _require(state.durable_index <= last_index, "durable beyond the log's end")
     _require(state.writes_persisted <= state.writes_issued, "persisted what was never issued")
-    _require(log.last.epoch <= state.promised, f"log epoch {log.last.epoch} > promised")
+    _require(log.last.epoch <= state.promised, "the log's epoch is above the promised one")
     if chain:
-        tail = max(log.base_index, log.last_index - 4)
-        end = log.between(tail + 1, log.last_index)
+        tail = max(log.base_index, last_index - 4)
+        end = log.between(tail + 1, last_index)
         _require(is_chain(tail, log.at(tail).hash, end), "the end of the log is not a chain")
     if isinstance(role, Leader):
         _require(role.epoch == state.promised, "a leader that promised another epoch")
@@ -62,7 +64,8 @@ def check(replica: Replica, *, chain: bool = True) -> None:
             _require(state.commit >= role.start_index, "serving before EpochStart is committed")
         _require(log.base_index <= state.durable_index, "memory begins above what is on disk")
         for peer in role.peers.values():
-            _require(peer.match <= log.last_index, f"{peer.node} matched beyond the log's end")
+            if peer.match > last_index:
+                raise Violation("replica", f"{peer.node} matched beyond the log's end")
     if isinstance(role, Takeover):
         _require(role.epoch == state.promised, "a takeover that promised another epoch")
 

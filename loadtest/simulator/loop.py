@@ -14,12 +14,15 @@ import hashlib
 import inspect
 import random
 import struct
+from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Executor, Future
 from contextvars import Context
 from functools import partial
 from heapq import heappop, heappush
 from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple, Unpack
+
+import msgspec
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -33,14 +36,11 @@ _NEW = inspect.CORO_CREATED
 _PACK: Final = struct.Struct("<d").pack
 
 
-class Event:
+class Event(msgspec.Struct):
     """A cancellable callback scheduled in virtual time."""
 
-    __slots__ = ("cancelled", "run")
-
-    def __init__(self, run: Callable[[], None]) -> None:
-        self.run = run
-        self.cancelled = False
+    run: Callable[[], None]
+    cancelled: bool = False
 
     def cancel(self) -> None:
         """Cancel the callback. Has no effect if it has already run."""
@@ -55,6 +55,7 @@ class Timeline:
         self.events = 0
         """How many events have happened."""
         self._heap: list[tuple[float, int, Event]] = []
+        self._ready: deque[Event] = deque()  # scheduled for the current instant, during it
         self._order = 0
         self._halted = False
         self._failure: Exception | None = None
@@ -66,8 +67,11 @@ class Timeline:
         Ties run in FIFO order.
         """
         event = Event(run)
-        self._order += 1
-        heappush(self._heap, (max(when_ms, self.now), self._order, event))
+        if when_ms <= self.now:
+            self._ready.append(event)
+        else:
+            self._order += 1
+            heappush(self._heap, (when_ms, self._order, event))
         return event
 
     def after(self, ms: float, run: Callable[[], None]) -> Event:
@@ -80,8 +84,13 @@ class Timeline:
         An exception, `halt` or `fail` stops early and leaves `now` at the current event.
         """
         heap = self._heap
-        while heap and heap[0][0] <= until_ms and not self._halted:
-            when, _, event = heappop(heap)
+        while self.now <= until_ms and not self._halted:
+            if heap and heap[0][0] <= (self.now if self._ready else until_ms):
+                when, _, event = heappop(heap)
+            elif self._ready:
+                when, event = self.now, self._ready.popleft()
+            else:
+                break
             if event.cancelled:
                 continue
             self.now = when
@@ -213,7 +222,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Schedule `callback` after everything that is already due."""
         handle = asyncio.Handle(callback, args, self, context)
         if self.alive:
-            self._timeline.after(0.0, partial(self._run_handle, handle))
+            self._timeline.at(self._timeline.now, partial(self._run_handle, handle))
         return handle
 
     call_soon_threadsafe = call_soon

@@ -88,7 +88,10 @@ class FaultScheduler:
         if isinstance(observed, SimEvent) and observed.kind is EventKind.PHASE:
             self._over = True
             self._waiting.clear()
-        passing, now = points_reached(observed) if self._waiting else (), self._world.timeline.now
+        if not self._waiting:
+            return
+        passing = points_reached(observed)
+        now = self._world.timeline.now
         for each in [each for each in self._waiting if each.trigger.point in passing]:
             each.left -= now >= each.trigger.since_ms
             if not each.left:

@@ -93,7 +93,7 @@ class RunResult:
 def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
     """Simulate one cluster setup and fault schedule; return any violation in the result."""
     counts: Counter[str] = Counter()
-    world = World(plan.seed, plan.setup, (*listeners, lambda observed: _count(observed, counts)))
+    world = World(plan.seed, plan.setup, (*listeners, partial(_count, counts)))
     scheduler = FaultScheduler(world, plan.faults)
     findings: tuple[Finding, ...] = ()
     lasting = LastingFaults(world)
@@ -139,10 +139,11 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
     )
 
 
-def _count(observed: Observation, counts: Counter[str]) -> None:
+def _count(counts: Counter[str], observed: Observation) -> None:
     """Count events by kind, and responses by result (the first word of the detail)."""
     if isinstance(observed, Step):
-        counts.update(event.kind for event in observed.output.events)
+        for event in observed.output.events:
+            counts[event.kind] += 1
     else:
         counts[
             observed.detail.partition(":")[0]

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from coordinator.election.messages import Campaign, GuardUnknown
 from loadtest.simulator.events import (
