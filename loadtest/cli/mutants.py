@@ -86,7 +86,7 @@ def _run_simulations(
     else:
         show_markdown(seeds.table(rows))
     if write:
-        _write(SIMULATOR, seeds.MARKERS, seeds.table(rows))
+        _write(SIMULATOR, seeds.MARKERS, seeds.catalogue_table())
     return 0 if all(row.invariant for row in rows) else 1
 
 

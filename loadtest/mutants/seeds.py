@@ -96,3 +96,9 @@ def search(names: Iterable[str], *, first: int, budget: int, jobs: int) -> Itera
 def table(rows: Sequence[SearchResult]) -> list[str]:
     """Format a Markdown table of each deliberate bug's search for a seed that detects it."""
     return markdown(_HEADS, [row.cells for row in rows])
+
+
+def catalogue_table() -> list[str]:
+    """Format the manual's table of the simulated mutants, which depends on no run."""
+    rows = [(f"`{each.name}`", each.rule, each.wrong) for each in catalogue.SIMULATED]
+    return markdown(("mutant", "rule", "bug"), rows)

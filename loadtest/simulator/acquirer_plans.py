@@ -76,7 +76,11 @@ _LEADER_FAULTS: Final = (FaultKind.PAUSE, FaultKind.PAUSE, FaultKind.CRASH, Faul
 
 
 def generate_acquirer_plan(seed: int) -> Plan:
-    """Generate a simulation with one or two acquirers from `seed` alone."""
+    """Generate a simulation with one or two acquirers from `seed` alone.
+
+    One run in twenty has no scheduled faults. Its acquirers instead approve many payments only
+    after both reversals, which a failover would hide.
+    """
     plan, rng = generate_plan(seed, _SCENARIOS), random.Random(f"acquirers/{seed}")
     timings, end_ms = plan.setup.timings, plan.setup.safety_ms - LAST_MS
     acquirers = tuple(_random_acquirer(rng, route) for route in rng.choice(_ROUTES))

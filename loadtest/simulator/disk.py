@@ -28,6 +28,7 @@ from node.storage.snapshot import meta_after_install
 from node.storage.transaction_plan import TransactionPlan
 
 _PAGES_PER_TABLE: Final = 8
+_STEADY: Final = DiskProfile(stall=0.0)
 
 
 class PagedRows(MemoryStorage):
@@ -113,7 +114,8 @@ class SimDisk:
         self._syncing: Callable[[], None] | None = None
         self._failing = False
         self._unreadable = False
-        self._stalls_disabled = False
+        self.is_steady = False
+        """Whether syncs take the usual time without stalls, whatever their profile says."""
         self._before: tuple[Meta, list[Entry], PagedRows, dict[Path, SnapshotContents]] | None = (
             None
         )
@@ -167,7 +169,9 @@ class SimDisk:
         """
         self._syncing = effect
         rng = self._rng
-        if rng.random() < profile.stall and not self._stalls_disabled:
+        if self.is_steady:
+            profile = _STEADY
+        if rng.random() < profile.stall:
             ms = rng.uniform(profile.max_ms, profile.stall_ms)
         else:
             ms = rng.uniform(profile.min_ms, profile.max_ms)
@@ -335,8 +339,8 @@ class SimDisk:
             self._before = self.meta, list(self.entries), rows, dict(self.parts)
 
     def repair(self) -> None:
-        """Clear all faults, stop random stalls and make all acknowledged writes durable."""
-        self._stalls_disabled = True
+        """Clear all faults, make syncs steady and make all acknowledged writes durable."""
+        self.is_steady = True
         self.is_full = self._failing = self._unreadable = self._hanging = False
         self.slow_ms = 0.0
         self._before = None

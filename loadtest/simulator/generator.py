@@ -198,7 +198,11 @@ def profile_of(seed: int) -> FaultProfile:
 
 
 def generate_plan(seed: int, scenario_count: int = _SCENARIOS) -> Plan:
-    """Generate a simulation's cluster setup and fault schedule from `seed` alone."""
+    """Generate a simulation's cluster setup and fault schedule from `seed` alone.
+
+    Beside the faults of its profile, two seeds in seven corrupt a disk, one in three has service
+    windows, one in three changes `copies_min`, and one in four makes every clock jump and return.
+    """
     profile, rng = profile_of(seed), random.Random(seed)
     points = rng.choices(profile.points, k=scenario_count) if profile.points else []
     # Stressing more subsystems at once stops all progress, which tests little.

@@ -26,7 +26,11 @@ _RESTART_MS: Final = 300.0
 
 
 def with_retention(plan: Plan) -> Plan:
-    """Return `plan` with retention settings that depend on its seed alone."""
+    """Return `plan` with retention settings that depend on its seed alone.
+
+    The ledger keeps one to three dates, or enough to outlast an acquirer's latest approval. In one
+    run of five, the clocks of the leader or of every node jump by a year.
+    """
     rng, setup = random.Random(f"retention/{plan.seed}"), plan.setup
     terminals, rate = min(setup.terminals, _TERMINALS_MAX), min(setup.rate, _RATE_MAX)
     day_ms = max(rng.choice((800, 1_500)), round(1000 * _REQUESTS_PER_DATE * terminals / rate))

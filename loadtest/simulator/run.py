@@ -1,9 +1,9 @@
 """Runs simulations, singly or in parallel.
 
-The safety phase injects faults and checks invariants after every step. Payments must then resume
-with only a sufficient set of processes healed. The liveness phase clears all faults and requires,
-within a time limit, a successful payment, every node in sync and identical logs. Finally the
-drills' checkers compare the terminals' history with the ledgers.
+The safety phase injects faults and checks invariants after every step. Payments must then meet
+their deadline with only a sufficient set of processes healed. The liveness phase clears all faults
+and requires, within a time limit, a successful payment, every node in sync and identical logs.
+Finally the drills' checkers compare the terminals' history with the ledgers.
 
 A run depends only on its seed, not on the number of worker processes.
 """

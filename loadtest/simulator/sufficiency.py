@@ -1,7 +1,7 @@
-"""Which sets of healthy processes must be enough to serve payments (L1 in docs/protocol.md).
+"""Which sets of healthy processes must be enough to serve payments (L1, L3 in docs/protocol.md).
 
-This is a reading of that rule alone. It imports nothing from the code that it judges, not even the
-quorum arithmetic.
+This is a reading of those rules alone. It imports nothing from the code that it judges, not even
+the quorum arithmetic.
 """
 
 from __future__ import annotations
@@ -44,6 +44,12 @@ class ClusterState:
         """The nodes whose current disk is in an in-sync set."""
         return frozenset().union(*(site.members for site in self.sites.values()))
 
+    @property
+    def outside_active_site(self) -> frozenset[str]:
+        """The coordinators, and the nodes of the standby site."""
+        standby = (site.nodes for name, site in self.sites.items() if name != self.active_site)
+        return self.coordinators.union(*standby)
+
 
 def _majority(count: int) -> int:
     """Return the size of a majority of `count`, or 0 of none."""
@@ -70,6 +76,26 @@ def is_sufficient(cluster: ClusterState, healthy: Set[str]) -> bool:
         return True
     return len(cluster.coordinators & healthy) >= COORDINATORS_NEEDED and any(
         site.can_elect(healthy) and _majority(site.set_size) >= cluster.copies_min
+        for site in cluster.sites.values()
+    )
+
+
+def can_replace_site(cluster: ClusterState, healthy: Set[str]) -> bool:
+    """Whether a majority of the standby site is healthy, and sufficient without the active one."""
+    outside = cluster.outside_active_site & healthy
+    return is_sufficient(cluster, outside) and any(
+        2 * len(site.nodes & outside) > len(site.nodes) for site in cluster.sites.values()
+    )
+
+
+def needs_slow_member(
+    cluster: ClusterState, healthy: Set[str], slow: Set[str], leader: str
+) -> bool:
+    """Whether commits wait for one of the `slow` nodes even after a handover (H3, L3)."""
+    if leader in slow and cluster.sites[cluster.active_site].members.isdisjoint(healthy):
+        return True
+    return any(
+        site.members & slow and len(site.members - slow) < _majority(site.set_size)
         for site in cluster.sites.values()
     )
 

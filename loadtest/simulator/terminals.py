@@ -26,7 +26,8 @@ from kessai_client.endpoints import EndpointSelector
 from kessai_client.retry import RetryPolicy, Send, WaitUntil
 from kessai_client.wire import METHODS, AttemptResult, decode, decode_status, encode
 from loadtest.client.history import Line, Result, ResultRecord, Unsent
-from loadtest.client.request import TYPE_NAMES, Request
+from loadtest.client.request import TYPE_NAMES, Request, Type
+from loadtest.client.services import Service
 from loadtest.load.schedule import arrivals
 from loadtest.load.traffic import Action, TrafficGenerator
 from loadtest.simulator import observer
@@ -63,6 +64,8 @@ class SimTerminal(ExternalHost):
         super().__init__(f"t{number:04d}", sim)
         setup, rngs = sim.setup, sim.rngs
         self.is_off = True
+        self.arrival_share = 1.0
+        """The fraction of the scheduled customers that arrive."""
         self._number = number
         self._record = record
         self._call_context = CallContext(
@@ -109,6 +112,13 @@ class SimTerminal(ExternalHost):
         self._queue.append(_Arrival(self._sim.timeline.now, Action(request)))
         self._start_next_request()
 
+    def redeem_coupon(self) -> Request:
+        """Queue and return a payment with a new coupon, on the current business date."""
+        self._traffic.set_date(self._sim.business_date())
+        request = self._traffic.pay(Service.COUPON, Type.REDEEM)
+        self.enqueue(request)
+        return request
+
     def race_deletion(self, keys: Collection[str]) -> None:
         """Queue a request about one of these keys, whose records are about to be deleted."""
         if self._stopped or self.is_off or len(self._queue) >= self._sim.setup.queue:
@@ -149,7 +159,9 @@ class SimTerminal(ExternalHost):
 
     def _schedule_arrival(self) -> None:
         """Schedule the next customer's arrival at the terminal."""
-        intended_ms = self._began_ms + next(self._schedule)
+        rng = self._sim.rngs.of(f"arrivals {self.name}")
+        due_ms = next(ms for ms in self._schedule if rng.random() < self.arrival_share)
+        intended_ms = self._began_ms + due_ms
 
         def arrive() -> None:
             """Queue a customer's request if there is room, and schedule the next arrival."""

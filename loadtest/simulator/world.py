@@ -169,7 +169,7 @@ class World(ClusterContext):
 
     def _race_deletion(self, keys: Collection[str]) -> None:
         """Make a terminal send a request about one of `keys`, just as they are being deleted."""
-        terminal = self.rngs.of("races").choice(self.terminals)
+        terminal = self.rngs.of("races").choice(self.terminals[: self.setup.terminals])
         self.timeline.after(0.0, partial(terminal.race_deletion, keys))
 
     # -- inspection --------------------------------------------------------------------------------

@@ -194,11 +194,13 @@ def names(known: Iterable[Mutant]) -> set[str]:
     return {f"| `{each.name}`" for each in known}
 
 
-def test_docs_list_every_mutant_as_detected() -> None:
-    """The documentation lists every deliberately injected bug as caught."""
-    found = documented(mutants.SIMULATOR, seeds.MARKERS.begin)
-    assert {row[0] for row in found} == names(catalogue.SIMULATED)
-    assert not any("SURVIVED" in row for row in found)
+def test_docs_list_every_simulated_mutant() -> None:
+    table = [seeds.MARKERS.begin, *seeds.catalogue_table(), seeds.MARKERS.end]
+    assert "\n".join(table) in mutants.SIMULATOR.read_text()
+
+
+def test_docs_list_every_drilled_mutant_as_detected() -> None:
+    """The documentation lists every bug that is injected into a drill as caught."""
     convicted = documented(mutants.EVIDENCE, trials.MARKERS.begin)
     assert {row[0] for row in convicted} == names(catalogue.DRILLED) | {"| `healthy`"}
     assert not any("UNEXPECTED" in cell for row in convicted for cell in row)

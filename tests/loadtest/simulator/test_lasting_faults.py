@@ -2,31 +2,37 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 import pytest
 
 from coordinator.monitor.settings import Mode, Switching
+from deploy.state import PROJECT
 from loadtest.mutants import liveness
 from loadtest.mutants.mutant import applied
-from loadtest.simulator import lasting_faults
+from loadtest.simulator import deadlines, lasting_faults
 from loadtest.simulator.events import ProtocolPoint
+from loadtest.simulator.exemptions import Exemption
 from loadtest.simulator.generator import FAST_TIMINGS
 from loadtest.simulator.injector import FaultInjector
-from loadtest.simulator.lasting_faults import Exemption, LastingFaults
+from loadtest.simulator.lasting_faults import LastingFaults
 from loadtest.simulator.plan import At, Fault, FaultKind, Plan, Setup, Target, Trigger
 from loadtest.simulator.run import run_plan
 from loadtest.simulator.sufficiency import (
     ClusterState,
     SiteState,
     can_replace_leader,
+    can_replace_site,
     is_sufficient,
     minimal_sets,
+    needs_slow_member,
 )
 
 THREE = {"a": ("a1", "a2", "a3")}
 TWO_AND_TWO = {"a": ("a1", "a2"), "b": ("b1", "b2")}
 soak = pytest.mark.soak
+PROTOCOL = (PROJECT / "docs" / "protocol.md").read_text()
 
 
 def state(sites, members, copies_min=2, coordinators=""):
@@ -75,6 +81,7 @@ def run_round(monkeypatch):
         *faults,
         mode=Mode.MANUAL,
         is_slow=False,
+        slow_site_ms=0.0,
         is_broken_first=False,
         magnitude=0.0,
     ):
@@ -95,6 +102,9 @@ def run_round(monkeypatch):
         monkeypatch.setattr(lasting_faults, "_SLOW_SHARE", float(is_slow))
         monkeypatch.setattr(lasting_faults, "_BROKEN_FIRST_SHARE", float(is_broken_first))
         monkeypatch.setattr(lasting_faults, "_PAUSED_SHARE", 0.0)
+        monkeypatch.setattr(lasting_faults, "_SLOW_SITE_SHARE", float(slow_site_ms > 0))
+        monkeypatch.setattr(lasting_faults, "_SLOW_SITE_SYNC_MS", [slow_site_ms])
+        monkeypatch.setattr(lasting_faults, "_EXTRA_MS", 12_000 if slow_site_ms else 0)
         setup = Setup(sites, 2, FAST_TIMINGS, switching=Switching(mode), terminals=2, rate=8)
         setup = replace(setup, safety_ms=3_000, liveness_ms=8_000, lasting_rounds=1)
         return run_plan(Plan(1, "one round", setup, faults))
@@ -127,6 +137,32 @@ def test_L2_check_detects_a_membership_rule_that_stops_a_sufficient_set(run_roun
         assert run().violation.invariant == lasting_faults.INVARIANT
 
 
+def test_L2_share_and_deadline_are_those_of_the_protocol():
+    stated = re.search(r"(\d+) of (\d+) consecutive offered payments .* within (\d+) s", PROTOCOL)
+    checked = deadlines.REQUIRED, deadlines.WINDOW, deadlines.DEADLINE_MS / 1000
+    assert tuple(map(int, stated.groups())) == checked
+
+
+def test_L2_check_detects_a_slow_leader_that_never_hands_over(run_round):
+    def choose(leader, followers):
+        return followers, {leader: FaultKind.DISK_SLOW}
+
+    assert_served(run_round(THREE, choose, magnitude=400))
+    with applied(liveness.slow_leader_stays):
+        result = run_round(THREE, choose, magnitude=400)
+    assert result.violation.invariant == lasting_faults.INVARIANT
+
+
+@soak(ci=True)
+def test_L2_check_detects_a_slow_site_that_is_not_replaced(run_round):
+    def run():
+        return run_round(TWO_AND_TWO, without_standby, mode=Mode.AUTOMATIC, slow_site_ms=400)
+
+    assert_served(run())
+    with applied(liveness.slow_site_stays):
+        assert run().violation.invariant == lasting_faults.INVARIANT
+
+
 def test_T11_leader_that_sends_but_cannot_receive_is_replaced(run_round):
     assert_served(run_round(THREE, lambda leader, rest: (rest, {leader: FaultKind.DEAF})))
 
@@ -154,19 +190,58 @@ def test_L3_run_without_a_sufficient_set_is_counted_as_exempt(run_round):
     assert (result.exemption, result.rounds.total()) == (Exemption.NO_SUFFICIENT_SET, 0)
 
 
-@soak
-@pytest.mark.parametrize(("sites", "is_exempt"), [(TWO_AND_TWO, True), (THREE, False)])
-def test_L3_lossy_member_is_an_excuse_only_if_commits_need_it(
-    run_round, monkeypatch, sites, is_exempt
+def test_L3_exemptions_are_exactly_those_of_the_protocol():
+    rule = PROTOCOL.partition("**L3 ")[2].partition("\n## ")[0]
+    heading, *names = re.findall(r"^ *\| `?(.+?)`? \|", rule, re.MULTILINE)
+    assert heading == "name"
+    assert sorted(names) == sorted(Exemption)
+
+
+@pytest.mark.parametrize(
+    ("members", "healthy", "slow", "expected"),
+    [
+        ("a1 a2 a3 b1 b2", "a2 a3", "a1", False),
+        ("a1 a2 a3 b1 b2", "b1 b2", "a1", True),
+        ("a1 a2 a3 b1 b2", "a1 a2", "a3", False),
+        ("a1 a2 a3 b1 b2", "a1 a2", "b1", True),
+        ("a1 a2 a3", "a1 a2", "b1 b2", False),
+        ("a1 a2 b1 b2", "a2 b1", "a1", True),
+    ],
+)
+def test_L3_slow_node_is_needed_only_without_a_majority_or_a_successor(
+    members, healthy, slow, expected
+):
+    cluster = state({**TWO_AND_TWO, **THREE}, members)
+    assert needs_slow_member(cluster, set(healthy.split()), set(slow.split()), "a1") == expected
+
+
+@pytest.mark.parametrize(
+    ("members", "healthy", "expected"),
+    [
+        ("a1 a2 b1 b2", "b1 b2 x y", True),
+        ("a1 a2 b1 b2", "b1 b2 x", False),
+        ("a1 a2 b1 b2", "a2 b1 x y", False),
+        ("a1 a2 b1", "b1 b2 x y", False),
+    ],
+)
+def test_L3_slow_site_must_be_replaced_only_by_a_sufficient_standby(members, healthy, expected):
+    cluster = state(TWO_AND_TWO, members, coordinators="x y")
+    assert can_replace_site(cluster, set(healthy.split())) == expected
+
+
+@soak(ci=True)
+def test_L3_slow_member_is_an_exemption_only_if_stopping_it_restores_service(
+    run_round, monkeypatch
 ):
     def choose(leader, followers):
-        others = {node for nodes in sites.values() for node in nodes} - {followers[0]}
-        return others, {followers[0]: FaultKind.LOSSY}
+        return [leader, "b1", "b2"], {followers[0]: FaultKind.DISK_SLOW}
 
-    monkeypatch.setattr(LastingFaults, "_wait_for_payments", lambda *_: "no payment was settled")
-    result = run_round(sites, choose, magnitude=0.6)
-    assert (result.exemption == Exemption.SLOW_MEMBER) == is_exempt
-    assert (result.violation is None) == is_exempt
+    monkeypatch.setattr(deadlines, "DEADLINE_MS", 100)
+    result = run_round(TWO_AND_TWO, choose, magnitude=100)
+    assert (result.violation, result.exemption) == (None, Exemption.SLOW_MEMBER)
+    monkeypatch.setattr(deadlines, "DEADLINE_MS", 0)
+    result = run_round(TWO_AND_TWO, choose, magnitude=100)
+    assert result.violation.invariant == lasting_faults.INVARIANT
 
 
 @pytest.mark.parametrize(
