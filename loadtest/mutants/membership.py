@@ -42,6 +42,7 @@ def change_not_covered(
         change._send(now)
 
 
+# An old leader's request must reach etcd after a new election, but before the next set change.
 @mutant("E4", "build_transaction", transactions, profiles=("handovers", "etcd"))
 def change_not_guarded(keys: Keys, request: Request) -> Transaction:
     """Mutant: an eviction or admission compares only the revision, not the leader's epoch."""
