@@ -59,15 +59,19 @@ def read_cluster_state(world: World) -> sufficiency.ClusterState | None:
 class ExemptionJudge:
     """Follows one round from the time at which the set `healthy` is healed.
 
-    `exemption` covers the change that has made the set insufficient, if one does.
+    `exemption` covers the change that has made the set insufficient, if one does. Any change until
+    `in_flight_until_ms` may have been decided before the healing, so new faults must wait for that.
     """
 
     def __init__(self, world: World, healthy: frozenset[str], *, is_paused: bool) -> None:
+        timings = world.setup.timings
+        self.in_flight_until_ms = (
+            world.timeline.now + timings.eviction_ms + timings.etcd_deadline_ms
+        )
         self.healthy = healthy
         self.exemption: Exemption | None = None
         self._world = world
         self._is_paused = is_paused
-        self._healed_at = world.timeline.now
         self._revision = world.etcd.revision
         self._healthy_members = self.read_cluster().members & healthy
         self._is_sufficient = True
@@ -101,11 +105,9 @@ class ExemptionJudge:
         self, cluster: sufficiency.ClusterState, observed: Observation
     ) -> Exemption | None:
         """Return the exception of L3 that covers the latest change of the configuration, if any."""
-        world, timings = self._world, self._world.setup.timings
+        world = self._world
         author = world.etcd.configured_by
-        is_recent = (
-            world.timeline.now - self._healed_at <= timings.eviction_ms + timings.etcd_deadline_ms
-        )
+        is_recent = world.timeline.now <= self.in_flight_until_ms
         if is_recent or (isinstance(observed, SimEvent) and observed.kind is EventKind.LATE):
             return Exemption.CHANGE_IN_FLIGHT
         if author == world.operator.name:

@@ -118,11 +118,11 @@ def why_not_in_sync(world: World) -> str:
 
 
 def reasons_from_probation(world: World) -> Iterator[str]:
-    """Yield what `why_not_in_sync` may report only because an admission is deferred (S7, S8)."""
+    """Yield what `why_not_in_sync` may report only for a deferred admission (S7, S8, H4)."""
     for node in world.nodes.values():
         if node.running is not None:
             status = node.running.engine.status()
-            if status.slow_cause:
+            if status.slow_cause or (status.slow_site_failed and status.slow_site == node.site):
                 yield _not_in_sync(node.running.me)
             for peer in status.peers:
                 if peer.held_out:

@@ -36,7 +36,7 @@ _ORDINARY_RATE: Final = 8.0
 """The ordinary requests per second during the rounds, which must not overload the cluster."""
 
 _SLOW_SITE_SHARE: Final = 0.1
-_SLOW_SITE_SYNC_MS: Final = (200.0, 400.0)
+_SLOW_SITE_SYNC_MS: Final = (100.0, 400.0)
 """In some rounds, each fsync in the active site takes longer by one of these times."""
 
 _SITE_FAILOVER_SHARE: Final = 0.3
@@ -125,30 +125,34 @@ class LastingFaults:
             bool(cluster.coordinators) and not needs_failover and rng.random() < _PAUSED_SHARE
         )
         with self._healed(healthy) as judge:
-            # Without group commit, slow disks would be overloaded.
-            can_be_slow = not is_broken_first and world.setup.limits.batch_commands > 1
-            if can_be_slow and rng.random() < _SLOW_SHARE:
-                for name in sorted(healthy & world.nodes.keys()):
-                    world.nodes[name].disk.slow(_SLOW_SYNC_MS)
-                world.run(world.timeline.now + _SLOW_FOR_MS)
+            if not is_broken_first:
+                # Without group commit, slow disks would be overloaded.
+                if world.setup.limits.batch_commands > 1 and rng.random() < _SLOW_SHARE:
+                    for name in sorted(healthy & world.nodes.keys()):
+                        world.nodes[name].disk.slow(_SLOW_SYNC_MS)
+                    world.run(world.timeline.now + _SLOW_FOR_MS)
+                world.run(judge.in_flight_until_ms)
                 if judge.exemption:
                     return self._run_round(payments)
-            if not is_broken_first:
                 self._break_others(healthy)
             return self._require_payments(judge, payments, self._describe_round())
 
     def _run_slow_site_round(
         self, cluster: sufficiency.ClusterState, payments: deadlines.TimedPayments
     ) -> Exemption | None:
-        """Heal everything, and then slow down every disk of the active site (H4)."""
+        """Heal everything, slow down every disk of the active site, and require a failover (H4)."""
         world = self._world
         self._set_paused(False)
         with self._healed(cluster.outside_active_site) as judge:
             self._heal([host.name for host in world.processes])
+            world.run(judge.in_flight_until_ms)
+            if not sufficiency.can_replace_site(judge.read_cluster(), judge.healthy):
+                return self._run_round(payments)
             sync_ms = self._rng.choice(_SLOW_SITE_SYNC_MS)
             for name in world.setup.sites[cluster.active_site]:
                 self._inject(name, FaultKind.DISK_SLOW, sync_ms)
-            return self._require_payments(judge, payments, f"{self._describe_round()} slow site")
+            kind = f"{self._describe_round()} slow site"
+            return self._require_payments(judge, payments, kind, slow_site=cluster.active_site)
 
     def _choose_set(self, cluster: sufficiency.ClusterState) -> frozenset[str]:
         """Return a random sufficient set, which is usually minimal; empty if there is none."""
@@ -234,13 +238,17 @@ class LastingFaults:
     # -- the verdict -------------------------------------------------------------------------------
 
     def _require_payments(
-        self, judge: ExemptionJudge, payments: deadlines.TimedPayments, kind: str
+        self,
+        judge: ExemptionJudge,
+        payments: deadlines.TimedPayments,
+        kind: str,
+        slow_site: str = "",
     ) -> Exemption | None:
         """Count a round of this `kind` as passed, or return its exemption. Raises `Violation`.
 
         Slow members are an exemption only if stopping them restores service, as L3 promises.
         """
-        exemption = self._wait_for_payments(judge, payments)
+        exemption = self._wait_for_payments(judge, payments, slow_site)
         if exemption is Exemption.SLOW_MEMBER:
             for name in sorted(judge.find_slow_nodes()):
                 self._world.nodes[name].disk.repair()  # a stop loses no acknowledged write
@@ -251,11 +259,12 @@ class LastingFaults:
         return exemption
 
     def _wait_for_payments(
-        self, judge: ExemptionJudge, payments: deadlines.TimedPayments
+        self, judge: ExemptionJudge, payments: deadlines.TimedPayments, slow_site: str = ""
     ) -> Exemption | None:
         """Run until payments meet L2, or return why they need not. Raises `Violation`.
 
-        Payments are offered only after the faults have had time to take effect.
+        Payments are offered only after the faults have had time to take effect. None counts while
+        `slow_site` is active.
         """
         world, timings = self._world, self._world.setup.timings
         began = world.timeline.now
@@ -268,6 +277,9 @@ class LastingFaults:
         while missing := (
             deadlines.why_too_late(offered) or acquirer_checks.why_not_approving(world, since)
         ):
+            if judge.read_cluster().active_site == slow_site:
+                offered.clear()
+                missing = f"the slow site {slow_site} was not replaced"
             if judge.poll_slow_member():
                 return Exemption.SLOW_MEMBER
             has_extra_time |= self._needs_extra_time(judge)
