@@ -19,7 +19,7 @@ from loadtest.simulator.world import World, disks
 HEALTHY_LINK: Final = LinkProfile()
 
 _SLOW_MEMBER_MS: Final = 5_000.0
-"""For how long commits must have needed a slow member."""
+"""For how long commits must have needed a slow member. An outage before them does not count."""
 
 
 class Exemption(StrEnum):
@@ -77,7 +77,7 @@ class ExemptionJudge:
         self._is_sufficient = True
         self._slow_sites: dict[str, bool] = {}  # whether H4 applied when each was last active
         self._waiting_since: float | None = None
-        self._committed = 0  # the highest committed index at that time
+        self._committed: int | None = None  # the highest committed index at the last poll
 
     def read_cluster(self) -> sufficiency.ClusterState:
         """Read the cluster's state, which has no coordinators while failover is paused."""
@@ -163,6 +163,8 @@ class ExemptionJudge:
     def poll_slow_member(self) -> bool:
         """Whether commits have gone on for a while, but needed a slow member. Call regularly."""
         world = self._world
+        has_committed = self._committed is not None and world.invariants.highest > self._committed
+        self._committed = world.invariants.highest
         cluster = self.read_cluster()
         self._slow_sites[cluster.active_site] = self._must_leave_active_site(cluster)
         slow = {
@@ -176,11 +178,11 @@ class ExemptionJudge:
         ):
             self._waiting_since = None
             return False
+        if not has_committed:
+            return False
         if self._waiting_since is None:
             self._waiting_since = world.timeline.now
-            self._committed = world.invariants.highest
-        has_lasted = world.timeline.now - self._waiting_since >= _SLOW_MEMBER_MS
-        return has_lasted and world.invariants.highest > self._committed
+        return world.timeline.now - self._waiting_since >= _SLOW_MEMBER_MS
 
     def _must_leave_active_site(self, cluster: sufficiency.ClusterState) -> bool:
         """Whether H4 applies: the active site has slow disks, and the set can replace it."""
