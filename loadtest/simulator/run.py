@@ -17,6 +17,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice, takewhile
@@ -90,6 +91,18 @@ class RunResult:
     rounds: Counter[str] = field(default_factory=Counter)
 
 
+@contextmanager
+def _rare_garbage_collection() -> Iterator[None]:
+    """Collect less often during a run, which allocates millions of short-lived objects."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+
+
+@_rare_garbage_collection()
 def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
     """Simulate one cluster setup and fault schedule; return any violation in the result."""
     counts: Counter[str] = Counter()
@@ -296,10 +309,6 @@ def worker_pool(jobs: int) -> ProcessPoolExecutor:
 
 
 def _prepare_worker() -> None:
-    """Make this worker process ignore Ctrl-C, which its parent handles, and collect less often.
-
-    A run allocates millions of short-lived objects, and would spend a sixth of its time on that.
-    """
+    """Ignore Ctrl-C, which the parent handles, and keep the imports out of garbage collection."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()
-    gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
