@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -25,6 +26,7 @@ from deploy.operations.ledger_export import export_current_ledger
 from deploy.reconciliation.accounts import UnbalancedError
 from deploy.reconciliation.comparison import Period, open_reconciliation
 from deploy.reconciliation.daily_file import parse_business_date
+from deploy.reconciliation.model import CUT_OFF_MARGIN_MS
 from deploy.reconciliation.output import format_json, format_text, write_csv
 from deploy.signals import interrupt_on_signals
 from deploy.topology import Topology
@@ -58,6 +60,20 @@ from deploy.topology import Topology
     help="The file's cut-off time (JST). Later ledger records are not expected in it.",
 )
 @click.option(
+    "--cut-off-margin",
+    "margin_s",
+    type=params.Duration(max=3600),
+    default=CUT_OFF_MARGIN_MS / 1000,
+    help="A record this close to --since or --until may be in the file on either side. "
+    f"Default: {CUT_OFF_MARGIN_MS // 1000}s.",
+)
+@click.option(
+    "--previous",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="The file before this one. A record at their cut-off must be in exactly one of the two.",
+)
+@click.option(
     "--merchant",
     "merchants",
     type=params.TEXT,
@@ -73,6 +89,12 @@ from deploy.topology import Topology
 )
 @map_option
 @click.option(
+    "--strict",
+    "is_strict",
+    is_flag=True,
+    help="Refuse a file with a column or sheet that is neither read nor named by a --map rule.",
+)
+@click.option(
     "--csv",
     "csv_path",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -86,9 +108,12 @@ def reconcile(
     dates: Sequence[int],
     since: datetime | None,
     until: datetime | None,
+    margin_s: float,
+    previous: Path | None,
     merchants: Sequence[str],
     compares_merchants: bool,
     mapping: TableMapping,
+    is_strict: bool,
     csv_path: Path | None,
     as_json: bool,
 ) -> None:
@@ -102,12 +127,20 @@ def reconcile(
     """
     if since and until and since >= until:
         raise click.UsageError("--since must be before --until")
+    if previous and os.path.realpath(previous) == os.path.realpath(file):
+        raise click.UsageError("--previous must be the file before FILE, and not FILE itself")
     since_ms, until_ms = (round(1000 * t.timestamp()) if t else None for t in (since, until))
     ids = tuple(sorted(set(map(clean, merchants))))
-    period = Period(tuple(sorted(set(dates))), since_ms, until_ms, ids)
-    with _exit_without_result(), open_reconciliation(file, mapping) as reconciliation:
-        if csv_path and _is_same_file(csv_path, file):
-            raise InputError(f"--csv would overwrite the acquirer's file {file}")
+    period = Period(tuple(sorted(set(dates))), since_ms, until_ms, ids, round(1000 * margin_s))
+    with (
+        _exit_without_result(),
+        open_reconciliation(file, mapping, is_strict=is_strict) as reconciliation,
+    ):
+        for each in filter(None, (file, previous)):
+            if csv_path and _is_same_file(csv_path, each):
+                raise InputError(f"--csv would overwrite the acquirer's file {each}")
+        if previous:
+            reconciliation.read_previous(previous)
         with closing(export_current_ledger(topology.control_endpoints)) as export:
             summary = reconciliation.compare(
                 export, period, acquirer, topology.acquirers, compares_merchants=compares_merchants

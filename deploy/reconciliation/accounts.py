@@ -21,6 +21,8 @@ class Unlisted(enum.StrEnum):
     OTHER_ACQUIRER = "other_acquirer"
     OTHER_MERCHANT = "other_merchant"
     NO_ACQUIRER = "no_acquirer"
+    PREVIOUS_FILE = "previous_file"
+    OMITTED = "omitted"
 
 
 class Tally(msgspec.Struct):
@@ -62,11 +64,14 @@ class Accounts(msgspec.Struct):
     )
 
     def add_payment(
-        self, category: Category | None, file: Sequence[FileRow], ledger: Sequence[LedgerRow]
+        self, category: Category | Unlisted, file: Sequence[FileRow], ledger: Sequence[LedgerRow]
     ) -> None:
-        """Count the rows of one payment, under its finding's category if it has one."""
-        if category is None:
-            self._add_agreed_payment(file, ledger)
+        """Count the rows of one payment under its finding's category.
+
+        Without a finding, `category` is for those of its approved records that have no row.
+        """
+        if isinstance(category, Unlisted):
+            self._add_agreed_payment(category, file, ledger)
             return
         tally = self.categories[category]
         for row in file:
@@ -75,8 +80,10 @@ class Accounts(msgspec.Struct):
             if record.is_covered and record.code:
                 tally.add_record(record.amount)
 
-    def _add_agreed_payment(self, file: Sequence[FileRow], ledger: Sequence[LedgerRow]) -> None:
-        """Pair rows with records of their type and amount. What is left has no net effect."""
+    def _add_agreed_payment(
+        self, without_row: Unlisted, file: Sequence[FileRow], ledger: Sequence[LedgerRow]
+    ) -> None:
+        """Pair rows with records of their type and amount. Other rows have no net effect."""
         tallies = self.categories
         unpaired: dict[tuple[str, int], list[LedgerRow]] = {}
         for record in sorted(ledger, key=lambda each: each.is_covered):
@@ -97,7 +104,7 @@ class Accounts(msgspec.Struct):
         for records in unpaired.values():
             for record in records:
                 if record.is_covered:
-                    tallies[Unlisted.CANCELLED].add_record(record.amount)
+                    tallies[without_row].add_record(record.amount)
 
     def check_balance(self) -> None:
         """Raise `UnbalancedError` unless the categories add up to what was read."""

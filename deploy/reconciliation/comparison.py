@@ -19,8 +19,10 @@ from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.tables.summary import TableSummary
 from deploy.inputs.values import InputError, parse_choice, quote
 from deploy.reconciliation.accounts import Accounts, Tally, Unlisted
+from deploy.reconciliation.cut_offs import compare_across_cut_offs
 from deploy.reconciliation.daily_file import UNREAD_WARNINGS, DailyFile, OtherRow
 from deploy.reconciliation.ledger_side import LedgerSide
+from deploy.reconciliation.merchants import are_own_numbers
 from deploy.reconciliation.model import (
     Category,
     FileRow,
@@ -29,10 +31,10 @@ from deploy.reconciliation.model import (
     LeftOut,
 )
 from deploy.reconciliation.model import Period as Period
+from deploy.reconciliation.periods import DATES_MAX, find_business_dates, find_previous_period
 from deploy.reconciliation.references import ReferenceRestorer
 from deploy.reconciliation.rules import (
     FileTraits,
-    compare_payment,
     compare_unknown_number,
     report_unclear_row,
 )
@@ -42,7 +44,7 @@ from deploy.topology.acquirers import SERVICES, Acquirer
 from node.acquirers.policy import Router
 from node.host_profile import DEFAULT_CODES
 
-_DATES_MAX: Final = 1000
+_COMPARED_COLUMNS: Final = frozenset({"rrn", "original_rrn", "type", "amount", "response_code"})
 
 
 class Total(msgspec.Struct):
@@ -56,7 +58,8 @@ class Total(msgspec.Struct):
 class Summary(msgspec.Struct, frozen=True):
     """The result of a comparison, without its findings. `agrees` means that none is a difference.
 
-    `checked_totals` counts the file's total rows and trailers, whether or not they are right.
+    `checked_totals` counts the file's total rows and trailers, whether or not they are right. Each
+    heading of the file is in `compared_columns` or in `uncompared_columns`.
     """
 
     agrees: bool
@@ -70,25 +73,38 @@ class Summary(msgspec.Struct, frozen=True):
     input: TableSummary
     accounts: Accounts
     checked_totals: int
-    left_out: LeftOut = LeftOut()
+    left_out: LeftOut
+    compared_columns: list[str]
+    uncompared_columns: list[str]
 
 
 @contextmanager
-def open_reconciliation(path: Path, mapping: TableMapping = NO_MAPPING) -> Iterator[Reconciliation]:
-    """Read a daily file. Raises `InputError`, or `OSError` if the temporary database fails."""
+def open_reconciliation(
+    path: Path, mapping: TableMapping = NO_MAPPING, *, is_strict: bool = False
+) -> Iterator[Reconciliation]:
+    """Read a daily file. Raises `InputError`, or `OSError` if the temporary database fails.
+
+    With `is_strict`, unread columns and sheets need a rule, as do the acquirer's merchant numbers.
+    """
     with open_scratch() as scratch:
-        yield Reconciliation(scratch, path, mapping)
+        yield Reconciliation(scratch, path, mapping, is_strict=is_strict)
 
 
 class Reconciliation:
     """One comparison of a file with the ledger. Memory use does not depend on their sizes."""
 
-    def __init__(self, scratch: Scratch, path: Path, mapping: TableMapping) -> None:
+    def __init__(
+        self, scratch: Scratch, path: Path, mapping: TableMapping, *, is_strict: bool
+    ) -> None:
         self._scratch = scratch
         self._path = path
         self._accounts = Accounts()
         self._totals = {category: Total() for category in Category}
         self._daily = DailyFile(path, mapping)
+        self._is_strict = is_strict
+        self._has_previous = False
+        if is_strict:
+            self._daily.table.require_rules()
         scratch.load_file(self._read_file())
         self._input = self._daily.table.summary()
         self._accounts.read.file_rows += self._input.rows  # the reader's own count
@@ -102,6 +118,12 @@ class Reconciliation:
                 "there is no response_code column: every row counts as approved"
                 + self._daily.describe_ignored_columns("response_code")
             )
+
+    def read_previous(self, path: Path) -> None:
+        """Read the messages of the file before this one, by the same rules. Raises `InputError`."""
+        messages = DailyFile(path, self._daily.table.mapping).read(lambda other: None)
+        self._scratch.load_file((each.to_cells() for each in messages), "previous")
+        self._has_previous = True
 
     def compare(
         self,
@@ -132,28 +154,39 @@ class Reconciliation:
         self._scratch.mark_conditional_approvals(codes)
         left_out = self._daily.count_left_out(codes.conditional)
         self._warn_of_left_out(left_out)
-        for finding in check_totals(self._scratch.query, self._input):
+        for finding in check_totals(self._scratch.query, self._daily.table):
             self._store(finding)
-        times = self._scratch.is_chronological(), self._scratch.has_live_times()
-        traits = FileTraits(codes, compares_merchants, *times, period, ledger.horizon)
+        traits = FileTraits(
+            codes=codes,
+            compares_merchants=compares_merchants and not self._detect_own_merchant_numbers(),
+            is_chronological=self._scratch.is_chronological(),
+            has_live_times=self._scratch.has_live_times(),
+            period=period,
+            horizon=ledger.horizon,
+            omits=self._daily.table.mapping.omits,
+            previous=self._join_previous(period) if self._has_previous else None,
+        )
         payments = self._store_payments(acquirer, traits)
         self._count_other_records(acquirer, ledger)
         self._accounts.check_balance()
         self._check_coverage(acquirer, ledger, is_known=bool(known))
         self._warn_of_causes(acquirer, period)
+        compared, uncompared = self._split_headings(traits)
         return Summary(
-            not self._list_differences(),
-            acquirer,
-            period,
-            ledger.node,
-            ledger.index,
-            payments,
-            self._totals,
-            self._warnings,
-            self._input,
-            self._accounts,
-            self._scratch.ask("SELECT count(*) FROM total"),
-            left_out,
+            agrees=not self._list_differences(),
+            acquirer=acquirer,
+            period=period,
+            ledger_node=ledger.node,
+            ledger_index=ledger.index,
+            payments=payments,
+            totals=self._totals,
+            warnings=self._warnings,
+            input=self._input,
+            accounts=self._accounts,
+            checked_totals=self._scratch.ask("SELECT count(*) FROM total"),
+            left_out=left_out,
+            compared_columns=compared,
+            uncompared_columns=uncompared,
         )
 
     def check_file(self) -> tuple[TableSummary, list[tuple[str, bool, int, int]]]:
@@ -163,9 +196,8 @@ class Reconciliation:
         """
         self._scratch.mark_conditional_approvals(DEFAULT_CODES)
         unreadable = self.read_findings(Category.UNREADABLE_ROW)
-        if first := next(
-            itertools.chain(unreadable, check_totals(self._scratch.query, self._input)), None
-        ):
+        wrong_totals = check_totals(self._scratch.query, self._daily.table)
+        if first := next(itertools.chain(unreadable, wrong_totals), None):
             raise InputError(f"{self._path}: {first.detail}")
         query = """SELECT type, code = '00', count(*), sum(amount) FROM file GROUP BY 1, 2 UNION ALL
             SELECT category, 1, count(*), sum(CAST(document AS TEXT) ->> 'acquirer_minor')
@@ -194,11 +226,9 @@ class Reconciliation:
 
     def _read_file(self) -> Iterator[tuple[Any, ...]]:
         """Yield a `file` row for each message, and store the file's other rows."""
-        read, no_span = self._accounts.read, (None, None)
-        for row, own, payment, is_negative in self._daily.read(self._store_other_row):
-            read.file_minor += row.amount
-            spans = (*(own.span or no_span), *(payment.span or no_span))
-            yield (*row, is_negative, payment.text, *spans)
+        for message in self._daily.read(self._store_other_row):
+            self._accounts.read.file_minor += message.row.amount
+            yield message.to_cells()
 
     def _store_other_row(self, row: OtherRow | StatedTotal) -> None:
         """Keep a row of the file that is not compared, and count it unless it is a total."""
@@ -235,11 +265,38 @@ class Reconciliation:
             return period
         if "business_date" not in self._input.columns:
             raise InputError(f"{self._path}: has no business_date column; pass --date or --since")
-        query = "SELECT DISTINCT business_date FROM file ORDER BY 1 LIMIT ?"
-        days = tuple(day for (day,) in self._scratch.query(query, _DATES_MAX + 1))
-        if len(days) > _DATES_MAX:
-            raise InputError(f"{self._path}: has over {_DATES_MAX:,} business dates; pass --since")
+        days = find_business_dates(self._scratch.query, "file")
+        if len(days) > DATES_MAX:
+            raise InputError(f"{self._path}: has over {DATES_MAX:,} business dates; pass --since")
         return replace(period, business_dates=days)
+
+    def _join_previous(self, period: Period) -> Period:
+        """Link the previous file's rows to the ledger's payments, and return that file's period."""
+        ReferenceRestorer(self._scratch.query, "previous").restore()
+        self._scratch.join_previous(period)
+        return find_previous_period(self._scratch.query, period)
+
+    def _detect_own_merchant_numbers(self) -> bool:
+        """Warn and return True if the file has the acquirer's numbers, and no rule maps them."""
+        if self._is_strict or "merchant" in self._daily.table.mapping.values:
+            return False
+        pairs = self._scratch.read_merchant_pairs()
+        if not are_own_numbers(pairs, self._scratch.read_ledger_merchants()):
+            return False
+        self._warnings.append(
+            "none of the file's merchant ids is the ledger's, but they correspond one to one, so "
+            "they count as the acquirer's own. To compare them, pass --map value.merchant.NUMBER=ID"
+        )
+        return True
+
+    def _split_headings(self, traits: FileTraits) -> tuple[list[str], list[str]]:
+        """Return the headings of the columns that must equal the ledger, and all the others."""
+        names = _COMPARED_COLUMNS | {"merchant"} if traits.compares_merchants else _COMPARED_COLUMNS
+        compared: list[str] = []
+        others = [*self._input.ignored_columns, *self._input.ruled_columns]
+        for name, heading in self._input.columns.items():
+            (compared if name in names else others).append(heading)
+        return compared, others
 
     def _choose_acquirer(
         self, given: str, configured: Collection[str], known: dict[str, int]
@@ -270,25 +327,33 @@ class Reconciliation:
     def _store_payments(self, acquirer: str, traits: FileTraits) -> int:
         """Compare and count every payment, and store the findings. Return how many there are."""
         payments = 0
-        for finding, file, ledger in self._compare_payments(acquirer, traits):
+        for result, file, ledger in self._compare_payments(acquirer, traits):
             payments += 1
-            self._accounts.add_payment(finding.category if finding else None, file, ledger)
-            if finding is not None:
-                self._store(finding)
+            if isinstance(result, Finding):
+                self._accounts.add_payment(result.category, file, ledger)
+                self._store(result)
+            else:
+                self._accounts.add_payment(result, file, ledger)
         return payments
 
     def _compare_payments(
         self, acquirer: str, traits: FileTraits
-    ) -> Iterator[tuple[Finding | None, Sequence[FileRow], Sequence[LedgerRow]]]:
-        """Yield the result for each payment that the file has or should have, with its rows."""
+    ) -> Iterator[tuple[Finding | Unlisted, Sequence[FileRow], Sequence[LedgerRow]]]:
+        """Yield the result for each payment that the file has or should have, with its rows.
+
+        The result of an agreed payment is the reason why some of its records may have no row.
+        """
+        agreed = Unlisted.OMITTED if traits.omits else Unlisted.CANCELLED
         for payment, file, ledger, is_exact in self._scratch.read_payments(acquirer):
             if is_exact:
-                yield compare_payment(payment, file, ledger, traits), file, ledger
+                previous = self._scratch.read_previous_rows(payment) if traits.previous else []
+                finding = compare_across_cut_offs(payment, file, previous, ledger, traits)
+                yield finding or (Unlisted.PREVIOUS_FILE if previous else agreed), file, ledger
             else:
                 for finding, part in compare_unknown_number(payment, file, traits):
-                    yield finding, part, ()
+                    yield finding or agreed, part, ()
         for payment, row in self._scratch.read_unclear_rows():
-            yield report_unclear_row(payment, row), [row], ()
+            yield report_unclear_row(payment, row) or agreed, [row], ()
 
     def _count_other_records(self, acquirer: str, ledger: LedgerSide) -> None:
         """Count the card records of the period that cannot be in this file."""
@@ -348,10 +413,16 @@ class Reconciliation:
                 "there is no processed_at column, so the order of the rows is unknown"
                 + self._daily.describe_ignored_columns("processed_at")
             )
-        if rows := self._accounts.categories[Unlisted.OUTSIDE_PERIOD].file_rows:
+        if Category.ONLY_ACQUIRER in differences and "original_rrn" not in self._input.columns:
+            self._warnings.append(
+                "there is no original_rrn column, so follow-ups were found by their own RRN only"
+                + self._daily.describe_ignored_columns("original_rrn")
+            )
+        rows = self._accounts.categories[Unlisted.OUTSIDE_PERIOD].file_rows
+        if rows and not self._has_previous:
             self._warnings.append(
                 f"rows that match ledger records outside the period: {rows:,}. If the file of "
-                "that period has them too, they took effect twice: reconcile both files together"
+                "that period has them too, they took effect twice: --previous checks that"
             )
 
     def _warn_of_left_out(self, left_out: LeftOut) -> None:
@@ -377,6 +448,11 @@ class Reconciliation:
             self._warnings.append(
                 f"ledger records newer than the file's last row: {later:,}. If the file was "
                 "written before the day had ended, pass that time as --until"
+            )
+        if not self._has_previous and self._scratch.count_late_records(acquirer, period):
+            self._warnings.append(
+                "records of earlier business dates were settled during the period. If the file "
+                "before this one has them, pass it as --previous"
             )
         if len(period.business_dates) > 1:
             self._warnings.append(

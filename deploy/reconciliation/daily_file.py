@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, NoReturn
 
 from deploy.inputs import values
 from deploy.inputs.tables import vocabulary
-from deploy.inputs.tables.csv_table import Column, CsvTable, Row
+from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.tables.records import ABOVE_HEADER, ROW_IN_CELL, FormattedCell
@@ -34,7 +34,12 @@ from deploy.reconciliation.references import Reference
 from deploy.reconciliation.references import parse_reference as parse_reference
 from deploy.reconciliation.references import read_as_number as read_as_number
 from deploy.reconciliation.times import parse_time
-from deploy.reconciliation.totals import UNREADABLE_SUM, StatedTotal, read_total
+from deploy.reconciliation.totals import (
+    UNREADABLE_SUM,
+    StatedTotal,
+    find_described_label,
+    read_total,
+)
 
 _UTC_UNITS: Final = ("utc", "gmt", "z")
 _CERTAIN_RRN: Final = r"'?(?=\d.*[A-F])[0-9A-F]{12}"
@@ -107,6 +112,11 @@ class Message(NamedTuple):
     payment: Reference
     is_negative: bool
 
+    def to_cells(self) -> tuple[object, ...]:
+        """Return the row for `Scratch.load_file`."""
+        spans = (*(self.own.span or (None, None)), *(self.payment.span or (None, None)))
+        return (*self.row, self.is_negative, self.payment.text, *spans)
+
 
 class OtherRow(NamedTuple):
     """A row that is not compared, but that the file's totals may include.
@@ -137,6 +147,7 @@ class DailyFile:
         self._date_column = "business_date" if is_dated else "processed_at"
         unit, heading = self.table.units.get("processed_at"), self.table.heading("processed_at")
         self._is_utc = unit in _UTC_UNITS or heading.endswith("utc")
+        self._has_fees = False
         self._first_signs: dict[str, tuple[bool, int]] = {}
         """By type, whether the first approved row is negative, and its line."""
         self._left_out_rows: Counter[str] = Counter()
@@ -161,18 +172,20 @@ class DailyFile:
         self.table.on_filtered = lambda row: store(self._leave_out(row))
         self.table.on_note = self._check_note
         for row in itertools.chain(self.table.rows_and_totals(), self.table.titles()):
-            if row.skipped:
+            kind = _find_type(row["type"])
+            is_described = not (kind or row.skipped) and find_described_label(row, self.table)
+            if is_described:
+                self.table.skip(row, TOTAL)
+            if row.skipped or is_described:
                 if _may_be_message(row):
                     self.table.warn(row.line, _SKIPPED_MESSAGE)
-                elif total := read_total(row, self.table):
+                elif total := self._read_total(row):
                     store(total)
                 continue
             beside = row.values[len(self.table.headings) :]
             if beside and any(re.fullmatch(_CERTAIN_RRN, each) for each in beside):
                 self.table.warn(row.line, _BESIDE_TABLE)
-            kind = _find_type(row["type"])
-            if isinstance(kind, str) and not isinstance(kind, Category):
-                self._require_original_column(row, kind)
+            self._has_fees |= kind == Category.FEE_OR_PAYOUT
             try:
                 converted = self._convert(row, kind)
             except InputError as problem:
@@ -214,11 +227,15 @@ class DailyFile:
         rule = format_rule(f"column.{missing}", "HEADING")
         return f". If it is one of {headings}, name it with {rule}" if headings else ""
 
-    def _require_original_column(self, row: Row, kind: str) -> None:
-        """Raise `InputError` for a follow-up in a file that cannot name its payment."""
-        if kind not in PAYMENT_TYPES and "original_rrn" not in self.table.found:
-            cause = f"a {kind} must name its payment, but there is no original_rrn column"
-            raise row.error(cause + self.describe_ignored_columns("original_rrn"))
+    def _read_total(self, row: Row) -> StatedTotal | None:
+        """Read a total, unless it is one of fees or payouts that the file has no rows for."""
+        total = read_total(row, self.table)
+        if not total or total.meanings or self._has_fees:
+            return total
+        if _find_type(total.subject) == Category.FEE_OR_PAYOUT:
+            self.table.warn(row.line, "a total of fees or payouts has no rows, and is not checked")
+            return None
+        return total
 
     def _convert(self, row: Row, kind: str | None) -> Message | OtherRow:
         """Parse a row whose type is a message type or a `Category`. Raises `InputError`."""
@@ -227,9 +244,7 @@ class DailyFile:
         if isinstance(kind, Category):
             return _read_other_row(row, kind, f"{quote(row['type'])} {amount:,}")
         own = payment = row.parse("rrn", parse_reference)
-        if kind not in PAYMENT_TYPES:
-            if not row["original_rrn"]:
-                raise row.error(f"original_rrn: a {kind} must name its payment")
+        if kind not in PAYMENT_TYPES and row["original_rrn"]:
             payment = row.parse("original_rrn", parse_reference)
         if amount < 0 and kind not in CREDIT_TYPES:
             raise row.error(f"amount: a {kind} cannot be negative; write a refund as a REFUND")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -17,11 +16,12 @@ from deploy.reconciliation.model import (
     PAYMENT_TYPES,
     LedgerRow,
     Period,
+    date_in_japan,
 )
 from deploy.reconciliation.references import read_as_number
 from kessai_wire.keys import business_date_of
 from kessai_wire.services import ACQUIRED_SERVICES
-from kessai_wire.values import JST, State, Type
+from kessai_wire.values import State, Type
 from node.acquirers.policy import Router
 
 _TYPE_NAMES: Final = {int(Type[name]): name for name in MESSAGE_TYPES}
@@ -117,8 +117,9 @@ class LedgerSide:
         day, at_ms = business_date_of(line.key), line.stamp_ms or line.settled_at_ms
         last_day, last_ms = day, max(at_ms, line.decided_at_ms)
         if is_dismissed := line.kind == "decision":
-            last_day = max(day, int(f"{datetime.fromtimestamp(last_ms / 1000, JST):%Y%m%d}"))
+            last_day = max(day, date_in_japan(last_ms))
         is_in_period = self._period.overlaps(day, last_day, at_ms, last_ms)
+        is_in_period = is_in_period or self._period.is_late(day, at_ms)
         has_merchant = self._has_merchant(line.merchant)
         self.unknown_merchants.discard(line.merchant)
         if is_in_period and line.kind == "record":

@@ -17,6 +17,8 @@ UNDOING_TYPES: Final = frozenset({"VOID", "REVERSAL"})
 CREDIT_TYPES: Final = UNDOING_TYPES | {"REFUND"}
 MESSAGE_TYPES: Final = PAYMENT_TYPES | CREDIT_TYPES | {"CAPTURE"}
 CUT_OFF_MARGIN_MS: Final = 2000
+_LATEST_MS: Final = 253_402_214_400_000
+"""The last day that `datetime` has. A file may use it, or the first, for an unknown time."""
 
 
 class Category(enum.StrEnum):
@@ -40,11 +42,12 @@ class Category(enum.StrEnum):
     TOTAL_DIFFERS = "total_differs"
     NOT_DELIVERED = "not_delivered"
     FEE_OR_PAYOUT = "fee_or_payout"
+    AT_CUT_OFF = "at_cut_off"
 
     @property
     def is_difference(self) -> bool:
         """Whether a finding of this category prevents agreement."""
-        return self not in (Category.NOT_DELIVERED, Category.FEE_OR_PAYOUT)
+        return self not in (Category.NOT_DELIVERED, Category.FEE_OR_PAYOUT, Category.AT_CUT_OFF)
 
     @property
     def noun(self) -> str:
@@ -99,7 +102,7 @@ class Period:
 
 def date_in_japan(at_ms: int) -> int:
     """Return the calendar date of a Unix time as the number YYYYMMDD."""
-    moment = datetime.fromtimestamp(at_ms / 1000, JST)
+    moment = datetime.fromtimestamp(min(max(at_ms, 0), _LATEST_MS) / 1000, JST)
     return 10_000 * moment.year + 100 * moment.month + moment.day
 
 
@@ -121,6 +124,12 @@ class FileRow(NamedTuple):
     processed_ms: int | None
     resolution_ms: int = 1
     is_conditional: bool = False
+
+
+class PreviousRow(FileRow):
+    """A message in the file before the one that is compared."""
+
+    __slots__ = ()
 
 
 class LedgerRow(NamedTuple):

@@ -13,6 +13,7 @@ import msgspec
 from deploy.inputs.spreadsheet import as_text
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.summary import count_of
+from deploy.inputs.values import quote
 from deploy.reconciliation.accounts import Accounts, Tally, Unlisted
 from deploy.reconciliation.comparison import Summary
 from deploy.reconciliation.model import Category, Finding, Period
@@ -30,16 +31,17 @@ _TITLES: Final = {
     Category.MERCHANT_DIFFERS: "Booked for another merchant",
     Category.DUPLICATE: "Duplicates",
     Category.UNCLEAR_RRN: "RRNs that a spreadsheet made ambiguous (use the original file)",
-    Category.UNCLEAR_TIME: "Undecided without exact times (use the original file)",
+    Category.UNCLEAR_TIME: "Undecided without exact times or the previous file (see --previous)",
     Category.MAY_BE_ARCHIVED: "Perhaps archived (see `kessai backup archive export`)",
     Category.HELD: "Rejected by the acquirer (see `kessai acquirer held`)",
     Category.DISMISSED: "Rejected and dismissed (see `kessai acquirer held --history`)",
     Category.CHARGEBACK: "Chargebacks",
     Category.UNREADABLE_ROW: "Rows that could not be read",
-    Category.UNREAD_PART: "Parts of the file that may hold more rows",
+    Category.UNREAD_PART: "Parts of the file that could hide a difference",
     Category.TOTAL_DIFFERS: "Totals that the file's rows do not add up to (it may be incomplete)",
     Category.NOT_DELIVERED: "Not yet delivered or decided (not differences)",
     Category.FEE_OR_PAYOUT: "Fees and payouts (not differences)",
+    Category.AT_CUT_OFF: "Left open at a cut-off (not differences; --previous settles them)",
 }
 _PROBLEMS: Final = {
     Category.CHARGEBACK: "chargeback",
@@ -57,7 +59,7 @@ def format_text(summary: Summary, read_findings: ReadFindings) -> Iterator[str]:
 
     The conclusion is also the last line, because scripts read it in both places.
     """
-    conclusion = _describe_result(summary)
+    conclusion = f"{_describe_result(summary)} {_describe_columns(summary)}"
     yield conclusion
     for category, total in summary.totals.items():
         if not total.count:
@@ -104,12 +106,21 @@ def _describe_result(summary: Summary) -> str:
         parts.append(f"{archived:,} of them cannot be decided without the archive")
     if waiting := counts[Category.NOT_DELIVERED]:
         parts.append(f"{waiting:,} not yet delivered or decided")
+    if left_open := counts[Category.AT_CUT_OFF]:
+        parts.append(f"{left_open:,} left open at a cut-off")
     if (left_out := summary.left_out).rows:
         parts.append(f"{count_of(left_out.rows, 'row')} left out by --map")
     if left_out.approved_rows:
         yen = f" ({left_out.approved_minor:,} yen)" if left_out.approved_minor else ""
         parts[-1] += f" and not compared, of which {left_out.approved_rows:,} may be approved{yen}"
     return "; ".join(filter(None, parts)) + "."
+
+
+def _describe_columns(summary: Summary) -> str:
+    """Name every column that was compared, and every other one."""
+    compared = ", ".join(map(quote, summary.compared_columns))
+    others = ", ".join(map(quote, summary.uncompared_columns))
+    return f"Compared: {compared}. Not compared: {others or 'none'}."
 
 
 def _format_accounts(accounts: Accounts) -> Iterator[str]:

@@ -60,33 +60,52 @@ def read_as_number(rrn: str) -> float | None:
 
 
 class ReferenceRestorer:
-    """Replaces the numbers in the table `file` with RRNs, where the ledger leaves no doubt."""
+    """Completes the RRNs in the table of a file, where the ledger leaves no doubt.
 
-    def __init__(self, query: Query) -> None:
+    A follow-up that does not name its payment has its own RRN in that place.
+    """
+
+    def __init__(self, query: Query, table: str = "file") -> None:
         self._query = query
+        self._table = table
 
     def restore(self) -> int:
-        """Restore all rows, mark those with several readings, and return how many were restored."""
+        """Restore all rows, mark those with several readings, and return how many were numbers."""
+        # Twelve digits that spell an RRN of the ledger are that RRN, and no number.
+        for text, low in (("rrn", "low"), ("payment", "payment_low")):
+            self._query(f"""UPDATE {self._table} AS f SET {low} = NULL WHERE {low} IS NOT NULL
+                AND length({text}) = {_RRN_DIGITS}
+                AND EXISTS (SELECT 1 FROM ledger WHERE number = f.{low} AND rrn = f.{text})""")
+        self._query(f"""UPDATE {self._table} AS f SET payment = coalesce(
+            (SELECT payment FROM ledger WHERE rrn = f.rrn AND payment != rrn), payment)
+            WHERE type NOT IN ('AUTHORISE', 'SALE') AND payment = rrn""")
+        return self._restore_numbers()
+
+    def _restore_numbers(self) -> int:
+        """Replace each number that has one reading, and return how many rows had such numbers."""
         restored = 0
+        update = f"UPDATE {self._table} SET rrn = ?, payment = ?, payment_low = NULL WHERE line = ?"
         query = f"""SELECT {", ".join(FileRow._fields)}, payment, low, high, payment_low,
-            payment_high FROM file WHERE low IS NOT NULL OR payment_low IS NOT NULL"""
+            payment_high FROM {self._table} WHERE low IS NOT NULL OR payment_low IS NOT NULL"""
         for *cells, payment, low, high, payment_low, payment_high in self._query(query):
             row = FileRow(*cells)
             found = self._find_messages(row, low, high)
+            names_payment = row.rrn != payment
             if len(found) == 1:
                 row = row._replace(rrn=found[0][0])
             if payment_low is None:
                 payments = [payment]
+            elif found and not names_payment:
+                payments = [each for _, each in found]
             else:
                 payments = self._find_payments(row, found, payment_low, payment_high)
             if len(payments) == 1:
                 restored += 1
                 # Kessai's own reversal has no record, and the RRN of its payment.
                 is_own = not found and row.type in UNDOING_TYPES and row.rrn == payment
-                update = "UPDATE file SET rrn = ?, payment = ?, payment_low = NULL WHERE line = ?"
                 self._query(update, payments[0] if is_own else row.rrn, payments[0], row.line)
             elif any(self._find_by_number(payment_low, payment_high, "payment = rrn")):
-                self._query("UPDATE file SET is_unclear = 1 WHERE line = ?", row.line)
+                self._query(f"UPDATE {self._table} SET is_unclear = 1 WHERE line = ?", row.line)
         return restored
 
     def _find_by_number(

@@ -7,11 +7,12 @@ order of two rows, the payment is listed.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from deploy.inputs.values import clean, quote
+from deploy.inputs.values import quote
+from deploy.reconciliation.merchants import merchant_key
 from deploy.reconciliation.model import (
     APPROVED,
     PAYMENT_TYPES,
@@ -21,6 +22,7 @@ from deploy.reconciliation.model import (
     Finding,
     LedgerRow,
     Period,
+    PreviousRow,
 )
 from deploy.reconciliation.times import (
     CLOCK_TOLERANCE_MS,
@@ -28,6 +30,7 @@ from deploy.reconciliation.times import (
     Order,
     compare_times,
     compare_with_approval,
+    select_latest,
 )
 from node.host_profile import DEFAULT_CODES, Codes
 from node.ledger.services import NOT_OFFERED
@@ -45,6 +48,8 @@ class FileTraits:
 
     `has_live_times` says that most payments have the same time in the file as in the ledger, so
     its times are not those of a later batch. Business dates before `horizon` are archived.
+    `omits` has the rules of that name. If the previous file was given, `previous` is the period
+    that its rows span.
     """
 
     codes: Codes = DEFAULT_CODES
@@ -53,6 +58,8 @@ class FileTraits:
     has_live_times: bool = False
     period: Period = field(default_factory=Period)
     horizon: int = 0
+    omits: Collection[str] = ()
+    previous: Period | None = None
 
 
 def compare_payment(
@@ -154,12 +161,14 @@ class _Payment:
         self._queued = [row for row in ledger if not row.code and not row.is_dismissed]
         self.standing, self._is_order_known = self._find_standing_rows()
         in_file = {(row.rrn, row.type) for row in self.booked}
-        waiting = {(row.rrn, row.type) for row in self._queued} - in_file
+        self._dismissed = [row for row in ledger if row.is_dismissed and row.is_covered]
+        waiting = {(row.rrn, row.type) for row in (*self._queued, *self._dismissed)} - in_file
         in_file.update((row.rrn, row.type) for row in file if self._is_refusal(row))
+        omitted = self._find_omitted_types() if traits.omits else ()
         self.expected = [
             row
             for row in self._approved
-            if (row.is_covered or (row.rrn, row.type) in in_file)
+            if ((row.is_covered and row.type not in omitted) or (row.rrn, row.type) in in_file)
             and (row.rrn, row.type) not in waiting
         ]
 
@@ -175,7 +184,30 @@ class _Payment:
             or self._check_merchants()
             or self._check_charge_time()
             or self._check_messages()
+            or self._check_follow_up_times()
         )
+
+    def _find_omitted_types(self) -> set[str]:
+        """Return the types of this payment's records that a clearing file need not have.
+
+        A void may be absent only together with all that it undoes.
+        """
+        omits = self._traits.omits
+        omitted = {"AUTHORISE"} if "authorisations" in omits else set()
+        charges = [row for row in self._approved if row.type not in omitted | UNDOING_TYPES]
+        is_voided = any(row.type in UNDOING_TYPES and row.is_covered for row in self._approved)
+        if is_voided and not self.booked:
+            is_unbooked = "voided" in omits and all(map(self._is_in_given_files, charges))
+            if is_unbooked or not charges:
+                return {row.type for row in self._approved}
+        return omitted
+
+    def _is_in_given_files(self, record: LedgerRow) -> bool:
+        """Whether a record belongs to the period of this file or of the previous one."""
+        if record.is_covered or not (previous := self._traits.previous):
+            return record.is_covered
+        day = record.business_date
+        return previous.overlaps(day, day, record.at_ms, record.at_ms)
 
     def _is_refusal(self, row: FileRow) -> bool:
         """Whether a row says that its message had no effect, and does not merely answer a copy."""
@@ -190,13 +222,13 @@ class _Payment:
             return self.booked, True
         standing, is_known = [], True
         is_chronological = self._traits.is_chronological
+        latest = select_latest(self._undoing)
         copies = Counter((row.rrn, row.type) for row in self.booked)
         for row in self.booked:
             if row.type in UNDOING_TYPES:
                 continue
             orders = {
-                compare_times(row, each, is_chronological=is_chronological)
-                for each in self._undoing
+                compare_times(row, each, is_chronological=is_chronological) for each in latest
             }
             if orders == {Order.AFTER}:
                 standing.append(row)
@@ -243,12 +275,8 @@ class _Payment:
         if not charges and not self._ledger:
             return Category.ONLY_ACQUIRER
         copies = Counter((row.rrn, row.type) for row in self.booked)
-        for (rrn, kind), count in copies.items():
-            if kind not in UNDOING_TYPES and count > len(self._undoing):
-                return Category.DUPLICATE
-            # Kessai sends its own reversal, which has the payment's RRN, again on purpose.
-            if kind in UNDOING_TYPES and count > 1 and rrn != self._rrn:
-                return Category.DUPLICATE
+        if self._is_credited_twice() or any(copies[each] > len(self._undoing) for each in distinct):
+            return Category.DUPLICATE
         returned = max(row.amount for row in self._undoing)
         if returned < sum_charges(charges):
             return Category.AMOUNT_DIFFERS
@@ -263,6 +291,16 @@ class _Payment:
         is_too_much = charges and returned > max(row.amount for row in charges)
         is_partial = any(row.is_conditional for row in charges)
         return Category.AMOUNT_DIFFERS if is_too_much and not is_partial else None
+
+    def _is_credited_twice(self) -> bool:
+        """Whether the file has more voids and reversals than the ledger can have sent.
+
+        Kessai repeats its own reversal on purpose. It has the RRN of a declined or expired payment.
+        """
+        is_sold = any(row.type in PAYMENT_TYPES and not row.is_expired for row in self._approved)
+        booked = [row.rrn for row in self._undoing if is_sold or row.rrn != self._rrn]
+        recorded = sum(row.type in UNDOING_TYPES for row in self._approved)
+        return len(booked) > max(recorded, 1) or len(set(booked)) < len(booked)
 
     def _compare_unsold(self) -> Category | None:
         """Compare a payment for which the ledger has no sale."""
@@ -289,7 +327,7 @@ class _Payment:
         for row in self.booked:
             if row.merchant in ("", ours):
                 continue
-            if _merchant_key(row.merchant) not in {_merchant_key(e.merchant) for e in self._ledger}:
+            if merchant_key(row.merchant) not in {merchant_key(e.merchant) for e in self._ledger}:
                 remark = f"booked for {quote(row.merchant)}, not {quote(ours)}"
                 return Category.MERCHANT_DIFFERS, remark
         return None
@@ -301,22 +339,33 @@ class _Payment:
             return None
         tolerance_ms = DELAY_MAX_MS if record.is_covered else CLOCK_TOLERANCE_MS
         for row in self.standing:
-            if row.type not in PAYMENT_TYPES:
+            if row.type not in PAYMENT_TYPES or isinstance(row, PreviousRow):
                 continue
             order = compare_with_approval(row, record.at_ms, tolerance_ms)
             if order is Order.AFTER:
                 late_s = ((row.processed_ms or 0) - record.at_ms) // 1000
                 remark = f"charged {late_s:,} s after its approval, so an earlier file may have it"
                 return Category.DUPLICATE, remark
-            if order is Order.UNKNOWN and not record.is_covered:
+            if order is Order.UNKNOWN and not self._is_in_given_files(record):
                 return Category.UNCLEAR_TIME, "a second charge, if another file has it too"
+        return None
+
+    def _check_follow_up_times(self) -> _Verdict | None:
+        """List a follow-up of another period that was either delivered late or booked again."""
+        others = {(e.rrn, e.type): e for e in self._approved if not self._is_in_given_files(e)}
+        for row in self.booked:
+            record = others.get((row.rrn, row.type))
+            if record is None or row.type in PAYMENT_TYPES:
+                continue
+            if compare_with_approval(row, record.at_ms, CLOCK_TOLERANCE_MS) is not Order.BEFORE:
+                return Category.UNCLEAR_TIME, f"a second {row.type}, if another file has it too"
         return None
 
     def _check_messages(self) -> _Verdict | None:
         """List a payment with a message that the acquirer has not accepted."""
         if any(row.held_code for row in self._queued):
             return Category.HELD, ""
-        if any(row.is_dismissed and row.is_covered for row in self._ledger):
+        if self._dismissed:
             return Category.DISMISSED, ""
         if self._queued:
             return Category.NOT_DELIVERED, ""
@@ -346,13 +395,6 @@ def _sum_by_type(rows: _Rows) -> Counter[str]:
     return sums
 
 
-def _merchant_key(merchant: str) -> str:
-    """Return a merchant's id without what a spreadsheet changes in a number."""
-    text = clean(merchant)
-    digits = text.removesuffix(".0").replace(",", "")
-    return digits.lstrip("0") if digits.isdigit() else text
-
-
 def _build_finding(
     verdict: _Verdict,
     rrn: str,
@@ -367,7 +409,7 @@ def _build_finding(
     queued = {(row.rrn, row.type) for row in ledger if not row.code}
     ours = [row for row in ledger if not row.code or (row.rrn, row.type) not in queued]
     sides = {
-        "acquirer": [f"{_describe_row(row)} (line {row.line})" for row in file],
+        "acquirer": [f"{_describe_row(row)} ({_describe_line(row)})" for row in file],
         "ledger": [_describe_row(row) + ("" if row.is_covered else " (other day)") for row in ours],
     }
     if category is Category.UNCLEAR_RRN:
@@ -382,9 +424,15 @@ def _build_finding(
         first.terminal,
         first.business_date,
         ledger[0].key if ledger else "",
-        file[0].line if file else 0,
+        next((row.line for row in file if not isinstance(row, PreviousRow)), 0),
         "; ".join([*parts, remark] if remark else parts),
     )
+
+
+def _describe_line(row: FileRow) -> str:
+    """Say where a row is."""
+    suffix = " of the previous file" if isinstance(row, PreviousRow) else ""
+    return f"line {row.line}{suffix}"
 
 
 def _describe_row(row: FileRow | LedgerRow) -> str:

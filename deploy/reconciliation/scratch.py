@@ -11,12 +11,15 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from deploy.reconciliation.model import FileRow, LedgerRow
+from deploy.reconciliation.model import FileRow, LedgerRow, Period, PreviousRow
 from deploy.reconciliation.times import CLOCK_TOLERANCE_MS
 from node.host_profile import Codes
 
 _FILE_ROW: Final = ", ".join(FileRow._fields)
 _LEDGER_ROW: Final = ", ".join(LedgerRow._fields)
+_FILE_COLUMNS: Final = f"""line INTEGER PRIMARY KEY, {", ".join(FileRow._fields[1:])},
+    is_negative, payment, low, high, payment_low, payment_high, is_unclear DEFAULT 0"""
+# `previous` has the messages of the file before this one, if that was given.
 # `payment` is the RRN of the authorisation or sale. `number` is what a spreadsheet makes of `rrn`.
 # A file row's `low` and `high` are set while its RRN is such a number (see `Reference`).
 # `other` has the file's rows that are not compared. `written` is an amount with its sign.
@@ -25,8 +28,8 @@ _SCHEMA: Final = f"""
 PRAGMA journal_mode = OFF;
 PRAGMA temp_store = FILE;
 PRAGMA cache_size = -16000;
-CREATE TABLE file (line INTEGER PRIMARY KEY, {", ".join(FileRow._fields[1:])},
-    is_negative, payment, low, high, payment_low, payment_high, is_unclear DEFAULT 0);
+CREATE TABLE file ({_FILE_COLUMNS});
+CREATE TABLE previous ({_FILE_COLUMNS});
 CREATE TABLE other (line INTEGER PRIMARY KEY, type, written, merchant, terminal, business_date,
     code);
 CREATE VIEW summed AS SELECT * FROM other UNION ALL
@@ -102,9 +105,9 @@ class Scratch:
         """Run a query for one number. NULL becomes 0."""
         return int(self._database.execute(query, values).get or 0)
 
-    def load_file(self, rows: Iterable[Sequence[Any]]) -> None:
-        """Fill the table `file`. A row has all of its columns but `is_unclear`."""
-        insert = f"INSERT INTO file VALUES ({'?, ' * (len(FileRow._fields) + 6)}0)"
+    def load_file(self, rows: Iterable[Sequence[Any]], table: str = "file") -> None:
+        """Fill the table `file` or `previous`. A row has all of its columns but `is_unclear`."""
+        insert = f"INSERT INTO {table} VALUES ({'?, ' * (len(FileRow._fields) + 6)}0)"
         self._database.executemany(insert, rows)
 
     def load_ledger(self, rows: Iterable[Sequence[Any]]) -> None:
@@ -124,9 +127,34 @@ class Scratch:
 
     def mark_conditional_approvals(self, codes: Codes) -> None:
         """Count them as approvals: the ledger has declined them, but the acquirer has charged."""
-        update = """UPDATE file SET code = '00', is_conditional = 1
-            WHERE type IN ('AUTHORISE', 'SALE') AND code IN (SELECT value FROM json_each(?))"""
-        self.query(update, json.dumps(codes.conditional))
+        for table in ("file", "previous"):
+            update = f"""UPDATE {table} SET code = '00', is_conditional = 1
+                WHERE type IN ('AUTHORISE', 'SALE') AND code IN (SELECT value FROM json_each(?))"""
+            self.query(update, json.dumps(codes.conditional))
+
+    def join_previous(self, period: Period) -> None:
+        """Index the previous file, and make the records due that its end may have left open."""
+        self.query("CREATE INDEX previous_by_payment ON previous (payment)")
+        if period.since_ms is not None:
+            update = """UPDATE ledger SET is_due = 1 WHERE at_ms >= ?1 - ?2 AND at_ms < ?1
+                AND (?3 = '[]' OR merchant IN (SELECT value FROM json_each(?3)))"""
+            self.query(update, period.since_ms, period.margin_ms, json.dumps(period.merchants))
+
+    def read_previous_rows(self, payment: str) -> list[PreviousRow]:
+        """Return a payment's approved rows in the previous file, after `join_previous`."""
+        query = f"SELECT {_FILE_ROW} FROM previous WHERE payment = ? AND code = '00' ORDER BY line"
+        return [PreviousRow(*cells) for cells in self.query(query, payment)]
+
+    def read_merchant_pairs(self) -> Iterator[tuple[str, str]]:
+        """Yield the file's and the ledger's merchant ids that an approved row connects."""
+        query = """SELECT DISTINCT f.merchant, l.merchant FROM file AS f CROSS JOIN ledger AS l
+            ON l.payment = f.payment WHERE f.code = '00' AND f.merchant != ''"""
+        return self.query(query)
+
+    def read_ledger_merchants(self) -> Iterator[str]:
+        """Yield each merchant id in the table `ledger`."""
+        for (merchant,) in self.query("SELECT DISTINCT merchant FROM ledger"):
+            yield merchant
 
     def is_chronological(self) -> bool:
         """Whether no row of the file has an earlier time than the row above it."""
@@ -170,6 +198,12 @@ class Scratch:
             AND is_covered AND at_ms > (SELECT max(processed_ms + resolution_ms - 1) FROM file)
             AND rrn NOT IN (SELECT rrn FROM file)"""
         return self.ask(query, acquirer)
+
+    def count_late_records(self, acquirer: str, period: Period) -> int:
+        """Count the approvals of earlier business dates that the file should have, but lacks."""
+        query = """SELECT count(*) FROM ledger WHERE acquirer = ? AND code = '00' AND is_covered
+            AND business_date < ? AND rrn NOT IN (SELECT rrn FROM file)"""
+        return self.ask(query, acquirer, min(period.business_dates, default=0))
 
     def count_absent_merchants(self, acquirer: str) -> int:
         """Count the merchants that have an approval in the period, but no row in the file."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import enum
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, time, tzinfo
 from typing import Final
 
 from deploy.inputs import values
-from deploy.reconciliation.model import FileRow
+from deploy.reconciliation.model import FileRow, PreviousRow
 from kessai_wire.values import JST
 
 CLOCK_TOLERANCE_MS: Final = 60_000
@@ -73,17 +74,28 @@ def _resolution_ms(fraction: str) -> int:
 def compare_times(row: FileRow, other: FileRow, *, is_chronological: bool) -> Order:
     """Return when `row` was processed, relative to `other`.
 
-    In a chronological file, the lines decide between rows of the same millisecond.
+    Where the times do not decide, the order of two files does. In a chronological file, the lines
+    decide between rows of the same millisecond.
     """
+    if row.processed_ms is not None and other.processed_ms is not None:
+        if row.processed_ms + _width_ms(row) <= other.processed_ms:
+            return Order.BEFORE
+        if other.processed_ms + _width_ms(other) <= row.processed_ms:
+            return Order.AFTER
+    if type(row) is not type(other):
+        return Order.BEFORE if isinstance(row, PreviousRow) else Order.AFTER
     if row.processed_ms is None or other.processed_ms is None:
         return Order.UNKNOWN
-    if row.processed_ms + _width_ms(row) <= other.processed_ms:
-        return Order.BEFORE
-    if other.processed_ms + _width_ms(other) <= row.processed_ms:
-        return Order.AFTER
     if is_chronological and row.resolution_ms == other.resolution_ms == 1:
         return Order.BEFORE if row.line < other.line else Order.AFTER
     return Order.UNKNOWN
+
+
+def select_latest(rows: Iterable[FileRow]) -> list[FileRow]:
+    """Return the latest row with each kind of time. What follows these few follows all rows."""
+    in_order = sorted(rows, key=lambda row: (row.processed_ms or 0, row.line))
+    latest = {(type(row), row.processed_ms is None, row.resolution_ms): row for row in in_order}
+    return list(latest.values())
 
 
 def _width_ms(row: FileRow) -> int:
@@ -92,7 +104,7 @@ def _width_ms(row: FileRow) -> int:
 
 
 def compare_with_approval(row: FileRow, approved_ms: int, tolerance_ms: int) -> Order:
-    """Return whether a charge led to the ledger's approval, or came more than a tolerance later.
+    """Return whether a row was booked at the ledger's approval, or over a tolerance later.
 
     A time long before the approval proves nothing: it may be a date, or in another time zone.
     """

@@ -1,7 +1,7 @@
 """Checks a daily file's total rows and trailers against its rows (docs/acquirers.md).
 
-A file does not say what it has added up. A total is right if one group of rows explains all of its
-numbers, as counts or as gross or net sums.
+A total is right if one group of rows explains all of its numbers, as counts or as gross or net
+sums. A `total` rule says which number is which.
 """
 
 from __future__ import annotations
@@ -9,18 +9,18 @@ from __future__ import annotations
 import itertools
 import re
 import unicodedata
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from operator import itemgetter
+from operator import add, itemgetter, sub
 from typing import Final
 
 import msgspec
 
 from deploy.inputs.tables.csv_table import TOTAL, TRAILER, CsvTable, Row
-from deploy.inputs.tables.mapping import format_rule
+from deploy.inputs.tables.mapping import format_rule, normalise
 from deploy.inputs.tables.records import ABOVE_HEADER
-from deploy.inputs.tables.summary import TableSummary, count_of
+from deploy.inputs.tables.summary import count_of
 from deploy.inputs.tables.vocabulary import TYPE_WORDS
 from deploy.inputs.values import INT64_MAX, InputError, parse_date, parse_signed_amount
 from deploy.reconciliation.model import (
@@ -62,6 +62,7 @@ _SUMS: Final = "type, code = '00', count(*), sum(abs(written)), sum(written)"
 _PLAIN_LABEL: Final = re.compile(
     r"(総?合|小|総)?計(金?額|件数)?|(grand|sub)?totals?(amount|count|records|rows)?|sum|総?件数|count"
 )
+_TOTAL_WORD: Final = re.compile(r"(総?合|小|総)?計(金?額)?|\b(grand|sub)?[- ]?totals?\b")
 _SUBTOTAL: Final = re.compile(r"小 *計|sub[- ]?total")
 _TYPE_LABELS: Final = {
     **{kind: "|".join((kind.lower(), *words)) for kind, words in TYPE_WORDS.items()},
@@ -80,7 +81,8 @@ _Sums = list[int]
 class StatedTotal(msgspec.Struct, frozen=True):
     """A total row or trailer. `group` has the cells that may name whose rows it adds up.
 
-    `types` has those that its label names. Only a subtotal may add up no rows at all.
+    `types` has those that its label names. Only a subtotal may add up no rows at all. `subject`
+    is its label without the word for a total. With a rule, `meanings` has one item per number.
     """
 
     line: int
@@ -89,10 +91,19 @@ class StatedTotal(msgspec.Struct, frozen=True):
     group: list[str]
     types: list[str] = []
     is_subtotal: bool = False
+    label: str = ""
+    subject: str = ""
+    meanings: list[str] = []
 
 
 def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
-    """Return the counts and sums that a total row or trailer states, or None if it has none."""
+    """Return the counts and sums that a total row or trailer states, or None if it has none.
+
+    Raises `InputError` if its rule describes another number of cells.
+    """
+    if name := find_described_label(row, table):
+        return _read_described_total(row, name, table.mapping.totals[name].split(","))
+    label = _find_label(row)
     cells = [unicodedata.normalize("NFKC", each).casefold() for each in row.values]
     if any(_NOT_A_SUM.search(cells[at]) for at in row.labels):
         return None
@@ -119,14 +130,73 @@ def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
         return None
     if is_title and has_qualifier:  # it may be the total of anything, such as a year's fees
         return None
+    text = " ".join(cells)
+    is_subtotal = bool(_SUBTOTAL.search(text) or (has_qualifier and row["terminal"]))
+    is_qualified = has_qualifier or len(numbers) > _PLAIN_NUMBERS
+    return StatedTotal(
+        line=row.line,
+        numbers=numbers,
+        is_qualified=is_qualified,
+        group=_read_group(row),
+        types=_find_types(text),
+        is_subtotal=is_subtotal,
+        label=label,
+        subject=_find_subject(label),
+    )
+
+
+def find_described_label(row: Row, table: CsvTable) -> str:
+    """Return the label in the `total` rule that describes a row, or "" if there is none."""
+    label = normalise(_find_label(row))
+    return next((each for each in table.mapping.totals if normalise(each) == label), "")
+
+
+def _find_label(row: Row) -> str:
+    """Return a total's first cell, without a count or sum that changes from day to day."""
+    cell = unicodedata.normalize("NFKC", next(filter(None, row.values), ""))
+    if found := _COUNT.search(cell) or _NUMBER_IN_LABEL.search(cell):
+        return cell[: found.start(1)].rstrip(" :(¥\\")
+    return cell
+
+
+def _find_subject(label: str) -> str:
+    """Return what a label such as `VISA total` is the total of."""
+    return _TOTAL_WORD.sub("", label.casefold()).strip(" :-()[]【】")
+
+
+def _read_group(row: Row) -> list[str]:
+    """Return a total's cells in the `_GROUP_COLUMNS`."""
     group = [row[name].removeprefix("'") for name in _GROUP_COLUMNS]
     with suppress(InputError):
         group[-1] = f"{parse_date(group[-1]):%Y%m%d}"
-    text = " ".join(cells)
-    types = [kind for kind, pattern in _TYPE_LABELS.items() if re.search(pattern, text)]
-    is_subtotal = bool(_SUBTOTAL.search(text) or (has_qualifier and row["terminal"]))
-    is_qualified = has_qualifier or len(numbers) > _PLAIN_NUMBERS
-    return StatedTotal(row.line, numbers, is_qualified, group, types, is_subtotal)
+    return group
+
+
+def _read_described_total(row: Row, label: str, meanings: list[str]) -> StatedTotal | None:
+    """Read a total whose rule gives the meaning of each number that follows its label."""
+    if set(meanings) == {"ignore"}:
+        return None
+    first, *others = (unicodedata.normalize("NFKC", each) for each in row.values if each)
+    cells = (first.removeprefix(_find_label(row)).strip(" :()"), *others)
+    numbers = [n for each in cells if (n := _parse_number(_COUNT.sub(r"\1", each))) is not None]
+    if len(numbers) != len(meanings):
+        rule = format_rule(f"total.{label}", ",".join(meanings))
+        raise row.error(f"has {count_of(len(numbers), 'number')}, but {rule} has {len(meanings)}")
+    return StatedTotal(
+        line=row.line,
+        numbers=[n for n, each in zip(numbers, meanings, strict=True) if each != "ignore"],
+        is_qualified=False,
+        group=_read_group(row),
+        types=_find_types(label.casefold()),
+        label=label,
+        subject=_find_subject(label),
+        meanings=[each for each in meanings if each != "ignore"],
+    )
+
+
+def _find_types(text: str) -> list[str]:
+    """Return the types that the text of a total names."""
+    return [kind for kind, pattern in _TYPE_LABELS.items() if re.search(pattern, text)]
 
 
 def _find_number_positions(row: Row, table: CsvTable) -> set[int]:
@@ -157,37 +227,81 @@ def _is_date(text: str) -> bool:
     return False
 
 
-def check_totals(query: Query, table: TableSummary) -> Iterator[Finding]:
-    """Yield a finding for each total that no group of rows explains.
+def check_totals(query: Query, table: CsvTable) -> Iterator[Finding]:
+    """Yield a finding for each total that no group of rows explains, after the table was read.
 
     The groups are the whole file, the rows since an earlier total or header, those up to the next
-    total, and those of the merchant, terminal or business date that the total names.
+    total, and those that the total names: by merchant, terminal, business date or its subject.
     """
-    if not (lines := [line for (line,) in query("SELECT line FROM total ORDER BY line")]):
+    decode = msgspec.json.Decoder(StatedTotal).decode
+    totals = {line: decode(each) for line, each in query("SELECT line, document FROM total")}
+    labels = {each.label for each in totals.values()}
+    for label, meanings in table.mapping.totals.items():
+        if label not in labels and set(meanings.split(",")) != {"ignore"}:
+            rule = format_rule(f"total.{label}", meanings)
+            yield Finding(Category.TOTAL_DIFFERS, detail=f"the file lacks the total of {rule}")
+    if not totals:
         return
-    repeated = table.skipped.get("repeated header")
-    starts = {0, *(repeated.first if repeated else ())}
     whole = _add_up(query(f"SELECT {_SUMS} FROM summed GROUP BY 1, 2"))
+    lines = list(totals)
+    totals = {line: each for line, each in totals.items() if not _explains(whole, each)}
+    for at, column in enumerate(_GROUP_COLUMNS):
+        for line in _find_group_totals(query, column, at, list(totals.values())):
+            del totals[line]
+    for line in _find_section_totals(query, table, lines, dict(totals)):
+        del totals[line]
+    for line in _find_subject_totals(query, table, list(totals.values())):
+        del totals[line]
+    yield from (_describe_wrong_total(total, whole) for total in totals.values())
+
+
+def _find_section_totals(
+    query: Query, table: CsvTable, lines: Sequence[int], totals: dict[int, StatedTotal]
+) -> Iterator[int]:
+    """Yield the lines of those `totals` that add up adjacent rows. `lines` has all totals."""
+    if not totals:
+        return
+    repeated = table.summary().skipped.get("repeated header")
+    starts = {0, *(repeated.first if repeated else ())}
     above = _add_up(())
-    at_headers: list[_Sums] = []
-    at_totals: deque[_Sums] = deque(maxlen=_EARLIER_TOTALS)
-    unexplained: dict[int, StatedTotal] = {}
+    at_headers: list[tuple[_Sums, set[int]]] = []
+    at_totals: deque[tuple[_Sums, set[int]]] = deque(maxlen=_EARLIER_TOTALS)
     for line, end in itertools.pairwise([*sorted({*starts, *lines}), INT64_MAX]):
         select = f"SELECT {_SUMS} FROM summed WHERE line > ? AND line < ? GROUP BY 1, 2"
         below = _add_up(query(select, line, end))
-        for (document,) in list(query("SELECT document FROM total WHERE line = ?", line)):
-            total = msgspec.json.decode(document, type=StatedTotal)
+        if total := totals.get(line):
+            # A section can start only where some running sum was apart by the largest number.
+            largest = max(_list_expected(total))
+            wanted = {now + step for now in set(above) for step in (largest, -largest)}
             earlier = itertools.chain(reversed(at_totals), at_headers)
-            since = ([now - then for now, then in zip(above, e, strict=True)] for e in earlier)
-            groups = itertools.chain((whole, below) if any(below) else (whole,), since)
-            if not any(_explains(each, total) for each in groups):
-                unexplained[line] = total
-        (at_headers if line in starts else at_totals).append(above)
-        above = [sum(each) for each in zip(above, below, strict=True)]
-    for at, column in enumerate(_GROUP_COLUMNS):
-        for line in _find_group_totals(query, column, at, list(unexplained.values())):
-            del unexplained[line]
-    yield from (_describe_wrong_total(total, whole) for total in unexplained.values())
+            since = (list(map(sub, above, sums)) for sums, values in earlier if wanted & values)
+            groups = itertools.chain([below] if any(below) else [], since)
+            if any(_explains(each, total) for each in groups):
+                yield line
+        boundaries = at_headers if line in starts else at_totals
+        if not boundaries or boundaries[-1][0] != above:
+            boundaries.append((above, set(above)))
+        above = list(map(add, above, below))
+
+
+def _find_subject_totals(
+    query: Query, table: CsvTable, totals: Sequence[StatedTotal]
+) -> Iterator[int]:
+    """Yield the lines of the totals that add up the rows with their subject in any cell."""
+    if not (subjects := {normalise(each.subject) for each in totals} - {""}):
+        return
+    query("CREATE TABLE subject (name, line)")
+    for row in table.scan():
+        for name in subjects.intersection(map(normalise, row.values)):
+            query("INSERT INTO subject VALUES (?, ?)", name, row.line)
+    select = f"SELECT name, {_SUMS} FROM subject JOIN summed USING (line) GROUP BY 1, 2, 3"
+    rows = defaultdict(list)
+    for each in query(select):
+        rows[each[0]].append(each[1:])
+    query("DROP TABLE subject")
+    for total in totals:
+        if (named := rows.get(normalise(total.subject))) and _explains(_add_up(named), total):
+            yield total.line
 
 
 def _find_group_totals(
@@ -222,10 +336,35 @@ def _add_up(rows: Iterable[tuple[str, bool, int, int, int]]) -> _Sums:
 
 def _explains(sums: _Sums, total: StatedTotal) -> bool:
     """Whether a group of rows has every number of a total among its counts and sums."""
+    if total.meanings:
+        return _explains_described(sums, total)
     end = _MEASURES * len(_SELECTIONS if total.is_qualified else _WHOLE_SELECTIONS)
     if not {0, *map(abs, sums[:end])}.issuperset(total.numbers):
         return False
     return all(total.numbers) or _explains_zero(sums, total)
+
+
+def _list_expected(total: StatedTotal) -> list[int]:
+    """Return a total's numbers, less the lines that a rule `count+N` says are no rows."""
+    if not total.meanings:
+        return total.numbers
+    extra_lines = (int(each.partition("+")[2] or 0) for each in total.meanings)
+    return list(map(sub, total.numbers, extra_lines))
+
+
+def _explains_described(sums: _Sums, total: StatedTotal) -> bool:
+    """Whether each count of a total is a count of a group of rows, and each amount is a sum.
+
+    A total is by type if its label names one, or if it has several amounts.
+    """
+    is_by_type = total.types or total.meanings.count("amount") > 1
+    end = _MEASURES * len(_SELECTIONS if is_by_type else _WHOLE_SELECTIONS)
+    counts = set(sums[: end : _MEASURES // 2])
+    amounts = {abs(each) for at, each in enumerate(sums[:end]) if at % (_MEASURES // 2)}
+    numbers = _list_expected(total)
+    pairs = zip(numbers, total.meanings, strict=True)
+    is_found = all(n in (amounts if meaning == "amount" else counts) for n, meaning in pairs)
+    return is_found and (any(numbers) or _explains_zero(sums, total))
 
 
 def _explains_zero(sums: _Sums, total: StatedTotal) -> bool:
@@ -248,7 +387,7 @@ def _describe_wrong_total(total: StatedTotal, whole: _Sums) -> Finding:
         f"line {total.line} states {stated}; the file has {count_of(count, 'row')}, "
         f"of {gross:,} yen gross and {net:,} net"
     )
-    if not all(total.numbers):
-        rule = format_rule("ignore.line", total.line)
-        detail += f". If its 0 is no total of these rows, pass {rule}"
+    if total.label and not total.meanings:
+        rule = format_rule(f"total.{total.label}", "MEANINGS")
+        detail += f". If it counts something else, describe it with {rule}"
     return Finding(Category.TOTAL_DIFFERS, line=total.line, detail=detail)

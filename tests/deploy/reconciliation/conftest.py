@@ -46,6 +46,18 @@ def run(tmp_path, monkeypatch):
 
 
 @pytest.fixture
+def previous(tmp_path):
+    """Return a function that saves rows, and gives the option that names them."""
+
+    def previous(rows):
+        path = tmp_path / "previous.csv"
+        path.write_text(format_csv(rows))
+        return "--previous", str(path)
+
+    return previous
+
+
+@pytest.fixture
 def listed(run):
     """Return a function that gives each finding's category, RRN and amounts."""
 
@@ -57,7 +69,7 @@ def listed(run):
             (each["category"], each["rrn"], each["acquirer_minor"], each["ledger_minor"])
             for each in document["findings"]
         ]
-        agrees = all(each[0] in ("not_delivered", "fee_or_payout") for each in found)
+        agrees = all(each[0] in ("not_delivered", "fee_or_payout", "at_cut_off") for each in found)
         assert (document["agrees"], result.exit_code) == (agrees, 0 if agrees else 1)
         accounts = document["accounts"]
         for key, read in accounts["read"].items():

@@ -124,15 +124,16 @@ def test_tomorrows_void_is_not_expected_in_todays_file(day, listed):
     assert listed(day, text=text) == []
 
 
-def test_date_option_keeps_a_late_row_from_pulling_in_its_whole_day(day, run, listed):
+def test_date_option_keeps_a_late_row_from_pulling_in_its_whole_day(day, run, listed, previous):
     late = day.queue(Type.REFUND, 300, of=day.pay())
+    yesterday = previous(day.rows())
     day.start_next_day()
     day.deliver(late)
     day.pay()
     result = run(day)
     assert result.exit_code == 1
     assert "--date" in result.stderr
-    assert listed(day, "--date", "2026/11/24") == []
+    assert listed(day, "--date", "2026/11/24", *yesterday) == []
 
 
 @pytest.mark.parametrize("period", [("--date", "2026-11-22"), ("--until", "2026-11-22 10:00")])
@@ -192,7 +193,7 @@ def test_acquirer_is_inferred_and_the_file_of_another_is_refused(day, run):
         (f"{HEADER}\nXYZ,,SALE,5,00,,M,T,20261123,", "line 2: rrn"),
         (f"{HEADER}\n00000FFFF000,,SALE,-5,00,,M,T,20261123,", "line 2: amount"),
         (f"{HEADER}\n00000FFFF000,,SALE,5,,,M,T,20261123,", "line 2: response_code"),
-        (f"{HEADER}\n00000FFFF000,,VOID,5,00,,M,T,20261123,", "line 2: original_rrn"),
+        (f"{HEADER}\n00000FFFF000,XYZ,VOID,5,00,,M,T,20261123,", "line 2: original_rrn"),
         ("rrn,type,amount\n000000001000,SALE,777", "--date"),
     ],
 )
@@ -335,7 +336,8 @@ def test_duplicate_gets_a_warning_about_overlapping_files_only_if_it_is_a_copy(d
 
 @pytest.mark.parametrize("column", ["original_rrn", "response_code"])
 def test_message_about_a_missing_column_lists_the_unrecognised_headings(day, run, column):
-    day.pay(Type.VOID, of=day.pay())
+    with day.lost():
+        day.pay(Type.VOID, of=day.pay())
     result = run(day, text=format_csv(day.rows()).replace(column, "Field 7"))
     assert f"no {column} column" in result.stderr
     assert "'Field 7'" in result.stderr
@@ -357,23 +359,26 @@ def test_declined_ledger_record_is_described_without_an_amount(day, run):
 
 
 @pytest.mark.parametrize("kind", [Type.REFUND, Type.VOID, Type.REVERSAL])
-def test_held_message_is_a_difference_in_every_file_until_it_is_accepted(day, listed, kind):
+def test_held_message_is_a_difference_in_every_file_until_it_is_accepted(
+    day, listed, previous, kind
+):
     sale = day.pay()
     message = day.queue(kind, of=sale)
     day.ledger.apply(change(Type.HOLD, message))
+    yesterday = previous(day.rows())
     assert [each[:2] for each in listed(day)] == [("held", sale.rrn)]
     day.start_next_day()
     day.pay()
     assert [each[:2] for each in listed(day)] == [("held", sale.rrn)]
     day.deliver(message)
-    assert listed(day, "--date", str(day.date)) == []
+    assert listed(day, "--date", str(day.date), *yesterday) == []
 
 
-def test_dismissed_refund_is_only_in_the_ledger(day, listed):
+def test_dismissed_refund_is_listed_as_dismissed_on_its_own_day(day, listed):
     sale = day.pay()
     refund = day.queue(Type.REFUND, of=sale)
     day.ledger.apply(change(Type.HOLD, refund), change(Type.DISMISS, refund))
-    assert listed(day) == [("only_ledger", sale.rrn, 1000, 0)]
+    assert listed(day) == [("dismissed", sale.rrn, 1000, 1000)]
 
 
 def test_release_of_an_expired_authorisation_is_no_difference(day, listed):

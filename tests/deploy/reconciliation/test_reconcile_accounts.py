@@ -62,7 +62,8 @@ def test_report_leads_with_the_conclusion_and_accounts_for_both_sides(day, run):
         "fee_or_payout": [1, 38, 0, 0],
     }
     lines = run(day, text=text).stdout.splitlines()
-    assert lines[0] == lines[-1] == "Differences in 1 of 3 payments."
+    assert lines[0] == lines[-1]
+    assert lines[0].startswith("Differences in 1 of 3 payments.")
     assert ["5", "14,215", "3", "1,077"] in [line.split()[-4:] for line in lines]
     assert any("ignored columns: 'approval_code'" in line for line in lines)
 
@@ -91,13 +92,16 @@ def test_reversal_that_came_before_its_sale_is_no_difference(day, listed, sale_a
 
 @pytest.mark.parametrize("kind", ["REFUND", "CAPTURE", "REVERSAL"])
 @pytest.mark.parametrize("is_accepted_later", [False, True])
-def test_message_that_a_later_file_rejects_is_listed(day, listed, kind, is_accepted_later):
+def test_message_that_a_later_file_rejects_is_listed(
+    day, listed, previous, kind, is_accepted_later
+):
     if kind == "REVERSAL":
         day.send(item := day.queue(Type.SALE))
         message = day.give_up(item)
     else:
         payment = day.pay(Type.SALE if kind == "REFUND" else Type.AUTHORISE)
         message = day.queue(Type[kind], of=payment)
+    yesterday = previous(day.rows())
     day.start_next_day()
     day.books.reject_rate = 1
     day.send(message)
@@ -107,8 +111,10 @@ def test_message_that_a_later_file_rejects_is_listed(day, listed, kind, is_accep
     result = AcquirerResult(message.rrn, "57")
     day.ledger.apply(result_command(Type.ACKNOWLEDGE, message.payment_key, result))
     day.pay()
-    expected = [] if is_accepted_later else ["only_ledger"]
-    assert categories(listed(day, "--date", str(day.date))) == expected
+    if is_accepted_later:
+        assert listed(day, "--date", str(day.date), *yesterday) == []
+    else:
+        assert categories(listed(day, "--date", str(day.date))) == ["only_ledger"]
 
 
 def test_held_message_is_no_difference_in_the_file_of_an_earlier_day(day, listed):
@@ -210,8 +216,10 @@ def test_merchants_are_compared_unless_the_acquirer_has_its_own_numbers(day, lis
     (row,) = day.rows()
     ours, row[MERCHANT] = row[MERCHANT], "40001"
     text = format_csv([row])
-    assert categories(listed(day, text=text)) == ["merchant_differs"]
-    assert listed(day, "--no-compare-merchants", text=text) == []
+    strict = ("--strict", "--map", "ignore.column=approval_code")
+    assert listed(day, text=text) == []
+    assert categories(listed(day, *strict, text=text)) == ["merchant_differs"]
+    assert listed(day, *strict, "--no-compare-merchants", text=text) == []
     assert listed(day, "--map", f"value.merchant.40001={ours}", text=text) == []
 
 

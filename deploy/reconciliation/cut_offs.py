@@ -1,0 +1,132 @@
+"""Decides which of a payment's records must be in a file, and which may be elsewhere. No I/O.
+
+A record at a cut-off may be in the file on either side of it. The previous file settles the
+period's start: together, the two files must have each such record once. Any other cut-off is open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final
+
+from msgspec.structs import replace
+
+from deploy.reconciliation.model import (
+    APPROVED,
+    UNDOING_TYPES,
+    Category,
+    FileRow,
+    Finding,
+    LedgerRow,
+    Period,
+    PreviousRow,
+    date_in_japan,
+)
+from deploy.reconciliation.rules import FileTraits, compare_payment
+from deploy.reconciliation.times import DELAY_MAX_MS
+from node.ledger.services import NO_RESPONSE, NOT_OFFERED
+
+_CLOSING_MS: Final = 6 * 3_600_000
+"""How long after midnight the file of the previous business date may still take records."""
+_CAUSED_BY_CUT_OFF: Final = frozenset(
+    {Category.ONLY_LEDGER, Category.UNCLEAR_TIME, Category.CHARGED_WITHOUT_SALE}
+)
+
+
+def compare_across_cut_offs(
+    rrn: str,
+    file: Sequence[FileRow],
+    previous: Sequence[PreviousRow],
+    ledger: Sequence[LedgerRow],
+    traits: FileTraits,
+) -> Finding | None:
+    """Return the finding for one payment, given also its approved rows in the previous file.
+
+    A difference is `AT_CUT_OFF` if a neighbouring file that was not given could remove it.
+    """
+    if traits.previous:
+        file, ledger = _join_previous(rrn, file, previous, ledger, traits.period)
+    finding = compare_payment(rrn, file, ledger, traits)
+    if finding is None or finding.category not in _CAUSED_BY_CUT_OFF:
+        return finding
+    if not _awaits_reversal(file, ledger, traits.period):
+        present = _pair(file, ledger)
+        assumed = [
+            each._replace(is_covered=each in present) if _is_open(each, traits) else each
+            for each in ledger
+        ]
+        remaining = compare_payment(rrn, file, assumed, traits)
+        if remaining and remaining.category.is_difference:
+            return remaining
+    return replace(finding, category=Category.AT_CUT_OFF)
+
+
+def _join_previous(
+    rrn: str,
+    file: Sequence[FileRow],
+    previous: Sequence[PreviousRow],
+    ledger: Sequence[LedgerRow],
+    period: Period,
+) -> tuple[list[FileRow], list[LedgerRow]]:
+    """Return the rows of both files, and the ledger's rows with those covered that they must have.
+
+    A previous row that concerns neither the ledger nor this file is left to its own day.
+    """
+    pairs = _pair(previous, ledger)
+    messages = {(each.rrn, each.type) for each in (*file, *pairs.values())}
+    messages.update((each.rrn, each.type) for each in ledger)
+    messages.update((rrn, kind) for kind in UNDOING_TYPES)  # Kessai's own reversal has no record
+    rows = [each for each in previous if (each.rrn, each.type) in messages]
+    records = [
+        each._replace(is_covered=True)
+        if each in pairs or _is_at(period.since_ms, each, period)
+        else each
+        for each in ledger
+    ]
+    return [*rows, *file], records
+
+
+def _pair(rows: Sequence[FileRow], ledger: Sequence[LedgerRow]) -> dict[LedgerRow, FileRow]:
+    """Give approved records their rows: by RRN, or else by amount, as `rules` compares them."""
+    pairs: dict[LedgerRow, FileRow] = {}
+    for key in (attrgetter("type", "rrn"), attrgetter("type", "amount")):
+        taken = {(each.rrn, each.type) for each in pairs.values()}
+        free = {key(each): each for each in rows if (each.rrn, each.type) not in taken}
+        for record in ledger:
+            if record.code == APPROVED and record not in pairs and key(record) in free:
+                pairs[record] = free.pop(key(record))
+    return pairs
+
+
+def _is_at(cut_off_ms: int | None, record: LedgerRow, period: Period) -> bool:
+    """Whether an approval that was sent to the acquirer is within the margin of a cut-off."""
+    if cut_off_ms is None or record.code != APPROVED or record.is_unsent:
+        return False
+    if period.business_dates and record.business_date not in period.business_dates:
+        return False
+    return -period.margin_ms <= record.at_ms - cut_off_ms < period.margin_ms
+
+
+def _is_open(record: LedgerRow, traits: FileTraits) -> bool:
+    """Whether a record may be in a neighbouring file that was not given."""
+    period = traits.period
+    if _is_at(period.until_ms, record, period):
+        return True
+    if traits.previous:
+        return False
+    if period.is_late(record.business_date, record.at_ms):
+        return date_in_japan(record.at_ms - _CLOSING_MS) not in period.business_dates
+    return _is_at(period.since_ms, record, period)
+
+
+def _awaits_reversal(file: Sequence[FileRow], ledger: Sequence[LedgerRow], period: Period) -> bool:
+    """Whether the file's only row is a charge that Kessai gave up on at or after the file's end."""
+    if period.until_ms is None or len(file) != 1:
+        return False
+    return any(
+        each.code in (NO_RESPONSE, NOT_OFFERED)
+        and each.type == file[0].type
+        and -period.margin_ms <= each.at_ms - period.until_ms < DELAY_MAX_MS
+        for each in ledger
+    )
