@@ -7,8 +7,9 @@ election within the site. The standby's member leads in that case.
 The place is chosen once for each Raft term. Moves become rarer while they do not last, since a
 member that keeps losing the leadership should not keep getting it back.
 
-etcd's `Status` call is not used, because some versions reserve it for `root`. Every response names
-its member and the term, and only the leader accepts `MoveLeader`.
+A move needs no `Status` call, which some versions reserve for `root`: every response names its
+member and the term, and only the leader accepts `MoveLeader`. With authentication, current versions
+reserve that call too, so the operator's commands make the move (deploy/operations/etcd_leader.py).
 """
 
 from __future__ import annotations
@@ -116,12 +117,25 @@ class LeaderPlacement:
                 self._record("etcd-leader-moved", f"to the member at {target.endpoint}")
         except grpc.aio.AioRpcError as problem:
             why = f"{describe_error(problem)}; see {doc_path('etcd.md')}#where-etcds-leader-is"
-            if why != self._last_failure:
+            if problem.code() is grpc.StatusCode.PERMISSION_DENIED:
+                self._decided_for = (term, wanted)
+                if not await self._is_known_to_lead(target):
+                    self._record("etcd-leader-not-moved", f"run `kessai up` to place it: {why}")
+            elif why != self._last_failure:
                 self._record("etcd-leader-not-moved", why)
             self._last_failure = why
         else:
             self._decided_for, self._last_failure = (term, wanted), ""
         return True
+
+    async def _is_known_to_lead(self, target: Candidate) -> bool:
+        """Whether a member reports that it is the leader."""
+        maintenance = self._members[target.endpoint].maintenance
+        try:
+            status = await maintenance.Status(rpc.StatusRequest(), timeout=self._deadline_s)
+        except grpc.aio.AioRpcError:
+            return False
+        return bool(status.leader == target.member_id)
 
     async def _measure(self, endpoint: str) -> Candidate:
         """Learn a member's id, and the shortest of a few round trips to it."""

@@ -46,6 +46,7 @@ from deploy.operations.damage import (
     require_undamaged,
 )
 from deploy.operations.etcd_advisories import access_control_warning
+from deploy.operations.etcd_leader import place_etcd_leader
 from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
 from deploy.operations.unapplied_edits import unapplied_edits
 from deploy.topology import DEFAULT, Topology, find, with_certificates
@@ -170,6 +171,7 @@ def up(
     with cli_errors():
         require_disk_space(cluster, topology.terminal_endpoints)
         require_undamaged(cluster, new)
+        place_etcd_leader(cluster.topology, progress_printer(as_json))
         status = cluster.view()
     _warn_about_edits(unapplied_edits(status))
     confirm_copies_min(cluster.root, status)
@@ -241,6 +243,7 @@ def _up_on_hosts(topology: Topology, consent: Consent, as_json: bool) -> None:
     with cli_errors():
         require_disk_space(cluster, topology.terminal_endpoints)
         require_undamaged(cluster, new)
+        place_etcd_leader(cluster.topology, progress_printer(as_json))
         _warn_about_edits(unapplied_edits(cluster.view()))
     gateway = topology.certificate(Role.GATEWAY)
     print_result(

@@ -15,6 +15,7 @@ from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.status import status as status_command
 from deploy.clusters.cluster_status import fetch_status
 from deploy.operations import site_switch
+from deploy.operations.etcd_leader import place_etcd_leader
 from deploy.operations.forced_promotion import Promotion
 from deploy.topology import Topology
 
@@ -98,6 +99,7 @@ def _switch_over(topology: Topology, to: str, *, dry_run: bool, yes: bool, as_js
     if actions.is_interactive() and not (yes or as_json):
         actions.confirm([site_switch.preview(current, to)])
     moved = site_switch.switch(topology, to, by=operator(), report=progress_printer(as_json))
+    place_etcd_leader(topology, progress_printer(as_json))
     print_result(
         as_json,
         {"changed": True, **asdict(moved)},

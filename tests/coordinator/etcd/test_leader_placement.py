@@ -6,10 +6,14 @@ from itertools import pairwise
 import grpc.aio
 import pytest
 import pytest_asyncio
+from msgspec.structs import replace
 
 from coordinator.etcd.leader_placement import Candidate, LeaderPlacement, choose_leader
 from deploy.local.processes import ProcessCluster
+from deploy.operations import etcd_auth
+from deploy.operations.etcd_leader import place_etcd_leader
 from deploy.operations.site_switch import switch
+from deploy.tls import certificates
 from tests.deploy import small
 from tests.waiting import until, until_async
 
@@ -76,7 +80,7 @@ async def test_move_is_abandoned_if_a_failover_begins_meanwhile(etcd, placement)
 @pytest.mark.asyncio
 async def test_refused_move_is_tried_again_but_reported_once(etcd, placement, events, monkeypatch):
     async def deny(_):
-        raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, (), (), "permission denied")
+        raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, (), (), "timed out")
 
     wanted = (etcd.endpoints[etcd.a_follower()],)
     with monkeypatch.context() as patch:
@@ -85,6 +89,20 @@ async def test_refused_move_is_tried_again_but_reported_once(etcd, placement, ev
         assert await placement.place(always(wanted))
     await placement.place(always(wanted))
     assert events == ["etcd-leader-not-moved", "etcd-leader-moved"]
+
+
+@pytest.mark.asyncio
+async def test_operator_is_asked_once_and_only_if_the_leader_is_out_of_place(
+    etcd, placement, events, monkeypatch
+):
+    async def deny(_):
+        raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, (), (), "permission denied")
+
+    monkeypatch.setattr(placement, "_move_to", deny)
+    for member, expected in ((etcd.leader(), []), (etcd.a_follower(), ["etcd-leader-not-moved"])):
+        for _ in range(2):
+            await placement.place(always((etcd.endpoints[member],)))
+        assert events == expected
 
 
 @pytest.mark.asyncio
@@ -117,4 +135,21 @@ def test_coordinators_return_the_leader_to_the_witness_also_after_a_switch(tmp_p
         cluster.kill(["e3"])
         until(lambda: cluster.etcd_leader() in ("e1", "e2"))
         cluster.start(["e3"])
+        until(lambda: cluster.etcd_leader() == "e3")
+
+
+@pytest.mark.soak
+def test_operator_places_the_leader_when_etcd_checks_permissions(tmp_path):
+    topology = replace(small.two_sites(), tls=str(tmp_path / "tls"), coordinators=())
+    certificates.create(tmp_path / "tls", topology)
+    with ProcessCluster(topology, tmp_path / "cluster", owned=True) as cluster:
+        cluster.start()
+        etcd_auth.enable(cluster.topology)
+        cluster.kill(["e3"])
+        until(lambda: cluster.etcd_leader() in ("e1", "e2"))
+        reported = []
+        place_etcd_leader(cluster.topology, reported.append)
+        assert not reported
+        cluster.start(["e3"])
+        until(lambda: place_etcd_leader(cluster.topology, reported.append) or reported)
         until(lambda: cluster.etcd_leader() == "e3")

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from coordinator.etcd.admin import Grant
 from coordinator.etcd.client import EtcdClient
 from coordinator.etcd.external import ExternalEtcd
-from coordinator.etcd.leader_placement import LeaderPlacement
 from coordinator.keyvalue import Delete, Get, Put, Refused, Unavailable, Unchanged
 from coordinator.records import Keys
 from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, CertificateError, Role, credentials
@@ -113,21 +112,6 @@ def test_init_warns_if_the_running_etcd_has_a_known_vulnerability(topology, monk
 def test_etcd_health_and_leader_can_be_queried_with_authentication_on(topology):
     assert etcd_health.healthy(topology.etcd[0].client, topology.credentials(Role.WATCHER), 60)
     assert etcd_health.leader(topology.etcd, topology.credentials(), 60) == "e1"
-
-
-@pytest.mark.asyncio
-async def test_coordinator_may_place_etcds_leader_before_version_3_6(topology):
-    events, tls = [], credentials(topology.certificate("ca"))
-    endpoints = topology.etcd_endpoints
-    placement = LeaderPlacement(
-        endpoints, KEYS.configuration, DEADLINE_MS, tls, lambda kind, _: events.append(kind)
-    )
-    try:
-        assert await placement.place(lambda: endpoints)
-    finally:
-        await placement.close()
-    is_allowed = etcd.version(etcd.find()).startswith("3.5.")
-    assert events == ([] if is_allowed else ["etcd-leader-not-moved"])
 
 
 def test_new_certificate_has_etcd_access_from_user_creation_until_revocation(topology):

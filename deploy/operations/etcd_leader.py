@@ -1,0 +1,52 @@
+"""Places etcd's leader with the operator's certificate, where the coordinators may not."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from coordinator.configuration import switch_refusal
+from coordinator.etcd.leader_placement import LeaderPlacement
+from coordinator.keyvalue import EtcdRequestError
+from coordinator.records import Keys
+from deploy.clusters import cluster_status
+from deploy.operations import etcd_auth
+from deploy.topology import Topology
+
+
+def place_etcd_leader(topology: Topology, report: Callable[[str], None]) -> None:
+    """Move etcd's leader out of the active site, if etcd checks permissions.
+
+    Only `root` may then move it, and a coordinator should not have that role. The move only
+    shortens a later failover, so an unavailable etcd does not fail the caller's command.
+    """
+    sites = [site.name for site in topology.sites]
+    with suppress(EtcdRequestError):
+        if len(sites) == 1 or not etcd_auth.is_enabled(topology):
+            return
+        configuration = cluster_status.read(topology).configuration
+        if configuration is None:
+            return
+        # The witness comes first. A standby that is out of sync may be unfit to lead.
+        places = [member.place for member in topology.etcd if member.place not in sites]
+        places += [site for site in sites if not switch_refusal(configuration, site)]
+        wanted = [each.client for place in places for each in topology.etcd if each.place == place]
+        asyncio.run(_place(topology, tuple(wanted), report))
+
+
+async def _place(
+    topology: Topology, wanted: tuple[str, ...], report: Callable[[str], None]
+) -> None:
+    """Make one attempt to give the leadership to a wanted member."""
+    placement = LeaderPlacement(
+        [member.client for member in topology.etcd],
+        Keys(topology.cluster).configuration,
+        topology.timings.etcd_deadline_ms,
+        topology.credentials(),
+        lambda kind, why: report(f"{kind}: {why}"),
+    )
+    try:
+        await placement.place(lambda: wanted)
+    finally:
+        await placement.close()
