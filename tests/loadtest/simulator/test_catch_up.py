@@ -92,7 +92,7 @@ def test_M6_absent_replica_catches_up_from_the_log_if_the_setting_covers_it(
 
 def test_M6_dead_receiver_takes_at_most_half_of_a_nearly_full_disk():
     capacity = 20_000
-    with running() as (cluster, leader, follower):
+    with running(log_keep_absent_s=60) as (cluster, leader, follower):
         start_snapshot(cluster, follower)
         cluster.kill([follower])
         nodes = [node for name, node in cluster.world.nodes.items() if name != follower]
