@@ -122,7 +122,7 @@ def _is_open(record: LedgerRow, traits: FileTraits) -> bool:
 
 def _awaits_reversal(file: Sequence[FileRow], ledger: Sequence[LedgerRow], period: Period) -> bool:
     """Whether the file's only row is a charge that Kessai gave up on at or after the file's end."""
-    if period.until_ms is None or len(file) != 1:
+    if period.until_ms is None or len(file) != 1 or any(each.is_dismissed for each in ledger):
         return False
     return any(
         each.code in (NO_RESPONSE, NOT_OFFERED)

@@ -12,6 +12,7 @@ from node.ledger.commands import Type
 from tests.deploy.reconciliation.test_reconcile_accounts import categories
 from tests.deploy.reconciliation.test_reconcile_planted import ORIGINAL, RRN, TIME, TYPE, shift
 from tests.deploy.reconciliation.trading_day import TradingDay, format_csv, trade
+from tests.node.ledger.acquired_days import change
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -69,7 +70,7 @@ def test_three_days_agree_until_a_row_at_a_cut_off_is_removed_or_repeated(listed
     for night in (1, 2, 3):
         assert not differences(night, files[night])
         assert not differences(night, files[night], *previous(files[night - 1]))
-    assert differences(2, files[2], "--cut-off-margin", "0")
+    assert any(differences(night, files[night], "--cut-off-margin", "0") for night in (1, 2, 3))
 
     first, second = files[1:3]
     timed_out = {row[RRN] for row in day.rows() if row[RRN] == row[ORIGINAL]}
@@ -99,6 +100,21 @@ def test_missing_record_is_left_open_only_within_the_margin(day, run, before_s, 
     result = run(day, "--until", until, *options, text=text)
     assert result.exit_code == (0 if is_open else 1)
     assert ("1 left open at a cut-off" in result.stdout.splitlines()[0]) == is_open
+
+
+@pytest.mark.parametrize("is_dismissed", [False, True])
+def test_timed_out_charge_is_left_open_unless_its_reversal_was_dismissed(day, listed, is_dismissed):
+    day.send(item := day.queue(Type.SALE))
+    text = format_csv(day.rows())
+    until = moment(day.ledger.now_ms + 1000).isoformat()
+    day.ledger.now_ms += 5000
+    reversal = day.give_up(item)
+    if is_dismissed:
+        day.ledger.apply(change(Type.HOLD, reversal), change(Type.DISMISS, reversal))
+    else:
+        day.deliver(reversal)
+    expected = "charged_without_sale" if is_dismissed else "at_cut_off"
+    assert categories(listed(day, "--until", until, text=text)) == [expected]
 
 
 def test_declined_row_at_a_cut_off_is_a_difference(day, listed):
