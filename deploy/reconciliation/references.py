@@ -1,4 +1,4 @@
-"""Reads RRNs, and restores those that a spreadsheet has turned into numbers (docs/acquirers.md)."""
+"""Reads RRNs, and restores those that a spreadsheet has turned into numbers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks a daily file's total rows and trailers against its rows (docs/acquirers.md).
+"""Checks a daily file's total rows and trailers against its rows (docs/reconciliation.md).
 
 A total is right if one group of rows explains all of its numbers, as counts or as gross or net
 sums. A `total` rule says which number is which.
