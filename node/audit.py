@@ -20,9 +20,13 @@ from node.storage import (
     IndexPassed,
     SnapshotFailed,
     Storage,
+    Store,
     StoreClosed,
     StoreFailed,
+    selection,
 )
+from node.storage.record_source import StoredRecords
+from node.storage.selection import Selection
 
 EXPORT_LINES: Final = 500
 """Lines per streamed export chunk."""
@@ -101,6 +105,14 @@ async def export(
             lines.close()
         else:
             reading.add_done_callback(lambda _: lines.close())
+
+
+async def export_selection(store: Store, wanted: Selection) -> AsyncIterator[list[str]]:
+    """Yield the export of a selection in chunks. Nothing stays open between two of them."""
+    chunks = selection.export_selection(StoredRecords(store), wanted, store.node)
+    with _store_errors(), store.bulk_read():
+        while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+            yield chunk
 
 
 async def export_since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:

@@ -22,10 +22,11 @@ from deploy.cli.options import topology_option
 from deploy.clusters import ClusterError
 from deploy.inputs.tables.mapping import TableMapping
 from deploy.inputs.values import InputError, clean, parse_datetime
-from deploy.operations.ledger_export import export_current_ledger
+from deploy.operations.ledger_export import open_current_ledger
 from deploy.reconciliation.accounts import UnbalancedError
 from deploy.reconciliation.comparison import Period, open_reconciliation
 from deploy.reconciliation.daily_file import parse_business_date
+from deploy.reconciliation.ledger_reader import LedgerReader
 from deploy.reconciliation.model import CUT_OFF_MARGIN_MS
 from deploy.reconciliation.output import format_json, format_text, write_csv
 from deploy.signals import interrupt_on_signals
@@ -141,9 +142,12 @@ def reconcile(
                 raise InputError(f"--csv would overwrite the acquirer's file {each}")
         if previous:
             reconciliation.read_previous(previous)
-        with closing(export_current_ledger(topology.control_endpoints)) as export:
+        with (
+            open_current_ledger(topology.control_endpoints) as export,
+            closing(LedgerReader(export, topology.limits.message_bytes)) as ledger,
+        ):
             summary = reconciliation.compare(
-                export, period, acquirer, topology.acquirers, compares_merchants=compares_merchants
+                ledger, period, acquirer, topology.acquirers, compares_merchants=compares_merchants
             )
         if csv_path:
             with _open_output(csv_path) as output:

@@ -275,9 +275,11 @@ class Control:
         with _rpc_errors(self.endpoint):
             return NodeAudit(**_field_values(NodeAudit, call.result()))
 
-    def export(self, at_index: int = 0, timeout_s: float = 60.0) -> Iterator[str]:
-        """Stream the ledger as JSON lines, as of log index `at_index` (0: now)."""
-        request = control_pb2.ExportRequest(at_index=at_index)
+    def export(
+        self, at_index: int = 0, timeout_s: float = 60.0, selection: bytes = b""
+    ) -> Iterator[str]:
+        """Stream the ledger or a `selection` as JSON lines, as of log index `at_index` (0: now)."""
+        request = control_pb2.ExportRequest(at_index=at_index, selection=selection)
         with _rpc_errors(self.endpoint):
             for chunk in self._stub.Export(request, timeout=timeout_s):
                 yield from chunk.lines

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final
 
 import msgspec
 
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
-from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
+from deploy.clusters.node_client import Control, ControlError, NodeStatus, is_in_sync, leader_of
 from deploy.topology import Endpoint
+from node.storage.selection import Selection
 
 IDLE_TIMEOUT_S: Final = 120.0
+CATCH_UP_S: Final = 2.0
+_POLL_S: Final = 0.05
 _STATUS_TIMEOUT_S: Final = 5.0
 _DEADLINE_S: Final = 86_400.0
 
@@ -31,17 +35,37 @@ _decode_line: Final = msgspec.json.Decoder(_Line).decode
 
 
 def export_current_ledger(endpoints: Mapping[str, Endpoint]) -> Generator[str]:
-    """Yield the export of the serving node, on either engine. Raises `ClusterError`.
+    """Yield the export of the whole ledger, on either engine. Raises `ClusterError`.
 
     The last checks follow the last line, so do not use the lines before the generator has ended.
     """
-    before = _find_serving_node(endpoints)
-    with Control(endpoints[before.node]) as control:
+    with open_current_ledger(endpoints) as export:
+        yield from export(None)
+
+
+@contextmanager
+def open_current_ledger(
+    endpoints: Mapping[str, Endpoint],
+) -> Iterator[Callable[[Selection | None], Iterator[str]]]:
+    """Yield a function that exports from one node, which has all that was committed before.
+
+    That is a follower if one is in sync. Raises `ClusterError`, also when the block ends.
+    """
+    statuses = poll_nodes(endpoints, _STATUS_TIMEOUT_S)
+    leader = _require_leader(statuses)
+    node = _find_current_follower(endpoints, statuses, leader) or leader.node
+
+    def export(selection: Selection | None) -> Iterator[str]:
+        """Yield the node's export. A node of an earlier release ignores the selection."""
+        request = b"" if selection is None else msgspec.json.encode(selection)
         try:
-            yield from verify_export(_export_until_idle(control), before.applied_index)
+            yield from verify_export(_export_until_idle(control, request), leader.commit_index)
         except ControlError as problem:
-            raise ClusterError(f"{before.node} could not export the ledger: {problem}") from problem
-    if _find_serving_node(endpoints).epoch != before.epoch:
+            raise ClusterError(f"{node} could not export the ledger: {problem}") from problem
+
+    with Control(endpoints[node]) as control:
+        yield export
+    if _require_leader(poll_nodes(endpoints, _STATUS_TIMEOUT_S)).epoch != leader.epoch:
         raise ClusterError("the leader changed during the export: run the command again")
 
 
@@ -60,14 +84,44 @@ def verify_export(lines: Iterable[str], min_index: int) -> Iterator[str]:
         raise ClusterError(f"the export was cut short after {count:,} lines: run the command again")
 
 
-def _find_serving_node(endpoints: Mapping[str, Endpoint]) -> NodeStatus:
+def _require_leader(statuses: Mapping[str, NodeStatus | None]) -> NodeStatus:
     """Return the status of the leader, or of a writer on PostgreSQL. Raises `ClusterError`."""
-    if (leader := leader_of(poll_nodes(endpoints, _STATUS_TIMEOUT_S))) is None:
+    if (leader := leader_of(statuses)) is None:
         raise ClusterError("no node is serving, so none has a current ledger: see `kessai status`")
     return leader
 
 
-def _export_until_idle(control: Control) -> Iterator[str]:
+def _find_current_follower(
+    endpoints: Mapping[str, Endpoint], statuses: Mapping[str, NodeStatus | None], leader: NodeStatus
+) -> str | None:
+    """Wait briefly for an in-sync follower to apply the leader's commit index, and return it.
+
+    A node that runs an audit is left out, because an export would have to wait for that.
+    """
+    followers = {
+        name: endpoints[name]
+        for name, status in statuses.items()
+        if status and status.role == "follower" and not status.audit_progress
+        if is_in_sync(statuses, name)
+    }
+    deadline = time.monotonic() + CATCH_UP_S
+    while followers:
+        for name in followers:
+            status = statuses[name]
+            if (
+                status
+                and status.epoch == leader.epoch
+                and status.applied_index >= leader.commit_index
+            ):
+                return name
+        if time.monotonic() >= deadline:
+            break
+        time.sleep(_POLL_S)
+        statuses = poll_nodes(followers, CATCH_UP_S)
+    return None
+
+
+def _export_until_idle(control: Control, selection: bytes) -> Iterator[str]:
     """Yield a node's export. If the node hangs, close the connection and raise `ClusterError`."""
     received_at, finished, timed_out = time.monotonic(), threading.Event(), threading.Event()
 
@@ -81,7 +135,7 @@ def _export_until_idle(control: Control) -> Iterator[str]:
 
     threading.Thread(target=close_when_idle, daemon=True).start()
     try:
-        for line in control.export(timeout_s=_DEADLINE_S):
+        for line in control.export(timeout_s=_DEADLINE_S, selection=selection):
             received_at = time.monotonic()
             yield line
     except ControlError as problem:

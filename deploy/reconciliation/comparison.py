@@ -21,6 +21,7 @@ from deploy.inputs.values import InputError, parse_choice, quote
 from deploy.reconciliation.accounts import Accounts, Tally, Unlisted
 from deploy.reconciliation.cut_offs import compare_across_cut_offs
 from deploy.reconciliation.daily_file import UNREAD_WARNINGS, DailyFile, OtherRow
+from deploy.reconciliation.ledger_reader import LedgerReader
 from deploy.reconciliation.ledger_side import LedgerSide
 from deploy.reconciliation.merchants import are_own_numbers
 from deploy.reconciliation.model import (
@@ -127,14 +128,14 @@ class Reconciliation:
 
     def compare(
         self,
-        export: Iterable[str],
+        export: LedgerReader | Iterable[str],
         period: Period,
         acquirer: str,
         configured: Collection[Acquirer | str],
         *,
         compares_merchants: bool = True,
     ) -> Summary:
-        """Compare the file with a complete ledger export. Raises `InputError` or `UnbalancedError`.
+        """Compare the file with a ledger or its export. Raises `InputError` or `UnbalancedError`.
 
         Without dates or a start, `period` gets the file's dates. An empty `acquirer` is inferred.
         One that is `configured` by name alone has the standard codes, and takes all card services.
@@ -142,6 +143,10 @@ class Reconciliation:
         period = self._complete_period(period)
         settings = [Acquirer(e, "", SERVICES) if isinstance(e, str) else e for e in configured]
         ledger = LedgerSide(period, Router(settings))
+        if isinstance(export, LedgerReader):
+            self._scratch.load_ledger(ledger.convert(export.read_period(period)))
+            unknown_rrns = self._scratch.list_unknown_rrns()
+            export = export.look_up(unknown_rrns, self._scratch.list_number_spans())
         self._scratch.load_ledger(ledger.convert(export))
         self._scratch.index_ledger()
         if restored := ReferenceRestorer(self._scratch.query).restore():

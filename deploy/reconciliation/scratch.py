@@ -53,6 +53,9 @@ CREATE INDEX ledger_by_rrn ON ledger (rrn) WHERE payment != rrn;
 CREATE INDEX ledger_by_number ON ledger (number) WHERE number IS NOT NULL;
 """
 _PADDING: Final = ", 0" * (len(LedgerRow._fields) - len(FileRow._fields))
+# These break ties, so that no result depends on the order of the export.
+_CODE_COLUMN: Final = 5 + LedgerRow._fields.index("code")
+_KEY_COLUMN: Final = 5 + LedgerRow._fields.index("key")
 _ROWS_BY_PAYMENT: Final = f"""
 SELECT payment, 0 AS side, line AS position, payment_low IS NULL AS is_exact, {_FILE_ROW}{_PADDING}
 FROM file WHERE NOT is_unclear
@@ -61,7 +64,7 @@ SELECT payment, 1, at_ms, 1, {_LEDGER_ROW}
 FROM ledger WHERE acquirer = ?1 AND payment IN (
     SELECT payment FROM file WHERE NOT is_unclear
     UNION ALL SELECT payment FROM ledger WHERE acquirer = ?1 AND is_due)
-ORDER BY payment, side, position
+ORDER BY payment, side, position, {_CODE_COLUMN} DESC, {_KEY_COLUMN}
 """
 _FILE_CELLS: Final = slice(4, 4 + len(FileRow._fields))
 _TIMES_SAMPLED: Final = 10_000
@@ -114,6 +117,22 @@ class Scratch:
         """Add rows to the table `ledger`."""
         insert = f"INSERT INTO ledger VALUES ({'?, ' * (len(LedgerRow._fields) + 4)}?)"
         self._database.executemany(insert, rows)
+
+    def list_unknown_rrns(self) -> Iterator[str]:
+        """Yield the file's exact RRNs that the table `ledger` lacks, in order."""
+        query = """SELECT rrn FROM file WHERE low IS NULL
+            UNION SELECT payment FROM file WHERE payment_low IS NULL AND payment != rrn
+            EXCEPT SELECT rrn FROM ledger ORDER BY 1"""
+        yield from (rrn for (rrn,) in self.query(query))
+
+    def list_number_spans(self) -> Iterator[tuple[float, float]]:
+        """Yield the span of each number that a spreadsheet has made of an RRN."""
+        for table in ("file", "previous"):
+            query = f"""SELECT DISTINCT low, high FROM (SELECT rrn, low, high FROM {table}
+                UNION ALL SELECT payment, payment_low, payment_high FROM {table})
+                WHERE low IS NOT NULL
+                AND rrn NOT IN (SELECT rrn FROM ledger WHERE number IS NOT NULL)"""
+            yield from self.query(query)
 
     def index_ledger(self) -> None:
         """Link each follow-up to its payment, once the whole ledger is loaded."""

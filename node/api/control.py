@@ -19,6 +19,7 @@ from node.engine import Engine, EngineError, QuorumLog, Unsupported
 from node.ledger import registry
 from node.ledger.admission import Refusal
 from node.ledger.tables import Table
+from node.storage.selection import Selection
 
 SERVICE: Final = pb.DESCRIPTOR.services_by_name["Control"].full_name
 
@@ -26,10 +27,13 @@ MAX_NAME_LENGTH: Final = 100
 """Longer node and site names are truncated, because they appear in logs and the status."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
+ExportSelection = Callable[[Selection], AsyncIterator[list[str]]]
 Request = TypeVar("Request", bound=Message)
 
 
-def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
+def build_handler(
+    engine: Engine, export_selection: ExportSelection | None = None
+) -> grpc.GenericRpcHandler:
     """Build the gRPC handler for the operator API (`Control`): status, audit, export and more."""
 
     def require_embedded_engine() -> QuorumLog:
@@ -90,7 +94,7 @@ def build_handler(engine: Engine) -> grpc.GenericRpcHandler:
             ),
             "Audit": unary_handler(pb.AuditRequest, audit),
             "Export": json_lines_handler(
-                pb.ExportRequest, lambda request: engine.export(request.at_index)
+                pb.ExportRequest, partial(_export, engine, export_selection)
             ),
             "Since": json_lines_handler(
                 pb.SinceRequest,
@@ -105,6 +109,18 @@ async def _status(engine: Engine, request: pb.StatusRequest) -> pb.NodeStatus:
     reply = engine.status()
     reply.wall_ms = wall_ms()
     return reply
+
+
+def _export(
+    engine: Engine, export_selection: ExportSelection | None, request: pb.ExportRequest
+) -> AsyncIterator[list[str]]:
+    """Handle the `Control.Export` RPC. The whole ledger is a valid reply to any selection."""
+    if request.at_index or not request.selection or export_selection is None:
+        return engine.export(request.at_index)
+    try:
+        return export_selection(msgspec.json.decode(request.selection, type=Selection))
+    except (msgspec.MsgspecError, UnicodeDecodeError) as problem:
+        raise Unsupported(f"this node cannot read the selection: {problem}") from problem
 
 
 async def _read_rows(engine: Engine, table: Table, request: pb.RowsRequest) -> pb.RowsReply:

@@ -10,6 +10,7 @@ import contextlib
 import random
 import secrets
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import grpc.aio
@@ -25,6 +26,7 @@ from node.acquirers.connection import connect_to_acquirer
 from node.api import control, held, retention, sales
 from node.api.backup import BackupHandler
 from node.api.forwarding import Relay
+from node.audit import export_selection
 from node.embedded.cpu_pressure import CpuPacer
 from node.embedded.driver import Progress
 from node.embedded.peer_addresses import watch_peer_addresses
@@ -169,7 +171,7 @@ class Node:
         """Open the payment, control and metrics ports. Raises `ListenError` or `OSError`."""
         runtime, wiring, engine = self._runtime, self._wiring, self._engine
         handlers = [
-            control.build_handler(engine),
+            control.build_handler(engine, partial(export_selection, self._store)),
             held.build_handler(wiring.acquirers.held, self._tls),
             retention.build_handler(engine, self._settings.limits.test_retention),
             sales.build_handler(SalesReader(self._store).open_day, READ_ERRORS, self._tls),

@@ -12,25 +12,25 @@ from typing import Final
 
 from node.ledger.commands import Command, PayloadError, Receipt, control_command, decode_batch
 
-_PREFIX: Final = "time."
+CORRECTION_PREFIX: Final = "time."
 
 
 def correction_command(to_ms: int) -> Command:
     """Build the command that sets the ledger's time to a Unix time."""
-    return control_command(f"{_PREFIX}{to_ms}", "")
+    return control_command(f"{CORRECTION_PREFIX}{to_ms}", "")
 
 
 def corrected_time(batch: Sequence[Command] | Sequence[Receipt]) -> int | None:
     """Return the time that a batch sets, or None if it is not a correction."""
-    if len(batch) != 1 or not batch[0].key.startswith(_PREFIX):
+    if len(batch) != 1 or not batch[0].key.startswith(CORRECTION_PREFIX):
         return None
-    rest = batch[0].key.removeprefix(_PREFIX)
+    rest = batch[0].key.removeprefix(CORRECTION_PREFIX)
     return int(rest) if rest.isdecimal() else None  # a terminal can be called "time"
 
 
 def corrected_time_in(payload: bytes) -> int | None:
     """Return the time that a log entry sets, or None. Most entries are not even decoded."""
-    if _PREFIX.encode() in payload:
+    if CORRECTION_PREFIX.encode() in payload:
         with suppress(PayloadError):  # the backup also stores entries of a later release
             return corrected_time(decode_batch(payload).commands)
     return None

@@ -49,6 +49,7 @@ from node.postgres.scans import TableScanner
 from node.postgres.writer import Transaction, Writer
 from node.settings import Postgres, Settings
 from node.stages import BatchTiming
+from node.storage.selection import Selection
 from node.telemetry import Telemetry
 from node.time_correction import submit_correction
 from node.window_keeper import WindowKeeper
@@ -245,6 +246,10 @@ class PostgresLedger:
         async with aclosing(job):
             async for message in job:
                 yield message.lines
+
+    def export_selection(self, wanted: Selection) -> AsyncIterator[list[str]]:
+        """Stream a selection of the records as chunks of JSON lines, from a standby if possible."""
+        return snapshot_worker.export_selection(self._database.dsn, wanted, self._settings.node)
 
     def status(self) -> NodeStatus:
         """Build this node's status, including its database alarms."""

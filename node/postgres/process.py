@@ -111,7 +111,7 @@ class PostgresNode:
         nodes: list[Settings | Peer] = [settings, *settings.others]
         read_day = partial(open_day, self._database.dsn)
         handlers = [
-            control.build_handler(engine),
+            control.build_handler(engine, engine.export_selection),
             held.build_handler(self._acquirers.held, self._tls),
             retention.build_handler(engine, self._settings.limits.test_retention),
             sales.build_handler(read_day, (DatabaseError,), self._tls),

@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import AsyncGenerator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -17,9 +17,10 @@ import msgspec
 
 from node.audit import EXPORT_LINES
 from node.engine import StorageDown
-from node.postgres import snapshot
+from node.postgres import record_source, snapshot
 from node.postgres.errors import DatabaseError
 from node.storage.audit import AuditReport, Progress
+from node.storage.selection import Selection
 from node.storage.workers import NICENESS
 
 _MAX_MESSAGE_BYTES: Final = 4 * 1024**2
@@ -34,7 +35,23 @@ class Message(msgspec.Struct, omit_defaults=True):
     failure: str = ""
 
 
-async def run(kind: Literal["audit", "export"], dsn: str, node: str) -> AsyncGenerator[Message]:
+async def export_selection(dsn: str, wanted: Selection, node: str) -> AsyncGenerator[list[str]]:
+    """Yield the export of a selection in chunks. Raises `StorageDown`."""
+    if wanted == Selection(keys=wanted.keys):  # far less work than starting a process
+        try:
+            chunks = record_source.export_selection(dsn, wanted, node)
+            yield await asyncio.to_thread(lambda: [line for chunk in chunks for line in chunk])
+        except DatabaseError as problem:
+            raise StorageDown(str(problem)) from problem
+        return
+    async with aclosing(run("export", dsn, node, wanted)) as job:
+        async for message in job:
+            yield message.lines
+
+
+async def run(
+    kind: Literal["audit", "export"], dsn: str, node: str, wanted: Selection | None = None
+) -> AsyncGenerator[Message]:
     """Start an audit or export in a child process, and yield its messages.
 
     Closing the generator kills the child.
@@ -44,13 +61,18 @@ async def run(kind: Literal["audit", "export"], dsn: str, node: str) -> AsyncGen
         child = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", __name__, kind, dsn, node),
             cwd=Path(__file__).parents[2],
+            stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             limit=_MAX_MESSAGE_BYTES,
         )
     except OSError as problem:
         raise StorageDown(f"cannot start the {kind} process: {problem}") from problem
     assert child.stdout is not None, "it is a pipe"
+    assert child.stdin is not None, "it is a pipe"
     try:
+        if wanted is not None:
+            child.stdin.write(msgspec.json.encode(wanted))
+        child.stdin.close()
         while (line := await child.stdout.readline()).endswith(b"\n"):
             message = msgspec.json.decode(line, type=Message)
             if message.failure:
@@ -71,6 +93,10 @@ def main(kind: str, dsn: str, node: str) -> None:
     try:
         if kind == "audit":
             _print_message(Message(report=snapshot.audit(dsn, Progress(_send_progress))))
+        elif request := sys.stdin.buffer.read():
+            wanted = msgspec.json.decode(request, type=Selection)
+            for chunk in record_source.export_selection(dsn, wanted, node):
+                _print_message(Message(lines=chunk))
         else:
             lines = snapshot.export(dsn, node)
             while chunk := list(islice(lines, EXPORT_LINES)):

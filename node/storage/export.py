@@ -142,6 +142,13 @@ def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
             }
     for key, value in rows.scan(Table.CLOSING):
         yield closing_fields(key, decode_closing(value))
+    yield from message_objects(rows)
+    for key, value in rows.scan(Table.FORWARD):
+        yield {"kind": "forward", "key": key, **_forward_fields(decode_forward(value))}
+
+
+def message_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
+    """Yield the objects of the messages to acquirers and the decisions, and then the horizon."""
     for _, value in rows.scan(Table.OUTBOX):
         for item in decode_outbox(value):
             yield {"kind": "outbox", **_message_fields(item)}
@@ -156,8 +163,6 @@ def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
     for _, value in rows.scan(Table.HORIZON):
         horizon = decode_horizon(value)
         yield {"kind": "horizon", **_pick_fields(horizon, "date start_ms seen removed")}
-    for key, value in rows.scan(Table.FORWARD):
-        yield {"kind": "forward", "key": key, **_forward_fields(decode_forward(value))}
 
 
 def _account_fields(key: str, account: Account) -> dict[str, object]:

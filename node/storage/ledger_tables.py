@@ -75,12 +75,12 @@ def fetch(
     for (answer,) in connection.execute(_SELECT, bindings):
         for key, text, crc in _decode(str(answer)):
             value = bytes.fromhex(text)
-            _verify_row(table, key, value, crc)
+            verify_row(table, key, value, crc)
             found[key] = (value, crc)
     return found
 
 
-def _verify_row(table: Table, key: object, value: object, crc: object) -> tuple[str, bytes]:
+def verify_row(table: Table, key: object, value: object, crc: object) -> tuple[str, bytes]:
     """Verify a row's types and checksum, and return its key and value. Raises `StoreDamaged`."""
     if not (isinstance(key, str) and isinstance(value, bytes)):
         raise StoreDamaged(f"ledger {table}: a row has values of the wrong type")
@@ -132,7 +132,7 @@ def read_range(
         if table is None:
             shown = mask_key(Table.BALANCE, str(key))  # it may be an account
             raise StoreDamaged(f"ledger: row {shown!r} has an unknown table number")
-        yield table, _verify_row(table, key, value, crc)
+        yield table, verify_row(table, key, value, crc)
 
 
 def read_prefix(
@@ -144,20 +144,20 @@ def read_prefix(
     """
     after, end = prefix, prefix + "\U0010ffff"
     while True:
-        rows = _read_keys_between(connection, table, after, end, _RANGE_ROWS)
+        rows = read_keys_between(connection, table, after, end, _RANGE_ROWS)
         yield from rows
         if len(rows) < _RANGE_ROWS:
             return
         after = rows[-1][0]
 
 
-def _read_keys_between(
+def read_keys_between(
     connection: apsw.Connection, table: Table, after: str, end: str, limit: int
 ) -> list[tuple[str, bytes]]:
     """Return a table's first `limit` verified rows with `after` < key < `end`, in key order."""
     ((answer,),) = connection.execute(_RANGE, (TABLE_NUMBER[table], after, end, limit))
     rows = sorted(_decode(str(answer)))
-    return [_verify_row(table, key, bytes.fromhex(text), crc) for key, text, crc in rows]
+    return [verify_row(table, key, bytes.fromhex(text), crc) for key, text, crc in rows]
 
 
 def check_rows(connection: apsw.Connection, after: int = 0, last: int = 2**63 - 1) -> None:
@@ -204,7 +204,7 @@ class ReadRows:
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
         """Yield every row of a ledger table, verifying its checksum."""
         for key, value, crc in self._connection.execute(_SCAN, (TABLE_NUMBER[table],)):
-            yield _verify_row(table, key, value, crc)
+            yield verify_row(table, key, value, crc)
 
 
 class PendingRows:
@@ -274,7 +274,7 @@ class LiveRows(PendingRows):
         changed = {key: row for key, row in self.changes[table].copy().items() if after < key < end}
         hidden = sum(row == DELETED for row in changed.values())
         # Enough that `limit` rows remain, even if all the deleted ones are among them.
-        rows = dict(_read_keys_between(self._connection, table, after, end, limit + hidden))
+        rows = dict(read_keys_between(self._connection, table, after, end, limit + hidden))
         return dict(sorted(row for row in (rows | changed).items() if row[1] != DELETED)[:limit])
 
 

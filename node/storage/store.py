@@ -6,11 +6,13 @@ import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import IO, Any, TypeVar
+
+import apsw
 
 from node.ledger.horizon import HORIZON_KEY
 from node.ledger.tables import Table
@@ -276,6 +278,15 @@ class Store(Storage):
             return view.with_changes(merge(generations)), stamp_ms
 
         return self._read_at(0, open_with_changes, combine, ViewKind.BRIEF)
+
+    def open_flushed_view(self) -> Future[ReadView]:
+        """Open a view once all that is applied now is on disk. The caller closes it."""
+        return self._read_at(0, self._freeze, lambda view: view)
+
+    def borrow_reader(self) -> AbstractContextManager[apsw.Connection]:
+        """Lend a connection for one short read of the disk, without the unflushed changes."""
+        self._check_open()
+        return self._readers.borrow()
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
         """Return the download path for a snapshot, and delete the snapshots that it outdates."""

@@ -16,7 +16,7 @@ LINES = ['{"kind":"meta","index":7}', '{"kind":"record"}', '{"kind":"end","lines
 
 
 def status(**fields):
-    defaults = {"node": "a1", "serving": True, "role": "leader", "epoch": 3, "applied_index": 7}
+    defaults = {"node": "a1", "serving": True, "role": "leader", "epoch": 3, "commit_index": 7}
     return SimpleNamespace(**defaults | fields)
 
 
@@ -37,7 +37,7 @@ class FakeControl:
     def close(self):
         self._closed.set()
 
-    def export(self, timeout_s):
+    def export(self, timeout_s, selection):
         yield from self._lines
         if self._hangs and self._closed.wait(60):
             raise ControlError(self.endpoint, grpc.StatusCode.CANCELLED, "closed")
@@ -66,7 +66,7 @@ def test_complete_export_of_a_serving_node_is_accepted(export, role):
         (status(role="follower"), status(), LINES, "no node is serving"),
         (status(), None, LINES, "no node is serving"),
         (status(), status(epoch=4), LINES, "leader changed"),
-        (status(applied_index=8), status(), LINES, "stale"),
+        (status(commit_index=8), status(), LINES, "stale"),
         (status(), status(), LINES[:2], "cut short"),
         (status(), status(), LINES[::2], "cut short"),
     ],
@@ -74,6 +74,35 @@ def test_complete_export_of_a_serving_node_is_accepted(export, role):
 def test_stale_or_incomplete_export_is_refused(export, before, after, lines, cause):
     with pytest.raises(ClusterError, match=cause):
         export(before, after, lines)
+
+
+@pytest.mark.parametrize(
+    ("polls", "chosen"),
+    [
+        ([{}], "a2"),
+        ([{"applied_index": 6}, {}], "a2"),
+        ([{"applied_index": 6}], "a1"),
+        ([{"replica": "a2/new-disk"}], "a1"),
+        ([{"epoch": 2}], "a1"),
+        ([{"audit_progress": "full 5%"}], "a1"),
+    ],
+)
+def test_follower_exports_only_if_it_is_in_sync_and_current(monkeypatch, polls, chosen):
+    usual = {"role": "follower", "replica": "a2/disk", "applied_index": 7, "audit_progress": ""}
+    changes, asked = iter(polls), []
+
+    def poll(*_):
+        return {"a1": status(counted=["a2/disk"]), "a2": status(**usual | next(changes, polls[-1]))}
+
+    def connect(endpoint):
+        asked.append(endpoint)
+        return FakeControl(LINES, hangs=False)
+
+    monkeypatch.setattr(ledger_export, "CATCH_UP_S", 60 if polls[1:] else 0)
+    monkeypatch.setattr(ledger_export, "poll_nodes", poll)
+    monkeypatch.setattr(ledger_export, "Control", connect)
+    assert list(ledger_export.export_current_ledger({"a1": "a1", "a2": "a2"})) == LINES
+    assert asked == [chosen]
 
 
 def test_export_from_a_hung_node_times_out(export, monkeypatch):

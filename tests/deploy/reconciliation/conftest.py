@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 
 import pytest
 from click.testing import CliRunner
@@ -32,7 +33,9 @@ def run(tmp_path, monkeypatch):
         monkeypatch.setattr("deploy.cli.options._local_topology", lambda: topology)
         lines = day.export() if export is None else export
         monkeypatch.setattr(
-            acquirer_reconcile, "export_current_ledger", lambda _: verify_export(lines, 0)
+            acquirer_reconcile,
+            "open_current_ledger",
+            lambda _: nullcontext(lambda _: verify_export(lines, 0)),
         )
         text = format_csv(day.rows()) if text is None else text
         path = tmp_path / name

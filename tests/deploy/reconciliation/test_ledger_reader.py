@@ -1,0 +1,147 @@
+"""Reading a part of the ledger gives the same reconciliation as reading all of it."""
+
+from __future__ import annotations
+
+import random
+from contextlib import closing
+from functools import partial
+
+import msgspec
+import pytest
+
+from deploy.inputs.values import InputError
+from deploy.reconciliation.comparison import open_reconciliation
+from deploy.reconciliation.ledger_reader import LedgerReader
+from deploy.reconciliation.model import Category, Period
+from deploy.reconciliation.references import parse_reference, read_as_number
+from deploy.reconciliation.rrn_ranges import list_rrn_ranges
+from kessai_wire.keys import business_date_of
+from node.ledger.commands import Type
+from node.ledger.horizon import Calendar
+from node.ledger.tables import decode_record
+from node.storage import SnapshotFailed, selection
+from node.storage.record_source import StoredRecords
+from node.storage.selection import Selection
+from tests.deploy.reconciliation import long_ledger
+from tests.deploy.reconciliation.long_ledger import LongLedger, export_from, list_records
+from tests.deploy.reconciliation.trading_day import save_as_excel
+from tests.node.storage.test_views import Busy
+
+MESSAGE_BYTES = 1000
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch):
+    monkeypatch.setattr(selection, "PAGE_ROWS", 5)
+    monkeypatch.setattr(selection, "PENDING_ROWS_MAX", long_ledger.PENDING_ROWS)
+
+
+@pytest.fixture(params=["embedded", "postgres"])
+def stored(request, tmp_path):
+    if request.param == "embedded":
+        return partial(long_ledger.in_store, folder=tmp_path / "a1")
+    return partial(long_ledger.in_database, dsn=request.getfixturevalue("empty_database"))
+
+
+def open_reader(source):
+    def export(wanted):
+        assert len(msgspec.json.encode(wanted)) < MESSAGE_BYTES
+        return export_from(source, wanted)
+
+    return closing(LedgerReader(export, MESSAGE_BYTES))
+
+
+def reconcile(path, ledger, period, has_previous):
+    """Return the summary and all findings, or the reason why there is no result."""
+    with open_reconciliation(path) as opened:
+        if has_previous:
+            opened.read_previous(path.with_name("previous.csv"))
+        try:
+            summary = opened.compare(ledger, period, "", ["cards", "other"])
+        except InputError as problem:
+            return str(problem)
+        return [each for kind in Category for each in opened.read_findings(kind)], summary
+
+
+@pytest.mark.parametrize(
+    "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.soak) for each in range(3, 40))]
+)
+def test_result_is_the_same_as_from_the_whole_export(stored, tmp_path, seed):
+    ledger = LongLedger(seed)
+    whole = ledger.export()
+    path = tmp_path / "daily.csv"
+    results = 0
+    with stored(ledger) as source:
+        while results < 5:
+            period, text = ledger.cut_file()
+            if has_previous := results % 2 == 1:
+                path.rename(tmp_path / "previous.csv")
+            path.write_text(text)
+            expected = reconcile(path, whole, period, has_previous)
+            with open_reader(source) as reader:
+                assert reconcile(path, reader, period, has_previous) == expected, period
+            results += not isinstance(expected, str)
+
+
+def test_day_and_an_old_rrn_are_found_without_reading_the_other_days(stored, monkeypatch):
+    ledger = LongLedger(0, steps=1200)
+    records = list_records(ledger.export())
+    date = Calendar().date_at(ledger.now_ms - 20 * long_ledger.DAY_MS)
+    start_ms = Calendar().start_of(date)
+    old = next(each for each in records if each["type"] == Type.SALE and each["index"] > 200)
+    wanted = Selection(
+        has_messages=True,
+        dates=[date],
+        times=[(start_ms, start_ms + long_ledger.DAY_MS)],
+        rrns=[old["rrn"]],
+    )
+    read = set()
+    with stored(ledger) as source:
+        decoder = f"{type(source).__module__}.decode_record"
+        monkeypatch.setattr(decoder, lambda row: read.add(row) or decode_record(row))
+        found = {each["key"] for each in list_records(export_from(source, wanted))}
+    of_date = {each["key"] for each in records if business_date_of(each["key"]) == date}
+    assert found >= {old["key"], *of_date}
+    assert len(found) < len(read) < len(records) / 3
+
+
+def test_payments_during_a_read_are_flushed_and_left_out_and_do_not_cancel_it(tmp_path):
+    busy = Busy(tmp_path, held_rows=2)
+    earlier = busy.keys
+    with closing(busy.store), open_reader(StoredRecords(busy.store)) as reader:
+        lines = []
+        for line in reader.read_period(Period(since_ms=0)):
+            lines.append(line)
+            busy.pay(2)
+        assert busy.flushed > 4
+    assert sorted(each["key"] for each in list_records(lines)) == sorted(earlier)
+
+
+def test_search_fails_if_a_snapshot_renumbers_the_rows(tmp_path):
+    busy = Busy(tmp_path)
+    with closing(busy.store):
+        pages = StoredRecords(busy.store).scan_merchant("NONE")
+        next(pages)
+        # Installing a snapshot builds the index again, which changes the schema as this does.
+        busy.store._database.connection.execute("CREATE TABLE other (value)")
+        with pytest.raises(SnapshotFailed, match="replaced by a snapshot"):
+            next(pages)
+        assert busy.store.horizon().date == 0, "the store has not halted"
+
+
+def test_node_that_ignores_the_selection_is_asked_once():
+    whole = LongLedger(0, steps=20).export()
+    replies = [whole]
+    with closing(LedgerReader(lambda _: replies.pop(), MESSAGE_BYTES)) as reader:
+        assert list(reader.read_period(Period((20261124,), merchants=("NONE",)))) == whole
+        assert not list(reader.look_up(["00000000A000"], [(5.0, 5.0)]))
+
+
+def test_ranges_of_a_spreadsheets_number_include_its_rrn():
+    rng = random.Random(0)
+    for _ in range(3000):
+        rrn = "".join(rng.choices("000000000123456789E", k=12))
+        if (number := read_as_number(rrn)) is not None:
+            for span in filter(None, [(number, number), parse_reference(save_as_excel(rrn)).span]):
+                assert any(first <= rrn <= last for first, last in list_rrn_ranges(*span)), rrn
+    assert list(list_rrn_ranges(*parse_reference("9.99E+999").span)) == []
