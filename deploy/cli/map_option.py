@@ -9,13 +9,13 @@ from typing import Final
 import click
 
 from deploy.inputs.tables.csv_table import is_table
-from deploy.inputs.tables.mapping import TableMapping, read_mapping
+from deploy.inputs.tables.mapping import RULES, TableMapping, read_mapping
 from deploy.inputs.values import InputError, quote
 
 _METAVAR: Final = "RULE|FILE"
 _HELP: Final = (
     "Say what a table means, as in column.amount=HEADING, or give a TOML file of such rules. "
-    "Repeatable. The rules are column, value, default, unit, keep, skip, sheet and ignore."
+    f"Repeatable. The rules are {', '.join(RULES)}."
 )
 _ALWAYS_TABLES: Final = ("replay", "rate-table")
 

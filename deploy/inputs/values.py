@@ -11,11 +11,12 @@ import re
 import unicodedata
 from collections.abc import Iterable
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import cache
 from typing import Final, Literal, NamedTuple, TypeVar
+from zoneinfo import ZoneInfo, available_timezones
 
 from kessai_wire.values import JST
 from node.ledger.commands import Service
@@ -93,11 +94,15 @@ class UnknownValueError(InputError):
         self.text = text
 
 
+class AmbiguousDateError(InputError):
+    """A date's day and month may be swapped. In a table, the `dates` rule gives their order."""
+
+
 class Clock(NamedTuple):
     """A time of day. `resolution_s` is 60 or 1, or 0 if it has a fraction of a second."""
 
     since_midnight: timedelta
-    zone: timezone
+    zone: tzinfo
     resolution_s: int
 
     def on(self, day: date) -> datetime:
@@ -244,11 +249,14 @@ def parse_datetime(text: str) -> datetime:
     return parse_clock(rest, dated=True).on(day)
 
 
-def parse_clock(text: str, *, dated: bool = False, offset: bool = False) -> Clock:
+def parse_clock(
+    text: str, *, dated: bool = False, offset: bool = False, zone: tzinfo = JST
+) -> Clock:
     """Parse `13:05`, `13:05:09.5+09:00`, `1:05 PM`, `午後1時5分` or `25:00`.
 
     After a date (`dated`), `130509` and a leading `T` are accepted too. `09:00-10:00` is refused
     as a range, unless that `T` or the caller's knowledge (`offset`) makes its end a UTC offset.
+    A time without an offset is in `zone`.
     """
     normal = clean(text).lower()
     if dated:
@@ -270,7 +278,7 @@ def parse_clock(text: str, *, dated: bool = False, offset: bool = False) -> Cloc
             elapsed = timedelta(hours=hours, minutes=minutes, seconds=float(seconds or 0))
             return Clock(
                 elapsed,
-                _parse_time_zone(found["zone"]),
+                _parse_time_zone(found["zone"]) if found["zone"] else zone,
                 0 if "." in seconds else 1 if seconds else 60,
             )
     raise _invalid("a time of day, such as 03:30", text)
@@ -303,7 +311,7 @@ def split_date(text: str, order: DateOrder | None = None) -> tuple[date | None, 
     if not days:
         raise _invalid("a date from 1970 on, such as 2017-05-29", text)
     if len(days) > 1:
-        raise InputError(
+        raise AmbiguousDateError(
             f"{quote(text)} may be {days[0]} or {days[1]}; write the year first, such as {days[0]}"
         )
     if found["weekday"] and found["weekday"] not in _WEEKDAYS[days[0].weekday()]:
@@ -354,9 +362,20 @@ def _date_readings(found: re.Match[str]) -> dict[DateOrder, date]:
     return readings if year in _YEARS else {}
 
 
-def _parse_time_zone(name: str | None) -> timezone:
-    """Parse `jst`, `utc`, `z` or a UTC offset into a time zone; the default is JST."""
-    if name in (None, "jst"):
+def find_zone(text: str) -> tzinfo | None:
+    """Return the time zone `UTC`, `JST`, `-08:00` or `America/Los_Angeles`; None for other text."""
+    if found := _match(r"(utc|jst)|(?:utc|gmt)?([+-])([01]?\d)(?::?([0-5]\d))?", text):
+        return _parse_time_zone(found[1] or f"{found[2]}{found[3]:0>2}{found[4] or ''}")
+    if "/" not in text:  # an abbreviation such as CST names several zones
+        return None
+    return next(
+        (ZoneInfo(e) for e in available_timezones() if e.lower() == clean(text).lower()), None
+    )
+
+
+def _parse_time_zone(name: str) -> timezone:
+    """Parse `jst`, `utc`, `z` or a UTC offset into a time zone."""
+    if name == "jst":
         return JST
     offset = "+00" if name in ("z", "utc") else name
     return timezone(time.fromisoformat(f"00:00{offset}").utcoffset() or timedelta())

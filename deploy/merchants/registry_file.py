@@ -14,9 +14,9 @@ from typing import Any, Final, TextIO
 import msgspec
 
 from deploy.inputs import files, schema, toml_text
-from deploy.inputs.spreadsheet import as_text
+from deploy.inputs.spreadsheet import as_text, looks_like_value
 from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
-from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.tables.summary import TableSummary
 from deploy.inputs.tables.totals import is_certain
 from deploy.inputs.tables.vocabulary import MERCHANT, TERMINAL
@@ -229,6 +229,8 @@ def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
         """Return the merchants for which some row of the file lists a payment service contract."""
         return {row["merchant"] for row in table.scan() if not _COUNT.fullmatch(row["contracts"])}
 
+    if table.is_fallback("terminals"):
+        _check_terminal_column(table)
     for row in table:
         # A merchant may be named `TOTAL`, but then one of its rows has contracts.
         if _has_total_label(table, row) and row["merchant"] not in with_contracts():
@@ -241,6 +243,36 @@ def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
     absent = [each.name for each in COLUMNS if each.name not in table.found]
     if ignored := [f"{quote(each)}{did_you_mean(each, absent)}" for each in table.ignored]:
         warn(f"{table.path}: ignored columns: {', '.join(ignored)}")
+
+
+def _check_terminal_column(table: CsvTable) -> None:
+    """Decide whether `端末` has ids or model names, or raise `InputError` if it may have either.
+
+    An id is valid and belongs to one merchant. A centre's ids also have one form, such as `T-1`.
+    """
+    owners: dict[str, set[str]] = {}
+    invalid = 0
+    for row in table.scan():
+        text = _unescape("terminals", row["terminals"])
+        if fields.is_placeholder(text) or _has_total_label(table, row):
+            continue
+        try:
+            for each in fields.parse_terminal_ids(text, lambda warning: None):
+                owners.setdefault(each, set()).add(row["merchant"])
+        except InputError:
+            invalid += 1
+    shared = sum(len(each) for each in owners.values() if len(each) > 1)
+    if invalid + shared > sum(len(each) == 1 for each in owners.values()):
+        table.ignore("terminals")
+        return
+    forms = {re.sub("[0-9]+", "0", re.sub("[A-Za-z]+", "A", each)): each for each in owners}
+    if len(forms) > 1:
+        heading = table.headings[table.found["terminals"]]
+        raise InputError(
+            f"{table.path}: {quote(heading)} may have terminal ids or model names "
+            f"({_first_few(list(forms.values()))}); choose with "
+            f"{format_rule('column.terminals', heading)} or {format_rule('ignore.column', heading)}"
+        )
 
 
 def _has_total_label(table: CsvTable, row: Row) -> bool:
@@ -293,9 +325,14 @@ def _escape(column: str, text: str) -> str:
     """Protect a cell from a spreadsheet's formula and number conversion."""
     if column in _IDENTIFIERS:
         return as_text(text)
-    return f"'{text}" if _FORMULA.match(text) else text
+    return f"'{text}" if _may_be_converted(text) else text
 
 
 def _unescape(column: str, text: str) -> str:
     """Remove the apostrophe that `_escape` added to a cell."""
-    return text.removeprefix("'") if column in _IDENTIFIERS or _FORMULA.match(text) else text
+    return text.removeprefix("'") if column in _IDENTIFIERS or _may_be_converted(text) else text
+
+
+def _may_be_converted(text: str) -> bool:
+    """Whether a spreadsheet may take free text, after any apostrophes, for a formula or value."""
+    return bool(_FORMULA.match(text)) or looks_like_value(text.lstrip("'"))

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from datetime import UTC
 from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
@@ -40,8 +41,11 @@ from deploy.reconciliation.totals import (
     find_described_label,
     read_total,
 )
+from kessai_wire.values import JST
 
 _UTC_UNITS: Final = ("utc", "gmt", "z")
+_CALENDAR_DATES: Final = ("取引日", "売上日")
+"""A time of day can go with these, but not with 営業日."""
 _CERTAIN_RRN: Final = r"'?(?=\d.*[A-F])[0-9A-F]{12}"
 _POSSIBLE_RRN: Final = r"'?(?=.*\d)(?!20\d{10})[0-9A-F]{12}"
 """Twelve digits without a letter may also be a sum or another id."""
@@ -65,20 +69,24 @@ COLUMNS: Final = (
         id_pattern=_CERTAIN_RRN,
     ),
     replace(vocabulary.TYPE, required=True),
-    vocabulary.AMOUNT,
+    replace(
+        vocabulary.AMOUNT,
+        aliases=tuple(each for each in vocabulary.AMOUNT.aliases if each != "売上金額"),
+        fallbacks=("売上金額", *vocabulary.AMOUNT.fallbacks),
+    ),
     Column("response_code", ("resp code", "応答コード", "レスポンスコード", "結果コード")),
     vocabulary.MERCHANT,
     vocabulary.TERMINAL,
-    Column("business_date", ("営業日",), fallbacks=("取引日", "売上日")),
+    Column("business_date", ("営業日",), fallbacks=_CALENDAR_DATES, has_dates=True),
     Column(
         "processed_at",
         ("処理日時",),
-        fallbacks=tuple(
-            each
-            for each in ("processed_at_utc", *vocabulary.DATE_TIME_HEADINGS, "処理日")
-            if each not in ("processed_at", "処理日時")
+        fallbacks=(
+            *("取引日時", "processed_at_utc", "timestamp", "datetime", "日時", "売上日時"),
+            *("決済日時", "利用日時", "transaction_time", "date/time", "処理日"),
         ),
         units=(*_UTC_UNITS, "日本時間"),
+        has_dates=True,
     ),
     Column("processed_time", fallbacks=vocabulary.TIME_HEADINGS),
 )
@@ -139,14 +147,13 @@ class DailyFile:
     """The rows of a daily file, streamed. The constructor and iteration raise `InputError`."""
 
     def __init__(self, path: Path, mapping: TableMapping = NO_MAPPING) -> None:
-        self.table = CsvTable(path, COLUMNS, mapping)
-        # 取引日 is a calendar date, which a time of day can go with. 営業日 is not.
-        is_dated = "processed_at" not in self.table.found and self.table.is_fallback(
-            "business_date"
-        )
+        self.table = CsvTable(path, COLUMNS, mapping, for_comparison=True)
+        has_calendar_date = self.table.heading("business_date") in _CALENDAR_DATES
+        is_dated = has_calendar_date and "processed_at" not in self.table.found
         self._date_column = "business_date" if is_dated else "processed_at"
         unit, heading = self.table.units.get("processed_at"), self.table.heading("processed_at")
-        self._is_utc = unit in _UTC_UNITS or heading.endswith("utc")
+        is_utc = unit in _UTC_UNITS or heading.endswith("utc")
+        self._zone = self.table.zone or (UTC if is_utc else JST)
         self._has_fees = False
         self._first_signs: dict[str, tuple[bool, int]] = {}
         """By type, whether the first approved row is negative, and its line."""
@@ -292,7 +299,7 @@ class DailyFile:
 
     def _parse_time(self, text: str, cell: str) -> tuple[int, int] | None:
         """Parse a time that ends in `cell`. A workbook stores seconds that its format hides."""
-        time = parse_time(text, is_utc=self._is_utc)
+        time = parse_time(text, zone=self._zone)
         if time and time[1] == _MINUTE_MS and isinstance(cell, FormattedCell) and cell.conversion:
             return time[0], _SECOND_MS
         return time

@@ -6,7 +6,7 @@ import enum
 import re
 from collections.abc import Iterable
 from contextlib import suppress
-from datetime import UTC, datetime, time, tzinfo
+from datetime import datetime, time, tzinfo
 from typing import Final
 
 from deploy.inputs import values
@@ -23,7 +23,6 @@ _DAY_MS: Final = 86_400_000
 _ISO: Final = re.compile(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)?", re.ASCII)
 _COMPACT: Final = re.compile(r"(\d{8})(\d{4}|\d{6})((?<=\d{14})\d{1,6})?", re.ASCII)
 _UNIX: Final = re.compile(r"1\d{9}(\d{3})?", re.ASCII)
-_ZONE: Final = re.compile(r"(z|utc|jst|[+-]\d\d(:?\d\d)?)$")
 
 
 class Order(enum.Enum):
@@ -34,12 +33,11 @@ class Order(enum.Enum):
     UNKNOWN = enum.auto()
 
 
-def parse_time(text: str, *, is_utc: bool = False) -> tuple[int, int] | None:
+def parse_time(text: str, *, zone: tzinfo = JST) -> tuple[int, int] | None:
     """Return the start of a time in Unix milliseconds and its resolution, or None if it is none.
 
-    A time without a zone is in JST, unless `is_utc`.
+    A time without an offset is in `zone`.
     """
-    zone: tzinfo = UTC if is_utc else JST
     with suppress(ValueError, OverflowError):
         if found := _ISO.fullmatch(text):  # much faster than the general case
             moment = datetime.fromisoformat(text)
@@ -55,9 +53,7 @@ def parse_time(text: str, *, is_utc: bool = False) -> tuple[int, int] | None:
             return None
         if not rest:
             return round(1000 * datetime.combine(day, time(), zone).timestamp()), _DAY_MS
-        clock = values.parse_clock(rest, dated=True)
-        if is_utc and not _ZONE.search(rest):
-            clock = clock._replace(zone=UTC)
+        clock = values.parse_clock(rest, dated=True, zone=zone)
         fraction = re.search(r"[.,]\d+", rest)
         resolution_ms = _SECOND_MS * clock.resolution_s or _resolution_ms(
             fraction[0] if fraction else ""

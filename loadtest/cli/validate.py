@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -16,7 +17,7 @@ from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.map_option import map_option
 from deploy.clusters import ClusterError
-from deploy.inputs.files import naming, read_toml
+from deploy.inputs.files import naming, read_text, read_toml
 from deploy.inputs.tables.csv_table import Column, CsvTable, is_table
 from deploy.inputs.tables.header import HeaderError
 from deploy.inputs.tables.mapping import (
@@ -26,9 +27,10 @@ from deploy.inputs.tables.mapping import (
     format_rule,
     read_mapping_file,
 )
+from deploy.inputs.tables.mapping_draft import draft_mapping
 from deploy.inputs.tables.summary import count_of
 from deploy.inputs.tables.vocabulary import AMOUNT, SERVICE
-from deploy.inputs.values import InputError
+from deploy.inputs.values import InputError, clean
 from deploy.local.open import choose
 from deploy.merchants import registry_file
 from deploy.merchants.notices import settings as notice_settings
@@ -38,12 +40,14 @@ from deploy.reconciliation.comparison import open_reconciliation
 from deploy.reconciliation.model import Category
 from deploy.topology.acquirers import check_files, likely_mistakes
 from loadtest.availability import assumptions
+from loadtest.cli import first_rows
 from loadtest.cli.load_options import warn
 from loadtest.client.request import Type
 from loadtest.client.services import Service
 from loadtest.drills import drill
 from loadtest.load.mix_file import read_mix
 from loadtest.load.rate_table import RATE, load_rate_table
+from loadtest.load.replay import rows as replay_rows
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.summary import Total, report_warnings
 from loadtest.load.times import TIME_COLUMNS
@@ -64,6 +68,12 @@ _TABLE_COLUMNS: Final = {
     "rate-table": (RATE, TIME_COLUMNS[0]),
     "merchants": (registry_file.CONTRACTS, registry_file.COLUMNS[0]),
 }
+_ALL_COLUMNS: Final[Mapping[str | None, Sequence[Column]]] = {
+    "daily": daily_file.COLUMNS,
+    "merchants": registry_file.COLUMNS,
+    "rate-table": (*TIME_COLUMNS, RATE),
+}
+_FIRST_KEY: Final = re.compile(r"^[^\w#＃`\n]*(\w+)", re.M)
 _OTHER_ROWS: Final[Mapping[str, str]] = {
     Category.FEE_OR_PAYOUT: "fees and payouts, with the file's signs",
     Category.CHARGEBACK: "chargebacks, with the file's signs",
@@ -81,7 +91,7 @@ class _Result:
     valid: bool = True
     message: str = ""
     warnings: list[str] = field(default_factory=list)
-    summary: dict[str, object] = field(default_factory=dict)
+    summary: dict[str, Any] = field(default_factory=dict)
 
 
 @click.command()
@@ -94,17 +104,31 @@ class _Result:
     help="Default: detected from the keys or columns.",
 )
 @map_option
+@click.option(
+    "--write-map",
+    metavar="FILE",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write a new mapping file with every column and sheet of the table, for you to edit.",
+)
 @json_option
 def validate(
-    files: tuple[Path, ...], kind: str | None, mapping: TableMapping, as_json: bool
+    files: tuple[Path, ...],
+    kind: str | None,
+    mapping: TableMapping,
+    write_map: Path | None,
+    as_json: bool,
 ) -> None:
     """Check topology, drill, window, merchant and other files without starting anything.
 
     It prints what it understood of each, such as the rows read and skipped, the time span, the
-    peak and the totals. Exit status 0: all are valid; 1: at least one is not.
+    peak, the totals and the first rows. Exit status 0: all are valid; 1: at least one is not.
     """
     if mapping and kind not in _TABLE_READERS and not any(map(is_table, files)):
         raise click.UsageError("--map needs a CSV file or a workbook")
+    if write_map and (len(files) > 1 or not (kind in _TABLE_READERS or is_table(files[0]))):
+        raise click.UsageError("--write-map needs one CSV file or workbook")
+    if write_map and write_map.exists():
+        raise click.UsageError(f"{write_map} exists; give --write-map a new name")
     results, lines = [], []
     for file in files:
         result, described = _validate(file, kind, mapping)
@@ -112,7 +136,21 @@ def validate(
         verdict = f"valid {result.kind} file" if result.valid else f"invalid: {result.message}"
         lines += [f"{file}: {verdict}", *(f"  {each}" for each in described)]
     print_result(as_json, results, *lines)
+    if write_map:
+        _write_mapping(write_map, results[0], mapping)
     sys.exit(0 if all(each.valid for each in results) else 1)
+
+
+def _write_mapping(target: Path, result: _Result, mapping: TableMapping) -> None:
+    """Draft a mapping for a table, even an invalid one. One of unknown kind counts as a replay."""
+    columns = _ALL_COLUMNS.get(result.kind, replay_rows.COLUMNS)
+    read, doubts = result.summary.get("columns"), result.summary.get("doubts", {})
+    try:
+        text = draft_mapping(Path(result.file), columns, mapping, read, doubts)
+        target.write_text(text, encoding="utf-8")
+    except (InputError, OSError) as problem:
+        raise click.ClickException(f"cannot write {target}: {problem}") from problem
+    click.echo(f"Wrote {target}. Edit it, then pass it with --map.", err=True)
 
 
 def _validate(file: Path, kind: str | None, mapping: TableMapping) -> tuple[_Result, list[str]]:
@@ -142,7 +180,10 @@ def _detect_kind(file: Path, mapping: TableMapping) -> str:
     """Detect the kind of an input file from its columns or TOML keys."""
     if is_table(file):
         return _detect_table(file, mapping)
-    table = read_toml(file, registry_file.MAX_TOML_BYTES)  # each reader applies its own limit
+    first_key = _FIRST_KEY.search(read_text(file, registry_file.MAX_TOML_BYTES))
+    if first_key and clean(first_key[1]) == "merchant":  # no other kind may be that large
+        return "merchants"
+    table = read_toml(file)
     if not table:
         raise InputError("is empty")
     for kind, keys in _IDENTIFYING_KEYS.items():
@@ -197,10 +238,17 @@ def _is_daily(file: Path, mapping: TableMapping) -> bool:
         )
     if "service" in table.found or "rrn" not in table.found:
         return False
-    if "rrn" in mapping.columns or {"original_rrn", "response_code"} & table.found.keys():
+    if "rrn" in mapping.columns or "original_rrn" in table.found:
         return True
+    has_type = "type" in table.found or "" in mapping.values.get("type", ())
+    has_code = "response_code" in table.found
     looks_like_rrn = first is not None and bool(re.fullmatch("'?[0-9A-Fa-f]{12}", first["rrn"]))
-    return "type" in table.found and (looks_like_rrn or table.heading("rrn") == "rrn")
+    if has_type and (looks_like_rrn or table.heading("rrn") == "rrn"):
+        return True
+    if has_type and has_code and first is not None:
+        with suppress(InputError):  # a spreadsheet may have shortened it
+            return bool(daily_file.parse_reference(first["rrn"]))
+    return has_code and not _has_header(file, [replace(TIME_COLUMNS[0], required=True)], mapping)
 
 
 def _has_header(file: Path, columns: Sequence[Column], mapping: TableMapping) -> bool:
@@ -258,14 +306,15 @@ def _read_replay(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
     summary = compile_replay(file, None, mapping=mapping).summary
     assert summary is not None
     report_warnings(file, summary, warn)
-    return vars(summary), summary.describe()
+    return _with_rows(vars(summary), summary.describe(), first_rows.of_replay(file, mapping))
 
 
 def _read_rate_table(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
     """Validate a rate table, and summarise its traffic."""
-    summary = load_rate_table(file, mapping=mapping).summary
+    table = load_rate_table(file, mapping=mapping)
+    summary = table.summary
     report_warnings(file, summary, warn)
-    return vars(summary), summary.describe()
+    return _with_rows(vars(summary), summary.describe(), first_rows.of_rate_table(table.profile))
 
 
 def _read_daily(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
@@ -284,7 +333,8 @@ def _read_daily(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
         f"{_OTHER_ROWS.get(label, label)}: {each.count:,} for {each.amount_minor:,}"
         for label, each in totals.items()
     ]
-    return {**vars(summary), "totals": totals}, summary.describe() + lines
+    rows = first_rows.of_daily_file(file, mapping)
+    return _with_rows({**vars(summary), "totals": totals}, summary.describe() + lines, rows)
 
 
 def _read_merchants(file: Path, warn: _Warn, mapping: TableMapping) -> _Understood:
@@ -295,7 +345,18 @@ def _read_merchants(file: Path, warn: _Warn, mapping: TableMapping) -> _Understo
         terminal=len(registry.terminals),
         contact=sum(len(each.contacts) for each in registry.merchants.values()),
     )
-    return ({**vars(summary), **counts}, summary.describe() + lines) if summary else (counts, lines)
+    if summary is None:
+        return counts, lines
+    rows = first_rows.of_merchants(registry)
+    return _with_rows({**vars(summary), **counts}, summary.describe() + lines, rows)
+
+
+def _with_rows(
+    summary: Mapping[str, object], lines: list[str], rows: Iterable[first_rows.Fields]
+) -> _Understood:
+    """Add a table's first rows to what was understood of it."""
+    first = first_rows.take(rows)
+    return {**summary, "first_rows": first}, lines + first_rows.describe(first)
 
 
 def _read_mapping(file: Path, _: _Warn) -> _Understood:

@@ -19,6 +19,8 @@ _PERIODS_S: Final = {
     **dict.fromkeys(["s", "sec", "second", "秒"], 1),
     **dict.fromkeys(["min", "minute", "分"], 60),
     **dict.fromkeys(["h", "hour", "時", "時間"], 3600),
+    **{f"{n}{unit}": n for n in (5, 10, 15, 20, 30) for unit in ("s", "秒")},
+    **{f"{n}{unit}": 60 * n for n in (2, 3, 5, 10, 15, 20, 30) for unit in ("min", "分")},
 }
 _UNITS_S: Final = {
     "tps": 1,

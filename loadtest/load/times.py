@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from datetime import date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -13,7 +13,7 @@ from deploy.inputs import values
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import format_rule
-from deploy.inputs.tables.vocabulary import DATE_HEADINGS, DATE_TIME_HEADINGS, TIME_HEADINGS
+from deploy.inputs.tables.vocabulary import DATE_HEADINGS
 from deploy.inputs.values import InputError, quote
 from kessai_wire.values import JST
 from loadtest.evidence.replay_rows import TimeKind
@@ -50,16 +50,22 @@ _TIME: Final = Column(
     "time",
     _USUAL_TIMES,
     fallbacks=(
-        *(each for each in (*DATE_TIME_HEADINGS, *TIME_HEADINGS) if each not in _USUAL_TIMES),
-        *("elapsed", "経過秒", "経過時間", "start_time", "開始時刻", "時間帯", "取引時間", "時間"),
+        *("売上日時", "決済日時", "利用日時", "処理日時", "売上時刻", "決済時刻", "利用時刻"),
+        *("処理時刻", "transaction_time", "date/time", "elapsed", "経過秒", "経過時間"),
+        *("start_time", "開始時刻", "時間帯", "取引時間", "時間"),
+        *("processed_at", "created_at", "決済時間"),
     ),
     units=(*_ELAPSED_UNITS, *_CLOCK_UNITS),
     expected=True,
+    has_dates=True,
 )
 TIME_COLUMNS: Final = (
     _TIME,
     Column(
-        "date", _USUAL_DATES, fallbacks=tuple(e for e in DATE_HEADINGS if e not in _USUAL_DATES)
+        "date",
+        _USUAL_DATES,
+        fallbacks=tuple(e for e in DATE_HEADINGS if e not in _USUAL_DATES),
+        has_dates=True,
     ),
 )
 
@@ -97,6 +103,7 @@ class TimeReader:
             table.ignore("time")
         heading, unit = table.heading("time"), table.units.get("time", "")
         self._unit = _ELAPSED_UNITS.get(unit, "")
+        self.zone = table.zone or (UTC if unit == "utc" else JST)
         self._clock_only = bool(_CLOCK_HEADING.search(heading)) and not self._unit
         self._elapsed_only = bool(self._unit or _ELAPSED_HEADING.search(heading))
         if "date" in table.found and not self._has_dates():
@@ -107,6 +114,8 @@ class TimeReader:
                 f"{', '.join(_TIME.aliases)}, but found {list_headings(table.headings)}; "
                 f"name it with {format_rule('column.time', 'HEADING')}"
             )
+        if table.ignored and not _needs_zone(table):
+            table.with_unit.add("time")
         self.resolution_s = 60.0
         self.length_s: float | None = None
         self._kind: TimeKind | None = None
@@ -217,9 +226,7 @@ class TimeReader:
         length_s = None
         if ends and self._intervals and not offset:
             text, length_s = ends[0], _range_length_s(*ends)
-        if self._table.units.get("time") == "utc" and not re.search(r"[-+zc]", text):
-            text += "z"
-        return values.parse_clock(text, dated=dated, offset=offset), length_s
+        return values.parse_clock(text, dated=dated, offset=offset, zone=self.zone), length_s
 
     def _elapsed(self, row: Row, text: str, observe: bool) -> _Time:
         """Parse a cell as the time elapsed since the start."""
@@ -238,6 +245,10 @@ class TimeReader:
         too_late = not self._kind and not self._unit and seconds > _MAX_FIRST_OFFSET_S
         if seconds < 0 or too_late or re.match(r"0\d", text):
             hint = values.serial_date_hint(text)
+            if unix := re.fullmatch(r"1\d{9}(\d{3})?(\.\d+)?", text):
+                hint = (
+                    f"; read Unix times with {format_rule('unit.time', 'ms' if unix[1] else 's')}"
+                )
             raise InputError(f"{_EXAMPLE}, or seconds from the start, not {quote(text)}{hint}")
         if observe and is_bare and not self._elapsed_only:
             self._bare.add(row, seconds)
@@ -320,6 +331,13 @@ def _range_length_s(first: str, last: str) -> float:
             "clock; write hours from 0 to 47, such as 13:00-14:00 or 10:00-26:00"
         )
     return length_s
+
+
+def _needs_zone(table: CsvTable) -> bool:
+    """Whether the first row's time is a time of day that names no offset or zone."""
+    text = next((values.clean(row["time"] or row["date"]) for row in table.scan()), "")
+    has_zone = re.search(r"(?i)(z|utc|jst|\+[\d:]+|:\d\d:[\d.]+ ?-[\d:]+)$", text)
+    return bool(_CLOCK_MARK.search(text) or re.match(r"\d{6}", text)) and not has_zone
 
 
 def _date_column_has_times(table: CsvTable) -> bool:

@@ -20,12 +20,21 @@ from deploy.inputs.tables.header import (
 )
 from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise, normalise_item
 from deploy.inputs.tables.records import BrokenCell, Record
-from deploy.inputs.tables.summary import FILTERED_BY
+from deploy.inputs.tables.summary import FILTERED_BY, count_of
 from deploy.inputs.tables.vocabulary import AMOUNT, YEN_PER_UNIT
-from deploy.inputs.values import InputError, clean, did_you_mean, parse_number, quote
+from deploy.inputs.values import (
+    InputError,
+    clean,
+    did_you_mean,
+    find_zone,
+    parse_number,
+    parse_signed_amount,
+    quote,
+)
 
 _AMOUNT_PARTS: Final = re.compile(r"(\D*?)(\d{1,3}(?:,\d{3}){1,5}|\d{1,18})(\.\d{1,9})?(\D*)")
 _LIST_ITEM: Final = re.compile(r"[^,;|/，；｜／、､・･\n]+")
+_YEAR_LAST: Final = re.compile(r"(\d\d?)[-/. ] ?(\d\d?)[-/. ] ?(\d{4})(.*)")
 _SHOWN_UNITS: Final = 6
 
 
@@ -51,6 +60,7 @@ def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Colu
         ("column", mapping.columns),
         ("value", mapping.values),
         ("unit", mapping.units),
+        ("minus", mapping.minus),
         ("ignore.format", mapping.ignored_formats),
     ):
         for name in names:
@@ -67,7 +77,7 @@ def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Colu
         if name == AMOUNT.name and (factor := _yen_per_unit(unit)):
             same = [each for each, yen in YEN_PER_UNIT.items() if yen == factor]
             known[name] = replace(column, units=(*column.units, *same))
-        elif fold(unit) not in column.units:
+        elif fold(unit) not in column.units and not ("utc" in column.units and find_zone(unit)):
             raise InputError(f"{format_rule(f'unit.{name}', unit)}: {_describe_units(column)}")
     return list(known.values())
 
@@ -75,8 +85,8 @@ def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Colu
 class AppliedMapping:
     """The rules for a table whose header is known. The constructor raises `InputError`.
 
-    `units` has the units that rules give, and `settled` the positions of the columns that a `keep`
-    or `ignore.column` rule accounts for.
+    `units` has the units that rules give, and `settled` the positions of the columns that a
+    `keep`, `minus` or `ignore.column` rule accounts for. `subtracted` has that of a `minus` rule.
     """
 
     def __init__(
@@ -89,6 +99,12 @@ class AppliedMapping:
         self._mapping, self._headings, self._found = mapping, headings, found
         self._check_columns({each.name: each for each in columns})
         self.units = {name: fold(unit) for name, unit in mapping.units.items()}
+        zones = (mapping.units.get(each.name, "") for each in columns if "utc" in each.units)
+        self.zone = next(filter(None, map(find_zone, zones)), None)
+        self._dated = [each.name for each in columns if each.has_dates and mapping.date_order]
+        self.subtracted = {
+            f"minus {name}": self._locate_one("minus", e) for name, e in mapping.minus.items()
+        }
         self._item_rules = {
             each.name: {normalise_item(k): e for k, e in mapping.values[each.name].items() if k}
             for each in columns
@@ -109,9 +125,19 @@ class AppliedMapping:
         }
         self.filtered = {each.position for each in self._filters}
         self.settled = self.ignored | {each.position for each in self._filters if each.keeps}
+        self.settled.update(self.subtracted.values())
         for name, at in found.items():
+            if at in self.subtracted.values():
+                raise InputError(f"--map minus: {quote(headings[at])} is already read as {name}")
             if at in self.ignored:
                 raise InputError(f"--map: {quote(headings[at])} is both ignored and read as {name}")
+
+    def subtract(self, cells: dict[str, str], values: Sequence[str]) -> dict[str, str]:
+        """Subtract the column of a `minus` rule from a row's amount, in place."""
+        for at in self.subtracted.values():
+            if at < len(values) and values[at]:
+                cells[AMOUNT.name] = _subtract(cells.get(AMOUNT.name, ""), values[at])
+        return cells
 
     def translate(self, cells: dict[str, str]) -> dict[str, str]:
         """Replace a row's values as the rules say, and convert its amount to yen, in place."""
@@ -120,6 +146,12 @@ class AppliedMapping:
                 cells[name] = text
             elif name in self._item_rules and name in cells:
                 cells[name] = _translate_items(cells[name], self._item_rules[name])
+        for name in self._dated:
+            if parts := _YEAR_LAST.fullmatch(clean(cells.get(name, ""))):
+                month, day, year, rest = parts.groups()
+                if self._mapping.date_order == "day-first":
+                    month, day = day, month
+                cells[name] = f"{year}-{month:0>2}-{day:0>2}{rest}"
         if self._factor != 1 and (text := cells.get(AMOUNT.name)):
             cells[AMOUNT.name] = type(text)(_convert_to_yen(text, self._factor))
         return cells
@@ -159,10 +191,12 @@ class AppliedMapping:
                 raise InputError(f"--map {rule.key} leaves no rows")
 
     def describe_unmatched(self) -> Iterator[str]:
-        """Describe each value of a filter that no row has had, which may be misspelt."""
+        """Describe the values of each filter that no row has had, which may be misspelt."""
         for rule in self._filters:
-            for value in rule.unmatched.values():
-                yield f"{format_rule(rule.key, value)} matches no row"
+            if rule.unmatched:
+                first, *others = rule.unmatched.values()
+                more = f", like {count_of(len(others), 'other value')}" if others else ""
+                yield f"{format_rule(rule.key, first)} matches no row{more}"
 
     def _check_columns(self, known: Mapping[str, Column]) -> None:
         """Raise `InputError` if a rule's column is absent, or a named one has an unknown unit."""
@@ -189,15 +223,20 @@ class AppliedMapping:
         if heading in self._found and not locate_heading(heading, self._headings):
             position = self._found[heading]
         else:
-            position, *others = self._locate(kind, heading)
-            if others:
-                raise InputError(
-                    f"--map {kind}: several columns are headed {quote(heading)}; "
-                    f"choose one, as in {quote(f'{heading}#2')}"
-                )
+            position = self._locate_one(kind, heading)
         spellings = {normalise(each): each for each in values}
         reason = f"{FILTERED_BY} {quote(self._headings[position])}"
         return _Filter(key, position, kind == "keep", frozenset(spellings), reason, spellings)
+
+    def _locate_one(self, kind: str, heading: str) -> int:
+        """Return the only position of a rule's heading. Raises `InputError`."""
+        position, *others = self._locate(kind, heading)
+        if others:
+            raise InputError(
+                f"--map {kind}: several columns are headed {quote(heading)}; "
+                f"choose one, as in {quote(f'{heading}#2')}"
+            )
+        return position
 
     def _locate(self, kind: str, heading: str) -> list[int]:
         """Return the positions of a rule's heading. Raises `InputError` if there is none."""
@@ -207,6 +246,14 @@ class AppliedMapping:
             f"--map {kind}: {describe_absent_heading(heading, self._headings)}; "
             f"found {list_headings(self._headings)}"
         )
+
+
+def _subtract(credit: str, debit: str) -> str:
+    """Return one cell less another, whose sign is disregarded; else text that no parser accepts."""
+    try:
+        return str(parse_signed_amount(credit or "0") - abs(parse_signed_amount(debit)))
+    except InputError:
+        return f"{credit or 0} minus {debit}"
 
 
 def _translate_items(text: str, replacements: Mapping[str, str]) -> str:
@@ -255,4 +302,6 @@ def _describe_units(column: Column) -> str:
     if not column.units:
         return f"{column.name} has no unit"
     units = list(column.units)
-    return f"expected a unit such as {', '.join(units[:: max(1, len(units) // _SHOWN_UNITS)])}"
+    shown = ", ".join(units[:: max(1, len(units) // _SHOWN_UNITS)])
+    zones = ", or a time zone such as -08:00 or America/Los_Angeles" if "utc" in units else ""
+    return f"expected a unit such as {shown}{zones}"

@@ -29,6 +29,11 @@ def kind_of(cell: str) -> str:
     return (found and found.lastgroup) or ("text" if cell else "")
 
 
+def is_all_text(cells: Iterable[str]) -> bool:
+    """Whether a row has no number, code, date or time, like a row of headings."""
+    return all(kind_of(each) == "text" for each in cells if each)
+
+
 class RowPattern:
     """The kinds of cell in some of a table's rows. `keys` has the positions that each must fill."""
 

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from deploy.inputs.tables import totals
 from deploy.inputs.tables.applied_mapping import AppliedMapping, adapt_columns
+from deploy.inputs.tables.column_batch import read_number
 from deploy.inputs.tables.header import Column as Column
 from deploy.inputs.tables.header import HeaderFinder, fold, locate_heading
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, advise_on_value, format_rule
@@ -23,10 +24,22 @@ from deploy.inputs.tables.row_kinds import TRAILER as TRAILER
 from deploy.inputs.tables.sources import is_table as is_table
 from deploy.inputs.tables.sources import open_table, sample_pattern
 from deploy.inputs.tables.split_numbers import SplitNumbers
-from deploy.inputs.tables.summary import IGNORED_BY_RULE, Lines, TableSummary, UnreadPart
+from deploy.inputs.tables.summary import (
+    IGNORED_BY_RULE,
+    Lines,
+    TableSummary,
+    UnreadPart,
+    describe_loss,
+)
 from deploy.inputs.tables.units import StatedUnits
-from deploy.inputs.tables.unread_columns import UnreadColumns
-from deploy.inputs.values import InputError, UnknownValueError, parse_signed_amount, quote
+from deploy.inputs.tables.unread_columns import Doubt, UnreadColumns
+from deploy.inputs.values import (
+    AmbiguousDateError,
+    InputError,
+    UnknownValueError,
+    parse_signed_amount,
+    quote,
+)
 
 _T = TypeVar("_T")
 _SPECIAL_CELLS: Final = frozenset({BrokenCell, MergedCell})
@@ -65,6 +78,8 @@ class Row:
                 hint = f"; its number format adds {quote(cell.literal)}, which {rule} leaves out"
             elif isinstance(problem, UnknownValueError):
                 hint = f"; {advise_on_value(column, problem.text, self.values)}"
+            elif isinstance(problem, AmbiguousDateError):
+                hint = ", or pass --map dates=month-first or --map dates=day-first"
             raise self.error(f"{column}: {problem}{hint}") from problem
 
     def error(self, reason: str) -> InputError:
@@ -78,19 +93,28 @@ class CsvTable:
     `found` maps the names of the columns that the file has to their positions, and `units` to the
     unit that the file or a rule gives them. `unread` has the sheets that are not read. The
     constructor and iteration raise `InputError`.
+
+    Iteration ends with an error if an unread column contradicts a row. A table that is
+    `for_comparison` lists that column in its summary instead, and also looks for second amounts.
     """
 
     def __init__(
-        self, path: Path, columns: Sequence[Column], mapping: TableMapping = NO_MAPPING
+        self,
+        path: Path,
+        columns: Sequence[Column],
+        mapping: TableMapping = NO_MAPPING,
+        *,
+        for_comparison: bool = False,
     ) -> None:
         self.path, self.mapping = path, mapping
+        self._for_comparison = for_comparison
         self.on_filtered: Callable[[Row], None] = lambda row: None
         """Called with each row that a filter leaves out, as the file's totals may include it."""
         self.on_note: Callable[[Row], None] = lambda row: None
         """Called with each comment, title of a later sheet, and line that a rule ignores."""
         with _reading(path):
             self._known = columns = adapt_columns(columns, mapping)
-            finder = HeaderFinder(columns, mapping)
+            self._finder = finder = HeaderFinder(columns, mapping)
             self._header, self.unread = open_table(path, finder, mapping)
             self._source, self.headings = self._header.source, self._header.record.cells
             self.separator = self._source.separator
@@ -98,13 +122,18 @@ class CsvTable:
             self._columns = [each for each in columns if each.name in self.found]
             self.units = {name: each[0].unit for name, each in self._header.matches.items()}
             self._rules = AppliedMapping(mapping, columns, self.headings, self.found)
+            self.zone = self._rules.zone
+            """The zone that a rule gives to times without an offset, or None."""
             self._units_line = self._read_units()
             self.units.update(self._rules.units)
             headings = {name: self.headings[at] for name, at in self.found.items()}
             self._stated = StatedUnits(self._columns, headings, self.units, mapping)
             self._notes = self._read_titles(finder.key_positions(self._header))
             self._stated.read_first_row(self._find_first_cells())
+        self.with_unit = {name for name, unit in self.units.items() if unit}
+        """The columns whose unit or zone is stated. A reader adds one whose cells state it."""
         self._unread_columns = self._watch_unread_columns()
+        self._doubts: list[Doubt] = []
         self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
         self._rows = 0
@@ -114,7 +143,7 @@ class CsvTable:
     @property
     def ignored(self) -> list[str]:
         """The file's headings that are not used for any known column, and that no rule names."""
-        used = {*self.found.values(), *self._rules.ignored, *self._rules.filtered}
+        used = {*self.found.values(), *self._rules.settled, *self._rules.filtered}
         return [self._label(at) for at, each in enumerate(self.headings) if each and at not in used]
 
     def __iter__(self) -> Iterator[Row]:
@@ -164,7 +193,7 @@ class CsvTable:
                 self._unread_columns.add(row.line, row.values, row.cells)
                 yield row
             self._rules.check_use(self._header.record.line, self._rows, self._skipped.keys())
-            self._unread_columns.check()
+            self._check_unread_columns()
 
     def scan(self) -> Iterator[Row]:
         """Yield the data rows without validating them or disturbing an iteration in progress."""
@@ -212,24 +241,35 @@ class CsvTable:
     def summary(self) -> TableSummary:
         """Summarise the rows that the latest iteration over the table read and skipped."""
         ruled = self._rules.ignored | self._rules.filtered
+        contradictions = [
+            UnreadPart(f"column {quote(each.heading)}", each.text, may_hold_rows=True)
+            for each in self._doubts
+            if each.is_contradiction
+        ]
+        unread = [*self.unread, *contradictions]
+        doubts = ". ".join(str(each) for each in self._doubts if not each.is_contradiction)
+        read = {**self.found, **self._rules.subtracted}
         return TableSummary(
             format=self._source.description,
-            columns={name: self._label(at) for name, at in self.found.items()},
+            columns={name: self._label(at) for name, at in read.items()},
             ignored_columns=self.ignored,
             rows=self._rows,
             skipped=dict(self._skipped),
             warnings=[
                 *(f"{lines}: {warning}" for warning, lines in self._warnings.items()),
-                *(str(each) for each in self.unread if each.reason != UnreadPart.IGNORED),
+                *(str(each) for each in unread if each.reason != UnreadPart.IGNORED),
+                *([f"columns that are not read may matter: {doubts}"] if doubts else []),
                 *self._rules.describe_unmatched(),
             ],
-            unread=list(self.unread),
+            unread=unread,
+            doubts={each.heading: each.text for each in self._doubts},
             ruled_columns=[self._label(at) for at in sorted(ruled - {*self.found.values()})],
         )
 
     def require_rules(self) -> None:
         """Raise `InputError` unless every column and sheet is read, or named by a rule."""
         parts = [f"column {quote(each)}" for each in self.ignored]
+        parts += [f"column '#{at + 1}'" for at in self._unnamed if self._header.sample(at)]
         parts += [each.place for each in self.unread if each.reason != UnreadPart.IGNORED]
         if parts:
             raise InputError(
@@ -239,7 +279,7 @@ class CsvTable:
 
     def _label(self, at: int) -> str:
         """Return a heading, numbered as in `金額#2` if a column that is read has it too."""
-        return self._numbered_headings.get(at, self.headings[at])
+        return self._numbered_headings.get(at, self.headings[at] or f"#{at + 1}")
 
     @cached_property
     def _numbered_headings(self) -> dict[int, str]:
@@ -255,9 +295,34 @@ class CsvTable:
     def _watch_unread_columns(self) -> UnreadColumns:
         """Start the check of the columns that are neither read nor settled by a rule."""
         used = {*self.found.values(), *self._rules.settled}
-        unread = {at: each for at, each in enumerate(self.headings) if each and at not in used}
-        known = [each.name for each in self._known]
-        return UnreadColumns(unread, known, self.found, self._rules.filtered)
+        unread = [at for at, each in enumerate(self.headings) if each and at not in used]
+        amounts = unread if self._for_comparison else []
+        if "amount" in self.mapping.columns:  # the user has chosen between the candidates
+            is_heading_of = self._finder.is_heading_of
+            amounts = [at for at in amounts if not is_heading_of("amount", self.headings[at])]
+        return UnreadColumns(
+            headings=[self._label(at) for at in range(len(self.headings))],
+            unread=unread,
+            known=[each.name for each in self._known],
+            matches={name: self._header.matches[name] for name in self.found},
+            with_unit=self.with_unit,
+            second_amounts=amounts,
+            scan=None
+            if self._for_comparison
+            else lambda: ((e.values, e["amount"]) for e in self.scan()),
+        )
+
+    def _check_unread_columns(self) -> None:
+        """After the last row, raise `InputError` with all doubts if a row would be misread."""
+        self._doubts = self._unread_columns.list_doubts()
+        if not self._for_comparison and any(each.is_contradiction for each in self._doubts):
+            doubts = ". ".join(map(str, self._doubts))
+            raise InputError(f"a column that is not read contradicts the rows: {doubts}")
+
+    def _advise_on_line(self, record: Record) -> str:
+        """Name the rule that leaves out a line, and the amount that the line may hold."""
+        loss = describe_loss([read_number(self._row(record, ())["amount"])])
+        return f"leave out {loss} with {format_rule('ignore.line', record.line)}"
 
     def _column_positions(self) -> dict[str, int]:
         """Maps each matched column to its position. Raises if two headings name the same column."""
@@ -306,7 +371,7 @@ class CsvTable:
                 if len(keys) > 1 and not is_total and pattern.matches(record.cells):
                     raise InputError(
                         f"line {record.line}: looks like a data row, but is above the header; move "
-                        f"it below, or leave it out with {format_rule('ignore.line', record.line)}"
+                        f"it below, or {self._advise_on_line(record)}"
                     )
             # A unit in an upper heading may already be part of a column's name.
             cells = [e for e in record.cells if record.line < first_line or e not in self.headings]
@@ -368,7 +433,7 @@ class CsvTable:
         """Builds a `Row` whose cells are keyed by column name."""
         cells = record.cells
         named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
-        named = self._rules.translate(named)
+        named = self._rules.translate(self._rules.subtract(named, cells))
         return Row(self.path, record.line, named, cells, labels, skipped, record.origin)
 
     def _check_record(self, record: Record) -> None:
@@ -387,7 +452,7 @@ class CsvTable:
         elif len(cells) < self._least or any(cells[self._most :]):
             hint = f"put quotes around a value that contains {self.separator!r}"
             if len(cells) <= self._most:
-                hint = f"if it is not data, leave it out with {format_rule('ignore.line', line)}"
+                hint = f"if it is not data, {self._advise_on_line(record)}"
             raise InputError(f"line {line}: expected {self._most} cells, not {len(cells)}; {hint}")
         for at in self._unnamed:
             if at < len(cells) and cells[at]:

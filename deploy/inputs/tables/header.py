@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from deploy.inputs.tables.cell_kinds import kind_of
+from deploy.inputs.tables.cell_kinds import is_all_text, kind_of
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule, normalise
 from deploy.inputs.tables.records import MergedCell, Record, Source
 from deploy.inputs.values import InputError, did_you_mean, quote
@@ -24,7 +24,7 @@ _MAX_HEADER_ROWS: Final = 3
 class HeaderError(InputError):
     """No row has the required columns. `found` is the part that shows the closest row.
 
-    With `names_cause`, the message blames one rule or heading.
+    With `names_cause`, the message blames one rule or heading. `closest` is that row.
     """
 
     def __init__(
@@ -32,6 +32,7 @@ class HeaderError(InputError):
     ) -> None:
         super().__init__(message + found + advice)
         self.found, self.names_cause = found, names_cause
+        self.closest: Header | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +44,8 @@ class Column:
     `expected` column is preferred as the header. A `numeric` column may have thousands separators.
     A `free_text` column may hold a word such as `Total` in a data row. A column that identifies a
     transaction has an `id_pattern`, for the values that can be nothing else. `rule_units` are read
-    only after a `unit` rule. A cell of an `is_list` column may hold several items.
+    only after a `unit` rule. A cell of an `is_list` column may hold several items. The `dates`
+    rule applies to a column that `has_dates`.
     """
 
     name: str
@@ -57,6 +59,7 @@ class Column:
     id_pattern: str = ""
     rule_units: Collection[str] = ()
     is_list: bool = False
+    has_dates: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +83,11 @@ class Header:
     matches: dict[str, list[Match]]
     rows: tuple[Record, ...]
 
+    def sample(self, position: int) -> list[str]:
+        """List the filled cells of a column in the first rows below the header."""
+        rows = (each.cells for each in self.source.head() if each.line > self.record.line)
+        return [each[position] for each in rows if position < len(each) and each[position]]
+
 
 class HeaderFinder:
     """Searches the first rows of a file for the given columns."""
@@ -99,7 +107,10 @@ class HeaderFinder:
             each for each in rows if each.matches and not self._missing_required_columns(each)
         ]
         if not complete:
-            raise self._not_found(rows)
+            closest = max(rows, key=_closeness, default=None)
+            problem = self._not_found(closest)
+            problem.closest = closest
+            raise problem
         expected = {each.name for each in self._columns if each.expected}
         complete = [each for each in complete if expected <= each.matches.keys()] or complete
         first: dict[Source, Header] = {}
@@ -113,6 +124,11 @@ class HeaderFinder:
         """List the positions of the columns that every data row fills."""
         keys = (each.name for each in self._columns if each.required or each.expected)
         return [header.matches[name][0].position for name in keys if name in header.matches]
+
+    def is_heading_of(self, name: str, heading: str) -> bool:
+        """Whether a heading would name a column if there were no rules."""
+        readings = self._readings(fold(heading[:_MAX_HEADING_CHARS]))
+        return any(column.name == name for column, _, _ in readings)
 
     def has_partial_table(self, source: Source) -> bool:
         """Whether a source has a transaction's id, or rows below headings for ids and numbers."""
@@ -144,30 +160,40 @@ class HeaderFinder:
         """Join two rows into one header; None if the upper is a title, or the lower is data."""
         above, below = upper.record.cells, lower.record.cells
         own = ["" if isinstance(each, MergedCell) else each for each in below]
-        if not (any(above) and any(own)):
+        both_are_filled = any(above) and any(own)
+        may_be_headings = upper.matches or lower.matches or min(len(above), len(below)) > 1
+        if not (both_are_filled and may_be_headings and is_all_text(own)):
             return None
-        if not (upper.matches or lower.matches or min(len(above), len(below)) > 1):
-            return None
-        if any(kind_of(each) not in ("", "text") for each in own if each):
-            return None
+        headings, lower_names_a_column = self._join_headings(above, own)
+        record = Record(lower.record.line, headings)
+        joined = Header(upper.source, record, self._match(headings), (*upper.rows, lower.record))
+        upper_is_complete = upper.matches and not self._missing_required_columns(upper)
+        if upper_is_complete:
+            keeps_all_columns = upper.matches.keys() <= joined.matches.keys()
+            has_subheadings = keeps_all_columns and self._cannot_be_data(upper, below)
+            return joined if lower_names_a_column or has_subheadings else None
+        upper_adds_a_column = len(joined.matches) > len(lower.matches)
+        may_need_third_row = not joined.matches
+        return joined if upper_adds_a_column or may_need_third_row else None
+
+    def _cannot_be_data(self, header: Header, cells: Sequence[str]) -> bool:
+        """Whether a row of text just below a header is neither a data row nor a lone comment."""
+        is_merged_with_header = any(each and isinstance(each, MergedCell) for each in cells)
+        filled = {position for position, cell in enumerate(cells) if cell}
+        key_cells_are_empty = filled.isdisjoint(self.key_positions(header))
+        return is_merged_with_header or (key_cells_are_empty and len(filled) > 1)
+
+    def _join_headings(self, above: Sequence[str], below: Sequence[str]) -> tuple[list[str], bool]:
+        """Return the headings of two rows as one, and whether the lower row names a column."""
         headings, group, names_a_column = [], "", False
-        for top, bottom in itertools.zip_longest(above, own, fillvalue=""):
+        for top, bottom in itertools.zip_longest(above, below, fillvalue=""):
             # A group's heading is in its first column only.
             group = (top or group) if bottom else ""
             known = next((e for e in (group + bottom, bottom) if bottom and self._is_known(e)), "")
             headings.append(known or self._qualify(group, bottom) or top)
             # Under its own heading, a word such as `(円)` is left to be read as a row of units.
             names_a_column |= bool(known) or (not top and self._is_known(headings[-1]))
-        record = Record(lower.record.line, headings)
-        header = Header(upper.source, record, self._match(headings), (*upper.rows, lower.record))
-        if self._missing_required_columns(upper) or not upper.matches:
-            is_header = len(header.matches) > len(lower.matches) or not header.matches
-        else:
-            is_beside = not any(own[at : at + 1] > [""] for at in self.key_positions(upper))
-            keeps_all = upper.matches.keys() <= header.matches.keys()
-            is_header = names_a_column or (keeps_all and (is_beside or own != below))
-            is_header = is_header and (sum(map(bool, own)) > 1 or names_a_column or own != below)
-        return header if is_header else None
+        return headings, names_a_column
 
     def _qualify(self, group: str, heading: str) -> str:
         """Name a column whose lower heading is unknown, as in `金額(税込)` under a known group."""
@@ -221,15 +247,8 @@ class HeaderFinder:
         needed = (e for e in self._columns if e.required or e.name in self._mapping.columns)
         return [each for each in needed if each.name not in header.matches]
 
-    def _not_found(self, rows: list[Header]) -> HeaderError:
+    def _not_found(self, closest: Header | None) -> HeaderError:
         """The error for a missing header, based on the row that resembles one most."""
-
-        def closeness(row: Header) -> tuple[int, int]:
-            """Sort key for the likeliest header row: (recognised headings, non-empty cells)."""
-            filled = list(filter(None, row.record.cells))
-            return len(row.matches) if row.matches and not _is_data(filled) else 0, len(filled)
-
-        closest = max(rows, key=closeness, default=None)
         missing = (
             self._missing_required_columns(closest)
             if closest
@@ -265,6 +284,12 @@ class HeaderFinder:
         return f"{quote(heading)} may have a unit, which is not applied without a rule; {advice}"
 
 
+def _closeness(row: Header) -> tuple[int, int]:
+    """Sort key for the likeliest header row: (recognised headings, non-empty cells)."""
+    filled = list(filter(None, row.record.cells))
+    return len(row.matches) if row.matches and not _is_data(filled) else 0, len(filled)
+
+
 def _is_data(cells: Sequence[str]) -> bool:
     """Whether a row has too many numbers and times to be a header, even if a cell is `iD`."""
     values = sum(kind_of(each) != "text" for each in cells)
@@ -288,8 +313,11 @@ def describe_absent_heading(wanted: str, headings: Sequence[str]) -> str:
 def locate_heading(wanted: str, headings: Sequence[str]) -> list[int]:
     """Return the positions of the heading that a rule names. `NAME#2` is the second such heading.
 
-    An exact match wins, so that a rule can tell `金額` from `金額(税込)`.
+    An exact match wins, so that a rule can tell `金額` from `金額(税込)`. `#5` is the fifth
+    column, if it has no heading.
     """
+    if re.fullmatch(r"#[1-9]\d{0,4}", wanted) and "" in headings[int(wanted[1:]) - 1 :][:1]:
+        return [int(wanted[1:]) - 1]
     for form in (normalise, fold):
         if key := form(wanted):
             short = ((at, e) for at, e in enumerate(headings) if len(e) <= _MAX_HEADING_CHARS)

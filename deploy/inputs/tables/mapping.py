@@ -24,6 +24,8 @@ RULES: Final = {
     "value": "value.service.iD=e-money",
     "default": "default.service=e-money",
     "unit": "unit.rate=req/min",
+    "minus": "minus.amount=HEADING",
+    "dates": "dates=month-first",
     "keep": "keep.HEADING=approved",
     "skip": "skip.HEADING=declined",
     "sheet": "sheet=NAME",
@@ -34,8 +36,7 @@ RULES: Final = {
 """An example of each kind of rule, by its first key."""
 _PARTS: Final = ("column", "sheet", "line", "format")
 _OMISSIONS: Final = ("authorisations", "voided")
-_FILTERED_COLUMNS: Final = ("service", "type")
-"""An unknown value in one of these may mark a row that is no payment."""
+_DATE_ORDERS: Final = ("month-first", "day-first")
 
 
 @dataclass(slots=True)
@@ -59,6 +60,9 @@ class TableMapping:
     ignored_lines: set[int] = field(default_factory=set)
     ignored_formats: set[str] = field(default_factory=set)
     """The columns whose stored numbers are read without the text of their number format."""
+    minus: dict[str, str] = field(default_factory=dict)
+    """The heading of a debit column, by the column from which it is subtracted."""
+    date_order: str = ""
     omits: list[str] = field(default_factory=list)
     """The kinds of message for which an acquirer's daily file has no rows."""
     totals: dict[str, str] = field(default_factory=dict)
@@ -77,6 +81,7 @@ class TableMapping:
             columns={name: each for name, each in self.columns.items() if name in names},
             values={k: {"": e[""]} for k, e in self.values.items() if k in names and "" in e},
             units={name: each for name, each in self.units.items() if name in names},
+            minus={},
             keep={},
             skip={},
             ignored_formats=set(),
@@ -84,6 +89,10 @@ class TableMapping:
 
     def list_rules(self) -> list[str]:
         """List the rules as `KEY=VALUE`."""
+        return [f"{key}={each}" for key, values in self.group_rules().items() for each in values]
+
+    def group_rules(self) -> dict[str, list[str]]:
+        """Return the values of each dotted key that has any, without repeats."""
         lists: dict[str, Iterable[object]] = {
             **{f"column.{name}": [heading] for name, heading in self.columns.items()},
             **{
@@ -94,6 +103,8 @@ class TableMapping:
             **{f"unit.{name}": [unit] for name, unit in self.units.items()},
             **{f"keep.{heading}": values for heading, values in self.keep.items()},
             **{f"skip.{heading}": values for heading, values in self.skip.items()},
+            **{f"minus.{name}": [heading] for name, heading in self.minus.items()},
+            "dates": [self.date_order] if self.date_order else [],
             "sheet": self.sheets,
             "ignore.column": self.ignored_columns,
             "ignore.sheet": self.ignored_sheets,
@@ -102,7 +113,7 @@ class TableMapping:
             "omits": self.omits,
             **{f"total.{label}": [meanings] for label, meanings in self.totals.items()},
         }
-        return [f"{key}={value}" for key, values in lists.items() for value in values]
+        return {key: list(dict.fromkeys(map(str, each))) for key, each in lists.items() if each}
 
 
 NO_MAPPING: Final = TableMapping()
@@ -144,13 +155,10 @@ def format_rule(key: str, value: object) -> str:
 
 
 def advise_on_value(column: str, text: str, cells: Iterable[str]) -> str:
-    """Name the rules for a `text` that a reader does not know, in a row with these `cells`."""
+    """Name the rule for a `text` that a reader does not know, in a row with these `cells`."""
     if not any(normalise_item(text) in normalise_item(each) for each in cells):
         return f"correct the --map rule that gives {column} this value"
-    advice = f"say what it means with {format_rule(_value_key(column, text), column.upper())}"
-    if column in _FILTERED_COLUMNS:
-        advice += f", or leave such rows out with {format_rule(f'skip.{column}', text)}"
-    return advice
+    return f"say what it means with {format_rule(_value_key(column, text), column.upper())}"
 
 
 def normalise(text: str) -> str:
@@ -193,7 +201,7 @@ def _flatten(raw: object, path: tuple[str, ...]) -> Iterator[tuple[str, str]]:
             yield from _flatten(each, (*path, name))
         return
     items = raw if isinstance(raw, list) else [raw]
-    if not items or raw == {}:
+    if (not items and path[0] != "ignore") or raw == {}:
         raise InputError(f"{quote(key)}: is empty; remove it, or give it a value")
     for item in items:
         is_factor = path[0] == "unit" and isinstance(item, float)
@@ -213,7 +221,11 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
         )
     may_be_empty = kind in ("value", "keep", "skip")
     lacks_text = kind == "value" and "." not in subject
-    if bool(subject) == (kind in ("sheet", "omits")) or lacks_text or not (value or may_be_empty):
+    if (
+        bool(subject) == (kind in ("sheet", "omits", "dates"))
+        or lacks_text
+        or not (value or may_be_empty)
+    ):
         raise InputError(f"expected a rule such as {RULES[kind]}")
     match kind:
         case "column":
@@ -228,9 +240,16 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
         case "default":
             _set_once(mapping.values.setdefault(_column_name(subject), {}), "", value)
         case "keep":
-            _append_once(mapping.keep.setdefault(subject, []), value)
+            mapping.keep.setdefault(subject, []).append(value)
         case "skip":
-            _append_once(mapping.skip.setdefault(subject, []), value)
+            mapping.skip.setdefault(subject, []).append(value)
+        case "minus":
+            _set_once(mapping.minus, parse_choice(subject, ["amount"]), value)
+        case "dates":
+            order = parse_choice(value, _DATE_ORDERS)
+            if mapping.date_order not in ("", order):
+                raise InputError(f"contradicts an earlier rule, which says {mapping.date_order!r}")
+            mapping.date_order = order
         case "sheet":
             _append_once(mapping.sheets, value)
         case "omits":

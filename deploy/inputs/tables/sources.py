@@ -7,17 +7,27 @@ import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import date
 from pathlib import Path
 from typing import Final
 
 from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
-from deploy.inputs.tables.cell_kinds import RowPattern
+from deploy.inputs.tables.cell_kinds import RowPattern, is_all_text
+from deploy.inputs.tables.column_batch import read_number
 from deploy.inputs.tables.header import Header, HeaderError, HeaderFinder, fold
 from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise
-from deploy.inputs.tables.records import ABOVE_HEADER, REPEATED_HEADER, Record, Source, csv_sources
-from deploy.inputs.tables.summary import UnreadPart
+from deploy.inputs.tables.records import (
+    ABOVE_HEADER,
+    MAX_COLUMNS,
+    REPEATED_HEADER,
+    Record,
+    Source,
+    csv_sources,
+)
+from deploy.inputs.tables.summary import UnreadPart, describe_loss
+from deploy.inputs.tables.totals import find_labels
 from deploy.inputs.tables.workbook import Sheet, read_sheets
-from deploy.inputs.values import InputError, quote
+from deploy.inputs.values import InputError, quote, split_date
 
 _SUFFIXES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls")
 _GZIP_SIGNATURE: Final = b"\x1f\x8b"
@@ -77,14 +87,9 @@ def split_sheet(path: Path) -> tuple[Path, str]:
     return (path.with_name(found[1]), found[2]) if found and not path.exists() else (path, "")
 
 
-def open_table(
-    path: Path, finder: HeaderFinder, mapping: TableMapping
-) -> tuple[Header, list[UnreadPart]]:
-    """Find the header of a CSV file or workbook, and list the sheets that are not read.
-
-    Raises `InputError` or `OSError`.
-    """
-    file, sheet = split_sheet(path)
+def list_sources(path: Path) -> Sequence[Source]:
+    """List a workbook's sheets, or the ways to split CSV. Raises `InputError` or `OSError`."""
+    file = split_sheet(path)[0]
     signature = _signature(file)
     if signature == OLE_SIGNATURE:
         raise InputError(
@@ -93,12 +98,24 @@ def open_table(
         )
     if signature.startswith(_GZIP_SIGNATURE):
         raise InputError("is compressed with gzip; decompress it first")
-    if signature != ZIP_SIGNATURE:
+    return read_sheets(file) if signature == ZIP_SIGNATURE else csv_sources(file)
+
+
+def open_table(
+    path: Path, finder: HeaderFinder, mapping: TableMapping
+) -> tuple[Header, list[UnreadPart]]:
+    """Find the header of a CSV file or workbook, and list the sheets that are not read.
+
+    Raises `InputError` or `OSError`.
+    """
+    file, sheet = split_sheet(path)
+    sources = list_sources(path)
+    sheets = [each for each in sources if isinstance(each, Sheet)]
+    if not sheets:
         for key, names in (("sheet", mapping.sheets), ("ignore.sheet", mapping.ignored_sheets)):
             if names:
                 raise InputError(f"{format_rule(key, names[0])}: a CSV file has no sheets")
-        return finder.find(csv_sources(file))[0], []
-    sheets = read_sheets(file)
+        return finder.find(sources)[0], []
     chosen = [_find_sheet(sheets, each) for each in ([sheet] if sheet else mapping.sheets)]
     ignored = {normalise(_find_sheet(sheets, each).name) for each in mapping.ignored_sheets}
     others = [each for each in sheets if each.sample and each not in chosen]
@@ -111,16 +128,47 @@ def open_table(
     for each in others:
         if normalise(each.name) in ignored:
             unread.append(UnreadPart(each.description, UnreadPart.IGNORED))
-        elif chosen and _continues(each, pattern) and not _find_header(each, finder):
-            reason = "may continue the table, but is not read; add it or leave it out with --map"
-            unread.append(UnreadPart(each.description, reason, may_hold_rows=True))
-        elif finder.has_partial_table(each) and not _find_header(each, finder):
-            rule = format_rule("ignore.sheet", each.name)
-            reason = f"has transactions under other headings; move them, or pass {rule}"
-            unread.append(UnreadPart(each.description, reason, may_hold_rows=True))
         elif each is not header.source:
-            unread.append(UnreadPart(each.description, "has data, which is not read"))
+            unread.append(_describe_unread(each, header, pattern, finder))
     return header, unread
+
+
+def _describe_unread(
+    sheet: Sheet, header: Header, pattern: RowPattern, finder: HeaderFinder
+) -> UnreadPart:
+    """Say whether a sheet that is not read may have rows of the table under `header`."""
+    own = _find_header(sheet, finder)
+    if own is None and finder.has_partial_table(sheet) and not _continues(sheet, pattern):
+        rule = format_rule("ignore.sheet", sheet.name)
+        reason = f"has transactions under other headings; move them, or pass {rule}"
+        return UnreadPart(sheet.description, reason, may_hold_rows=True)
+    if own is None:
+        may_continue = any(pattern.matches(each.cells) for each in sheet.sample)
+    else:
+        may_continue = _has_rows(sheet, own) and _may_be_same_day(header, own)
+    if may_continue:
+        reason = "may continue the table, but is not read; add it or leave it out with --map"
+        return UnreadPart(sheet.description, reason, may_hold_rows=True)
+    return UnreadPart(sheet.description, "has data, which is not read")
+
+
+def _may_be_same_day(first: Header, second: Header) -> bool:
+    """Whether two sheets are of a daily file, and their first rows do not show different days."""
+    for name in ("business_date", "processed_at"):
+        if name in first.matches and name in second.matches:
+            ours, theirs = _sample_days(first, name), _sample_days(second, name)
+            if ours and theirs:
+                return not ours.isdisjoint(theirs)
+    return "rrn" in first.matches
+
+
+def _sample_days(header: Header, name: str) -> set[date]:
+    """Return the dates in a column of the first rows."""
+    days = set()
+    for cell in header.sample(header.matches[name][0].position):
+        with suppress(InputError):  # either order of day and month tells days apart
+            days.add(split_date(cell, "month first")[0])
+    return set(filter(None, days))
 
 
 def sample_pattern(header: Header, keys: Sequence[int]) -> RowPattern:
@@ -146,10 +194,11 @@ def _choose(sheets: Sequence[Sheet], finder: HeaderFinder, file: Path) -> Header
         )
     holding.sort(key=lambda each: each is not used[0])
     names = ", ".join(quote(e.name) + (" (hidden)" if e.is_hidden else "") for e in holding)
+    sizes = "; ".join(_describe_rows(e, _find_header(e, finder) or header) for e in holding)
     rules = " ".join(format_rule("sheet", each.name) for each in holding[:_SHOWN_SHEETS])
     more = " ..." if len(holding) > _SHOWN_SHEETS else ""
     raise InputError(
-        f"the sheets {names} all seem to have rows of the table; read them as one with "
+        f"the sheets {names} all seem to have rows of the table ({sizes}); read them as one with "
         f"{rules}{more}, leave one out with {format_rule('ignore.sheet', holding[-1].name)}, "
         f"or choose one, as in {quote(f'{file.name}#{used[0].name}')}"
     )
@@ -164,8 +213,23 @@ def _find_header(sheet: Sheet, finder: HeaderFinder) -> Header | None:
 
 
 def _continues(sheet: Sheet, pattern: RowPattern) -> bool:
-    """Whether one of a sheet's first rows looks like a row of the table."""
-    return any(pattern.matches(each.cells) for each in sheet.sample)
+    """Whether one of a sheet's first rows is like the table's, and has no headings of its own."""
+    headings = 0
+    for record in sheet.sample:
+        filled = sum(map(bool, record.cells))
+        if pattern.matches(record.cells):
+            return headings < filled
+        if is_all_text(record.cells):
+            headings = max(headings, filled)
+    return False
+
+
+def _describe_rows(sheet: Sheet, header: Header) -> str:
+    """Count a sheet's rows, except totals, and their yen if it has the layout of `header`."""
+    start = header.record.line + 1 if header.source is sheet else 1
+    rows = (e.cells for e in sheet.records(start) if any(e.cells) and not find_labels(e.cells))
+    at = header.matches["amount"][0].position if "amount" in header.matches else MAX_COLUMNS
+    return describe_loss(read_number(each[at]) if at < len(each) else None for each in rows)
 
 
 def _has_rows(sheet: Sheet, header: Header) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
@@ -66,11 +67,8 @@ class TableSummary:
     warnings: list[str]
     unread: list[UnreadPart] = field(default_factory=list)
     ruled_columns: list[str] = field(default_factory=list)
-
-    @property
-    def unread_sheets(self) -> list[UnreadPart]:
-        """The parts in `unread` that are sheets."""
-        return [each for each in self.unread if not each.place.startswith("column")]
+    doubts: dict[str, str] = field(default_factory=dict)
+    """Why a column that is not read may matter, by its heading."""
 
     def describe(self) -> list[str]:
         """The summary as lines of text, without the warnings."""
@@ -98,6 +96,15 @@ class TableSummary:
             for reason, lines in self.skipped.items()
             if reason.startswith((FILTERED_BY, IGNORED_BY_RULE))
         ]
+
+
+def describe_loss(amounts: Iterable[float | None]) -> str:
+    """Say what a suggested rule leaves out, given each row's amount if it has one."""
+    rows, yen = 0, 0.0
+    for amount in amounts:
+        rows += 1
+        yen += abs(amount or 0)
+    return count_of(rows, "row") + (f" for {yen:,.0f} yen" if yen else "")
 
 
 def count_of(number: int, noun: str, plural: str = "") -> str:

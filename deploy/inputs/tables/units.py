@@ -13,12 +13,13 @@ from typing import Final
 from deploy.inputs.tables.header import Column, advise_on_unit, fold
 from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise
 from deploy.inputs.tables.records import FormattedCell, Record
-from deploy.inputs.tables.vocabulary import YEN_PER_UNIT, YEN_WORDS
+from deploy.inputs.tables.vocabulary import JAPAN_TIME, YEN_PER_UNIT, YEN_WORDS
 from deploy.inputs.values import InputError, quote
 
 _MAX_NOTE_CHARS: Final = 2000
 _DECLARED: Final = re.compile(
-    r"(?:(?:単位|通貨)(?: *[:=は\t]| )|(?:\bunits?|\bcurrency) *[:=\t])[ :\t]*([^\t)\]】。]+)"
+    r"(?:(?:単位|通貨) *[:=は]|(?:(?:\b|金額|表示)単位|通貨)[ \t]|(?:\bunits?|\bcurrency) *[:=\t])"
+    r"[ :\t]*([^\t)\]】。]+)"
 )
 _GROUPING: Final = re.compile(r"(?:集計|出力|管理|締め?)単位|(?:business|org\w*) units?")
 """These say what a row covers, which matters only to a rate without a unit."""
@@ -29,7 +30,6 @@ _ZONE: Final = re.compile(
     rf"{_NO_NUMBER_BEFORE}(?<![a-z])((?:utc|gmt)(?: ?[-+][\d:]+)?|[pe][sd]t|ces?t)(?![a-z]|\. ?\d)"
     "|(協定世界時)"
 )
-_JAPAN_TIME: Final = re.compile(r"(jst|asia/tokyo|tokyo|japan|日本).*|\(?(utc|gmt)? ?\+0?9(:?00)?")
 _MONEY: Final = re.compile(
     rf"{_NO_NUMBER_BEFORE}([千百万億]+円|1[0,]+円(?=単位)|(?<![ァ-ー])(?:ドル|ユーロ|ウォン)|人民元"
     r"|(?<=[(\[【])(?:銭|[$€£]|'?000s?)(?=[)\]】])|(?<=\bin )[$€£]|(?<![a-z])"
@@ -181,12 +181,10 @@ class StatedUnits:
         if zone == "utc" and record.skipped and not self._units[column.name]:
             self._units[column.name] = zone
             return f"{column.name} is read in UTC, unless it has an offset"
-        remedy = "add its offset to each time"
-        if zone == "utc":
-            remedy = f"apply it with {format_rule(f'unit.{column.name}', zone)}"
+        rule = format_rule(f"unit.{column.name}", zone if zone == "utc" else "ZONE")
         raise InputError(
-            f"line {record.line}: states the time zone {quote(zone)}; {remedy}, or disregard the "
-            f"line with {format_rule('ignore.line', record.line)}"
+            f"line {record.line}: states the time zone {quote(zone)}; apply it with {rule}, or "
+            f"disregard the line with {format_rule('ignore.line', record.line)}"
         )
 
 
@@ -194,7 +192,7 @@ def _find_zones(text: str) -> Iterator[str]:
     """Yield the time zones other than Japan's that a note names, except after a time."""
     named = _DECLARED_ZONE.findall(text) or [each[0] for each in _ZONE.finditer(text)]
     for zone in map(str.strip, named):
-        if not _JAPAN_TIME.fullmatch(zone):
+        if not re.fullmatch(JAPAN_TIME, zone):
             yield "utc" if zone in ("gmt", "協定世界時", "etc/utc") else zone
 
 

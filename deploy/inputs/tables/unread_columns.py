@@ -1,201 +1,300 @@
-"""Refuses a table if a column that is not read could change what its rows mean.
+"""Checks the columns of a table that are not read against the rows that are.
 
-Such a column is recognised by its heading, such as `status`, or by a value, such as `declined`.
+A column *contradicts* a row if both what the column is and what its cell says are recognised, as
+with `declined` under `status`. If only one of the two is, it is merely in doubt.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import zip_longest
 from typing import Final, NamedTuple
 
-from deploy.inputs.tables import vocabulary as words
-from deploy.inputs.tables.header import fold
+from deploy.inputs.tables.column_batch import ColumnBatch, RowKind, read_number
+from deploy.inputs.tables.header import Match, fold
 from deploy.inputs.tables.mapping import format_rule, normalise
-from deploy.inputs.values import InputError, quote
+from deploy.inputs.tables.meanings import NOTHING, WORDS, Meaning, list_meanings
+from deploy.inputs.tables.rival_columns import RivalHeading, SecondAmount
+from deploy.inputs.tables.summary import count_of, describe_loss
+from deploy.inputs.values import quote
 
+_BATCH_CELLS: Final = 4096
 _MAX_WORD_CHARS: Final = 20
-_MAX_VALUES: Final = 100
+_MAX_HEADING_CHARS: Final = 100
+_MAX_VALUES: Final = 200
+_OTHER_VALUES: Final = "..."
 _SHOWN_VALUES: Final = 5
-_ANY_SUFFIX: Final = r"([(\[【].*)?"
+_NOTE_IN_HEADING: Final = re.compile(r"(?<=.)[(\[【].*")
+
+_Cell = tuple[str, RowKind]
+"""A value, in rows of one kind."""
 
 
-class _Kind(NamedTuple):
-    """What an unread column may say, and the values with which it changes nothing.
+class Doubt(NamedTuple):
+    """What may be wrong with leaving a column unread. `text` continues the column's heading."""
 
-    It matters only to a reader that has the column `concerns`, if that is given.
-    """
-
-    meaning: str
-    headings: str
-    harmless: frozenset[str]
-    concerns: str = ""
-
-
-_RESULT: Final = _Kind("a result or status", words.RESULT_HEADINGS, words.SUCCESS_WORDS)
-_TYPE: Final = _Kind(
-    "a type", words.TYPE_HEADINGS, words.SALE_WORDS | words.SALE_DETAIL_WORDS | {""}, "type"
-)
-_UNDONE: Final = _Kind("a cancellation or error", words.UNDONE_HEADINGS, words.NO_WORDS, "type")
-_SERVICE: Final = _Kind("a service", "", frozenset(), "service")
-_KINDS_BY_HEADING: Final = (
-    _Kind("a chargeback or withheld payment", words.DISPUTED_HEADINGS, words.NO_WORDS, "rrn"),
-    _Kind(
-        "a result", words.VALID_HEADINGS, words.YES_WORDS | (words.SUCCESS_WORDS - words.NO_WORDS)
-    ),
-    _Kind("a removal", words.REMOVED_HEADINGS, words.NO_WORDS),
-    _Kind("a currency", words.CURRENCY_HEADINGS, words.YEN_WORDS | {""}, "amount"),
-    _UNDONE,
-    _RESULT,
-    _TYPE,
-)
-_UNIT: Final = "a unit"
-_UNITS: Final = {
-    "amount": ("千円", "万円", "百万円"),
-    "rate": ("件/分", "件/時", "req/min", "req/h", "rpm", "tpm"),
-    "time": ("utc", "gmt"),
-}
-_KINDS_BY_VALUE: Final = {
-    **{e: _Kind(_UNIT, "", frozenset(), name) for name, units in _UNITS.items() for e in units},
-    **dict.fromkeys(words.OTHER_SERVICE_WORDS, _SERVICE),
-    **dict.fromkeys(words.OTHER_TYPE_WORDS, _TYPE),
-    **dict.fromkeys(words.FAILURE_WORDS, _RESULT),
-}
-
-
-@dataclass(slots=True)
-class _Unread:
-    """An unread column. `kind` is what its heading suggests, and `counts` has its first values.
-
-    `telling` is the first value that has a meaning under any heading, with its line and kind.
-    `varies` is whether it tells apart rows that have the same type.
-    """
-
-    position: int
     heading: str
-    kind: _Kind | None
-    counts: Counter[str] = field(default_factory=Counter)
-    first_by_type: dict[str, str] = field(default_factory=dict)
-    varies: bool = False
-    doubtful_line: int = 0
-    telling: tuple[int, str, _Kind] | None = None
+    text: str
+    is_contradiction: bool
 
-    def count(self, line: int, value: str, row_type: str) -> None:
-        """Note the value in a row of the given type, for a column with a `kind`."""
-        assert self.kind is not None
-        if value in self.counts or len(self.counts) < _MAX_VALUES:
-            self.counts[value] += 1
-        if row_type in self.first_by_type or len(self.first_by_type) < _MAX_VALUES:
-            self.varies |= self.first_by_type.setdefault(row_type, value) != value
-        if not self.doubtful_line and normalise(value) not in self.kind.harmless:
-            self.doubtful_line = line
+    def __str__(self) -> str:
+        return f"{quote(self.heading)} {self.text}"
+
+
+class _Tally:
+    """The values of one unread column: all of them if its heading is known, and else its words."""
+
+    def __init__(self, position: int, heading: str, meanings: Iterable[Meaning]) -> None:
+        self.position = position
+        name = _NOTE_IN_HEADING.sub("", fold(heading[:_MAX_HEADING_CHARS]))
+        self.named = [each for each in meanings if re.fullmatch(each.headings, name)]
+        self.counts: Counter[_Cell] = Counter()
+        self._rows = 0
+        self.first_lines: dict[_Cell, int] = {}
+        self._undone = next((each for each in self.named if each.is_explained_by_refund), None)
+        self._refunds_due: Counter[str] = Counter()
+        """The sales that are marked as undone, less the rows that undo one; by RRN, if any."""
+
+    def add(self, batch: ColumnBatch) -> None:
+        """Count the values of some more rows."""
+        values = batch.columns[self.position]
+        self._rows += len(values)
+        wanted = set(values)
+        if not self.named:
+            short = (e for e in wanted if len(e) <= _MAX_WORD_CHARS and not e[-1:].isdigit())
+            wanted = set(filter(_is_word, short))
+        if not wanted:
+            return
+        cells = list(zip(values, batch.kinds, strict=True))
+        for (value, kind), count in Counter(cells).items():
+            if value in wanted:
+                cell = value, kind
+                is_surplus = cell not in self.counts and len(self.counts) >= _MAX_VALUES
+                if is_surplus and value and not _is_word(value):
+                    cell = _OTHER_VALUES, kind
+                if cell not in self.counts:
+                    self.first_lines[cell] = batch.lines[cells.index((value, kind))]
+                self.counts[cell] += count
+        if self._undone:
+            self._count_refunds(batch, cells, self._undone)
+
+    def _count_refunds(self, batch: ColumnBatch, cells: Sequence[_Cell], undone: Meaning) -> None:
+        """Set the sales that this column marks as undone against the rows that undo one."""
+        relevant = {
+            (value, kind)
+            for value, kind in set(cells)
+            if kind.is_credit or (kind.is_sale and not _is_harmless(undone, value))
+        }
+        for cell, rrn, original in zip(cells, batch["rrn"], batch["original_rrn"], strict=True):
+            if cell in relevant:
+                self._refunds_due[original or rrn] += 1 if cell[1].is_sale else -1
+
+    def judge(self, meaning: Meaning) -> tuple[list[_Cell], bool]:
+        """Return the cells that are in doubt under a meaning, and whether they contradict."""
+        if meaning.is_explained_by_refund and not +self._refunds_due:
+            return [], False
+        cells = [e for e in self.counts if e[1].is_approved]
+        if meaning.is_about_sales:
+            cells = [e for e in cells if e[1].is_sale]
+        is_named = meaning in self.named
+        if not is_named:
+            cells = [e for e in cells if _is_word(e[0])]
+        adverse = [e for e in cells if _matches(meaning.adverse, e[0])]
+        is_marked = any(_matches(meaning.markers, value) for value, _ in self.counts)
+        is_all_units = meaning.is_unit and sum(self.counts[e] for e in adverse) == self._rows
+        if not (is_named or is_marked or is_all_units):
+            # Values such as `1` and `USD` say nothing without their heading.
+            speaks_alone = meaning.is_unit or meaning.markers != NOTHING
+            return (adverse if speaks_alone else []), False
+        unknown = [e for e in cells if e[0] and not _is_harmless(meaning, e[0])]
+        has_unset_rows = any(_is_harmless(meaning, value) for value, _ in self.counts)
+        if is_named and meaning.is_flag and has_unset_rows:
+            return unknown, True
+        if adverse:
+            return adverse, True
+        if meaning.must_be_uniform:
+            values_of_kind = Counter(kind for _, kind in cells)
+            if varying := [e for e in unknown if values_of_kind[e[1]] > 1]:
+                return varying, True
+        return (unknown if is_named else []), False
+
+    def describe(self, cells: Sequence[_Cell]) -> str:
+        """List some cells' values, with their numbers of rows and the first line."""
+        counts: Counter[str] = Counter()
+        for cell in cells:
+            counts[cell[0]] += self.counts[cell]
+        shown = [
+            f"{quote(e)} in {count_of(n, 'row')}" for e, n in counts.most_common(_SHOWN_VALUES)
+        ]
+        return f"{', '.join(shown)}, first in line {min(self.first_lines[e] for e in cells)}"
 
 
 class UnreadColumns:
-    """Watches the unread columns during one pass over a table.
+    """Watches the `unread` positions during one pass over a table, a batch of rows at a time.
 
-    `unread` has their headings by position. `known` has the names of all the reader's columns, and
-    `found` of those that the file has. `filtered` has the positions that a `skip` rule tests.
+    `known` has the names of the reader's columns, and `matches` the candidates for those that it
+    reads, best first. The positions in `second_amounts` are compared with the amount. `scan` yields
+    each data row's cells and amount again, to tell what a suggested filter would leave out.
+    Without it, no filter is suggested.
     """
 
     def __init__(
         self,
-        unread: Mapping[int, str],
+        *,
+        headings: Sequence[str],
+        unread: Collection[int],
         known: Collection[str],
-        found: Collection[str],
-        filtered: Collection[int],
+        matches: Mapping[str, Sequence[Match]],
+        with_unit: Collection[str],
+        second_amounts: Iterable[int],
+        scan: Callable[[], Iterable[tuple[Sequence[str], str]]] | None,
     ) -> None:
-        self._found, self._filtered = found, filtered
-        self._concerns = {"", *known} - ({"service"} if "service" in found else set())
-        self._columns = [_Unread(at, e, self._classify(e)) for at, e in unread.items()]
-        self._pending: tuple[int, Sequence[str], Mapping[str, str]] | None = None
+        self._headings, self._matches, self._scan = headings, matches, scan
+        self._absent = set(known) - matches.keys()
+        self._meanings = list_meanings(known, matches, with_unit)
+        self._tallies = [_Tally(at, headings[at], self._meanings) for at in unread]
+        self._rivals = [
+            (name, RivalHeading(best.position, other.position))
+            for name, (best, *others) in matches.items()
+            for other in others
+            if other.position in unread
+        ]
+        recognised = {each.position for each in self._tallies if each.named}
+        self._amounts = [
+            SecondAmount(matches["amount"][0].position, at)
+            for at in second_amounts
+            if at not in recognised
+        ]
+        self._pending: list[tuple[int, Sequence[str], Mapping[str, str]]] = []
 
     def add(self, line: int, values: Sequence[str], cells: Mapping[str, str]) -> None:
         """Note a data row: all its `values`, and the `cells` that are read, by column."""
-        if self._columns:
-            self._count_pending()
-            self._pending = line, values, cells
+        if self._tallies:
+            if len(self._pending) * len(self._headings) >= _BATCH_CELLS:
+                self._flush()
+            self._pending.append((line, values, cells))
+
+    def add_chunk(
+        self,
+        lines: Sequence[int],
+        columns: Sequence[Sequence[str]],
+        cells: Mapping[str, Sequence[str]],
+    ) -> None:
+        """Note several data rows, which are given by column."""
+        self._flush()
+        absent = [("",) * len(lines)] * (len(self._headings) - len(columns))
+        batch = ColumnBatch(lines, [*columns, *absent], cells)
+        for tally in self._tallies:
+            tally.add(batch)
+        for _, rival in self._rivals:
+            rival.add(batch)
+        for amount in self._amounts:
+            amount.add(batch)
 
     def discard(self, line: int) -> None:
         """Forget the latest row, because it was not data after all."""
-        if self._pending and self._pending[0] == line:
-            self._pending = None
+        if self._pending and self._pending[-1][0] == line:
+            self._pending.pop()
 
-    def check(self) -> None:
-        """Raise `InputError`, with the rules that settle it, if a column is in doubt."""
-        self._count_pending()
-        for column in self._columns:
-            if column.telling:
-                line, value, kind = column.telling
-                raise self._build_error(column, line, kind, value)
-            if column.kind and column.doubtful_line and not self._is_uniform(column):
-                raise self._build_error(column, column.doubtful_line, column.kind, None)
+    def list_doubts(self) -> list[Doubt]:
+        """After the last row, return the gravest doubt about each column, contradictions first."""
+        self._flush()
+        doubts = [*self._compare_amounts(), *self._judge_values(), *self._compare_rivals()]
+        gravest: dict[str, Doubt] = {}
+        for doubt in sorted(doubts, key=lambda each: not each.is_contradiction):
+            gravest.setdefault(doubt.heading, doubt)
+        return list(gravest.values())
 
-    def _classify(self, heading: str) -> _Kind | None:
-        """Return what a heading suggests that its column says, if this reader is concerned."""
-        name = fold(heading[: 5 * _MAX_WORD_CHARS])
-        for kind in _KINDS_BY_HEADING:
-            if kind.concerns in self._concerns and re.fullmatch(
-                f"({kind.headings}){_ANY_SUFFIX}", name
-            ):
-                return kind
-        return None
+    def _flush(self) -> None:
+        """Check the rows that were added one by one."""
+        if self._pending:
+            lines, values, cells = zip(*self._pending, strict=True)
+            self._pending = []
+            named = {name: [e.get(name, "") for e in cells] for name in set().union(*cells)}
+            self.add_chunk(lines, list(zip_longest(*values, fillvalue="")), named)
 
-    def _count_pending(self) -> None:
-        """Count the unread cells of the latest row."""
-        if self._pending is None:
-            return
-        (line, values, cells), self._pending = self._pending, None
-        if cells.get("response_code", "").strip("'0."):
-            return  # a column that is read already says that this row failed
-        row_type, is_undoing = _describe_type(cells.get("type", ""))
-        agreeing = (_TYPE, _UNDONE) if is_undoing else ()
-        for column in self._columns:
-            value = values[column.position] if column.position < len(values) else ""
-            repeats_type = is_undoing and normalise(value) in words.OTHER_TYPE_WORDS
-            if column.kind and column.kind not in agreeing and not repeats_type:
-                column.count(line, value, row_type if column.kind is _TYPE else "")
-            if not column.telling and 0 < len(value) <= _MAX_WORD_CHARS and not value.isdigit():
-                kind = _KINDS_BY_VALUE.get(normalise(value))
-                if kind and kind.concerns in self._concerns and kind not in agreeing:
-                    column.telling = line, value, kind
+    def _compare_amounts(self) -> Iterator[Doubt]:
+        """Yield a contradiction for each second amount that differs in some rows."""
+        for each in self._amounts:
+            if lines := each.describe_differences():
+                heading = self._headings[each.position]
+                remedy = _advise(heading, [f"read it with {format_rule('column.amount', heading)}"])
+                text = f"repeats the amount, except in {lines}; {remedy}"
+                yield Doubt(heading, text, is_contradiction=True)
 
-    def _is_uniform(self, column: _Unread) -> bool:
-        """Whether a column tells no rows apart, and its value is unlikely to reject them all."""
-        may_be_code = column.kind is _TYPE or column.position in self._filtered
-        return not column.varies and (may_be_code or "" in column.counts)
+    def _compare_rivals(self) -> Iterator[Doubt]:
+        """Yield a doubt for each second candidate that disagrees with the column that is read."""
+        for name, rival in self._rivals:
+            if rival.example:
+                line, ours, theirs = rival.example
+                heading, read = self._headings[rival.position], self._headings[rival.read]
+                rules = " or ".join(format_rule(f"column.{name}", e) for e in (read, heading))
+                text = (
+                    f"may be the {name}, which is read from {quote(read)} (line {line} has "
+                    f"{quote(theirs)} beside {quote(ours)}); choose with {rules}"
+                )
+                is_guessed_time = name == "time" and self._matches[name][0].rank > 1
+                yield Doubt(heading, text, is_guessed_time and rival.only_rival_varies)
 
-    def _build_error(self, column: _Unread, line: int, kind: _Kind, word: str | None) -> InputError:
-        """Build the refusal for a column, or for one `word` in it."""
-        heading, counts = column.heading, column.counts.most_common()
-        shown = ", ".join(f"{quote(value)} in {n:,}" for value, n in counts[:_SHOWN_VALUES])
-        shown += ", ..." if len(counts) > _SHOWN_VALUES else ""
-        harmless = [
-            value for value, _ in counts if normalise(value) in (column.kind or kind).harmless
-        ]
-        if kind.meaning == _UNIT:
-            rule = format_rule(f"unit.{kind.concerns}", "UNIT")
-            remedy = f"apply it with {rule} and ignore the column"
-        elif kind in (_TYPE, _SERVICE) and kind.concerns not in self._found:
-            remedy = f"read it with {format_rule(f'column.{kind.concerns}', heading)}"
-        elif word and not harmless:
-            remedy = f"leave such rows out with {format_rule(f'skip.{heading}', word)}"
-        else:
-            kept = harmless[:_SHOWN_VALUES] or ["VALUE"]
-            remedy = f"choose rows with {' '.join(format_rule(f'keep.{heading}', e) for e in kept)}"
-        if kind is _RESULT and "response_code" in self._concerns - set(self._found):
-            remedy = f"read it with {format_rule('column.response_code', heading)}, or {remedy}"
-        return InputError(
-            f"line {line}: the column {quote(heading)} is not read, but may give {kind.meaning} "
-            f"({shown or quote(word)}); {remedy}, or disregard the column with "
-            f"{format_rule('ignore.column', heading)}"
-        )
+    def _judge_values(self) -> Iterator[Doubt]:
+        """Yield the doubts about each column's values, up to its first contradiction."""
+        for tally in self._tallies:
+            heading = self._headings[tally.position]
+            for meaning in self._meanings:
+                cells, is_contradiction = tally.judge(meaning)
+                if not cells:
+                    continue
+                text = f"{meaning.name} ({tally.describe(cells)})"
+                if is_contradiction:
+                    remedy = _advise(heading, self._list_remedies(tally, meaning, cells))
+                    yield Doubt(heading, f"gives {text}; {remedy}", is_contradiction=True)
+                    break
+                yield Doubt(heading, f"may give {text}", is_contradiction=False)
+
+    def _list_remedies(self, tally: _Tally, meaning: Meaning, cells: list[_Cell]) -> Iterator[str]:
+        """Yield the rules that take account of a column whose `cells` contradict their rows."""
+        heading = self._headings[tally.position]
+        if meaning.is_unit:
+            example = "ZONE" if meaning.column == "time" else cells[0][0]
+            yield f"apply it with {format_rule(f'unit.{meaning.column}', example)}"
+        elif meaning.column in self._absent:
+            yield f"read it with {format_rule(f'column.{meaning.column}', heading)}"
+        elif self._scan:
+            values = {value for value, _ in cells}
+            keeps = len(values) > _SHOWN_VALUES
+            if keeps:
+                values = {value for value, _ in tally.counts if _is_harmless(meaning, value)}
+            key, at = f"{'keep' if keeps else 'skip'}.{heading}", tally.position
+            listed = set(map(normalise, values))
+            loss = describe_loss(
+                read_number(amount)
+                for row, amount in self._scan()
+                if (normalise("".join(row[at : at + 1])) in listed) != keeps
+            )
+            if rules := " ".join(format_rule(key, each) for each in sorted(values)):
+                yield f"leave out {loss} with {rules}"
 
 
-@lru_cache(maxsize=256)
-def _describe_type(text: str) -> tuple[str, bool]:
-    """Return a type cell's normal form, and whether it is a refund, a void or the like."""
-    return words.find_type(text or "sale") or text, normalise(text) in words.OTHER_TYPE_WORDS
+def _advise(heading: str, remedies: Iterable[str]) -> str:
+    """Join the remedies for a contradiction, and end with the one that changes no row."""
+    last = f"disregard the column with {format_rule('ignore.column', heading)}"
+    return ", or ".join([*remedies, last])
+
+
+def _matches(pattern: str, value: str) -> bool:
+    """Whether a cell is one of a `Meaning`'s values."""
+    return bool(re.fullmatch(pattern, normalise(value)))
+
+
+def _is_harmless(meaning: Meaning, value: str) -> bool:
+    """Whether a value certainly changes nothing."""
+    return _matches(meaning.harmless, value) and not _matches(meaning.adverse, value)
+
+
+@lru_cache(maxsize=4096)
+def _is_word(value: str) -> bool:
+    """Whether a value is worth counting under any heading."""
+    return bool(WORDS.fullmatch(normalise(value)))

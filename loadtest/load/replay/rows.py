@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 import unicodedata
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
@@ -13,15 +13,18 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from deploy.inputs import values
+from deploy.inputs.tables.column_batch import read_number
 from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
 from deploy.inputs.tables.header import locate_heading
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule, normalise
+from deploy.inputs.tables.summary import describe_loss
 from deploy.inputs.tables.vocabulary import AMOUNT as AMOUNT  # the released location
 from deploy.inputs.tables.vocabulary import OTHER_SERVICE_WORDS, SERVICE, TERMINAL, TYPE, find_type
 from deploy.inputs.values import InputError, UnknownValueError
 from loadtest.client.request import TYPE_NAMES, Type
 from loadtest.client.services import Service
 from loadtest.load.replay.totals import SubtotalFinder
+from loadtest.load.schedule import MAX_TERMINALS
 from loadtest.load.summary import describe_ignored as describe_ignored  # the released location
 from loadtest.load.times import TIME_COLUMNS, TimeReader
 from node.ledger.services import PAIRS
@@ -29,7 +32,7 @@ from node.ledger.validation import holds_card_number
 
 MAX_AMOUNT: Final = 99_999_999
 
-_COLUMNS: Final = (
+COLUMNS: Final = (
     *TIME_COLUMNS,
     AMOUNT,
     SERVICE,
@@ -44,6 +47,9 @@ _MAY_HOLD_CARDS: Final = re.compile(
 _WORDS_WITH_PAN: Final = re.compile(r"compan[yi]|japan|timespan|panel|expan[ds]|participant", re.I)
 _CREDITS: Final = frozenset({Type.REFUND, Type.VOID, Type.CANCEL, Type.REVERSAL})
 _TRANSIT_CARDS: Final = re.compile(r"交通系(ic(カード)?|電子マネー)?|transit[-_]?ic", re.I)
+_SAMPLE_ROWS: Final = MAX_TERMINALS + 1
+_MAX_DISTINCT_TERMINALS: Final = 100
+"""If more rows than this never repeat a `tid`, it is the id of a transaction."""
 _SHOWN_VALUES: Final = 8
 _MAX_COUNTED_ERRORS: Final = 10_000
 _UUID_OR_HASH: Final = re.compile(r"[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|[\da-f]{64}", re.I)
@@ -67,8 +73,9 @@ class ReplayFile:
 
     def __init__(self, path: Path, mapping: TableMapping = NO_MAPPING) -> None:
         self.path = path
-        self.table = CsvTable(path, _COLUMNS, mapping)
+        self.table = CsvTable(path, COLUMNS, mapping)
         self.times = TimeReader(self.table)
+        _ignore_unfit_columns(self.table)
         self.ignored = self.table.ignored
         self._subtotals = SubtotalFinder(self.table)
         self.table.on_filtered = self._add_filtered
@@ -151,7 +158,7 @@ class ReplayFile:
 
     def _count_errors(self, first: Row, rest: Iterator[Row]) -> str:
         """Describe how many rows have errors, and count each unknown service and type."""
-        unknown: Counter[str] = Counter()
+        unknown: defaultdict[tuple[str, str], list[float | None]] = defaultdict(list)
         count, is_complete = 0, False
         with suppress(InputError):  # the rest may not be readable
             for row in itertools.chain([first], rest):
@@ -160,16 +167,45 @@ class ReplayFile:
                         self._parse(row)
                 except InputError:
                     count += 1
-                    unknown.update(f"{k} {values.quote(v)}" for k, v in _unknown_values(row))
+                    for cell in _unknown_values(row):
+                        unknown[cell].append(read_number(row["amount"]))
                 if count == _MAX_COUNTED_ERRORS:
                     break
             else:
                 is_complete = True
+        advice = ""
+        for column, text in _unknown_values(first):
+            if amounts := unknown.get((column, text)):
+                loss = describe_loss(amounts) + ("" if is_complete else " or more")
+                advice = f", or leave out {loss} with {format_rule(f'skip.{column}', text)}"
         if count < 2:
-            return ""
-        shown = [f"{value} in {n:,}" for value, n in unknown.most_common(_SHOWN_VALUES)]
+            return advice
+        counts = Counter({cell: len(amounts) for cell, amounts in unknown.items()})
+        shown = [
+            f"{k} {values.quote(v)} in {n:,}" for (k, v), n in counts.most_common(_SHOWN_VALUES)
+        ]
         details = f": unknown {', '.join(shown)}" if shown else ""
-        return f". {'' if is_complete else 'At least '}{count:,} rows have errors{details}"
+        return f"{advice}. {'' if is_complete else 'At least '}{count:,} rows have errors{details}"
+
+
+def _ignore_unfit_columns(table: CsvTable) -> None:
+    """Stop reading a heading with several meanings, unless its first values fit the column."""
+    if table.is_fallback("type") and table.mapping.values.get("type", {}).keys() <= {""}:
+        texts = {e["type"] for e in itertools.islice(table.scan(), _SAMPLE_ROWS) if not e.labels}
+        if not all(map(_is_type, texts)):
+            table.ignore("type")
+    if table.is_fallback("terminal") and table.heading("terminal") == "tid":
+        ids = [row["terminal"] for row in itertools.islice(table.scan(), _SAMPLE_ROWS)]
+        if len(set(ids)) == len(ids) > _MAX_DISTINCT_TERMINALS:
+            table.ignore("terminal")
+
+
+def _is_type(text: str) -> bool:
+    """Whether a text is a transaction type of any service."""
+    for service in Service:
+        with suppress(InputError):
+            return not text or parse_type(text, service) is not None
+    return False
 
 
 def _unknown_values(row: Row) -> Iterator[tuple[str, str]]:

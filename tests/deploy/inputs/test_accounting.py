@@ -284,7 +284,7 @@ def test_known_unit_in_a_title_is_applied_with_a_warning(text, note, column, uni
     assert table.summary().warnings[0].startswith(f"line 1: {column} is read in")
 
 
-@pytest.mark.parametrize("head", ["単位：件/分 / time,tps", "5分間の件数 / time,rate"])
+@pytest.mark.parametrize("head", ["単位：件/分 / time,tps", "7分間の件数 / time,rate"])
 def test_rate_unit_in_a_title_is_refused_if_unknown_or_contradicted(text, head):
     with pytest.raises(InputError, match="line 1: states the unit"):
         read(text(f"{head} / 9:00,60"), columns=RATES)
@@ -379,6 +379,7 @@ def test_random_workbook_gives_all_its_yen_or_is_refused(book):
         ("毎時のピーク", "TPS", ""),
         ("集計単位：1時間", "TPS", ""),
         ("1分間の取引件数", "rate", "件/min"),
+        ("5分間の件数", "rate", "件/5min"),
         ("1分間の平均", "rate", None),
         ("集計単位：1分", "rate", None),
     ],
@@ -423,7 +424,7 @@ def test_title_with_a_sign_or_a_factor_is_refused(text, title):
 )
 def test_unit_or_zone_in_an_unread_column_is_refused(text, columns, heading, cell):
     path = text(f"time,{heading},in / 9:00,600,{cell}")
-    with pytest.raises(InputError, match=r"--map unit\."):
+    with pytest.raises(InputError, match=r"--map '?unit\."):
         read(path, columns=columns)
     assert read(path, "ignore.column=in", columns=columns, column=heading)[0] == ["600"]
 

@@ -214,57 +214,31 @@ def test_rule_that_does_not_fit_the_table_is_refused(open_table, rule, message):
 
 
 @pytest.mark.parametrize(
-    ("heading", "cells", "rule"),
-    [
-        ("結果", ["承認", "否認"], "keep.結果=承認"),
-        ("Payment Status", ["Paid", "Pending"], "keep.Payment Status=Paid"),
-        ("応答コード", ["00", "51"], "keep.応答コード=00"),
-        ("取消フラグ", ["", "1"], "keep.取消フラグ="),
-        ("success", ["1", "0"], "keep.success=1"),
-        ("currency", ["JPY", "USD"], "keep.currency=JPY"),
-        ("c7", ["", "DECLINED"], "skip.c7=DECLINED"),
-        ("内容", ["", "ｷｬﾝｾﾙ"], "column.type=内容"),
-        ("伝票区分", ["10", "20"], "column.type=伝票区分"),
-        ("支払方法", ["カード", "現金"], "column.service=支払方法"),
-    ],
+    ("cells", "amount"), [("5,", 5), (",7", -7), ("0,-7", -7), ("5,0", 5), ('9,"¥1,000"', -991)]
 )
-def test_unread_column_that_changes_a_row_is_refused_with_rules_that_settle_it(
-    open_table, heading, cells, rule
-):
-    text = f"amount,{heading}\n1,{cells[0]}\n2,{cells[1]}"
-    with pytest.raises(InputError, match=r"line [23]") as refusal:
-        list(open_table(text))
-    for each in (rule, f"ignore.column={heading}"):
-        assert f"--map {shlex.quote(each)}" in str(refusal.value)
-    assert amounts(open_table(text, rule)) == ([1, 2] if rule.startswith("column") else [1])
-    assert amounts(open_table(text, f"ignore.column={heading}")) == [1, 2]
+def test_minus_rule_subtracts_the_debit_column(open_table, cells, amount):
+    table = open_table(f"in,out\n{cells}", "column.amount=in", "minus.amount=out")
+    assert (amounts(table), table.ignored) == ([amount], [])
 
 
-@pytest.mark.parametrize(
-    ("text", "rules"),
-    [
-        ("amount,result\n1,E\n2,E", []),
-        ("amount,type,処理区分\n1,売上,通常\n2,売上,取消", []),
-        ("amount,type,赤黒区分\n1,売上,1\n2,売上,2", []),
-        ("amount,status\n1,ok\n2,declined\n3,pending", ["skip.status=declined"]),
-        ("amount,status\n1,ok\n2,declined", ["skip.status=declnied"]),
-        ("amount,x\n1,\n2,返品", ["default.type=sale"]),
-    ],
-)
-def test_doubt_that_other_columns_and_rules_leave_is_refused(open_table, text, rules):
-    with pytest.raises(InputError, match="is not read"):
-        list(open_table(text, *rules))
+@pytest.mark.parametrize(("heading", "cause"), [("out", "5 minus x"), ("amount", "already read")])
+def test_minus_rule_refuses_what_is_no_debit(open_table, heading, cause):
+    with pytest.raises(InputError, match=cause):
+        amounts(open_table("amount,out\n5,x", f"minus.amount={heading}"))
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "amount,結果,status\n1,承認,\n2,OK,",
-        "amount,取消フラグ,通貨,レコード区分\n1,0,JPY,D\n2,,円,D",
-        "amount,税区分,支払区分,card_type,state\n1,内税,一括,VISA,CA\n2,外税,分割,JCB,NY",
-        "amount,type,取引区分コード,取消フラグ,memo\n1,売上,10,0,\n2,取消,20,1,取消",
-        "amount,response_code,result\n1,00,approved\n2,51,declined",
-    ],
-)
-def test_unread_columns_that_change_no_row_need_no_rule(open_table, text):
-    assert amounts(open_table(text)) == [1, 2]
+def test_long_filter_gives_one_warning_for_its_unused_values(open_table, tmp_path):
+    (rules := tmp_path / "m.toml").write_text(f"keep.terminal = {list(range(5000))}")
+    table = open_table("amount,terminal\n1,7\n2,x", str(rules))
+    assert amounts(table) == [1]
+    (warning,) = table.summary().warnings
+    assert "4,998 other values" in warning
+
+
+def test_strict_check_names_each_column_without_a_rule(open_table):
+    text = "amount,,a,b\n1,2,x,y"
+    with pytest.raises(InputError, match="column 'a', column 'b', column '#2';"):
+        open_table(text).require_rules()
+    table = open_table(text, "ignore.column=#2", "ignore.column=a", "keep.b=y")
+    table.require_rules()
+    assert table.summary().ruled_columns == ["#2", "a", "b"]

@@ -282,3 +282,15 @@ def test_notice_settings_that_cannot_work_load_with_a_warning(tmp_path, old, new
     (tmp_path / "n.toml").write_text((EXAMPLE / "notices.toml").read_text().replace(old, new))
     load(tmp_path / "n.toml", (warnings := []).append)
     assert [warning in each for each in warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("name", "cell"), [("7-11", "'7-11"), ("007", "'007"), ("'76", "''76"), ("7 Seas", "7 Seas")]
+)
+def test_export_protects_a_name_that_a_spreadsheet_would_convert(tmp_path, name, cell):
+    (path := tmp_path / "m.csv").write_text(f"merchant,name,contracts\nM1,{cell},credit")
+    registry = registry_file.read(path)
+    assert registry.merchants["M1"].name == name
+    with path.open("w") as file:
+        registry_file.write_csv(registry, file)
+    assert f"M1,{cell}," in path.read_text()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import json
 import random
-from datetime import datetime
+from datetime import UTC, datetime
 
 import openpyxl
 import pytest
@@ -201,7 +201,7 @@ def test_time_is_read_with_its_resolution(text, resolution_ms):
 
 def test_time_under_a_utc_heading_keeps_a_zone_of_its_own():
     texts = ("2026-12-26 01:00:03", "2026/12/26 01:00:03", "2026/12/26 10:00:03+09:00")
-    assert {parse_time(each, is_utc=True) for each in texts} == {parse_time("20261226100003")}
+    assert {parse_time(each, zone=UTC) for each in texts} == {parse_time("20261226100003")}
 
 
 def test_time_parser_raises_nothing():

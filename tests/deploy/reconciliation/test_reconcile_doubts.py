@@ -63,6 +63,17 @@ def test_sheet_with_references_and_amounts_of_its_own_is_an_unread_part(
     assert listed(day, "--map", "ignore.sheet=S2", **file) == []
 
 
+@pytest.mark.parametrize(("is_same_day", "expected"), [(True, ["unread_part"]), (False, [])])
+def test_sheet_with_the_same_header_is_an_unread_part_unless_of_another_day(
+    day, listed, is_same_day, expected
+):
+    row = list(day.rows()[0])
+    if not is_same_day:
+        row[HEADINGS.index("business_date")] = "2020-01-01"
+    file = workbook([HEADINGS, *day.rows()], [HEADINGS, row])
+    assert categories(listed(day, "--map", "sheet=S1", **file)) == expected
+
+
 def test_row_inside_a_quoted_cell_is_an_unread_part(day, listed):
     with day.lost():
         day.pay()
@@ -232,12 +243,15 @@ def test_whole_row_that_is_commented_out_is_listed(day, listed):
     [("chargeback", "N", "Y"), ("チャージバック", "0", "1"), ("Dispute Status", "", "complete")],
 )
 def test_chargeback_flag_that_is_set_needs_a_rule(day, run, heading, unset, flag):
+    day.pay()
+    first, second = day.rows()
+
     def flagged(cell):
-        return format_csv([[*day.rows()[0], cell]], f"{HEADER},{heading}")
+        return format_csv([[*first, cell], [*second, unset]], f"{HEADER},{heading}")
 
     assert run(day, text=flagged(unset)).exit_code == 0
-    refused = run(day, text=flagged(flag))
-    assert (refused.exit_code, f"ignore.column={heading}" in refused.stderr) == (2, True)
+    differing = run(day, text=flagged(flag))
+    assert (differing.exit_code, f"ignore.column={heading}" in differing.stdout) == (1, True)
     assert run(day, "--map", f"ignore.column={heading}", text=flagged(flag)).exit_code == 0
 
 

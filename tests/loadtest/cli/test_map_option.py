@@ -98,7 +98,7 @@ def test_rate_table_takes_its_column_and_unit_from_rules(validate):
 def test_merchant_export_needs_a_rule_for_its_closed_shops(validate):
     text = "店番,端末ID,状態\nM1,T1,稼働中\nM2,T2,解約\n"
     rules = ("column.merchant=店番", "default.contracts=credit")
-    assert "keep.状態=稼働中" in validate(text, *rules)["message"]
+    assert "1 row with --map 'skip.状態=解約'" in validate(text, *rules)["message"]
     result = validate(text, *rules, "keep.状態=稼働中")
     assert (result["kind"], result["summary"]["merchants"]) == ("merchants", 1)
 
@@ -189,7 +189,7 @@ def test_example_in_the_manual_prints_what_the_manual_shows(tmp_path):
     section = page.partition("## Mapping a table")[2]
     export, rules, output, refusal = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:4]
     (tmp_path / "pos.csv").write_text(export, encoding="utf-8")
-    for text, expected in ((rules, output), (re.sub(r"\[keep]\n.*", "", rules), refusal)):
+    for text, expected in ((rules, output), (re.sub(r"keep\..*", "", rules), refusal)):
         (tmp_path / "pos.toml").write_text(text, encoding="utf-8")
         assert kessai("validate", "pos.csv", "--map", "pos.toml").output == expected
 
@@ -236,7 +236,7 @@ def test_value_rule_applies_to_each_item_of_a_list(tmp_path, cell):
 
 def test_unread_result_of_a_daily_file_may_be_its_response_code(validate):
     text = "rrn,type,amount,Result\n00000004A001,sale,500,A\n00000004A002,sale,500,R"
-    assert "--map column.response_code=Result" in validate(text)["message"]
+    assert "--map column.response_code=Result" in validate(text)["summary"]["doubts"]["Result"]
 
 
 def test_fees_are_labelled_as_signed(validate):
@@ -277,3 +277,74 @@ def test_drill_warns_of_the_rows_left_out_of_its_mix():
     steps = '[[steps]]\ndo = "wait"\nfor_s = 1\n'
     Path("mine.toml").write_text(f'title = "t"\n[load]\nmix = "pos.csv"\nmap = "pos.toml"\n{steps}')
     assert "1 row left out (filtered by '結果'" in kessai("validate", "mine.toml").stderr
+
+
+@pytest.mark.parametrize(
+    ("time", "rule", "expected"),
+    [
+        ("12/04/2026 10:00:00", "dates=month-first", "2026-12-04 10:00:00"),
+        ("12.4.2026 10:00:00", "dates=day-first", "2026-04-12 10:00:00"),
+        ("2026-12-25 17:00:00", "unit.{}=UTC-8", "2026-12-26 10:00:00"),
+        ("2026/7/1 17:00:00", "unit.{}=America/Los_Angeles", "2026-07-02 09:00:00"),
+        ("2026-12-26 10:00:00+09:00", "unit.{}=-08:00", "2026-12-26 10:00:00"),
+    ],
+)
+def test_rules_give_the_order_of_a_date_and_the_zone(validate, time, rule, expected):
+    for name, text in (
+        ("time", f"time,amount\n{time},5"),
+        ("processed_at", f"processed_at,amount,rrn,type\n{time},5,00000004A001,sale"),
+    ):
+        assert validate(text, rule.format(name))["summary"]["first_rows"][0][name] == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "advice", "rule"),
+    [
+        ("time,amount\n12/04/2026 10:00,5", "dates=day-first", "dates=day-first"),
+        ("time,rate\n1798246800,5\n1798246801,5", "unit.time=s", "unit.time=s"),
+        ("time,amount,TimeZone\n10:00,5,PST", "unit.time=ZONE", "unit.time=-08:00"),
+        ("処理日時,売上時刻,金額\n2:00,10:00,5\n2:00,11:00,5", "売上時刻", "column.time=売上時刻"),
+        ("time,amount,service\n0,5,cash\n1,6,cash\n2,7,dcc", "2 rows for 11", "skip.service=cash"),
+        ("merchant,contracts,端末\nM1,dcc,V-5\nM2,dcc,J-C6", "model", "ignore.column=端末"),
+    ],
+)
+def test_refusal_leads_to_the_rule_that_settles_it(validate, text, advice, rule):
+    assert advice in validate(text)["message"]
+    assert validate(text, rule)["valid"]
+
+
+def test_counts_per_five_minutes_become_a_rate(validate):
+    summary = validate(RATES, "column.rate=件数", "unit.rate=件/5分")["summary"]
+    assert summary["first_rows"][1] == {"start_s": 60, "end_s": 120, "rate_per_s": 4}
+
+
+@pytest.mark.parametrize(("distinct", "is_terminal"), [(149, True), (150, False)])
+def test_tid_that_never_repeats_is_no_terminal(validate, distinct, is_terminal):
+    text = "time,amount,tid\n" + "".join(f"{n},5,X{n % distinct}\n" for n in range(150))
+    assert ("terminal" in validate(text)["summary"]["columns"]) == is_terminal
+
+
+def test_draft_keeps_the_given_rules_and_the_result(validate):
+    before = validate(EXPORT, "pos.toml")
+    assert kessai("validate", "in.csv", "--map=pos.toml", "--write-map=new.toml").exit_code == 0
+    assert validate(EXPORT, "new.toml") == before
+
+
+def test_draft_ignores_only_the_columns_that_are_not_in_doubt(validate):
+    validate('time,amount,status,x,x,"a""\nb",id\n0,5,E,4111111111111111,,,4111111111111111')
+    done = kessai("validate", "in.csv", "--write-map=new.toml")
+    assert read_mapping(["new.toml"]).ignored_columns == ["x#1", "x#2", 'a"\nb']
+    assert "4111" not in done.output + Path("new.toml").read_text(encoding="utf-8")
+
+
+def test_draft_of_a_refused_table_lists_every_column_and_replaces_no_file():
+    assert kessai("validate", "pos.csv", "--write-map=new.toml").exit_code == 1
+    draft = Path("new.toml").read_text(encoding="utf-8")
+    assert all(f'"{each}"' in draft for each in EXPORT.split()[0].split(","))
+    assert kessai("validate", "rates.csv", "--write-map=new.toml").exit_code == 2
+    assert Path("new.toml").read_text(encoding="utf-8") == draft
+
+
+def test_oversized_mapping_is_refused_before_it_is_parsed():
+    Path("big.toml").write_text("[column]\nmerchant = [" + " " * 2**20)
+    assert "larger than the limit" in kessai("validate", "big.toml").stdout

@@ -274,6 +274,7 @@ def test_validate_command_prints_a_summary_of_the_traffic_file(write):
     path = write("売上 / 時刻,金額,店舗 / 9:00:00,70,A / 9:00:00,20,A / 9:01:00,5,A / 合計,95,")
     [result] = json.loads(kessai("validate", path, "--json").stdout)
     assert result["warnings"] == ["ignored columns: '店舗'"]
+    assert [each["line"] for each in result["summary"].pop("first_rows")] == [3, 4, 5]
     assert result["summary"] == {
         "format": "UTF-8 with commas",
         "columns": {"time": "時刻", "amount": "金額"},
@@ -284,6 +285,8 @@ def test_validate_command_prints_a_summary_of_the_traffic_file(write):
             "total": {"count": 1, "first": [6]},
         },
         "unread": [],
+        "ruled_columns": [],
+        "doubts": {},
         "start": "09:00:00",
         "end": "09:01:00",
         "span_s": 60,

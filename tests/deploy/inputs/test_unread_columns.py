@@ -1,0 +1,155 @@
+"""When a column that is not read contradicts the rows, is in doubt, or is harmless."""
+
+import random
+import re
+import shlex
+
+import pytest
+
+from deploy.inputs.tables import unread_columns
+from deploy.inputs.tables.csv_table import CsvTable
+from deploy.inputs.tables.mapping import read_mapping
+from deploy.inputs.values import InputError
+from deploy.reconciliation.daily_file import DailyFile
+from loadtest.load.replay.rows import COLUMNS
+
+DAY = ("A1,,sale,1200,00", "B1,,sale,5400,00", "C1,,sale,980,00", "D1,A1,refund,200,00")
+
+
+@pytest.fixture
+def replay(tmp_path):
+    def replay(headings, cells, *rules):
+        rows = (f"10:0{n},{100 * n},{cell}" for n, cell in enumerate(cells.split("|"), 1))
+        path = tmp_path / "t.csv"
+        path.write_text("\n".join([f"time,amount,{headings}", *rows]), encoding="utf-8")
+        table = CsvTable(path, COLUMNS, read_mapping(rules))
+        return [row["amount"] for row in table], table.summary().warnings
+
+    return replay
+
+
+@pytest.fixture
+def daily(tmp_path):
+    def daily(heading, cells, *rules, rows=DAY):
+        lines = map(",".join, zip(rows, cells.split("|"), strict=True))
+        path, header = tmp_path / "t.csv", f"rrn,original_rrn,type,amount,response_code,{heading}"
+        path.write_text("\n".join([header, *lines]), encoding="utf-8")
+        table = DailyFile(path, read_mapping(rules)).table
+        assert len(list(table)) == len(rows)
+        return table.summary()
+
+    return daily
+
+
+@pytest.mark.parametrize(
+    ("heading", "cells", "rule"),
+    [
+        ("結果", "承認|否認", "skip.結果=否認"),
+        ("c7", "approved|DECLINED", "skip.c7=DECLINED"),
+        ("Payment Status", "Paid|Voided", "skip.Payment Status=Voided"),
+        ("応答コード", "00|51", "skip.応答コード=51"),
+        ("取消フラグ", "|1", "skip.取消フラグ=1"),
+        ("success", "1|0", "skip.success=0"),
+        ("currency", "JPY|USD", "skip.currency=USD"),
+        ("内容", "売上|ｷｬﾝｾﾙ", "column.type=内容"),
+        ("赤黒区分", "1|2", "column.type=赤黒区分"),
+        ("支払方法", "カード|現金", "column.service=支払方法"),
+    ],
+)
+def test_contradiction_is_refused_with_rules_that_settle_it(replay, heading, cells, rule):
+    with pytest.raises(InputError, match=r"line [23]") as refusal:
+        replay(heading, cells)
+    drops = rule.startswith("skip")
+    assert f"--map {shlex.quote(rule)}" in str(refusal.value)
+    assert ("1 row for 200 yen" in str(refusal.value)) == drops
+    assert replay(heading, cells, rule) == (["100"] if drops else ["100", "200"], [])
+    assert replay(heading, cells, f"ignore.column={heading}") == (["100", "200"], [])
+
+
+def test_flag_with_many_values_is_settled_by_keeping_the_unset_rows(replay):
+    with pytest.raises(InputError, match=r"6 rows for 2,700 yen with --map keep\.voided_at=,"):
+        replay("voided_at", "|a|b|c|d|e|f")
+
+
+def test_refusal_names_every_column_at_once(replay):
+    with pytest.raises(InputError, match=r"'status'.*'currency'.*'country'"):
+        replay("country,status,currency", "NG,ok,JPY|JP,failed,USD")
+
+
+def test_heading_or_value_alone_shares_one_warning(replay):
+    amounts, (warning,) = replay("status,伝票区分,c7,memo", "E,10,,|Pending,20,DECLINED,返品")
+    assert amounts == ["100", "200"]
+    assert re.findall(r"'(\w+)' may", warning) == ["status", "伝票区分", "c7", "memo"]
+
+
+@pytest.mark.parametrize(
+    ("headings", "cells"),
+    [
+        ("結果,status", "承認,|OK,"),
+        ("取消フラグ,通貨,レコード区分", "0,JPY,D|,円,D"),
+        ("税区分,支払区分,card_type,state", "内税,一括,VISA,CA|外税,分割,JCB,NY"),
+        ("type,取消フラグ,memo", "売上,1,|取消,1,取消"),
+        ("Shipping Status,Time Zone", "shipped,JST|lost,Asia/Tokyo"),
+        ("売上時刻,決済金額", "10:01,¥100|,200.00"),
+    ],
+)
+def test_column_that_changes_no_row_raises_no_doubt(replay, headings, cells):
+    assert replay(headings, cells) == (["100", "200"], [])
+
+
+def test_rival_that_disagrees_is_reported_until_a_rule_chooses(replay):
+    amounts, (warning,) = replay("x,決済金額", ",100|,25")
+    assert (amounts, "line 3 has '25' beside '200'" in warning) == (["100", "200"], True)
+    assert replay("x,決済金額", ",100|,25", "column.amount=決済金額") == (["100", "25"], [])
+
+
+@pytest.mark.parametrize(
+    ("heading", "clean", "differing"),
+    [
+        ("any", "1200.00|¥5400|980|-200", "1200|6400|980|200"),
+        ("any", "1200|5400|980|0", "1200|0|980|0"),
+        ("any", "1161|5225|948|200", "1200|5400|980|900"),
+        ("売上金額", "1091|4910|891|182", "1200|54000|980|200"),
+        ("any", "+|+|+|-", "+|-|+|-"),
+        ("any", "-|-|-|+", "-|+|-|+"),
+        ("Amount Refunded", "200|0|0|0", "0|200|0|0"),
+        ("Amount Refunded", "1200|||", "1200|5400|0|0"),
+        ("status", "refunded|A|B|A", "A|refunded|A|A"),
+        ("Settlement Status", "pending|settled|settled|", "settled|rejected|settled|"),
+        ("Chargeback Amount", "0.00|0.00|0.00|0.00", "0.00|5400.00|0.00|0.00"),
+        ("Error Code", "E0|E0|E0|E0", "|E7||"),
+        ("currency", "392|392|392|392", "840|840|840|840"),
+    ],
+)
+def test_daily_file_lists_a_column_only_if_it_contradicts(daily, heading, clean, differing):
+    assert daily(heading, clean).unread == []
+    (part,) = daily(heading, differing).unread
+    assert (part.place, part.may_hold_rows) == (f"column '{heading}'", True)
+    assert not re.search("skip|keep", part.reason)
+    assert daily(heading, differing, f"ignore.column={heading}").unread == []
+
+
+def test_row_that_is_read_as_declined_is_not_contradicted(daily):
+    rows = [DAY[0], "B1,,sale,5400,51"]
+    assert daily("result,settled", "approved,1200|declined,0", rows=rows).warnings == []
+
+
+def test_rule_chooses_between_known_amounts_but_hides_no_other(daily):
+    cells, rule = "1200|6400|980|200", "column.amount=amount"
+    assert not daily("決済金額", cells, rule).unread
+    assert daily("Settled", cells, rule).unread
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_doubts_do_not_depend_on_the_size_of_a_batch(daily, monkeypatch, seed):
+    rng = random.Random(seed)
+    rows = rng.choices(DAY, k=40)
+    words = ["", "0", "1", "ok", "failed", "refund", "sale", "+", "-", "x"]
+    cells = "|".join(
+        ",".join([*rng.choices(words, k=3), rng.choice(["7", *[row.split(",")[3]] * 3])])
+        for row in rows
+    )
+    whole = daily("status,voided,memo,決済金額", cells, rows=rows)
+    monkeypatch.setattr(unread_columns, "_BATCH_CELLS", rng.randrange(1, 100))
+    assert whole.doubts
+    assert daily("status,voided,memo,決済金額", cells, rows=rows) == whole
