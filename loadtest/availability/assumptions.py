@@ -248,7 +248,7 @@ def load_assumptions(path: Path | None = None) -> Assumptions:
     with files.naming(path or DEFAULTS):
         others = {name: table for name, table in given.items() if name not in TABLES}
         checked = schema.convert({"topology": {}} | defaults | others, _File)
-        tables = {name: table for name, table in given.items() if name in TABLES}
+        tables = {name: table for name, table in given.items() if name in _OVERRIDABLE}
         assumptions = Assumptions(**msgspec.structs.asdict(checked)).with_tables(tables)
         for name in assumptions.topology:
             assumptions.for_topologies(name)

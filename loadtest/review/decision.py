@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from deploy.topology import Topology
-from loadtest.availability.assumptions import Assumptions, Prices, Targets
+from loadtest.availability.assumptions import Assumptions, Targets
 from loadtest.availability.comparison import assumptions_for
 from loadtest.availability.estimate import Estimate
 from loadtest.client.services import OFFERED
@@ -35,12 +35,13 @@ class TargetStatus(enum.StrEnum):
 class Cost:
     """What a design needs, by the keys of `Prices`. `yearly_yen` leaves out the `unpriced` items.
 
-    It is None if no item has a price.
+    It is None if no item has a price. `sources` says where the `measured` prices come from.
     """
 
     items: dict[str, int]
     yearly_yen: int | None
     unpriced: tuple[str, ...]
+    sources: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,7 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
     for name in review.columns:
         system, own = review.systems[name], assumptions_for(subjects[name], assumptions)
         statuses = _judge_targets(system, estimates[name], own, review.rate)
-        designs[name] = Assessment(statuses, _price(system.topology, own.prices))
+        designs[name] = Assessment(statuses, _price(system.topology, own))
     return Decision(assumptions.targets, designs)
 
 
@@ -173,7 +174,7 @@ def _worst(statuses: Iterable[TargetStatus]) -> TargetStatus:
     return max(statuses, key=list(TargetStatus).index, default=TargetStatus.NOT_MEASURED)
 
 
-def _price(topology: Topology, prices: Prices) -> Cost:
+def _price(topology: Topology, assumptions: Assumptions) -> Cost:
     """Count a topology's servers, switches, locations and link, and add up their prices."""
     sites = topology.sites
     counts = {
@@ -184,6 +185,8 @@ def _price(topology: Topology, prices: Prices) -> Cost:
         "witness": len(topology.places()) - len(sites),
     }
     items = {key: count for key, count in counts.items() if count}
-    known = {key: yen for key in items if (yen := getattr(prices, key)) is not None}
+    known = {key: yen for key in items if (yen := getattr(assumptions.prices, key)) is not None}
     total = sum(items[key] * yen for key, yen in known.items()) if known else None
-    return Cost(items, total, tuple(key for key in items if key not in known))
+    sources = dict.fromkeys(assumptions.sources.get(f"prices.{key}") for key in known)
+    unpriced = tuple(key for key in items if key not in known)
+    return Cost(items, total, unpriced, tuple(filter(None, sources)))

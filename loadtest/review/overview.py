@@ -225,6 +225,7 @@ def _cost_cell(system: System, cost: Cost) -> Cell:
     if cost.unpriced:
         value = text("at_least", value)
         notes.append(text("unpriced", joined(text(f"item_{key}") for key in cost.unpriced)))
+    notes += [text("price_source", each) for each in cost.sources]
     return Cell(value, source, (joined(items), *notes))
 
 

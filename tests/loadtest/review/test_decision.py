@@ -184,6 +184,12 @@ def test_cost_uses_a_topologys_own_prices_and_names_what_has_none():
     assert new.details[-1].en == "no price for: witness"
 
 
+def test_cost_names_the_source_of_its_prices(tmp_path):
+    (path := tmp_path / "own.toml").write_text(f'{TARGETS_AND_PRICES}measured = "quote {{7}}"')
+    cell = cells("cost", prices=PRICES, sources=load_assumptions(path).sources)[-1]
+    assert cell.details[-1].en == "prices from: quote {7}"
+
+
 def test_file_gives_targets_and_prices_with_their_units(tmp_path):
     (path := tmp_path / "own.toml").write_text(TARGETS_AND_PRICES)
     loaded = load_assumptions(path)
