@@ -33,7 +33,7 @@ from deploy.signals import interrupt_on_signals
 from deploy.topology import Topology
 
 
-@click.command(epilog=docs_epilog("acquirers.md"))
+@click.command(epilog=docs_epilog("reconciliation.md"))
 @topology_option
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option(
