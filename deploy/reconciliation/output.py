@@ -117,9 +117,10 @@ def _describe_result(summary: Summary) -> str:
 
 
 def _describe_columns(summary: Summary) -> str:
-    """Name every column that was compared, and every other one."""
+    """Name every column that was compared, and every other column and sheet."""
     compared = ", ".join(map(quote, summary.compared_columns))
-    others = ", ".join(map(quote, summary.uncompared_columns))
+    parts = (each.place for each in summary.input.unread if not each.may_hold_rows)
+    others = ", ".join((*map(quote, summary.uncompared_columns), *parts))
     return f"Compared: {compared}. Not compared: {others or 'none'}."
 
 

@@ -13,6 +13,7 @@ from deploy.reconciliation.times import Order, compare_times, select_latest
 from node.ledger.commands import Type
 from tests.deploy.reconciliation.test_reconcile import mangle
 from tests.deploy.reconciliation.test_reconcile_accounts import categories, time_out
+from tests.deploy.reconciliation.test_reconcile_doubts import workbook
 from tests.deploy.reconciliation.test_reconcile_planted import ORIGINAL, RRN
 from tests.deploy.reconciliation.trading_day import HEADER, format_csv, trade
 
@@ -117,6 +118,11 @@ def test_conclusion_names_every_column_and_strict_needs_a_rule_for_each(day, run
     result = json.loads(run(day, "--strict", "--map=ignore.column=approval_code", "--json").stdout)
     assert result["agrees"]
     assert {*result["compared_columns"], *result["uncompared_columns"]} == set(HEADER.split(","))
+
+
+def test_conclusion_names_a_sheet_that_was_not_read(day, run):
+    file = workbook([HEADER.split(","), *day.rows()], [["type", "amount"], ["SALE", 777]])
+    assert "S2" in run(day, **file).stdout.splitlines()[0].partition("Not compared:")[2]
 
 
 def test_latest_voids_order_a_charge_as_all_voids_do():
