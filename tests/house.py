@@ -29,6 +29,7 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "aetcd": (
         "coordinator.etcd.client",
         "coordinator.etcd.admin",
+        "coordinator.etcd.leader_placement",
         "coordinator.etcd.member",
         "loadtest.bench.etcd_peer",
     ),
