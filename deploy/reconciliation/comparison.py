@@ -300,7 +300,7 @@ class Reconciliation:
         compared: list[str] = []
         others = [*self._input.ignored_columns, *self._input.ruled_columns]
         for name, heading in self._input.columns.items():
-            (compared if name in names else others).append(heading)
+            (compared if name.removeprefix("minus ") in names else others).append(heading)
         return compared, others
 
     def _choose_acquirer(

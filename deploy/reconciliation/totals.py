@@ -12,6 +12,7 @@ import unicodedata
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from operator import add, itemgetter, sub
 from typing import Final
 
@@ -103,6 +104,9 @@ def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
     """
     if name := find_described_label(row, table):
         return _read_described_total(row, name, table.mapping.totals[name].split(","))
+    if table.mapping.minus and row.skipped == TOTAL and row["amount"]:
+        at = table.found["amount"]  # the sums of credits and debits state the net
+        row = replace(row, values=[*row.values[:at], row["amount"], *row.values[at + 1 :]])
     label = _find_label(row)
     cells = [unicodedata.normalize("NFKC", each).casefold() for each in row.values]
     if any(_NOT_A_SUM.search(cells[at]) for at in row.labels):

@@ -124,6 +124,9 @@ class AppliedMapping:
             at for each in mapping.ignored_columns for at in self._locate("ignore.column", each)
         }
         self.filtered = {each.position for each in self._filters}
+        watched = {at for each in mapping.watched for at in self._locate("watch", each)}
+        self.ruled = self.ignored | self.filtered | watched
+        """The positions of the columns that a filter tests, or that a rule leaves unread."""
         self.settled = self.ignored | {each.position for each in self._filters if each.keeps}
         self.settled.update(self.subtracted.values())
         for name, at in found.items():

@@ -143,7 +143,7 @@ class CsvTable:
     @property
     def ignored(self) -> list[str]:
         """The file's headings that are not used for any known column, and that no rule names."""
-        used = {*self.found.values(), *self._rules.settled, *self._rules.filtered}
+        used = {*self.found.values(), *self._rules.settled, *self._rules.ruled}
         return [self._label(at) for at, each in enumerate(self.headings) if each and at not in used]
 
     def __iter__(self) -> Iterator[Row]:
@@ -240,7 +240,7 @@ class CsvTable:
 
     def summary(self) -> TableSummary:
         """Summarise the rows that the latest iteration over the table read and skipped."""
-        ruled = self._rules.ignored | self._rules.filtered
+        ruled = self._rules.ruled - {*self.found.values()}
         contradictions = [
             UnreadPart(f"column {quote(each.heading)}", each.text, may_hold_rows=True)
             for each in self._doubts
@@ -263,7 +263,7 @@ class CsvTable:
             ],
             unread=unread,
             doubts={each.heading: each.text for each in self._doubts},
-            ruled_columns=[self._label(at) for at in sorted(ruled - {*self.found.values()})],
+            ruled_columns=[self._label(at) for at in sorted(ruled)],
         )
 
     def require_rules(self) -> None:
@@ -299,7 +299,11 @@ class CsvTable:
         amounts = unread if self._for_comparison else []
         if "amount" in self.mapping.columns:  # the user has chosen between the candidates
             is_heading_of = self._finder.is_heading_of
-            amounts = [at for at in amounts if not is_heading_of("amount", self.headings[at])]
+            amounts = [
+                at
+                for at in amounts
+                if at in self._rules.ruled or not is_heading_of("amount", self.headings[at])
+            ]
         return UnreadColumns(
             headings=[self._label(at) for at in range(len(self.headings))],
             unread=unread,
@@ -461,7 +465,7 @@ class CsvTable:
     @cached_property
     def _unnamed(self) -> list[int]:
         """The positions of the columns without a heading, up to the last that has one."""
-        used = {*self.found.values(), *self._rules.ignored, *self._rules.filtered}
+        used = {*self.found.values(), *self._rules.ruled}
         return [at for at in range(self._most) if not self.headings[at] and at not in used]
 
     def _check_worksheet_cells(self, record: Record) -> None:

@@ -217,16 +217,17 @@ class HeaderFinder:
             if 0 < len(heading) <= _MAX_HEADING_CHARS:
                 for column, rank, unit in self._readings(fold(heading)):
                     matches.setdefault(column.name, []).append(Match(rank, position, unit))
-        if self._mapping.columns or self._mapping.ignored_columns:
+        if self._mapping.columns or self._mapping.ignored_columns or self._mapping.watched:
             matches = self._apply_rules(headings, matches)
         return {name: sorted(each, key=lambda m: m.rank) for name, each in matches.items()}
 
     def _apply_rules(
         self, headings: list[str], matches: dict[str, list[Match]]
     ) -> dict[str, list[Match]]:
-        """Return the matches as the `column` and `ignore.column` rules correct them."""
+        """Return the matches as the `column`, `watch` and `ignore.column` rules correct them."""
         named = {name: locate_heading(e, headings) for name, e in self._mapping.columns.items()}
-        ignored = [locate_heading(each, headings) for each in self._mapping.ignored_columns]
+        unread = (*self._mapping.ignored_columns, *self._mapping.watched)
+        ignored = [locate_heading(each, headings) for each in unread]
         taken = {at for positions in (*named.values(), *ignored) for at in positions}
         kept = {name: [m for m in e if m.position not in taken] for name, e in matches.items()}
         for name, positions in named.items():

@@ -29,6 +29,7 @@ RULES: Final = {
     "keep": "keep.HEADING=approved",
     "skip": "skip.HEADING=declined",
     "sheet": "sheet=NAME",
+    "watch": "watch=HEADING",
     "ignore": "ignore.column=HEADING",
     "omits": "omits=authorisations",
     "total": "total.LABEL=count,amount",
@@ -63,6 +64,8 @@ class TableMapping:
     minus: dict[str, str] = field(default_factory=dict)
     """The heading of a debit column, by the column from which it is subtracted."""
     date_order: str = ""
+    watched: list[str] = field(default_factory=list)
+    """The headings of the columns that are left unread, but still checked for contradictions."""
     omits: list[str] = field(default_factory=list)
     """The kinds of message for which an acquirer's daily file has no rows."""
     totals: dict[str, str] = field(default_factory=dict)
@@ -106,6 +109,7 @@ class TableMapping:
             **{f"minus.{name}": [heading] for name, heading in self.minus.items()},
             "dates": [self.date_order] if self.date_order else [],
             "sheet": self.sheets,
+            "watch": self.watched,
             "ignore.column": self.ignored_columns,
             "ignore.sheet": self.ignored_sheets,
             "ignore.line": sorted(self.ignored_lines),
@@ -201,7 +205,7 @@ def _flatten(raw: object, path: tuple[str, ...]) -> Iterator[tuple[str, str]]:
             yield from _flatten(each, (*path, name))
         return
     items = raw if isinstance(raw, list) else [raw]
-    if (not items and path[0] != "ignore") or raw == {}:
+    if (not items and path[0] not in ("ignore", "watch")) or raw == {}:
         raise InputError(f"{quote(key)}: is empty; remove it, or give it a value")
     for item in items:
         is_factor = path[0] == "unit" and isinstance(item, float)
@@ -222,7 +226,7 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
     may_be_empty = kind in ("value", "keep", "skip")
     lacks_text = kind == "value" and "." not in subject
     if (
-        bool(subject) == (kind in ("sheet", "omits", "dates"))
+        bool(subject) == (kind in ("sheet", "omits", "dates", "watch"))
         or lacks_text
         or not (value or may_be_empty)
     ):
@@ -250,6 +254,8 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
             if mapping.date_order not in ("", order):
                 raise InputError(f"contradicts an earlier rule, which says {mapping.date_order!r}")
             mapping.date_order = order
+        case "watch":
+            mapping.watched.append(value)
         case "sheet":
             _append_once(mapping.sheets, value)
         case "omits":

@@ -29,9 +29,10 @@ def draft_mapping(
 ) -> str:
     """Return TOML with the rules of `mapping`, and one for each other column and sheet.
 
-    `read` has the heading of each column that was read, or is None if the table was refused. A new
-    `ignore` rule is commented out if it could hide something: for a sheet, for a column in
-    `doubts`, and for any column of a refused table. Raises `InputError` or `OSError`.
+    `read` has the heading of each column that was read, or is None if the table was refused. Unread
+    columns are watched, so that the draft turns off no check. A new rule is commented out for a
+    sheet, for a column in `doubts`, and for any column of a refused table.
+    Raises `InputError` or `OSError`.
     """
     sources = list_sources(path)
     sheets = [each for each in sources if isinstance(each, Sheet) and each.sample]
@@ -59,27 +60,25 @@ def draft_mapping(
             lines.append(f'# column.{column.name} = "HEADING"{note}')
     lines += _format_other_rules(mapping)
 
-    used = {
-        *found.values(),
-        *_locate(header, *mapping.keep, *mapping.skip, *mapping.minus.values()),
-    }
-    settled = _locate(header, *mapping.ignored_columns)
+    ruled = (*mapping.keep, *mapping.skip, *mapping.minus.values(), *mapping.ignored_columns)
+    used = {*found.values(), *_locate(header, *ruled)}
+    watched = _locate(header, *mapping.watched)
     unread = []
     for at, label in labels.items():
-        if at in settled or at not in used:
-            is_active = at in settled or (read is not None and label not in doubts)
+        if at not in used:
+            is_active = at in watched or (read is not None and label not in doubts)
             unread.append((label, is_active, doubts.get(label) or _examples(header, at)))
-    lines += _format_ignored("column", unread)
+    lines += _format_list("watch", "Columns that are only checked for contradictions", unread)
     others = [e for e in sheets if e is not header.source and normalise(e.name) not in chosen]
     unread = [(each, True, "as given") for each in mapping.ignored_sheets]
     unread += [(each.name, False, "check that it has no rows of the table") for each in others]
-    lines += _format_ignored("sheet", unread)
+    lines += _format_list("ignore.sheet", "Sheets that are not read", unread)
     return "\n".join(lines) + "\n"
 
 
 def _format_other_rules(mapping: TableMapping) -> Iterator[str]:
     """Yield the lines of the given rules, except those that the draft has for every part."""
-    rest = replace(mapping, columns={}, ignored_columns=[], ignored_sheets=[])
+    rest = replace(mapping, columns={}, watched=[], ignored_sheets=[])
     if rest:
         yield ""
     for key, values in rest.group_rules().items():
@@ -88,11 +87,11 @@ def _format_other_rules(mapping: TableMapping) -> Iterator[str]:
         yield f"{tomlkit.key(parts).as_string()} = {f'[{texts}]' if len(values) > 1 else texts}"
 
 
-def _format_ignored(part: str, entries: Sequence[tuple[str, bool, str]]) -> Iterator[str]:
-    """Yield an `ignore` rule's lines, given each name, whether it is in force, and a comment."""
+def _format_list(key: str, title: str, entries: Sequence[tuple[str, bool, str]]) -> Iterator[str]:
+    """Yield a list's lines, given each name, whether it is in force, and a comment."""
     if entries:
-        yield f"\n# The {part}s that are not read. Check a line before you remove its leading #."
-        yield f"ignore.{part} = ["
+        yield f"\n# {title}. Check a line before you remove its leading #."
+        yield f"{key} = ["
         for name, is_active, comment in entries:
             yield f"    {'' if is_active else '# '}{_text(name)},  # {comment}"
         yield "]"

@@ -44,7 +44,7 @@ class SecondAmount:
     """Finds the rows that differ in a column which repeats the amount of at least half the sales.
 
     Signs are disregarded, and so is a 0 in a type of row that never has its amount there. A column
-    is dropped if the first `_TRIAL_CELLS` sales that fill it all have something else.
+    is dropped once the sales with another value outnumber the equal ones by `_TRIAL_CELLS`.
     """
 
     def __init__(self, read: int, position: int) -> None:
@@ -61,10 +61,10 @@ class SecondAmount:
         if self._is_dropped() or not any(theirs):
             return
         rows = zip(batch.lines, batch.kinds, theirs, written, batch["amount"], strict=True)
-        for line, kind, text, *amounts in rows:
+        for line, kind, text, cell, amount in rows:
             if not (text and kind.type and kind.is_approved):
                 continue
-            if text in amounts or any(_is_same_number(text, each) for each in amounts):
+            if text == cell or _is_same_number(text, amount) or _is_same_number(text, cell):
                 self._equal[kind] += 1
                 self._equal_sales += kind.is_sale
                 continue
@@ -75,7 +75,7 @@ class SecondAmount:
                 key = kind, number == 0
                 self._differing[key].add(line)
                 if key not in self._examples:
-                    self._examples[key] = f"{quote(text)} beside {quote(amounts[1])}"
+                    self._examples[key] = f"{quote(text)} beside {quote(amount)}"
 
     def describe_differences(self) -> str:
         """Name the lines that differ; empty if there are none, or if this is no second amount."""
@@ -89,7 +89,7 @@ class SecondAmount:
 
     def _is_dropped(self) -> bool:
         """Whether the column has shown that it holds something else."""
-        return not self._equal_sales and self._other_sales >= _TRIAL_CELLS
+        return self._other_sales - self._equal_sales >= _TRIAL_CELLS
 
 
 def _is_same_number(first: str, second: str) -> bool:

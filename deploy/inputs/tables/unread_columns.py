@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import zip_longest
+from itertools import filterfalse, zip_longest
 from typing import Final, NamedTuple
 
 from deploy.inputs.tables.column_batch import ColumnBatch, RowKind, read_number
@@ -27,6 +27,7 @@ _MAX_HEADING_CHARS: Final = 100
 _MAX_VALUES: Final = 200
 _OTHER_VALUES: Final = "..."
 _SHOWN_VALUES: Final = 5
+_DIGIT: Final = re.compile("[0-9]")
 _NOTE_IN_HEADING: Final = re.compile(r"(?<=.)[(\[【].*")
 
 _Cell = tuple[str, RowKind]
@@ -64,8 +65,8 @@ class _Tally:
         self._rows += len(values)
         wanted = set(values)
         if not self.named:
-            short = (e for e in wanted if len(e) <= _MAX_WORD_CHARS and not e[-1:].isdigit())
-            wanted = set(filter(_is_word, short))
+            without_digits = filterfalse(_DIGIT.search, wanted)
+            wanted = {e for e in without_digits if len(e) <= _MAX_WORD_CHARS and _is_word(e)}
         if not wanted:
             return
         cells = list(zip(values, batch.kinds, strict=True))

@@ -330,10 +330,10 @@ def test_draft_keeps_the_given_rules_and_the_result(validate):
     assert validate(EXPORT, "new.toml") == before
 
 
-def test_draft_ignores_only_the_columns_that_are_not_in_doubt(validate):
+def test_draft_watches_only_the_columns_that_are_not_in_doubt(validate):
     validate('time,amount,status,x,x,"a""\nb",id\n0,5,E,4111111111111111,,,4111111111111111')
     done = kessai("validate", "in.csv", "--write-map=new.toml")
-    assert read_mapping(["new.toml"]).ignored_columns == ["x#1", "x#2", 'a"\nb']
+    assert read_mapping(["new.toml"]).watched == ["x#1", "x#2", 'a"\nb']
     assert "4111" not in done.output + Path("new.toml").read_text(encoding="utf-8")
 
 
@@ -348,3 +348,21 @@ def test_draft_of_a_refused_table_lists_every_column_and_replaces_no_file():
 def test_oversized_mapping_is_refused_before_it_is_parsed():
     Path("big.toml").write_text("[column]\nmerchant = [" + " " * 2**20)
     assert "larger than the limit" in kessai("validate", "big.toml").stdout
+
+
+@pytest.mark.parametrize("heading", ["Settled", "決済金額"])
+def test_draft_from_a_clean_day_still_finds_a_later_contradiction(validate, heading):
+    text = f"rrn,type,amount,{heading}\n00000004A001,sale,5,5\n00000004A002,sale,7,"
+    validate(f"{text}7")
+    kessai("validate", "in.csv", "--write-map=new.toml")
+    summary = validate(f"{text}8", "new.toml")["summary"]
+    assert summary["ignored_columns"] == []
+    assert [each["place"] for each in summary["unread"]] == [f"column '{heading}'"]
+
+
+@pytest.mark.parametrize(
+    ("sums", "is_right"), [("20,50", True), ("21,50", False), ("20,51", False)]
+)
+def test_total_of_debits_and_credits_is_checked(validate, sums, is_right):
+    text = f"rrn,type,out,in\n00000004A001,sale,,50\n00000004A002,refund,20,\nTotal,,{sums}"
+    assert validate(text, "column.amount=in", "minus.amount=out")["valid"] == is_right
