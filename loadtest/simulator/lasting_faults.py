@@ -39,6 +39,10 @@ _SLOW_SITE_SHARE: Final = 0.1
 _SLOW_SITE_SYNC_MS: Final = (100.0, 400.0)
 """In some rounds, each fsync in the active site takes longer by one of these times."""
 
+_SLOW_LEADER_SHARE: Final = 0.1
+_SLOW_LEADER_SYNC_MS: Final = 400.0
+"""In some rounds, the only fault is that each of the leader's fsyncs takes this much longer."""
+
 _SITE_FAILOVER_SHARE: Final = 0.3
 _LARGER_SHARE: Final = 0.2
 _PAUSED_SHARE: Final = 0.25
@@ -109,7 +113,10 @@ class LastingFaults:
         cluster = read_cluster_state(world)
         if cluster is None or not (healthy := self._choose_set(cluster)):
             return Exemption.NO_SUFFICIENT_SET
-        if rng.random() < _SLOW_SITE_SHARE and sufficiency.can_replace_site(
+        variant = rng.random()
+        if variant >= 1 - _SLOW_LEADER_SHARE and sufficiency.can_spare(cluster, world.leader()):
+            return self._run_slow_leader_round(cluster, payments)
+        if variant < _SLOW_SITE_SHARE and sufficiency.can_replace_site(
             cluster, cluster.outside_active_site
         ):
             return self._run_slow_site_round(cluster, payments)
@@ -136,6 +143,20 @@ class LastingFaults:
                     return self._run_round(payments)
                 self._break_others(healthy)
             return self._require_payments(judge, payments, self._describe_round())
+
+    def _run_slow_leader_round(
+        self, cluster: sufficiency.ClusterState, payments: deadlines.TimedPayments
+    ) -> Exemption | None:
+        """Heal everything, slow down the leader's disk, and require payments on time (H3)."""
+        world = self._world
+        leader = world.leader()
+        with self._healed(cluster.members - {leader}) as judge:
+            self._heal([host.name for host in world.processes])
+            world.run(judge.in_flight_until_ms)
+            if judge.exemption or world.leader() != leader:
+                return self._run_round(payments)
+            self._inject(leader, FaultKind.DISK_SLOW, _SLOW_LEADER_SYNC_MS)
+            return self._require_payments(judge, payments, f"{self._describe_round()} slow leader")
 
     def _run_slow_site_round(
         self, cluster: sufficiency.ClusterState, payments: deadlines.TimedPayments

@@ -100,6 +100,16 @@ def needs_slow_member(
     )
 
 
+def can_spare(cluster: ClusterState, leader: str) -> bool:
+    """Whether the other members could succeed a slow leader, and then commit without it (H3)."""
+    others = cluster.members - {leader}
+    return (
+        leader in cluster.members
+        and is_sufficient(cluster, others)
+        and not needs_slow_member(cluster, others, {leader}, leader)
+    )
+
+
 def minimal_sets(cluster: ClusterState) -> list[frozenset[str]]:
     """List the sufficient sets that need every one of their processes, in a fixed order."""
     processes = sorted(cluster.coordinators.union(*(site.nodes for site in cluster.sites.values())))

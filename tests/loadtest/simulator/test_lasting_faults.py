@@ -24,6 +24,7 @@ from loadtest.simulator.sufficiency import (
     SiteState,
     can_replace_leader,
     can_replace_site,
+    can_spare,
     is_sufficient,
     minimal_sets,
     needs_slow_member,
@@ -81,6 +82,7 @@ def run_round(monkeypatch):
         *faults,
         mode=Mode.MANUAL,
         is_slow=False,
+        is_leader_slow=False,
         slow_site_ms=0.0,
         is_broken_first=False,
         magnitude=0.0,
@@ -102,6 +104,7 @@ def run_round(monkeypatch):
         monkeypatch.setattr(lasting_faults, "_SLOW_SHARE", float(is_slow))
         monkeypatch.setattr(lasting_faults, "_BROKEN_FIRST_SHARE", float(is_broken_first))
         monkeypatch.setattr(lasting_faults, "_PAUSED_SHARE", 0.0)
+        monkeypatch.setattr(lasting_faults, "_SLOW_LEADER_SHARE", float(is_leader_slow))
         monkeypatch.setattr(lasting_faults, "_SLOW_SITE_SHARE", float(slow_site_ms > 0))
         monkeypatch.setattr(lasting_faults, "_SLOW_SITE_SYNC_MS", [slow_site_ms])
         monkeypatch.setattr(lasting_faults, "_EXTRA_MS", 12_000 if slow_site_ms else 0)
@@ -144,13 +147,20 @@ def test_L2_share_and_deadline_are_those_of_the_protocol():
 
 
 def test_L2_check_detects_a_slow_leader_that_never_hands_over(run_round):
-    def choose(leader, followers):
-        return followers, {leader: FaultKind.DISK_SLOW}
+    def run():
+        return run_round(THREE, lambda leader, rest: (rest, {}), is_leader_slow=True)
 
-    assert_served(run_round(THREE, choose, magnitude=400))
+    assert_served(run())
     with applied(liveness.slow_leader_stays):
-        result = run_round(THREE, choose, magnitude=400)
-    assert result.violation.invariant == lasting_faults.INVARIANT
+        assert run().violation.invariant == lasting_faults.INVARIANT
+
+
+@pytest.mark.parametrize(
+    ("members", "leader", "expected"),
+    [("a1 a2 a3", "a1", True), ("a1 a2 b1 b2", "a1", False), ("a1 a2 a3", "", False)],
+)
+def test_slow_leader_round_needs_a_majority_without_the_leader(members, leader, expected):
+    assert can_spare(state({**TWO_AND_TWO, **THREE}, members), leader) == expected
 
 
 @soak(ci=True)
