@@ -92,7 +92,7 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
 @click.option(
     "--crashes-only/--all-failures",
     default=None,
-    help="Leave out hangs, vanished hosts, the slow disk and the loss of both sites, "
+    help="Leave out hangs, vanished hosts, slow disks and the loss of both sites, "
     "or include them (the default).",
 )
 @click.option(
@@ -179,6 +179,7 @@ def _apply_options_to_plan(
     if names := {name for group in scenarios for name in group}:
         chosen = () if _ALL in names else (name for name in SCENARIOS if name in names)
         given["chosen_scenarios"] = tuple(chosen)
+        given["later_scenarios"] = tuple(each for each in plan.later_scenarios if each not in names)
     if given.get("acquirers") is False:
         given["acquirers"] = UNSET  # as in a review that never had the option
     if given.get("quick", plan.quick) != plan.quick:

@@ -71,7 +71,7 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
     designs = {}
     for name in review.columns:
         system, own = review.systems[name], assumptions_for(subjects[name], assumptions)
-        statuses = _judge_targets(system, estimates[name], own, review.rate)
+        statuses = _judge_targets(system, estimates[name], own, review)
         designs[name] = Assessment(statuses, _price(system.topology, own))
     return Decision(assumptions.targets, designs)
 
@@ -83,16 +83,21 @@ def is_loss_untested(system: System, name: str) -> bool:
 
 
 def _judge_targets(
-    system: System, estimate: Estimate, assumptions: Assumptions, rate: float
+    system: System, estimate: Estimate, assumptions: Assumptions, review: Review
 ) -> dict[str, TargetStatus]:
     """Return the status of each target that is set. The worst run counts."""
     targets, found = assumptions.targets, {}
 
+    def applicable(group: Iterable[Scenario]) -> set[str]:
+        """Name the failures that apply to the system, even if the review left them out."""
+        names = {each.name for each in group if not each.unsupported(system.topology)}
+        return names.difference(review.later_scenarios)
+
     def judge(
         group: Iterable[Scenario], limit: float, figure: Callable[[str], float | None]
     ) -> TargetStatus:
-        """Judge the figure of every failure that applies, even if the review left it out."""
-        names = (each.name for each in group if not each.unsupported(system.topology))
+        """Judge the figure of every failure that applies."""
+        names = applicable(group)
         return _worst(
             _compare(figure(name) if name in system.failures else None, limit) for name in names
         )
@@ -106,10 +111,12 @@ def _judge_targets(
             )
         if targets.rpo_s is not None:
             found["rpo" + suffix] = judge(
-                group, targets.rpo_s, lambda name: _lost_s(system, name, rate)
+                group, targets.rpo_s, lambda name: _lost_s(system, name, review.rate)
             )
     if targets.availability_percent is not None:
-        found["availability"] = _judge_availability(system, estimate, targets.availability_percent)
+        found["availability"] = _judge_availability(
+            system, estimate, targets.availability_percent, applicable(SINGLE)
+        )
     if targets.p99_ms is not None:
         p99_ms = system.p99_ms.greatest if system.p99_ms else None
         found["p99"] = _compare(None if _is_distorted(system) else p99_ms, targets.p99_ms)
@@ -147,13 +154,14 @@ def _lost_s(system: System, name: str, rate: float) -> float | None:
     return 0.0 if outcome.ledgers_checked and not is_loss_untested(system, name) else None
 
 
-def _judge_availability(system: System, estimate: Estimate, percent: float) -> TargetStatus:
+def _judge_availability(
+    system: System, estimate: Estimate, percent: float, applicable: set[str]
+) -> TargetStatus:
     """Judge the yearly estimate. It meets a target only if its failover times were measured."""
     if not estimate.usable or any(contradictions(system)):
         return TargetStatus.NOT_MEASURED
     if 100 * estimate.availability < percent:
         return TargetStatus.MISSED
-    applicable = {each.name for each in SINGLE if not each.unsupported(system.topology)}
     return TargetStatus.MET if applicable <= system.failures.keys() else TargetStatus.NOT_MEASURED
 
 

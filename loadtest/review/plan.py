@@ -47,13 +47,14 @@ class Plan(msgspec.Struct, frozen=True):
     """What a review covers. `design` is the one of `topologies` from which others are derived.
 
     `sources` are their files or built-in names. `rtt_ms`, if set, replaces that of every topology
-    with two sites. `crashes_only` leaves out the silent failures, the slow disk and the loss of
+    with two sites. `crashes_only` leaves out the silent failures, the slow disks and the loss of
     the active site during a standby outage. `chosen_scenarios`, if set, takes the place of both
     that and `quick` in selecting scenarios. `acquirers` adds test acquirers to each topology that
     has none. `settled` is the number of payments with which every ledger is preloaded.
 
     A review that began in formats 1 to 4 keeps their `earlier_procedure`: operators fail over only
-    where failover is manual, and `quick` leaves out two scenarios.
+    where failover is manual, and `quick` leaves out two scenarios. `later_scenarios` did not exist
+    when the review began. It is complete without them, until the user chooses one by name.
     """
 
     topologies: dict[str, Topology] = {}
@@ -70,6 +71,7 @@ class Plan(msgspec.Struct, frozen=True):
     earlier_procedure: bool = False
     acquirers: bool | msgspec.UnsetType = msgspec.UNSET
     settled: int = 0
+    later_scenarios: tuple[str, ...] = ()
 
     def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
         """Return a copy with topologies added from built-in names or files, and `design` chosen.
@@ -167,6 +169,8 @@ class Plan(msgspec.Struct, frozen=True):
         """Whether the user's options, such as `--scenario`, select this review scenario."""
         if self.chosen_scenarios:
             return scenario.name in self.chosen_scenarios
+        if scenario.name in self.later_scenarios:
+            return False
         is_slow = scenario in (LOSSY_SWITCH, SITE_DURING_MAINTENANCE)
         if is_slow and self.quick and self.earlier_procedure:
             return False

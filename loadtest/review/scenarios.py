@@ -37,7 +37,6 @@ STANDBY_OUTAGE_S: Final = 10.0
 _BASELINE_S: Final = 1.5
 _RECOVERY_TIMEOUT_S: Final = 90.0
 _PATRONI_FAILOVER_S: Final = 60.0
-_DEGRADED_S: Final = 5.0  # payments never stop, so nothing else would keep the fault in place
 _PHASE_STEP: Final = 0.618  # its multiples spread evenly over a cycle, however many there are
 _CAPACITY_RATE: Final = 2000.0  # requests/s
 _CAPACITY_LATENCY_S: Final = 0.75
@@ -49,7 +48,8 @@ class Scenario:
 
     A `crashes_only` review has only the `basic` scenarios. If `outage_expected`, no design can
     continue without losing payments, so the right result is to stop until the repair. A `planned`
-    event is shown, but does not count as a failure.
+    event is shown, but does not count as a failure. A fault that only slows payments down is kept
+    in place for `degraded_s`.
     """
 
     name: str
@@ -58,11 +58,13 @@ class Scenario:
     basic: bool = True
     outage_expected: bool = False
     planned: bool = False
+    degraded_s: float = 0.0
 
     @property
     def loses_site(self) -> bool:
         """Whether the measured fault takes the whole active site away."""
-        return bool(self.faults) and self.faults[-1].target == "active-site"
+        hits_site = bool(self.faults) and self.faults[-1].target == "active-site"
+        return hits_site and self is not SLOW_SITE
 
     @property
     def depends_on_etcd_leader(self) -> bool:
@@ -71,7 +73,7 @@ class Scenario:
 
     def unsupported(self, topology: Topology) -> str:
         """Why the scenario does not apply to a topology; empty if it does."""
-        if topology.postgres and self is SLOW_DISK:
+        if topology.postgres and self in (SLOW_DISK, SLOW_SITE):
             return "disk faults cannot be injected into PostgreSQL"
         needed = [fault.target for fault in self.faults]
         if self is HANDOVER:
@@ -98,6 +100,7 @@ LOSSY_SWITCH: Final = Scenario(
     "switch-lossy",
     BilingualText("Network switch drops packets", "スイッチのパケット損失"),
     (LossySwitch("switch-1", 0.3),),
+    degraded_s=5.0,
 )
 STANDBY: Final = Scenario(
     "standby",
@@ -150,6 +153,14 @@ SLOW_DISK: Final = Scenario(
     BilingualText("Leader's disk is slow", "リーダーのディスク遅延"),
     (SlowDisk("leader", 300),),
     basic=False,
+    degraded_s=5.0,
+)
+SLOW_SITE: Final = Scenario(
+    "site-slow-disks",
+    BilingualText("Active site's disks are slow", "稼働系サイトのディスク遅延"),
+    (SlowDisk("active-site", 100),),
+    basic=False,
+    degraded_s=20.0,
 )
 SITE_HANGS: Final = Scenario(
     "site-hangs",
@@ -177,6 +188,7 @@ FAILURES: Final = (
     *SINGLE_FAILURES,
     *SILENT_FAILURES,
     SLOW_DISK,
+    SLOW_SITE,
     LOSSY_SWITCH,
     *DOUBLE_FAILURES,
     SITE_DURING_OUTAGE,
@@ -193,6 +205,7 @@ _SEQUENCES: Final = (
     (LEADER_VANISHES, LEADER_HANGS, SITE_HANGS),
     (SITE_VANISHES,),
     (SLOW_DISK,),  # injectable disk faults slow a node down, which would distort other scenarios
+    (SLOW_SITE,),
     (SITE_DURING_MAINTENANCE,),
     (SITE_DURING_OUTAGE,),
     (LOSSY_SWITCH,),
@@ -309,7 +322,7 @@ def _scenario_steps(
         yield NoteEtcdLeader()
     yield measured
     yield Operators(failover_s, policy)
-    yield Hold(_DEGRADED_S if scenario in (SLOW_DISK, LOSSY_SWITCH) else 1.0)
+    yield Hold(scenario.degraded_s or 1.0)
     yield from (Services(4.0, required=False), Heal())
     if last:  # this reinitialises the nodes that a forced failover discarded
         yield Operators(failover_s, OperatorPolicy.WAIT)

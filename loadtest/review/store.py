@@ -16,8 +16,9 @@ from coordinator.runtime.atomic_files import (
 from loadtest.evidence.usage import Limit
 from loadtest.review.observations import Capacity, Run
 from loadtest.review.plan import Plan, ReviewError
+from loadtest.review.scenarios import SLOW_SITE
 
-FORMAT: Final = 5
+FORMAT: Final = 6
 RESULTS: Final = "results.json"
 EVIDENCE: Final = "evidence"
 REPORTS: Final = "reports"
@@ -72,6 +73,8 @@ def _read_results(path: Path) -> _Results:
             results.plan = msgspec.structs.replace(results.plan, crashes_only=True)
         if found < 5:
             results.plan = msgspec.structs.replace(results.plan, earlier_procedure=True)
+        if found < 6:
+            results.plan = msgspec.structs.replace(results.plan, later_scenarios=(SLOW_SITE.name,))
         for run in results.runs if found < 4 else ():
             _mark_capacity_as_lower_bound(run)
         if results.plan.design not in results.plan.topologies:

@@ -253,6 +253,7 @@ class Review:
     derived: tuple[str, ...] = ()
     earlier_procedure: bool = False
     is_built_in: bool = True
+    later_scenarios: tuple[str, ...] = ()
 
     @property
     def runs(self) -> list[Run]:
@@ -322,6 +323,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         derived=tuple(name for name in systems if name not in plan.topologies),
         earlier_procedure=plan.earlier_procedure,
         is_built_in=plan.is_design_built_in,
+        later_scenarios=plan.later_scenarios,
     )
 
 

@@ -13,13 +13,10 @@ from loadtest.availability.state import Fault, State
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.observations import Impact
 from loadtest.review.scenarios import (
-    HANDOVER,
-    LOSSY_SWITCH,
     SCENARIOS,
     SILENT_FAILURES,
     SINGLE_FAILURES,
     SITE,
-    SLOW_DISK,
     Scenario,
 )
 from loadtest.review.summary import Review, System, samples
@@ -70,7 +67,7 @@ def contradictions(system: System) -> Iterator[str]:
     """Yield the failures where the drill and the Markov model disagree on automatic recovery."""
     rules = rules_for(replace(system.topology, hosts=()))  # drills kill processes, not hosts
     for name, outcome in system.failures.items():
-        if SCENARIOS[name] in (HANDOVER, LOSSY_SWITCH, SLOW_DISK):
+        if SCENARIOS[name].planned or SCENARIOS[name].degraded_s:
             continue
         if model_recovers(rules, SCENARIOS[name]) != (outcome.ended_by is DowntimeEnd.ITSELF):
             yield name

@@ -187,7 +187,7 @@ def test_review_write_publishes_the_worst_case_and_keeps_other_topologies(tmp_pa
     assert review(tmp_path, "--no-run", "--write").exit_code == 0
     readme, docs = command.README.read_text(), command.DOCS.read_text()
     for published_text in (readme, docs):
-        assert "recovers from 14 of 15 failure scenarios within 5 s" in published_text
+        assert "recovers from 15 of 16 failure scenarios within 5 s" in published_text
         assert "copies\\_min = 3 prevents that loss" in published_text
         assert "Not tolerated: Active site is lost during a standby outage" in published_text
         assert "one run of each scenario" in published_text
@@ -234,7 +234,7 @@ def test_only_a_complete_review_is_published(small, published):
         (None, ["renewed-3nod"], "did you mean"),
         (None, ["--nodes", "2,x"], "--nodes"),
         (None, ["--assumptions", "absent.toml"], "absent.toml"),
-        ('{"format": 6}', [], "has format 6"),
+        ('{"format": 7}', [], "has format 7"),
         ('{"format": 1, "pl', [], "cannot read"),
     ],
 )
@@ -288,6 +288,13 @@ def test_review_results_in_file_format_5_have_both_outcomes_of_a_forced_failover
     (outcome,) = results.systems["renewed-3node"].failures.values()
     assert (outcome.lost.median, outcome.waiting.lost.median) == (597, 0)
     assert (results.missing, results.earlier_procedure) == (0, False)
+
+
+def test_review_results_in_file_format_6_have_the_slow_site():
+    store = ReviewStore(Path(__file__).with_name("format6"))
+    systems = summarise(store.plan, store.runs).systems
+    assert systems["renewed-3node"].failures["site-slow-disks"].tolerated
+    assert not systems["legacy-2node"].failures["site-slow-disks"].tolerated
 
 
 def test_review_results_in_file_format_2_can_be_read():

@@ -70,6 +70,12 @@ def test_forced_failover_misses_the_targets_for_overlapping_failures_only():
     )
 
 
+def test_stored_review_meets_its_targets_without_a_scenario_of_a_later_release():
+    plan = replace(PLAN, later_scenarios=("site-slow-disks",))
+    assert statuses(plan=plan) == statuses()
+    assert statuses(completed(plan))["rto"] == "not_measured"
+
+
 def test_no_target_is_met_without_data_or_with_failed_runs_only():
     for runs in ([], [replace(run, observations={}, problem="no etcd") for run in completed(PLAN)]):
         review, estimates, decision = decided(runs)
@@ -173,8 +179,8 @@ def test_undetermined_loss_names_the_failure_in_which_no_failover_was_forced():
 
 def test_conclusion_without_targets_compares_the_design_with_the_first_column():
     first, *_, last = overview.conclusion(*decided(targets=Targets()))
-    assert first.en.startswith("renewed-3node recovers from 14 of 15")
-    assert last.en.startswith("legacy-2node recovers from 8 of 15")
+    assert first.en.startswith("renewed-3node recovers from 15 of 16")
+    assert last.en.startswith("legacy-2node recovers from 9 of 16")
 
 
 def test_cost_uses_a_topologys_own_prices_and_names_what_has_none():

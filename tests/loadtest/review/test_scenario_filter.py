@@ -38,7 +38,17 @@ def test_review_warns_of_a_stored_scenario_filter_that_a_new_option_can_replace(
     assert "only chosen scenarios: leader" in document()["warnings"][0]
     wider = document("--scenario", "follower,steady", "--scenario", "leader")["review"]
     assert (wider["failures"], wider["missing"]) == (["leader", "follower"], 2)
-    assert len(document("--scenario", "all")["review"]["failures"]) == 16
+    assert len(document("--scenario", "all")["review"]["failures"]) == 17
+
+
+def test_review_in_file_format_5_needs_the_slow_site_only_once_it_is_chosen(tmp_path):
+    plan = plan_of("one-site-3node", attribution=False)
+    stored(tmp_path, plan, [r for r in completed(plan) if "site-slow-disks" not in r.observations])
+    assert review(tmp_path, "--no-run").exit_code == 2
+    file = tmp_path / "results.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 5}))
+    assert review(tmp_path, "--no-run").exit_code == 0
+    assert review(tmp_path, "--no-run", "--scenario", "all,site-slow-disks").exit_code == 2
 
 
 @pytest.mark.parametrize(
