@@ -36,6 +36,7 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "apsw": (
         "deploy.reconciliation",
         "deploy.backup.scratch",
+        "deploy.inputs.bulk_insert",
         "deploy.merchants.notices.outbox",
         "loadtest.load.replay",
         "loadtest.runs.aged_ledger",

@@ -24,27 +24,18 @@ from deploy.reconciliation.daily_file import UNREAD_WARNINGS, DailyFile, OtherRo
 from deploy.reconciliation.ledger_reader import LedgerReader
 from deploy.reconciliation.ledger_side import LedgerSide
 from deploy.reconciliation.merchants import are_own_numbers
-from deploy.reconciliation.model import (
-    Category,
-    FileRow,
-    Finding,
-    LedgerRow,
-    LeftOut,
-)
+from deploy.reconciliation.model import Category, FileRow, Finding, LedgerRow, LeftOut
 from deploy.reconciliation.model import Period as Period
 from deploy.reconciliation.periods import DATES_MAX, find_business_dates, find_previous_period
 from deploy.reconciliation.references import ReferenceRestorer
-from deploy.reconciliation.rules import (
-    FileTraits,
-    compare_unknown_number,
-    report_unclear_row,
-)
+from deploy.reconciliation.rules import FileTraits, compare_unknown_number, report_unclear_row
 from deploy.reconciliation.scratch import Scratch, open_scratch
 from deploy.reconciliation.totals import StatedTotal, check_totals
 from deploy.topology.acquirers import SERVICES, Acquirer
 from node.acquirers.policy import Router
 from node.host_profile import DEFAULT_CODES
 
+_AMOUNT_AT: Final = FileRow._fields.index("amount")
 _COMPARED_COLUMNS: Final = frozenset({"rrn", "original_rrn", "type", "amount", "response_code"})
 
 
@@ -123,7 +114,7 @@ class Reconciliation:
     def read_previous(self, path: Path) -> None:
         """Read the messages of the file before this one, by the same rules. Raises `InputError`."""
         messages = DailyFile(path, self._daily.table.mapping).read(lambda other: None)
-        self._scratch.load_file((each.to_cells() for each in messages), "previous")
+        self._scratch.load_file(messages, "previous")
         self._has_previous = True
 
     def compare(
@@ -153,7 +144,7 @@ class Reconciliation:
             self._warnings.append(
                 f"a spreadsheet has turned RRNs into numbers; rows matched despite it: {restored:,}"
             )
-        known = self._scratch.count_known_rows()
+        known = self._scratch.list_known_acquirers()
         acquirer = self._choose_acquirer(acquirer, [each.name for each in settings], known)
         codes = next((each.codes for each in settings if each.name == acquirer), DEFAULT_CODES)
         self._scratch.mark_conditional_approvals(codes)
@@ -232,8 +223,8 @@ class Reconciliation:
     def _read_file(self) -> Iterator[tuple[Any, ...]]:
         """Yield a `file` row for each message, and store the file's other rows."""
         for message in self._daily.read(self._store_other_row):
-            self._accounts.read.file_minor += message.row.amount
-            yield message.to_cells()
+            self._accounts.read.file_minor += message[_AMOUNT_AT]
+            yield message
 
     def _store_other_row(self, row: OtherRow | StatedTotal) -> None:
         """Keep a row of the file that is not compared, and count it unless it is a total."""
@@ -303,9 +294,7 @@ class Reconciliation:
             (compared if name.removeprefix("minus ") in names else others).append(heading)
         return compared, others
 
-    def _choose_acquirer(
-        self, given: str, configured: Collection[str], known: dict[str, int]
-    ) -> str:
+    def _choose_acquirer(self, given: str, configured: Collection[str], known: list[str]) -> str:
         """Return the acquirer whose file this is. Raises `InputError` if that is in doubt."""
         in_ledger = (
             name for (name,) in self._scratch.query("SELECT DISTINCT acquirer FROM ledger")
@@ -313,25 +302,39 @@ class Reconciliation:
         names = sorted({*configured, *in_ledger} - {""})
         if not names:
             raise InputError("this cluster has no acquirers, and its ledger has no payment of one")
-        owners = ", ".join(f"{name} ({rows:,})" for name, rows in known.items())
         if not given:
-            if len(candidates := list(known) or names) == 1:
+            if len(candidates := known or names) == 1:
                 return candidates[0]
-            cause = f"has rows of {owners}" if known else "the ledger knows none of its RRNs"
+            cause = (
+                f"has rows of {self._describe_owners()}"
+                if known
+                else "the ledger knows none of its RRNs"
+            )
             raise InputError(f"{self._path}: {cause}; pass --acquirer {' or '.join(candidates)}")
         try:
             name = parse_choice(given, names)
         except InputError as problem:
             raise InputError(f"--acquirer: {problem}") from problem
         if known and name not in known:
-            raise InputError(f"{self._path}: is not a file of {name}: it has rows of {owners}")
+            raise InputError(
+                f"{self._path}: is not a file of {name}: it has rows of {self._describe_owners()}"
+            )
         if len(known) > 1:
-            self._warnings.append(f"the ledger has these rows under several acquirers: {owners}")
+            self._warnings.append(
+                f"the ledger has these rows under several acquirers: {self._describe_owners()}"
+            )
         return name
+
+    def _describe_owners(self) -> str:
+        """Name each acquirer whose payments the file has, with its number of rows."""
+        known = self._scratch.count_known_rows()
+        return ", ".join(f"{name} ({rows:,})" for name, rows in known.items())
 
     def _store_payments(self, acquirer: str, traits: FileTraits) -> int:
         """Compare and count every payment, and store the findings. Return how many there are."""
-        payments = 0
+        plain = self._scratch.match_plain_payments(acquirer, traits)
+        self._accounts.categories[Unlisted.MATCHED].add(plain)
+        payments = plain.file_rows
         for result, file, ledger in self._compare_payments(acquirer, traits):
             payments += 1
             if isinstance(result, Finding):

@@ -6,32 +6,35 @@ import itertools
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC
 from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from deploy.inputs import values
 from deploy.inputs.tables import vocabulary
+from deploy.inputs.tables.chunks import Chunk, find_unparsed, once_per_value, parse_column
 from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.tables.records import ABOVE_HEADER, ROW_IN_CELL, FormattedCell
+from deploy.inputs.tables.seconds import add_microseconds, split_seconds
 from deploy.inputs.tables.summary import IGNORED_BY_RULE
 from deploy.inputs.values import InputError, UnknownValueError, quote
 from deploy.reconciliation.model import (
     APPROVED,
     CREDIT_TYPES,
+    MESSAGE_TYPES,
     PAYMENT_TYPES,
     Category,
     FileRow,
     Finding,
     LeftOut,
 )
-from deploy.reconciliation.references import Reference
+from deploy.reconciliation.references import Reference, parse_exact_rrn
 from deploy.reconciliation.references import parse_reference as parse_reference
 from deploy.reconciliation.references import read_as_number as read_as_number
 from deploy.reconciliation.times import parse_time
@@ -109,21 +112,17 @@ UNREAD_WARNINGS: Final = (ROW_IN_CELL, UNREADABLE_SUM, _SKIPPED_MESSAGE, _BESIDE
 """The warnings about lines that could hide a difference."""
 _SECOND_MS: Final = 1000
 _MINUTE_MS: Final = 60_000
+_NO_TIME: Final = (None, 1)
 _RESULT_WORDS: Final = frozenset({"OK", "NG"})
 
 
-class Message(NamedTuple):
-    """A row that is compared, with its own RRN and that of its payment."""
+Message = tuple[Any, ...]
+"""A row that is compared, for `Scratch.load_file`.
 
-    row: FileRow
-    own: Reference
-    payment: Reference
-    is_negative: bool
-
-    def to_cells(self) -> tuple[object, ...]:
-        """Return the row for `Scratch.load_file`."""
-        spans = (*(self.own.span or (None, None)), *(self.payment.span or (None, None)))
-        return (*self.row, self.is_negative, self.payment.text, *spans)
+It has the fields of a `FileRow`, whether its amount is negative, its payment's RRN, and the
+`Reference.span` of its own RRN and of that one.
+"""
+_NO_SPAN: Final = (None, None)
 
 
 class OtherRow(NamedTuple):
@@ -160,10 +159,15 @@ class DailyFile:
         self._left_out_rows: Counter[str] = Counter()
         """The rows that rules leave out, by response code. "" is for those that move no money."""
         self._left_out_yen: Counter[str] = Counter()
+        self._parse_cached_yen = once_per_value(_parse_yen)
+        self._parse_cached_time = once_per_value(self._parse_time_cells)
 
-    def __iter__(self) -> Iterator[Message]:
-        """Yield only the messages. Raise for a row that cannot be read, and warn of the others."""
-        return self.read(self._report)
+    def __iter__(self) -> Iterator[tuple[FileRow, str]]:
+        """Yield each message with its payment's RRN. Raise for a row that cannot be read."""
+        width = len(FileRow._fields)
+        for message in self.read(self._report):
+            _, payment, *_ = message[width:]
+            yield FileRow(*message[:width]), payment
 
     def _report(self, row: OtherRow | StatedTotal) -> None:
         """Point out a row that is not a message to a caller that takes only messages."""
@@ -178,7 +182,10 @@ class DailyFile:
         self._left_out_yen.clear()
         self.table.on_filtered = lambda row: store(self._leave_out(row))
         self.table.on_note = self._check_note
-        for row in itertools.chain(self.table.rows_and_totals(), self.table.titles()):
+        for row in itertools.chain(self.table.read(self._convert_chunk), self.table.titles()):
+            if isinstance(row, list):
+                yield from row
+                continue
             kind = _find_type(row["type"])
             is_described = not (kind or row.skipped) and find_described_label(row, self.table)
             if is_described:
@@ -198,10 +205,10 @@ class DailyFile:
             except InputError as problem:
                 reason = str(problem).removeprefix(str(row.error("")))
                 converted = _read_other_row(row, Category.UNREADABLE_ROW, reason)
-            if isinstance(converted, Message):
-                yield converted
-            else:
+            if isinstance(converted, OtherRow):
                 store(converted)
+            else:
+                yield converted
 
     def count_left_out(self, conditional: Collection[str]) -> LeftOut:
         """Count the rows that rules have left out, given the codes of conditional approvals."""
@@ -264,11 +271,63 @@ class DailyFile:
             row["merchant"].removeprefix("'"),
             row["terminal"].removeprefix("'"),
             row.parse("business_date", parse_business_date) if "business_date" in found else 0,
-            *(self._read_time(row) or (None, 1)),
+            *(self._read_time(row) or _NO_TIME),
         )
         if amount and kind in CREDIT_TYPES and message.code == APPROVED:
             self._require_same_sign(row, kind, is_negative=amount < 0)
-        return Message(message, own, payment, amount < 0)
+        spans = (*(own.span or _NO_SPAN), *(payment.span or _NO_SPAN))
+        return (*message, amount < 0, payment.text, *spans)
+
+    def _convert_chunk(self, chunk: Chunk) -> list[Message | None]:
+        """Parse plain rows as `_convert` does. None stands for a row that is left to it."""
+        count = len(chunk.lines)
+        kinds = list(map(_find_type, chunk["type"]))
+        amounts = list(map(self._parse_cached_yen, chunk["amount"]))
+        signs = self._match_signs(kinds, amounts)
+        rrns = parse_column(parse_exact_rrn, chunk["rrn"])
+        payments = rrns.copy()
+        originals = parse_column(parse_exact_rrn, chunk["original_rrn"])
+        for index in itertools.compress(range(count), chunk["original_rrn"]):
+            if kinds[index] not in PAYMENT_TYPES:
+                payments[index] = originals[index]
+        codes: list[str | None] = [APPROVED] * count
+        if "response_code" in self.table.found:
+            codes = parse_column(_parse_code, chunk["response_code"])
+        days: list[int | None] = [0] * count
+        if "business_date" in self.table.found:
+            days = parse_column(parse_business_date, chunk["business_date"])
+        time_cells = chunk[self._date_column], chunk["processed_time"], chunk["processed_at"]
+        times = parse_column(self._peek_time, list(zip(*time_cells, strict=True)))
+        columns = [
+            chunk.lines,
+            rrns,
+            kinds,
+            [abs(each or 0) for each in amounts],
+            codes,
+            [each.removeprefix("'") for each in chunk["merchant"]],
+            [each.removeprefix("'") for each in chunk["terminal"]],
+            days,
+            *zip(*[each or _NO_TIME for each in times], strict=True),
+            [False] * count,  # is_conditional
+            signs,
+            payments,
+            *([end] * count for end in 2 * _NO_SPAN),
+        ]
+        messages: list[Message | None] = list(zip(*columns, strict=True))
+        for index in find_unparsed(signs, rrns, payments, codes, days, times):
+            messages[index] = None
+        return messages
+
+    def _match_signs(
+        self, kinds: Sequence[str | None], amounts: Sequence[int | None]
+    ) -> list[bool | None]:
+        """Return whether each amount is negative; None unless that is its type's known sign."""
+        known: dict[str | None, bool] = dict.fromkeys(MESSAGE_TYPES - CREDIT_TYPES, False)
+        known.update((kind, is_negative) for kind, (is_negative, _) in self._first_signs.items())
+        return [
+            is_negative if amount is not None and (amount < 0) == is_negative else None
+            for is_negative, amount in zip(map(known.get, kinds), amounts, strict=True)
+        ]
 
     def _require_same_sign(self, row: Row, kind: str, *, is_negative: bool) -> None:
         """Raise `InputError` if an earlier row of this type has the other sign."""
@@ -282,20 +341,39 @@ class DailyFile:
     @cached_property
     def _has_compact_seconds(self) -> bool:
         """Whether the times of day are HHMMSS, of which a spreadsheet drops the leading zeros."""
-        return any(re.fullmatch(r"\d{5,6}", each["processed_time"]) for each in self.table.scan())
+        return any(re.fullmatch(r"\d{5,6}", e) for e in self.table.scan_column("processed_time"))
 
     def _read_time(self, row: Row) -> tuple[int, int] | None:
-        """Return a row's time and its resolution, from one cell or from a date and a time."""
-        if (clock := row["processed_time"]) and (day := row[self._date_column]):
+        """Return a row's time and its resolution, and warn if it cannot be read."""
+        text = row["processed_at"]
+        time = self._parse_time_cells(row[self._date_column], row["processed_time"], text)
+        if text and not time:
+            self.table.warn(row.line, "processed_at is not a date and time, and is ignored")
+        return time
+
+    def _peek_time(self, cells: tuple[str, str, str]) -> tuple[int | None, int] | None:
+        """Apply `_parse_time_cells` once for each minute. Return None for an unreadable time."""
+        day, clock, text = cells
+        if day and clock:
+            clock, microseconds = split_seconds(clock)
+            time = self._parse_cached_time(day, clock, "")
+        elif text:
+            text, microseconds = split_seconds(text)
+            time = self._parse_cached_time("", "", text)
+        else:
+            return _NO_TIME
+        if time and microseconds:
+            return round(1000 * add_microseconds(time[0] / 1000, microseconds)), time[1]
+        return time
+
+    def _parse_time_cells(self, day: str, clock: str, text: str) -> tuple[int, int] | None:
+        """Return a time and its resolution, from a date and a time of day, or else from `text`."""
+        if day and clock:
             if re.fullmatch(r"\d{1,5}", clock) and self._has_compact_seconds:
                 clock = clock.zfill(6)
             if time := self._parse_time(f"{day} {clock}", clock):
                 return time
-        if not (text := row["processed_at"]):
-            return None
-        if not (time := self._parse_time(text, text)):
-            self.table.warn(row.line, "processed_at is not a date and time, and is ignored")
-        return time
+        return self._parse_time(text, text) if text else None
 
     def _parse_time(self, text: str, cell: str) -> tuple[int, int] | None:
         """Parse a time that ends in `cell`. A workbook stores seconds that its format hides."""

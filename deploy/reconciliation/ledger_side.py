@@ -14,7 +14,6 @@ from deploy.reconciliation.model import (
     APPROVED,
     MESSAGE_TYPES,
     PAYMENT_TYPES,
-    LedgerRow,
     Period,
     date_in_japan,
 )
@@ -25,6 +24,7 @@ from kessai_wire.values import State, Type
 from node.acquirers.policy import Router
 
 _TYPE_NAMES: Final = {int(Type[name]): name for name in MESSAGE_TYPES}
+_EXPIRED: Final = int(State.EXPIRED)
 _KINDS: Final = frozenset({"record", "outbox", "decision"})
 
 
@@ -73,7 +73,7 @@ class LedgerSide:
         self.unknown_merchants = set(period.merchants)
 
     def convert(self, export: Iterable[str]) -> Iterator[tuple[object, ...]]:
-        """Yield each `LedgerRow`, followed by the other columns of the table `ledger`.
+        """Yield the fields of each `LedgerRow`, followed by the other columns of `ledger`.
 
         Raises `InputError` if records of the period may have been archived.
         """
@@ -87,18 +87,8 @@ class LedgerSide:
                 continue
             if line.kind == "decision" and line.action != "dismiss":
                 continue
-            row = self._convert_line(line)
-            is_record, is_payment = line.kind == "record", row.type in PAYMENT_TYPES
-            acquirer = line.acquirer or self._router.route(line.service, line.brand)
-            # A follow-up that changed nothing is not sent.
-            has_effect = row.code == APPROVED and (is_payment or row.amount)
-            if is_record and not has_effect and not (is_payment and line.acquirer):
-                if row.is_covered:
-                    self.without_effect[acquirer].add_record(row.amount)
-                continue
-            is_due = row.is_covered or self._is_held_since_period(row)
-            payment = line.rrn if is_payment else line.original_rrn or None
-            yield (*row, is_due, acquirer, payment, line.original_key, read_as_number(line.rrn))
+            if row := self._convert_line(line):
+                yield row
 
     def _note_horizon(self, date: int, start_ms: int) -> None:
         """Keep the horizon. A deleted record has an earlier date, and an earlier time (A4)."""
@@ -109,46 +99,57 @@ class LedgerSide:
                 "and its period begins earlier. To compare the rest, pass --date or --since"
             )
 
-    def _convert_line(self, line: _ExportLine) -> LedgerRow:
-        """Convert a record or message, and count a record of the period.
+    def _convert_line(self, line: _ExportLine) -> tuple[object, ...] | None:
+        """Convert a record or message unless it cannot be in the file; count those of the period.
 
         A dismissed message belongs to every period from its own to that of its dismissal.
         """
         day, at_ms = business_date_of(line.key), line.stamp_ms or line.settled_at_ms
-        last_day, last_ms = day, max(at_ms, line.decided_at_ms)
+        last_day, last_ms = day, at_ms
         if is_dismissed := line.kind == "decision":
+            last_ms = max(at_ms, line.decided_at_ms)
             last_day = max(day, date_in_japan(last_ms))
         is_in_period = self._period.overlaps(day, last_day, at_ms, last_ms)
         is_in_period = is_in_period or self._period.is_late(day, at_ms)
-        has_merchant = self._has_merchant(line.merchant)
+        has_merchant = not self._merchants or line.merchant in self._merchants
         self.unknown_merchants.discard(line.merchant)
         if is_in_period and line.kind == "record":
             self.read.add_record(line.amount_minor)
             if not has_merchant:
                 self.other_merchants.add_record(line.amount_minor)
-        return LedgerRow(
+        is_covered = is_due = is_in_period and has_merchant
+        if line.held_code and has_merchant and not (is_covered or is_dismissed):
+            is_due = self._period.overlaps(day, INT64_MAX, at_ms, INT64_MAX)  # still held
+        kind = _TYPE_NAMES[line.type]
+        is_payment = kind in PAYMENT_TYPES
+        acquirer = line.acquirer or self._router.route(line.service, line.brand)
+        # A follow-up that changed nothing is not sent.
+        has_effect = line.response_code == APPROVED and (is_payment or line.amount_minor)
+        if line.kind == "record" and not has_effect and not (is_payment and line.acquirer):
+            if is_covered:
+                self.without_effect[acquirer].add_record(line.amount_minor)
+            return None
+        is_expired = line.state == _EXPIRED
+        is_unsent = not line.acquirer
+        payment = line.rrn if is_payment else line.original_rrn or None
+        return (
             line.rrn,
-            _TYPE_NAMES[line.type],
+            kind,
             line.amount_minor,
             line.response_code,
             line.merchant,
             line.terminal,
             day,
             line.key,
-            is_in_period and has_merchant,
+            is_covered,
             line.held_code,
-            line.state == State.EXPIRED,
+            is_expired,
             at_ms,
-            not line.acquirer,
+            is_unsent,
             is_dismissed,
+            is_due,
+            acquirer,
+            payment,
+            line.original_key,
+            read_as_number(line.rrn),
         )
-
-    def _is_held_since_period(self, row: LedgerRow) -> bool:
-        """Whether a message of this period or of an earlier one is still held."""
-        if not row.held_code or row.is_dismissed or not self._has_merchant(row.merchant):
-            return False
-        return self._period.overlaps(row.business_date, INT64_MAX, row.at_ms, INT64_MAX)
-
-    def _has_merchant(self, merchant: str) -> bool:
-        """Whether the file should have this merchant's records."""
-        return not self._merchants or merchant in self._merchants

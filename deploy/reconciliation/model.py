@@ -89,7 +89,11 @@ class Period:
         return (
             (self.since_ms is None or last_ms >= self.since_ms)
             and (self.until_ms is None or first_ms < self.until_ms)
-            and (not dates or any(first_date <= each <= last_date for each in dates))
+            and (
+                not dates
+                or first_date in dates
+                or any(first_date <= each <= last_date for each in dates)
+            )
         )
 
     def is_late(self, business_date: int, at_ms: int) -> bool:

@@ -11,23 +11,29 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from deploy.inputs.bulk_insert import insert_rows
+from deploy.reconciliation.accounts import Tally
 from deploy.reconciliation.model import FileRow, LedgerRow, Period, PreviousRow
-from deploy.reconciliation.times import CLOCK_TOLERANCE_MS
+from deploy.reconciliation.rules import FileTraits
+from deploy.reconciliation.times import CLOCK_TOLERANCE_MS, DELAY_MAX_MS
 from node.host_profile import Codes
 
 _FILE_ROW: Final = ", ".join(FileRow._fields)
 _LEDGER_ROW: Final = ", ".join(LedgerRow._fields)
+_MESSAGE_COLUMNS: Final = "is_negative, payment, low, high, payment_low, payment_high"
 _FILE_COLUMNS: Final = f"""line INTEGER PRIMARY KEY, {", ".join(FileRow._fields[1:])},
-    is_negative, payment, low, high, payment_low, payment_high, is_unclear DEFAULT 0"""
+    {_MESSAGE_COLUMNS}, is_unclear DEFAULT 0"""
 # `previous` has the messages of the file before this one, if that was given.
 # `payment` is the RRN of the authorisation or sale. `number` is what a spreadsheet makes of `rrn`.
 # A file row's `low` and `high` are set while its RRN is such a number (see `Reference`).
 # `other` has the file's rows that are not compared. `written` is an amount with its sign.
 # A ledger row that `is_due` has its payment compared even if the file does not name it.
+# `matched` pairs the rows of `file` and `ledger` that need no rule, and the `unmatched` views
+# have the rest.
 _SCHEMA: Final = f"""
 PRAGMA journal_mode = OFF;
 PRAGMA temp_store = FILE;
-PRAGMA cache_size = -16000;
+PRAGMA cache_size = -48000;
 CREATE TABLE file ({_FILE_COLUMNS});
 CREATE TABLE previous ({_FILE_COLUMNS});
 CREATE TABLE other (line INTEGER PRIMARY KEY, type, written, merchant, terminal, business_date,
@@ -37,6 +43,11 @@ CREATE VIEW summed AS SELECT * FROM other UNION ALL
     FROM file;
 CREATE TABLE total (line INTEGER PRIMARY KEY, document);
 CREATE TABLE ledger ({_LEDGER_ROW}, is_due, acquirer, payment, original_key, number);
+CREATE TABLE matched (line INTEGER PRIMARY KEY, record, amount);
+CREATE TABLE unmatched_line (id INTEGER PRIMARY KEY);
+CREATE TABLE unmatched_record (id INTEGER PRIMARY KEY);
+CREATE VIEW unmatched_file AS SELECT * FROM file WHERE line IN unmatched_line;
+CREATE VIEW unmatched_ledger AS SELECT * FROM ledger WHERE rowid IN unmatched_record;
 CREATE TABLE finding (category, document);
 CREATE INDEX finding_by_category ON finding (category);
 BEGIN;
@@ -52,18 +63,36 @@ CREATE INDEX ledger_by_payment ON ledger (payment);
 CREATE INDEX ledger_by_rrn ON ledger (rrn) WHERE payment != rrn;
 CREATE INDEX ledger_by_number ON ledger (number) WHERE number IS NOT NULL;
 """
+_MATCH_PLAIN: Final = f"""
+INSERT INTO matched SELECT f.line, l.rowid, f.amount
+FROM file AS f CROSS JOIN ledger AS l ON l.payment = f.payment
+WHERE f.type IN ('AUTHORISE', 'SALE') AND f.code = '00' AND f.payment_low IS NULL
+    AND NOT f.is_conditional
+    AND (+l.rrn, l.type, l.code, l.amount, l.acquirer) = (f.rrn, f.type, f.code, f.amount, ?1)
+    AND l.is_covered AND NOT l.is_unsent AND NOT l.is_dismissed
+    AND (NOT ?2 OR f.merchant IN ('', l.merchant))
+    AND (NOT ?3 OR f.processed_ms IS NULL OR f.processed_ms - l.at_ms <= {DELAY_MAX_MS})
+    AND f.payment NOT IN (SELECT payment FROM previous)
+    AND f.payment NOT IN (
+        SELECT payment FROM file GROUP BY payment HAVING count(*) > 1
+        UNION ALL SELECT payment FROM ledger GROUP BY payment HAVING count(*) > 1)
+"""
+_LIST_UNMATCHED: Final = """
+INSERT INTO unmatched_line SELECT line FROM file EXCEPT SELECT line FROM matched ORDER BY 1;
+INSERT INTO unmatched_record SELECT rowid FROM ledger EXCEPT SELECT record FROM matched ORDER BY 1;
+"""
 _PADDING: Final = ", 0" * (len(LedgerRow._fields) - len(FileRow._fields))
 # These break ties, so that no result depends on the order of the export.
 _CODE_COLUMN: Final = 5 + LedgerRow._fields.index("code")
 _KEY_COLUMN: Final = 5 + LedgerRow._fields.index("key")
 _ROWS_BY_PAYMENT: Final = f"""
 SELECT payment, 0 AS side, line AS position, payment_low IS NULL AS is_exact, {_FILE_ROW}{_PADDING}
-FROM file WHERE NOT is_unclear
+FROM unmatched_file WHERE NOT is_unclear
 UNION ALL
 SELECT payment, 1, at_ms, 1, {_LEDGER_ROW}
 FROM ledger WHERE acquirer = ?1 AND payment IN (
-    SELECT payment FROM file WHERE NOT is_unclear
-    UNION ALL SELECT payment FROM ledger WHERE acquirer = ?1 AND is_due)
+    SELECT payment FROM unmatched_file WHERE NOT is_unclear
+    UNION ALL SELECT payment FROM unmatched_ledger WHERE acquirer = ?1 AND is_due)
 ORDER BY payment, side, position, {_CODE_COLUMN} DESC, {_KEY_COLUMN}
 """
 _FILE_CELLS: Final = slice(4, 4 + len(FileRow._fields))
@@ -110,13 +139,11 @@ class Scratch:
 
     def load_file(self, rows: Iterable[Sequence[Any]], table: str = "file") -> None:
         """Fill the table `file` or `previous`. A row has all of its columns but `is_unclear`."""
-        insert = f"INSERT INTO {table} VALUES ({'?, ' * (len(FileRow._fields) + 6)}0)"
-        self._database.executemany(insert, rows)
+        insert_rows(self._database, f"{table} ({_FILE_ROW}, {_MESSAGE_COLUMNS})", rows)
 
     def load_ledger(self, rows: Iterable[Sequence[Any]]) -> None:
         """Add rows to the table `ledger`."""
-        insert = f"INSERT INTO ledger VALUES ({'?, ' * (len(LedgerRow._fields) + 4)}?)"
-        self._database.executemany(insert, rows)
+        insert_rows(self._database, "ledger", rows)
 
     def list_unknown_rrns(self) -> Iterator[str]:
         """Yield the file's exact RRNs that the table `ledger` lacks, in order."""
@@ -137,6 +164,16 @@ class Scratch:
     def index_ledger(self) -> None:
         """Link each follow-up to its payment, once the whole ledger is loaded."""
         self._database.execute(_INDEX_LEDGER)
+
+    def list_known_acquirers(self) -> list[str]:
+        """List the keys of `count_known_rows`, without joining every row."""
+        query = """WITH first AS MATERIALIZED (
+                SELECT acquirer FROM file CROSS JOIN ledger USING (payment)
+                WHERE payment_low IS NULL AND acquirer != '' LIMIT 1)
+            SELECT acquirer FROM first UNION
+            SELECT acquirer FROM ledger WHERE acquirer != '' AND acquirer NOT IN first
+                AND +payment IN (SELECT payment FROM file WHERE payment_low IS NULL) ORDER BY 1"""
+        return [name for (name,) in self.query(query)]
 
     def count_known_rows(self) -> dict[str, int]:
         """Count the file's rows whose payment the ledger has, by that payment's acquirer."""
@@ -188,6 +225,17 @@ class Scratch:
             WHERE f.type IN ('AUTHORISE', 'SALE') AND f.processed_ms IS NOT NULL LIMIT ?)"""
         return bool(self.ask(query, CLOCK_TOLERANCE_MS, _TIMES_SAMPLED))
 
+    def match_plain_payments(self, acquirer: str, traits: FileTraits) -> Tally:
+        """Count the payments that are one equal approval on each side, and nothing else.
+
+        `compare_payment` would find them all matched, so `read_payments` leaves them out. The
+        methods below this one need it to have run.
+        """
+        self.query(_MATCH_PLAIN, acquirer, traits.compares_merchants, traits.has_live_times)
+        self.query(_LIST_UNMATCHED)
+        [(count, amount)] = self.query("SELECT count(*), coalesce(sum(amount), 0) FROM matched")
+        return Tally(file_rows=count, file_minor=amount, ledger_records=count, ledger_minor=amount)
+
     def read_payments(self, acquirer: str) -> Iterator[PaymentRows]:
         """Yield each payment that the file has or should have, in the order of the RRNs."""
         rows = self.query(_ROWS_BY_PAYMENT, acquirer)
@@ -202,31 +250,32 @@ class Scratch:
 
     def read_unclear_rows(self) -> Iterator[tuple[str, FileRow]]:
         """Yield each row whose payment has several readings, after that payment's number."""
-        query = f"SELECT payment, {_FILE_ROW} FROM file WHERE is_unclear"
+        query = f"SELECT payment, {_FILE_ROW} FROM unmatched_file WHERE is_unclear"
         return ((payment, FileRow(*cells)) for payment, *cells in self.query(query))
 
     def count_copied_rows(self) -> int:
         """Count the approved rows that are identical to an earlier row."""
-        query = """SELECT sum(copies) FROM (SELECT count(*) - 1 AS copies FROM file
+        query = """SELECT sum(copies) FROM (SELECT count(*) - 1 AS copies FROM unmatched_file
             WHERE code = '00' GROUP BY rrn, payment, type, amount, terminal, processed_ms)"""
         return self.ask(query)
 
     def count_later_records(self, acquirer: str) -> int:
         """Count the approvals of the period that the file lacks, and that follow its last row."""
-        query = """SELECT count(*) FROM ledger WHERE acquirer = ? AND code = '00'
+        query = """SELECT count(*) FROM unmatched_ledger WHERE acquirer = ? AND code = '00'
             AND is_covered AND at_ms > (SELECT max(processed_ms + resolution_ms - 1) FROM file)
             AND rrn NOT IN (SELECT rrn FROM file)"""
         return self.ask(query, acquirer)
 
     def count_late_records(self, acquirer: str, period: Period) -> int:
         """Count the approvals of earlier business dates that the file should have, but lacks."""
-        query = """SELECT count(*) FROM ledger WHERE acquirer = ? AND code = '00' AND is_covered
-            AND business_date < ? AND rrn NOT IN (SELECT rrn FROM file)"""
+        query = """SELECT count(*) FROM unmatched_ledger WHERE acquirer = ? AND code = '00'
+            AND is_covered AND business_date < ? AND rrn NOT IN (SELECT rrn FROM file)"""
         return self.ask(query, acquirer, min(period.business_dates, default=0))
 
     def count_absent_merchants(self, acquirer: str) -> int:
         """Count the merchants that have an approval in the period, but no row in the file."""
-        query = """SELECT count(DISTINCT merchant) FROM ledger WHERE acquirer = ? AND is_covered
-            AND code = '00' AND merchant NOT IN (
-                SELECT merchant FROM ledger WHERE payment IN (SELECT payment FROM file))"""
+        query = """SELECT count(DISTINCT merchant) FROM unmatched_ledger
+            WHERE acquirer = ? AND is_covered AND code = '00' AND merchant NOT IN (
+                SELECT merchant FROM ledger WHERE payment IN (SELECT payment FROM unmatched_file))
+            AND merchant NOT IN (SELECT merchant FROM ledger WHERE rowid NOT IN unmatched_record)"""
         return self.ask(query, acquirer)

@@ -61,14 +61,14 @@ def of_rate_table(profile: Profile) -> Iterator[Fields]:
 
 def of_daily_file(path: Path, mapping: TableMapping) -> Iterator[Fields]:
     """Yield a daily file's messages."""
-    for each in DailyFile(path, mapping):
-        row, time = each.row, ""
+    for row, payment in DailyFile(path, mapping):
+        time = ""
         if row.processed_ms is not None:
             time = f"{datetime.fromtimestamp(row.processed_ms / 1000, JST):%Y-%m-%d %H:%M:%S}"
         yield {
             "line": row.line,
             "rrn": row.rrn,
-            "original_rrn": "" if each.payment == each.own else each.payment.text,
+            "original_rrn": "" if payment == row.rrn else payment,
             "type": row.type,
             "amount": row.amount,
             "response_code": row.code,

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 import re
+from collections.abc import Iterator
 from datetime import date
 from typing import Final
 
+from deploy.inputs.tables.chunks import Columns, locate_texts
 from deploy.inputs.tables.csv_table import CsvTable, Row
 from deploy.inputs.tables.header import fold
 from deploy.inputs.values import clean, quote
@@ -29,10 +31,19 @@ class BareNumbers:
         self._sample: set[float] = set()
         self._least = self._most = 0.0
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no number has been recorded."""
+        return self._first is None
+
     def add(self, row: Row, number: float) -> None:
         """Record a unitless number from a traffic file's time column, to check it is in seconds."""
         if self._first is None:
             self._first, self._least = row, number
+        self.add_later(number)
+
+    def add_later(self, number: float) -> None:
+        """Record a number, once `add` has had the first one."""
         self._least, self._most = min(self._least, number), max(self._most, number)
         if len(self._sample) < _SAMPLE:
             self._sample.add(number)
@@ -135,6 +146,11 @@ class IgnoredDates:
                     f"the ignored column {quote(headings[at])} changes here, but all times are "
                     "read as on one day of 24 hours; put dates such as 2017-05-29 under 'date'",
                 )
+
+    def find_changes(self, values: Columns) -> Iterator[int]:
+        """Yield the indexes of the later rows of which `add` may warn."""
+        for at, text in (self._first or {}).items():
+            yield from locate_texts(values[at], set(values[at]) - {"", text})
 
 
 def _is_whole_second(days: float) -> bool:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import itertools
 import math
 import re
+from collections.abc import Iterable
 from datetime import UTC, date, datetime, timedelta
 from functools import cached_property
 from typing import Final, NamedTuple
 
 from deploy.inputs import values
+from deploy.inputs.tables.chunks import Chunk, once_per_value
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import format_rule
+from deploy.inputs.tables.seconds import add_microseconds, split_seconds
 from deploy.inputs.tables.vocabulary import DATE_HEADINGS
 from deploy.inputs.values import InputError, quote
 from kessai_wire.values import JST
@@ -83,11 +86,21 @@ _FRACTION: Final = re.compile(r"\.|e-|ms|milli|ミリ", re.I)
 _EXAMPLE: Final = "expected a time such as 2017/5/29 12:00:05 or 12:00:05"
 
 
-class _Time(NamedTuple):
+class ParsedTime(NamedTuple):
+    """A row's time, with what the checks of the whole column need to know.
+
+    An `is_undated` time of day has no date in its own cell, but may have a `day` in another.
+    `is_late` is for a time such as `25:00`, and `is_bare` for a number that need not be seconds.
+    """
+
     kind: TimeKind
     at_s: float
     resolution_s: int
     length_s: float | None = None
+    day: date | None = None
+    is_undated: bool = False
+    is_late: bool = False
+    is_bare: bool = False
 
 
 class TimeReader:
@@ -119,7 +132,7 @@ class TimeReader:
         self.resolution_s = 60.0
         self.length_s: float | None = None
         self._kind: TimeKind | None = None
-        self._last: tuple[tuple[str, str], _Time] | None = None
+        self._last: tuple[tuple[str, str], ParsedTime] | None = None
         self._bare, self._midnight = BareNumbers(), MidnightCheck()
         self._ignored_dates = IgnoredDates(table)
         self._first_s, self._last_s = math.inf, -math.inf
@@ -132,16 +145,18 @@ class TimeReader:
         """
         texts = row["date"], row["time"]
         if self._last is None or self._last[0] != texts:
-            found = row.parse("time", lambda _: self._parse(row))
+            found = row.parse("time", lambda _: self._parse(*texts))
             if self._kind not in (None, found.kind):
                 hint = "; is its date in a merged cell?" * (texts[0] == "" and "date" in row.cells)
                 raise row.error(
                     f"time: expected {self._kind} as in the first row, not {quote(texts[1])}{hint}"
                 )
             self._last, self._kind, self.length_s = (texts, found), found.kind, found.length_s
-            self.resolution_s = min(self.resolution_s, found.resolution_s)
-            self._first_s = min(self._first_s, found.at_s)
-            self._last_s = max(self._last_s, found.at_s)
+            if found.is_late:
+                self._late_row = self._late_row or row
+            if found.is_bare:
+                self._bare.add(row, found.at_s)
+            self._note(row.line, found.at_s, found)
         if self._kind == "a time of day":
             self._ignored_dates.add(row)
         return self._last[1].at_s
@@ -149,7 +164,7 @@ class TimeReader:
     def peek(self, row: Row) -> float | None:
         """Parse a traffic file row's time without side effects; None if it is not usable."""
         try:
-            found = self._parse(row, observe=False)
+            found = self._parse(row["date"], row["time"])
         except InputError:
             return None
         return found.at_s if self._kind in (None, found.kind) else None
@@ -173,6 +188,17 @@ class TimeReader:
         """Format a time in seconds as the kind of time that the file uses."""
         return format_time(self.kind, at_s)
 
+    def _note(self, line: int, at_s: float, form: ParsedTime) -> None:
+        """Note a row's time, which may differ from that of `form` in its seconds."""
+        if form.resolution_s < self.resolution_s:
+            self.resolution_s = form.resolution_s
+        if at_s < self._first_s:
+            self._first_s = at_s
+        if at_s > self._last_s:
+            self._last_s = at_s
+        if form.is_undated:
+            self._midnight.add(line, at_s, form.day)
+
     def _has_dates(self) -> bool:
         """Whether to take the rows' dates from the date column.
 
@@ -186,9 +212,9 @@ class TimeReader:
         text = values.clean(row["time"])
         return not text or self._clock_only or bool(_CLOCK_MARK.search(text))
 
-    def _parse(self, row: Row, *, observe: bool = True) -> _Time:
+    def _parse(self, date_cell: str, time_cell: str) -> ParsedTime:
         """Parse a row's time and date cells as a timestamp, time of day or elapsed time."""
-        text, day_text = values.clean(row["time"]), values.clean(row["date"])
+        text, day_text = values.clean(time_cell), values.clean(date_cell)
         if not text:
             text, day_text = day_text, ""
         if not text:
@@ -199,25 +225,28 @@ class TimeReader:
         if not (is_stamp or _CLOCK_MARK.search(text)):
             if day_text or re.search(r"\d[-/年]\d", text):
                 raise InputError(f"{_EXAMPLE}, not {quote(f'{day_text} {text}'.strip())}")
-            return self._elapsed(row, text, observe)
+            return self._elapsed(text)
         day, text = values.split_date(text, self._date_order(text))
         dated = day is not None
         if day in (None, _EPOCH) and day_text:
             day = values.parse_date(day_text, self._date_order(day_text))
         clock, length_s = self._parse_time_of_day(text, dated)
         at_s = clock.on(day or _ANY_DAY).timestamp()
-        if day is None and clock.resolution_s == 60:
-            if self._elapsed_only:
-                raise InputError(
-                    f"{quote(text)} may be minutes and seconds, or hours and minutes; "
-                    "write seconds, such as 30, or all three, such as 0:00:30"
-                )
-            if observe and clock.since_midnight > timedelta(days=1):
-                self._late_row = self._late_row or row
-        if observe and not dated:
-            self._midnight.add(row.line, at_s, day)
-        kind: TimeKind = "a date and time" if day else "a time of day"
-        return _Time(kind, at_s, clock.resolution_s, length_s)
+        has_two_parts = day is None and clock.resolution_s == 60
+        if has_two_parts and self._elapsed_only:
+            raise InputError(
+                f"{quote(text)} may be minutes and seconds, or hours and minutes; "
+                "write seconds, such as 30, or all three, such as 0:00:30"
+            )
+        return ParsedTime(
+            kind="a date and time" if day else "a time of day",
+            at_s=at_s,
+            resolution_s=clock.resolution_s,
+            length_s=length_s,
+            day=day,
+            is_undated=not dated,
+            is_late=has_two_parts and clock.since_midnight > timedelta(days=1),
+        )
 
     def _parse_time_of_day(self, text: str, dated: bool) -> tuple[values.Clock, float | None]:
         """Parse a time such as `9:00` or `9:00-9:30`; return its start and any length in s."""
@@ -228,7 +257,7 @@ class TimeReader:
             text, length_s = ends[0], _range_length_s(*ends)
         return values.parse_clock(text, dated=dated, offset=offset, zone=self.zone), length_s
 
-    def _elapsed(self, row: Row, text: str, observe: bool) -> _Time:
+    def _elapsed(self, text: str) -> ParsedTime:
         """Parse a cell as the time elapsed since the start."""
         if self._clock_only:  # Excel turns 000005 into 5, and an unformatted 12:00 into 0.5
             raise InputError(
@@ -250,9 +279,12 @@ class TimeReader:
                     f"; read Unix times with {format_rule('unit.time', 'ms' if unix[1] else 's')}"
                 )
             raise InputError(f"{_EXAMPLE}, or seconds from the start, not {quote(text)}{hint}")
-        if observe and is_bare and not self._elapsed_only:
-            self._bare.add(row, seconds)
-        return _Time("an elapsed time", seconds, 0 if _FRACTION.search(text + self._unit) else 1)
+        return ParsedTime(
+            kind="an elapsed time",
+            at_s=seconds,
+            resolution_s=0 if _FRACTION.search(text + self._unit) else 1,
+            is_bare=is_bare and not self._elapsed_only,
+        )
 
     def _expand_compact(self, text: str) -> str:
         """Expand a time such as `100005` to `10:00:05` if the column is HHMMSS or HHMM."""
@@ -264,7 +296,7 @@ class TimeReader:
     def _compact_width(self) -> int:
         """Return 6 if the time column is HHMMSS, 4 if it is HHMM, and otherwise 0."""
         widths, padded = set(), set()
-        for text in (values.clean(row["time"]) for row in self._table.scan()):
+        for text in map(values.clean, self._table.scan_column("time")):
             if text.isdigit():
                 widths.add(len(text))
                 padded |= {len(text)} if text.startswith("0") and text != "0" else set()
@@ -303,6 +335,49 @@ class TimeReader:
         """Infer the day and month order from the first unambiguous date, like `12/18/2026`."""
         texts = (row[column] for row in self._table.scan() for column in ("time", "date"))
         return next(filter(None, map(values.date_order, texts)), None)
+
+
+PlainTime = tuple[float, ParsedTime]
+"""A time in seconds, and a parsed time of the same form and minute."""
+
+
+class ChunkTimeReader(TimeReader):
+    """Also reads the times of plain rows, once `read` has seen which kind the file has."""
+
+    def __init__(self, table: CsvTable) -> None:
+        super().__init__(table)
+        self._parse_cached = once_per_value(self._parse)
+
+    def peek_chunk(self, chunk: Chunk) -> list[PlainTime | None]:
+        """Parse times without side effects. None stands for a row that `read` must see."""
+        if self._kind is None:
+            return [None] * len(chunk.lines)
+        cells = list(zip(chunk["date"], chunk["time"], strict=True))
+        distinct = {each: self._peek_cells(*each) for each in set(cells)}
+        times = [distinct[each] for each in cells]
+        for index in self._ignored_dates.find_changes(chunk.values):
+            times[index] = None
+        return times
+
+    def note_run(self, lines: Iterable[int], times: Iterable[PlainTime]) -> None:
+        """Note consecutive results of `peek_chunk`, as if `read` had returned them."""
+        self._last = previous = None
+        for line, time in zip(lines, times, strict=True):
+            if time is not previous:
+                at_s, form = previous = time
+                self._note(line, at_s, form)
+                if form.is_bare:
+                    self._bare.add_later(at_s)
+
+    def _peek_cells(self, date_cell: str, time_cell: str) -> PlainTime | None:
+        """Parse a row's time, unless it is invalid or a message may have to name the row."""
+        minute, microseconds = split_seconds(time_cell or date_cell)
+        form = self._parse_cached(date_cell if time_cell else "", minute)
+        if form is None or form.kind != self._kind:
+            return None
+        if (form.is_late and not self._late_row) or (form.is_bare and self._bare.is_empty):
+            return None
+        return add_microseconds(form.at_s, microseconds) if microseconds else form.at_s, form
 
 
 def format_time(kind: TimeKind, at_s: float) -> str:

@@ -7,8 +7,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
+from itertools import repeat
 from typing import Final
 
+from deploy.inputs.tables.chunks import Columns, find_rows
 from deploy.inputs.tables.header import (
     Column,
     advise_on_unit,
@@ -48,6 +50,10 @@ class _Filter:
     values: frozenset[str]
     reason: str
     unmatched: dict[str, str] = field(default_factory=dict)
+
+    def leaves_out(self, cell: str) -> bool:
+        """Whether the rule leaves out a row that has this cell."""
+        return (normalise(cell) in self.values) != self.keeps
 
 
 def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Column]:
@@ -159,10 +165,24 @@ class AppliedMapping:
             cells[AMOUNT.name] = type(text)(_convert_to_yen(text, self._factor))
         return cells
 
-    def is_translated(self, cells: Sequence[str], at: int) -> bool:
+    def translate_columns(self, values: Columns) -> dict[str, Sequence[str]]:
+        """Return the columns that are read or have a default, after `subtract` and `translate`."""
+        cells = {name: values[at] for name, at in self._found.items()}
+        for at in self.subtracted.values():
+            pairs = zip(cells.get(AMOUNT.name, repeat("")), values[at], strict=False)
+            cells[AMOUNT.name] = [
+                _subtract(each, debit) if debit else each for each, debit in pairs
+            ]
+        for name in {*self._mapping.values, *self._mapping.units, *self._dated} & cells.keys():
+            texts = {each: self.translate({name: each})[name] for each in set(cells[name])}
+            cells[name] = [texts[each] for each in cells[name]]
+        defaults = {name: [text] * len(values[0]) for name, text in self.translate({}).items()}
+        return {**defaults, **cells}
+
+    def is_translated(self, cell: str, at: int) -> bool:
         """Whether a `value` rule says what the cell at a position means."""
         rules = self._mapping.values.items()
-        return any(self._found.get(name) == at and normalise(cells[at]) in e for name, e in rules)
+        return any(self._found.get(name) == at and normalise(cell) in e for name, e in rules)
 
     def reason_to_filter(self, record: Record) -> str:
         """Return why a filter leaves a row out; empty if none does. Raises `InputError`."""
@@ -171,11 +191,21 @@ class AppliedMapping:
             cell = record.cells[rule.position] if rule.position < len(record.cells) else ""
             if isinstance(cell, BrokenCell):
                 raise InputError(f"line {record.line}: {rule.key}: the cell holds {cell}")
-            text = normalise(cell)
-            rule.unmatched.pop(text, None)
-            if (text in rule.values) != rule.keeps:
+            rule.unmatched.pop(normalise(cell), None)
+            if rule.leaves_out(cell):
                 reason = reason or rule.reason
         return reason
+
+    def find_filtered_rows(self, values: Columns) -> Iterator[int]:
+        """Yield the indexes of the rows that a filter would leave out."""
+        for rule in self._filters:
+            yield from find_rows(values[rule.position], rule.leaves_out)
+
+    def note_kept(self, values: Columns) -> None:
+        """Note the filters' values in data rows that are not passed to `reason_to_filter`."""
+        for rule in self._filters:
+            for cell in set(values[rule.position]):
+                rule.unmatched.pop(normalise(cell), None)
 
     def note_line(self, line: int) -> None:
         """Note that a row starts at `line`, so that an `ignore.line` rule for it is valid."""

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
+from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.vocabulary import find_type
 from deploy.inputs.values import clean
 
@@ -31,17 +30,8 @@ class RowKind(NamedTuple):
         return self.is_approved and self.type in ("REFUND", "VOID", "REVERSAL")
 
 
-@dataclass(frozen=True)
-class ColumnBatch:
-    """`columns` has the file's cells by position, and `cells` those that are read, by name."""
-
-    lines: Sequence[int]
-    columns: Sequence[Sequence[str]]
-    cells: Mapping[str, Sequence[str]]
-
-    def __getitem__(self, name: str) -> Sequence[str]:
-        """The cells of a column that is read; empty texts if the file lacks it."""
-        return self.cells.get(name) or [""] * len(self.lines)
+class ColumnBatch(Chunk):
+    """A chunk whose rows are classified once for all checks."""
 
     @cached_property
     def kinds(self) -> list[RowKind]:

@@ -6,18 +6,30 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from typing import Final, TypeVar
 
 from deploy.inputs.tables import totals
 from deploy.inputs.tables.applied_mapping import AppliedMapping, adapt_columns
+from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.column_batch import read_number
 from deploy.inputs.tables.header import Column as Column
 from deploy.inputs.tables.header import HeaderFinder, fold, locate_heading
-from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, advise_on_value, format_rule
-from deploy.inputs.tables.records import ABOVE_HEADER, BrokenCell, FormattedCell, MergedCell, Record
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
+from deploy.inputs.tables.plain_rows import ChunkParser, PlainRows
+from deploy.inputs.tables.records import (
+    ABOVE_HEADER,
+    DITTO_MARKS,
+    LOST_CHARACTER,
+    BrokenCell,
+    CsvSource,
+    MergedCell,
+    Record,
+)
+from deploy.inputs.tables.row import Row as Row
 from deploy.inputs.tables.row_kinds import COMMENT, RowKinds
 from deploy.inputs.tables.row_kinds import TOTAL as TOTAL
 from deploy.inputs.tables.row_kinds import TRAILER as TRAILER
@@ -33,58 +45,10 @@ from deploy.inputs.tables.summary import (
 )
 from deploy.inputs.tables.units import StatedUnits
 from deploy.inputs.tables.unread_columns import Doubt, UnreadColumns
-from deploy.inputs.values import (
-    AmbiguousDateError,
-    InputError,
-    UnknownValueError,
-    parse_signed_amount,
-    quote,
-)
+from deploy.inputs.values import InputError, parse_signed_amount, quote
 
 _T = TypeVar("_T")
 _SPECIAL_CELLS: Final = frozenset({BrokenCell, MergedCell})
-_DITTO_MARKS: Final = frozenset({"〃", "々", "同上"})
-
-
-@dataclass(frozen=True, slots=True)
-class Row:
-    """A data row that starts at `line`, counted from 1. `cells` is keyed by `Column.name`.
-
-    `values` has all cells by position, and `labels` the positions of words such as `Total`.
-    `skipped` is `TOTAL` or `TRAILER` for such a row from `CsvTable.rows_and_totals`. Its numbers
-    need not be under their headings, so look for them in `values`.
-    """
-
-    path: Path
-    line: int
-    cells: Mapping[str, str]
-    values: Sequence[str] = ()
-    labels: Sequence[int] = ()
-    skipped: str = ""
-    origin: str = ""
-
-    def __getitem__(self, column: str) -> str:
-        """The cell's text; empty if the file lacks the column."""
-        return self.cells.get(column, "")
-
-    def parse(self, column: str, parser: Callable[[str], _T]) -> _T:
-        """Parse a cell. A `ValueError` becomes an `InputError` with file, line and column."""
-        try:
-            return parser(self[column])
-        except ValueError as problem:
-            cell, hint = self[column], ""
-            if isinstance(cell, FormattedCell) and cell.literal:
-                rule = format_rule("ignore.format", column)
-                hint = f"; its number format adds {quote(cell.literal)}, which {rule} leaves out"
-            elif isinstance(problem, UnknownValueError):
-                hint = f"; {advise_on_value(column, problem.text, self.values)}"
-            elif isinstance(problem, AmbiguousDateError):
-                hint = ", or pass --map dates=month-first or --map dates=day-first"
-            raise self.error(f"{column}: {problem}{hint}") from problem
-
-    def error(self, reason: str) -> InputError:
-        """An error that names this row."""
-        return InputError(f"{self.path}: line {self.line}{self.origin}: {reason}")
 
 
 class CsvTable:
@@ -152,6 +116,10 @@ class CsvTable:
 
     def rows_and_totals(self) -> Iterator[Row]:
         """Iterate, and also yield each total row and trailer in its place, with `skipped` set."""
+        return (each for each in self.read(None) if isinstance(each, Row))
+
+    def read(self, parse: ChunkParser[_T] | None) -> Iterator[Row | list[_T]]:
+        """Like `rows_and_totals`, but yield the results of `parse` for each run of plain rows."""
         self._rows = 0
         self._skipped.clear()
         self._warnings.clear()
@@ -166,11 +134,13 @@ class CsvTable:
                 self.on_note(self._row(record, (), IGNORED_BY_RULE))
         for line, note in self._notes:
             self.warn(line, note)
-        splits = SplitNumbers(
-            self.headings, self._positions(), lambda: (e.values for e in self.scan()), self.warn
-        )
+        splits = SplitNumbers(self.headings, self._positions(), self._scan_values, self.warn)
         with _reading(self.path):
-            for record, labels, reason, doubt in self._classify(self._is_final_sum):
+            for item in self._classify(self._is_final_sum, parse, self._accept):
+                if isinstance(item, list):
+                    yield item
+                    continue
+                record, labels, reason, doubt = item
                 if reason:
                     self._skipped[reason].add(record.line)
                     if reason in (TOTAL, TRAILER):
@@ -195,12 +165,33 @@ class CsvTable:
             self._rules.check_use(self._header.record.line, self._rows, self._skipped.keys())
             self._check_unread_columns()
 
+    def _accept(self, chunk: Chunk) -> None:
+        """Count plain rows as read."""
+        self._rows += len(chunk.lines)
+        self._unread_columns.add_chunk(chunk)
+
     def scan(self) -> Iterator[Row]:
         """Yield the data rows without validating them or disturbing an iteration in progress."""
+        return self._scan(None, lambda row: row)
+
+    def scan_column(self, column: str) -> Iterator[str]:
+        """Yield one cell of each row that `scan` yields."""
+        return self._scan(itemgetter(column), itemgetter(column))
+
+    def _scan_values(self) -> Iterator[Sequence[str]]:
+        """Yield the `values` of each row that `scan` yields."""
+        return self._scan(lambda e: zip(*e.values, strict=True), lambda row: row.values)
+
+    def _scan(self, parse: ChunkParser[_T] | None, convert: Callable[[Row], _T]) -> Iterator[_T]:
+        """Yield a result for each data row: from `parse` if it is plain, or else from `convert`."""
         with _reading(self.path):
-            for record, labels, reason, _ in self._classify(self._is_final_sum):
+            for item in self._classify(self._is_final_sum, parse):
+                if isinstance(item, list):
+                    yield from item
+                    continue
+                record, labels, reason, _ = item
                 if not (reason or self._rules.reason_to_filter(record)):
-                    yield self._row(record, labels)
+                    yield convert(self._row(record, labels))
 
     def titles(self) -> Iterator[Row]:
         """Yield the lines above the header that no rule ignores. They have `values` only."""
@@ -398,18 +389,40 @@ class CsvTable:
         return [(each, self.found[each.name]) for each in self._columns]
 
     def _classify(
-        self, is_final_sum: Callable[[Record], bool]
-    ) -> Iterator[tuple[Record, list[int], str, str]]:
-        """Yield each record below the header with its labels, any reason to skip, and any doubt."""
+        self,
+        is_final_sum: Callable[[Record], bool],
+        parse: ChunkParser[_T] | None,
+        accept: Callable[[Chunk], None] = lambda chunk: None,
+    ) -> Iterator[tuple[Record, list[int], str, str] | list[_T]]:
+        """Yield each record below the header with its labels, any reason to skip, and any doubt.
+
+        With `parse`, yield the plain rows of a CSV file as `PlainRows.read` does.
+        """
         positions, ignored = self._positions(), self.mapping.ignored_lines
         kinds = RowKinds(self._header, positions, ignored, self._units_line, is_final_sum)
-        records = self._source.records(self._header.record.line)
-        next(records, None)
-        for record in records:
+        header_line = self._header.record.line
+        items: Iterator[Record | list[_T]] = islice(self._source.records(header_line), 1, None)
+        if parse and isinstance(self._source, CsvSource):
+            plain = PlainRows(
+                source=self._source,
+                header_line=header_line,
+                width=len(self.headings),
+                positions=positions,
+                unnamed=[*self._unnamed, *range(self._most, len(self.headings))],
+                kinds=kinds,
+                rules=self._rules,
+            )
+            items = plain.read(parse, accept)
+        for record in items:
+            if isinstance(record, list):
+                yield record
+                continue
             self._rules.note_line(record.line)
             doubt = "" if self.separator else self._stated.resolve(record.cells, positions)
             if labels := totals.find_labels(record.cells):
-                labels = [at for at in labels if not self._rules.is_translated(record.cells, at)]
+                labels = [
+                    at for at in labels if not self._rules.is_translated(record.cells[at], at)
+                ]
             yield record, labels, kinds.find_reason_to_skip(record, labels), doubt
 
     def _is_final_sum(self, record: Record) -> bool:
@@ -426,11 +439,19 @@ class CsvTable:
         """The last row's line, and the sum of the rows before it if there are several."""
         at = next(at for column, at in self._positions() if column.numeric)
         line = rows = total = latest = 0
-        for record, _, reason, _ in self._classify(lambda record: False):
-            if not reason:
-                line, rows, total, latest = record.line, rows + 1, total + latest, 0
+
+        def list_amounts(chunk: Chunk) -> list[tuple[int, str]]:
+            """List each row's line and amount."""
+            return list(zip(chunk.lines, chunk.values[at], strict=True))
+
+        for item in self._classify(lambda record: False, list_amounts):
+            if not isinstance(item, list):
+                record, _, reason, _ = item
+                item = [] if reason else [(record.line, "".join(record.cells[at : at + 1]))]
+            for number, amount in item:
+                line, rows, total, latest = number, rows + 1, total + latest, 0
                 with suppress(InputError):
-                    latest = parse_signed_amount("".join(record.cells[at : at + 1]))
+                    latest = parse_signed_amount(amount)
         return line, total if rows > 2 else None
 
     def _row(self, record: Record, labels: Sequence[int], skipped: str = "") -> Row:
@@ -445,11 +466,11 @@ class CsvTable:
         line, cells = record.line, record.cells
         if record.warning:
             self.warn(line, record.warning)
-        if "\ufffd" in "".join(cells):
+        if LOST_CHARACTER in "".join(cells):
             self.warn(line, "U+FFFD stands for text that an earlier conversion has lost")
-        if not _DITTO_MARKS.isdisjoint(cells):
+        if not DITTO_MARKS.isdisjoint(cells):
             for name, text in self._row(record, ()).cells.items():
-                if text in _DITTO_MARKS:
+                if text in DITTO_MARKS:
                     self.warn(line, f"{name}: a ditto mark is read as text; write the value")
         if not self.separator:
             self._check_worksheet_cells(record)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import io
 import itertools
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -23,7 +24,13 @@ ROW_IN_CELL: Final = (
     "a quoted cell contains what looks like another row, which is not read as one; "
     'if " is a ditto mark, replace it with the value'
 )
+DITTO_MARKS: Final = frozenset({"〃", "々", "同上"})
+LOST_CHARACTER: Final = "\ufffd"
 
+_FIRST_BLOCK_CHARS: Final = 16
+_MAX_BLOCK_CHARS: Final = 32_768
+_TRIMMED: Final = "\ufeff\x1a"
+"""Concatenated exports keep their BOMs, and DOS programs end a file with Ctrl-Z."""
 _SEPARATORS: Final = {",": "commas", "\t": "tabs", ";": "semicolons", "|": "bars"}
 
 
@@ -39,6 +46,16 @@ class Record(NamedTuple):
     warning: str = ""
     origin: str = ""
     skipped: str = ""
+
+
+class Batch(NamedTuple):
+    """Consecutive rows of a CSV file, before `clean_cells`.
+
+    `lines` has the line at which each row starts, and then the line after the last row.
+    """
+
+    lines: list[int]
+    rows: list[list[str]]
 
 
 class MergedCell(str):
@@ -104,16 +121,40 @@ class CsvSource:
 
     def records(self, start: int) -> Iterator[Record]:
         """The records from line `start` on."""
+        for batch in self.batches(start):
+            for index in range(len(batch.rows)):
+                yield self.record_at(batch, index)
+
+    def batches(self, start: int) -> Iterator[Batch]:
+        """Yield the rows from line `start` on. The rows before an error are yielded first."""
         with self._path.open(encoding=self._encoding) as file:
-            lines = itertools.islice(_lines(file), start - 1, None)
+            source = _Lines(file)
+            lines = itertools.islice(source, start - 1, None)
             reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
-            line = start
+            starts, rows = batch = Batch([start], [])
+            block_end = 0
             try:
                 for cells in reader:
-                    yield self._record(line, cells, spans_lines=start + reader.line_num > line + 1)
-                    line = start + reader.line_num
+                    rows.append(cells)
+                    starts.append(start + reader.line_num)
+                    if source.loaded != block_end:
+                        yield batch
+                        starts, rows = batch = Batch(starts[-1:], [])
+                        block_end = source.loaded
             except csv.Error as problem:
-                raise InputError(f"line {line}: {problem}; check the row's quotes") from problem
+                yield batch
+                raise InputError(
+                    f"line {starts[-1]}: {problem}; check the row's quotes"
+                ) from problem
+            except InputError:
+                yield batch
+                raise
+            yield batch
+
+    def record_at(self, batch: Batch, index: int) -> Record:
+        """Return one row of a batch. Raises `InputError`."""
+        line, following = batch.lines[index : index + 2]
+        return self._record(line, batch.rows[index], spans_lines=following > line + 1)
 
     def _reader(self, lines: Iterable[str]) -> Iterator[list[str]]:
         """A strict CSV reader for this source's separator."""
@@ -126,8 +167,7 @@ class CsvSource:
         warning = ""
         if spans_lines and any(self._holds_row(each, len(cells)) for each in cells):
             warning = ROW_IN_CELL
-        cells = list(map(str.strip, cells))
-        return Record(line, [_unwrap(e) if e[:1] == "=" else e for e in cells], warning)
+        return Record(line, clean_cells(cells), warning)
 
     def _holds_row(self, cell: str, width: int) -> bool:
         """Whether a multi-line CSV cell looks like it swallowed the next row (unclosed quote)."""
@@ -144,17 +184,46 @@ def csv_sources(path: Path) -> list[Source]:
     with path.open("rb") as data:
         encoding = detect_encoding(data)
     with path.open(encoding=encoding) as file:
-        head = list(itertools.islice(_lines(file), HEADER_WITHIN_LINES))
+        head = list(itertools.islice(_Lines(file), HEADER_WITHIN_LINES))
     return [CsvSource(path, encoding, each, head) for each in _SEPARATORS]
 
 
-def _lines(file: TextIO) -> Iterator[str]:
-    """Yields a file's lines without byte order marks, and rejects overlong ones."""
-    for number, line in enumerate(iter(lambda: file.readline(MAX_LINE_CHARS + 1), ""), 1):
-        if len(line) > MAX_LINE_CHARS:
-            raise InputError(f"line {number}: is longer than {MAX_LINE_CHARS:,} characters")
-        # Concatenated exports keep their BOMs, and DOS programs end a file with Ctrl-Z.
-        yield line.strip("\ufeff\x1a").rstrip(" \n") + "\n"
+class _Lines:
+    """A file's lines without byte order marks. Iteration raises `InputError` at an overlong one.
+
+    They are read in blocks, and `loaded` counts those that have been read. The first blocks are
+    small, because readers learn a file's forms from its first rows.
+    """
+
+    def __init__(self, file: TextIO) -> None:
+        self._file = file
+        self.loaded = 0
+
+    def __iter__(self) -> Iterator[str]:
+        return itertools.chain.from_iterable(self._read_blocks())
+
+    def _read_blocks(self) -> Iterator[list[str]]:
+        """Yield the lines of each block. Only its last line can be longer than the block."""
+        size = _FIRST_BLOCK_CHARS
+        while text := self._file.read(size) + self._file.readline(MAX_LINE_CHARS + 1):
+            size = min(2 * size, _MAX_BLOCK_CHARS)
+            lines = io.StringIO(text).readlines()
+            self.loaded += len(lines)
+            is_overlong = len(lines[-1]) > MAX_LINE_CHARS
+            if not text.endswith("\n") or any(each in text for each in (*_TRIMMED, " \n")):
+                lines = [each.strip(_TRIMMED).rstrip(" \n") + "\n" for each in lines]
+            if is_overlong:
+                yield lines[:-1]
+                raise InputError(
+                    f"line {self.loaded}: is longer than {MAX_LINE_CHARS:,} characters"
+                )
+            yield lines
+
+
+def clean_cells(cells: Iterable[str]) -> list[str]:
+    """Remove the white space and any wrapper around each cell of a row or a column."""
+    stripped = list(map(str.strip, cells))
+    return list(map(_unwrap, stripped)) if "=" in "".join(stripped) else stripped
 
 
 def _unwrap(cell: str) -> str:

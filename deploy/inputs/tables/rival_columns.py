@@ -33,8 +33,8 @@ class RivalHeading:
         """Compare some more rows."""
         for at, distinct in self._distinct.items():
             if len(distinct) < 2:
-                distinct.update(batch.columns[at])
-        ours, theirs = batch.columns[self.read], batch.columns[self.position]
+                distinct.update(batch.values[at])
+        ours, theirs = batch.values[self.read], batch.values[self.position]
         if self.example is None and ours != theirs:
             rows = zip(batch.lines, ours, theirs, strict=True)
             self.example = next((row for row in rows if not _agree(*row[1:])), None)
@@ -57,7 +57,7 @@ class SecondAmount:
 
     def add(self, batch: ColumnBatch) -> None:
         """Compare some more rows, with the amount both as it is written and as rules convert it."""
-        theirs, written = batch.columns[self.position], batch.columns[self._read]
+        theirs, written = batch.values[self.position], batch.values[self._read]
         if self._is_dropped() or not any(theirs):
             return
         rows = zip(batch.lines, batch.kinds, theirs, written, batch["amount"], strict=True)

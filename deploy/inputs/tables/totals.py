@@ -7,7 +7,7 @@ import unicodedata
 from collections.abc import Sequence
 from typing import Final
 
-_ANY: Final = re.compile("計|total|sum|平均|最大|件数|average|avg|max|count", re.I)
+_WORDS: Final = ("計", "total", "sum", "平均", "最大", "件数", "average", "avg", "max", "count")
 _CERTAIN: Final = re.compile(
     r".*(合 *計|小 *計|総 *計|中計|累計)(金?額)?|(.* |.*(\d時|時台|端末|店舗?))?計"
     r"|(.* )?(sub|grand)[- ]?totals?"
@@ -23,12 +23,12 @@ _MAX_CHARS: Final = 60
 
 def find_labels(cells: Sequence[str]) -> list[int]:
     """Finds the cells in a spreadsheet row that may label a total, such as `Total` or `小計`."""
-    if not _ANY.search(unicodedata.normalize("NFKC", "\n".join(cells))):
+    if not _has_word("\n".join(cells)):
         return []
     return [
         at
         for at, e in enumerate(cells)
-        if is_certain(e) or _POSSIBLE.fullmatch(_normalise_label(e))
+        if _has_word(e) and (is_certain(e) or _POSSIBLE.fullmatch(_normalise_label(e)))
     ]
 
 
@@ -43,6 +43,11 @@ def is_certain(label: str) -> bool:
 def is_sum(label: str) -> bool:
     """Whether a spreadsheet label commonly marks a total row, even if it could be a name."""
     return is_certain(label) or bool(re.fullmatch(r"(.* )?totals?|sum", _normalise_label(label)))
+
+
+def _has_word(text: str) -> bool:
+    """Whether a text has one of the words of which every label has one. This is a quick test."""
+    return any(map(unicodedata.normalize("NFKC", text).casefold().__contains__, _WORDS))
 
 
 def _normalise_label(cell: str) -> str:

@@ -13,6 +13,7 @@ from functools import lru_cache
 from itertools import filterfalse, zip_longest
 from typing import Final, NamedTuple
 
+from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.column_batch import ColumnBatch, RowKind, read_number
 from deploy.inputs.tables.header import Match, fold
 from deploy.inputs.tables.mapping import format_rule, normalise
@@ -61,7 +62,7 @@ class _Tally:
 
     def add(self, batch: ColumnBatch) -> None:
         """Count the values of some more rows."""
-        values = batch.columns[self.position]
+        values = batch.values[self.position]
         self._rows += len(values)
         wanted = set(values)
         if not self.named:
@@ -178,16 +179,11 @@ class UnreadColumns:
                 self._flush()
             self._pending.append((line, values, cells))
 
-    def add_chunk(
-        self,
-        lines: Sequence[int],
-        columns: Sequence[Sequence[str]],
-        cells: Mapping[str, Sequence[str]],
-    ) -> None:
-        """Note several data rows, which are given by column."""
+    def add_chunk(self, chunk: Chunk) -> None:
+        """Note the next data rows."""
         self._flush()
-        absent = [("",) * len(lines)] * (len(self._headings) - len(columns))
-        batch = ColumnBatch(lines, [*columns, *absent], cells)
+        absent = [("",) * len(chunk.lines)] * (len(self._headings) - len(chunk.values))
+        batch = ColumnBatch(chunk.lines, [*chunk.values, *absent], chunk.cells)
         for tally in self._tallies:
             tally.add(batch)
         for _, rival in self._rivals:
@@ -215,7 +211,7 @@ class UnreadColumns:
             lines, values, cells = zip(*self._pending, strict=True)
             self._pending = []
             named = {name: [e.get(name, "") for e in cells] for name in set().union(*cells)}
-            self.add_chunk(lines, list(zip_longest(*values, fillvalue="")), named)
+            self.add_chunk(Chunk(lines, list(zip_longest(*values, fillvalue="")), named))
 
     def _compare_amounts(self) -> Iterator[Doubt]:
         """Yield a contradiction for each second amount that differs in some rows."""

@@ -69,6 +69,7 @@ def test_report_leads_with_the_conclusion_and_accounts_for_both_sides(day, run):
 
 
 def test_comparison_that_loses_a_row_gives_no_result(day, run, monkeypatch):
+    day.pay(Type.REFUND, 50, of=day.pay())
     monkeypatch.setattr(Accounts, "add_payment", lambda *_: None)
     result = run(day)
     assert (result.exit_code, result.stdout) == (2, "")

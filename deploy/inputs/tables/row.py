@@ -1,0 +1,55 @@
+"""A row of a table, which names its file and line in errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+from deploy.inputs.tables.mapping import advise_on_value, format_rule
+from deploy.inputs.tables.records import FormattedCell
+from deploy.inputs.values import AmbiguousDateError, InputError, UnknownValueError, quote
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A data row that starts at `line`, counted from 1. `cells` is keyed by `Column.name`.
+
+    `values` has all cells by position, and `labels` the positions of words such as `Total`.
+    `skipped` is `TOTAL` or `TRAILER` for such a row from `CsvTable.rows_and_totals`. Its numbers
+    need not be under their headings, so look for them in `values`.
+    """
+
+    path: Path
+    line: int
+    cells: Mapping[str, str]
+    values: Sequence[str] = ()
+    labels: Sequence[int] = ()
+    skipped: str = ""
+    origin: str = ""
+
+    def __getitem__(self, column: str) -> str:
+        """The cell's text; empty if the file lacks the column."""
+        return self.cells.get(column, "")
+
+    def parse(self, column: str, parser: Callable[[str], _T]) -> _T:
+        """Parse a cell. A `ValueError` becomes an `InputError` with file, line and column."""
+        try:
+            return parser(self[column])
+        except ValueError as problem:
+            cell, hint = self[column], ""
+            if isinstance(cell, FormattedCell) and cell.literal:
+                rule = format_rule("ignore.format", column)
+                hint = f"; its number format adds {quote(cell.literal)}, which {rule} leaves out"
+            elif isinstance(problem, UnknownValueError):
+                hint = f"; {advise_on_value(column, problem.text, self.values)}"
+            elif isinstance(problem, AmbiguousDateError):
+                hint = ", or pass --map dates=month-first or --map dates=day-first"
+            raise self.error(f"{column}: {problem}{hint}") from problem
+
+    def error(self, reason: str) -> InputError:
+        """An error that names this row."""
+        return InputError(f"{self.path}: line {self.line}{self.origin}: {reason}")
