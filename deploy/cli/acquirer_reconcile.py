@@ -128,6 +128,9 @@ def reconcile(
     """
     if since and until and since >= until:
         raise click.UsageError("--since must be before --until")
+    is_margin_raised = 1000 * margin_s > CUT_OFF_MARGIN_MS
+    if since and until and is_margin_raised and 2 * margin_s >= (until - since).total_seconds():
+        raise click.UsageError("--cut-off-margin must be less than half of the period")
     if previous and os.path.realpath(previous) == os.path.realpath(file):
         raise click.UsageError("--previous must be the file before FILE, and not FILE itself")
     since_ms, until_ms = (round(1000 * t.timestamp()) if t else None for t in (since, until))

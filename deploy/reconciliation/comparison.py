@@ -26,7 +26,12 @@ from deploy.reconciliation.ledger_side import LedgerSide
 from deploy.reconciliation.merchants import are_own_numbers
 from deploy.reconciliation.model import Category, FileRow, Finding, LedgerRow, LeftOut
 from deploy.reconciliation.model import Period as Period
-from deploy.reconciliation.periods import DATES_MAX, find_business_dates, find_previous_period
+from deploy.reconciliation.periods import (
+    DATES_MAX,
+    find_business_dates,
+    find_late_rule,
+    find_previous_period,
+)
 from deploy.reconciliation.references import ReferenceRestorer
 from deploy.reconciliation.rules import FileTraits, compare_unknown_number, report_unclear_row
 from deploy.reconciliation.scratch import Scratch, open_scratch
@@ -114,7 +119,7 @@ class Reconciliation:
     def read_previous(self, path: Path) -> None:
         """Read the messages of the file before this one, by the same rules. Raises `InputError`."""
         messages = DailyFile(path, self._daily.table.mapping).read(lambda other: None)
-        self._scratch.load_file(messages, "previous")
+        self._scratch.load_previous(messages)
         self._has_previous = True
 
     def compare(
@@ -131,7 +136,8 @@ class Reconciliation:
         Without dates or a start, `period` gets the file's dates. An empty `acquirer` is inferred.
         One that is `configured` by name alone has the standard codes, and takes all card services.
         """
-        period = self._complete_period(period)
+        given = period
+        period = self._complete_period(given)
         settings = [Acquirer(e, "", SERVICES) if isinstance(e, str) else e for e in configured]
         ledger = LedgerSide(period, Router(settings))
         if isinstance(export, LedgerReader):
@@ -160,7 +166,8 @@ class Reconciliation:
             period=period,
             horizon=ledger.horizon,
             omits=self._daily.table.mapping.omits,
-            previous=self._join_previous(period) if self._has_previous else None,
+            late=find_late_rule(self._scratch.query, given, is_strict=self._is_strict),
+            previous=self._join_previous(period, acquirer) if self._has_previous else None,
         )
         payments = self._store_payments(acquirer, traits)
         self._count_other_records(acquirer, ledger)
@@ -261,16 +268,16 @@ class Reconciliation:
             return period
         if "business_date" not in self._input.columns:
             raise InputError(f"{self._path}: has no business_date column; pass --date or --since")
-        days = find_business_dates(self._scratch.query, "file")
+        days = find_business_dates(self._scratch.query)
         if len(days) > DATES_MAX:
             raise InputError(f"{self._path}: has over {DATES_MAX:,} business dates; pass --since")
         return replace(period, business_dates=days)
 
-    def _join_previous(self, period: Period) -> Period:
+    def _join_previous(self, period: Period, acquirer: str) -> Period:
         """Link the previous file's rows to the ledger's payments, and return that file's period."""
         ReferenceRestorer(self._scratch.query, "previous").restore()
         self._scratch.join_previous(period)
-        return find_previous_period(self._scratch.query, period)
+        return find_previous_period(self._scratch.query, period, acquirer)
 
     def _detect_own_merchant_numbers(self) -> bool:
         """Warn and return True if the file has the acquirer's numbers, and no rule maps them."""

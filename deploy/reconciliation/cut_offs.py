@@ -2,6 +2,7 @@
 
 A record at a cut-off may be in the file on either side of it. The previous file settles the
 period's start: together, the two files must have each such record once. Any other cut-off is open.
+A late record is treated as one at the start, unless the `LateRule` requires it in this file.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ from deploy.reconciliation.model import (
     LedgerRow,
     Period,
     PreviousRow,
-    date_in_japan,
 )
 from deploy.reconciliation.rules import FileTraits, compare_payment
 from deploy.reconciliation.times import DELAY_MAX_MS
 from node.ledger.services import NO_RESPONSE, NOT_OFFERED
 
-_CLOSING_MS: Final = 6 * 3_600_000
-"""How long after midnight the file of the previous business date may still take records."""
 _CAUSED_BY_CUT_OFF: Final = frozenset(
-    {Category.ONLY_LEDGER, Category.UNCLEAR_TIME, Category.CHARGED_WITHOUT_SALE}
+    {
+        Category.ONLY_LEDGER,
+        Category.NEVER_SENT,
+        Category.UNCLEAR_TIME,
+        Category.CHARGED_WITHOUT_SALE,
+    }
 )
 
 
@@ -47,13 +50,18 @@ def compare_across_cut_offs(
     """
     if traits.previous:
         file, ledger = _join_previous(rrn, file, previous, ledger, traits.period)
+    late = _find_late_records(file, ledger, traits)
+    if late:
+        ledger = [each._replace(is_covered=True) if each.key in late else each for each in ledger]
     finding = compare_payment(rrn, file, ledger, traits)
     if finding is None or finding.category not in _CAUSED_BY_CUT_OFF:
         return finding
     if not _awaits_reversal(file, ledger, traits.period):
         present = _pair(file, ledger)
         assumed = [
-            each._replace(is_covered=each in present) if _is_open(each, traits) else each
+            each._replace(is_covered=each in present)
+            if _is_open(each, traits, is_late=each.key in late)
+            else each
             for each in ledger
         ]
         remaining = compare_payment(rrn, file, assumed, traits)
@@ -87,6 +95,20 @@ def _join_previous(
     return [*rows, *file], records
 
 
+def _find_late_records(
+    file: Sequence[FileRow], ledger: Sequence[LedgerRow], traits: FileTraits
+) -> set[str]:
+    """Return the keys of the late records that count as part of the period.
+
+    Without the previous file, one that has a row stays outside, so `rules` checks that row's time.
+    """
+    late = {each.key for each in ledger if traits.period.is_late(each.business_date, each.at_ms)}
+    if late and not traits.previous:
+        rows = {(each.rrn, each.type) for each in file}
+        late -= {each.key for each in ledger if (each.rrn, each.type) in rows}
+    return late
+
+
 def _pair(rows: Sequence[FileRow], ledger: Sequence[LedgerRow]) -> dict[LedgerRow, FileRow]:
     """Give approved records their rows: by RRN, or else by amount, as `rules` compares them."""
     pairs: dict[LedgerRow, FileRow] = {}
@@ -108,15 +130,15 @@ def _is_at(cut_off_ms: int | None, record: LedgerRow, period: Period) -> bool:
     return -period.margin_ms <= record.at_ms - cut_off_ms < period.margin_ms
 
 
-def _is_open(record: LedgerRow, traits: FileTraits) -> bool:
+def _is_open(record: LedgerRow, traits: FileTraits, *, is_late: bool) -> bool:
     """Whether a record may be in a neighbouring file that was not given."""
     period = traits.period
     if _is_at(period.until_ms, record, period):
         return True
     if traits.previous:
         return False
-    if period.is_late(record.business_date, record.at_ms):
-        return date_in_japan(record.at_ms - _CLOSING_MS) not in period.business_dates
+    if is_late:
+        return not traits.late.requires(record)
     return _is_at(period.since_ms, record, period)
 
 

@@ -110,7 +110,6 @@ class LedgerSide:
             last_ms = max(at_ms, line.decided_at_ms)
             last_day = max(day, date_in_japan(last_ms))
         is_in_period = self._period.overlaps(day, last_day, at_ms, last_ms)
-        is_in_period = is_in_period or self._period.is_late(day, at_ms)
         has_merchant = not self._merchants or line.merchant in self._merchants
         self.unknown_merchants.discard(line.merchant)
         if is_in_period and line.kind == "record":
@@ -120,6 +119,7 @@ class LedgerSide:
         is_covered = is_due = is_in_period and has_merchant
         if line.held_code and has_merchant and not (is_covered or is_dismissed):
             is_due = self._period.overlaps(day, INT64_MAX, at_ms, INT64_MAX)  # still held
+        is_due = is_due or (has_merchant and self._period.is_late(day, at_ms))
         kind = _TYPE_NAMES[line.type]
         is_payment = kind in PAYMENT_TYPES
         acquirer = line.acquirer or self._router.route(line.service, line.brand)

@@ -96,6 +96,10 @@ class Period:
             )
         )
 
+    def starts_after(self, business_date: int, at_ms: int) -> bool:
+        """Whether a record is older than the period."""
+        return business_date < self.first_date if self.since_ms is None else at_ms < self.since_ms
+
     def is_late(self, business_date: int, at_ms: int) -> bool:
         """Whether a record of an earlier business date was settled on a day of the period."""
         if not self.business_dates or business_date in self.business_dates:

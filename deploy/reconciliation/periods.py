@@ -1,37 +1,97 @@
-"""Finds the period that the rows of a daily file cover."""
+"""Finds the period that a daily file covers, its late records, and the period before it."""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
-from deploy.reconciliation.model import Period, date_in_japan
+from deploy.inputs.values import InputError
+from deploy.reconciliation.model import PAYMENT_TYPES, LedgerRow, Period, date_in_japan
 from deploy.reconciliation.references import Query
+from node.ledger.horizon import add_days
 
 DATES_MAX: Final = 1000
+_DAY_MS: Final = 86_400_000
 
 
-def find_business_dates(query: Query, table: str) -> tuple[int, ...]:
+@dataclass(frozen=True, slots=True)
+class LateRule:
+    """Which late records (`Period.is_late`) a file must have, if the previous one is not given.
+
+    Any other may be in the file of its own date. `dates` are those that this file has late rows
+    of. `spans_ms` has the times of the first and last record, by terminal and business date.
+    """
+
+    requires_all: bool = False
+    dates: Collection[int] = ()
+    spans_ms: Mapping[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
+
+    def requires(self, record: LedgerRow) -> bool:
+        """Whether the file takes a late record's date, or its terminal had closed that date."""
+        if self.requires_all or record.business_date in self.dates:
+            return True
+        day = date_in_japan(record.at_ms)
+        first_ms, last_ms = self.spans_ms.get((record.terminal, day), (0, 0))
+        return record.type in PAYMENT_TYPES and first_ms < record.at_ms < last_ms
+
+
+def find_late_rule(query: Query, given: Period, *, is_strict: bool) -> LateRule:
+    """Return the rule for the table `file`. Its dates count only if `given` names none."""
+    terminals = "SELECT terminal FROM ledger WHERE is_due AND NOT is_covered"
+    if is_strict or not list(query(f"{terminals} LIMIT 1")):
+        return LateRule(requires_all=is_strict)
+    dates = () if given.business_dates else query("SELECT DISTINCT business_date FROM file")
+    spans = query(f"""SELECT terminal, business_date, min(at_ms), max(at_ms) FROM ledger
+        WHERE is_covered AND terminal IN ({terminals}) GROUP BY 1, 2""")
+    return LateRule(
+        dates={day for (day,) in dates},
+        spans_ms={(terminal, day): (first, last) for terminal, day, first, last in spans},
+    )
+
+
+def find_business_dates(query: Query) -> tuple[int, ...]:
     """Return a file's business dates, but not those of which it has only late rows.
 
     A date's rows are late if they begin on the calendar day of a later date, after that date's
-    first row. If there are over `DATES_MAX` dates, one more than that is returned.
+    first row, and are at most half as many. A batch of whole days may be booked in any order.
+    If there are over `DATES_MAX` dates, one more than that is returned.
     """
-    select = f"""SELECT business_date, min(coalesce(processed_ms, 0)) FROM {table}
+    select = """SELECT business_date, min(coalesce(processed_ms, 0)), count(*) FROM file
         GROUP BY 1 ORDER BY 1 LIMIT ?"""
-    starts_ms: dict[int, int] = dict(query(select, DATES_MAX + 1))
-    if len(starts_ms) > DATES_MAX:
-        return tuple(starts_ms)
+    found = {date: (start_ms, rows) for date, start_ms, rows in query(select, DATES_MAX + 1)}
+    if len(found) > DATES_MAX:
+        return tuple(found)
     dates = []
-    for date, start_ms in starts_ms.items():
+    for date, (start_ms, rows) in found.items():
         booked_on = date_in_japan(start_ms)
-        if booked_on <= date or start_ms <= starts_ms.get(booked_on, start_ms):
+        later_start_ms, later_rows = found.get(booked_on, (0, 0))
+        if booked_on <= date or start_ms <= later_start_ms or 2 * rows > later_rows:
             dates.append(date)
     return tuple(dates)
 
 
-def find_previous_period(query: Query, period: Period) -> Period:
-    """Return as much of the period of the table `previous` as its rows show. It may be empty."""
-    if period.since_ms is None:
-        return Period(find_business_dates(query, "previous") or (0,))
-    ((first_ms,),) = query("SELECT min(processed_ms + resolution_ms - 1) FROM previous")
-    return Period(since_ms=first_ms or period.since_ms, until_ms=period.since_ms)
+def find_previous_period(query: Query, period: Period, acquirer: str) -> Period:
+    """Return the period of the table `previous`: the day before, or as long as `period` if less.
+
+    Raises `InputError` unless the ledger has one of that file's newest messages in it. Otherwise
+    a wrong file would seem to prove that a message was not booked before.
+    """
+    select = """SELECT l.business_date, l.at_ms FROM previous AS p CROSS JOIN ledger AS l
+        ON l.payment = p.payment AND +l.rrn = p.rrn
+        WHERE p.line IN newest_previous AND l.acquirer = ?"""
+    newest = list(query(select, acquirer))
+    if (end_ms := period.since_ms) is None:
+        days_before = {add_days(day, -1) for day in period.business_dates}
+        if dates := days_before.intersection(day for day, _ in newest):
+            return Period((max(dates),))
+    else:
+        length_ms = _DAY_MS if period.until_ms is None else period.until_ms - end_ms
+        start_ms = end_ms - min(length_ms, _DAY_MS)
+        if any(start_ms <= at_ms - period.margin_ms < end_ms for _, at_ms in newest):
+            ((first_ms,),) = query("SELECT min(processed_ms) FROM previous")
+            return Period(since_ms=max(start_ms, first_ms or 0), until_ms=end_ms)
+    raise InputError(
+        f"--previous: the file does not end with payments of {acquirer} from the period just "
+        "before this one. If that period had none, leave out --previous"
+    )

@@ -24,6 +24,7 @@ from deploy.reconciliation.model import (
     Period,
     PreviousRow,
 )
+from deploy.reconciliation.periods import LateRule
 from deploy.reconciliation.times import (
     CLOCK_TOLERANCE_MS,
     DELAY_MAX_MS,
@@ -48,8 +49,7 @@ class FileTraits:
 
     `has_live_times` says that most payments have the same time in the file as in the ledger, so
     its times are not those of a later batch. Business dates before `horizon` are archived.
-    `omits` has the rules of that name. If the previous file was given, `previous` is the period
-    that its rows span.
+    `omits` has the rules of that name. If the previous file was given, `previous` is its period.
     """
 
     codes: Codes = DEFAULT_CODES
@@ -59,6 +59,7 @@ class FileTraits:
     period: Period = field(default_factory=Period)
     horizon: int = 0
     omits: Collection[str] = ()
+    late: LateRule = field(default_factory=LateRule)
     previous: Period | None = None
 
 
@@ -184,7 +185,7 @@ class _Payment:
             or self._check_merchants()
             or self._check_charge_time()
             or self._check_messages()
-            or self._check_follow_up_times()
+            or self._check_other_periods()
         )
 
     def _find_omitted_types(self) -> set[str]:
@@ -350,14 +351,19 @@ class _Payment:
                 return Category.UNCLEAR_TIME, "a second charge, if another file has it too"
         return None
 
-    def _check_follow_up_times(self) -> _Verdict | None:
-        """List a follow-up of another period that was either delivered late or booked again."""
+    def _check_other_periods(self) -> _Verdict | None:
+        """List a message of another period that was either delivered late or booked again.
+
+        That is one from before the previous file, or a follow-up booked long after its record.
+        """
         others = {(e.rrn, e.type): e for e in self._approved if not self._is_in_given_files(e)}
+        previous = self._traits.previous
         for row in self.booked:
-            record = others.get((row.rrn, row.type))
-            if record is None or row.type in PAYMENT_TYPES:
+            if (record := others.get((row.rrn, row.type))) is None:
                 continue
-            if compare_with_approval(row, record.at_ms, CLOCK_TOLERANCE_MS) is not Order.BEFORE:
+            is_older = previous and previous.starts_after(record.business_date, record.at_ms)
+            is_delayed = compare_with_approval(row, record.at_ms, CLOCK_TOLERANCE_MS) is Order.AFTER
+            if is_older or (is_delayed and row.type not in PAYMENT_TYPES):
                 return Category.UNCLEAR_TIME, f"a second {row.type}, if another file has it too"
         return None
 

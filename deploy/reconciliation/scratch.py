@@ -24,6 +24,7 @@ _MESSAGE_COLUMNS: Final = "is_negative, payment, low, high, payment_low, payment
 _FILE_COLUMNS: Final = f"""line INTEGER PRIMARY KEY, {", ".join(FileRow._fields[1:])},
     {_MESSAGE_COLUMNS}, is_unclear DEFAULT 0"""
 # `previous` has the messages of the file before this one, if that was given.
+# `newest_previous` has the lines of a few of them, whose records show which file it is.
 # `payment` is the RRN of the authorisation or sale. `number` is what a spreadsheet makes of `rrn`.
 # A file row's `low` and `high` are set while its RRN is such a number (see `Reference`).
 # `other` has the file's rows that are not compared. `written` is an amount with its sign.
@@ -36,6 +37,7 @@ PRAGMA temp_store = FILE;
 PRAGMA cache_size = -48000;
 CREATE TABLE file ({_FILE_COLUMNS});
 CREATE TABLE previous ({_FILE_COLUMNS});
+CREATE TABLE newest_previous (line INTEGER PRIMARY KEY);
 CREATE TABLE other (line INTEGER PRIMARY KEY, type, written, merchant, terminal, business_date,
     code);
 CREATE VIEW summed AS SELECT * FROM other UNION ALL
@@ -97,6 +99,7 @@ ORDER BY payment, side, position, {_CODE_COLUMN} DESC, {_KEY_COLUMN}
 """
 _FILE_CELLS: Final = slice(4, 4 + len(FileRow._fields))
 _TIMES_SAMPLED: Final = 10_000
+_NEWEST_SAMPLED: Final = 100
 
 
 class PaymentRows(NamedTuple):
@@ -141,14 +144,22 @@ class Scratch:
         """Fill the table `file` or `previous`. A row has all of its columns but `is_unclear`."""
         insert_rows(self._database, f"{table} ({_FILE_ROW}, {_MESSAGE_COLUMNS})", rows)
 
+    def load_previous(self, rows: Iterable[Sequence[Any]]) -> None:
+        """Fill the tables `previous` and `newest_previous`. RRNs rise with time."""
+        self.load_file(rows, "previous")
+        insert = """INSERT INTO newest_previous
+            SELECT line FROM previous ORDER BY low IS NOT NULL, rrn DESC LIMIT ?"""
+        self.query(insert, _NEWEST_SAMPLED)
+
     def load_ledger(self, rows: Iterable[Sequence[Any]]) -> None:
         """Add rows to the table `ledger`."""
         insert_rows(self._database, "ledger", rows)
 
     def list_unknown_rrns(self) -> Iterator[str]:
-        """Yield the file's exact RRNs that the table `ledger` lacks, in order."""
+        """Yield the exact RRNs of `file` and `newest_previous` that `ledger` lacks, in order."""
         query = """SELECT rrn FROM file WHERE low IS NULL
             UNION SELECT payment FROM file WHERE payment_low IS NULL AND payment != rrn
+            UNION SELECT rrn FROM previous WHERE low IS NULL AND line IN newest_previous
             EXCEPT SELECT rrn FROM ledger ORDER BY 1"""
         yield from (rrn for (rrn,) in self.query(query))
 
@@ -267,9 +278,9 @@ class Scratch:
         return self.ask(query, acquirer)
 
     def count_late_records(self, acquirer: str, period: Period) -> int:
-        """Count the approvals of earlier business dates that the file should have, but lacks."""
+        """Count the approvals of earlier business dates that are due, and that the file lacks."""
         query = """SELECT count(*) FROM unmatched_ledger WHERE acquirer = ? AND code = '00'
-            AND is_covered AND business_date < ? AND rrn NOT IN (SELECT rrn FROM file)"""
+            AND is_due AND business_date < ? AND rrn NOT IN (SELECT rrn FROM file)"""
         return self.ask(query, acquirer, min(period.business_dates, default=0))
 
     def count_absent_merchants(self, acquirer: str) -> int:

@@ -110,7 +110,7 @@ class LongLedger(LedgerHarness):
         return list(export_lines(self.freeze(), "a1"))
 
     def cut_file(self):
-        """Return a period, and a file for it that lacks some rows and has some of other days."""
+        """Return a period, its file with some rows missing or of other days, and the one before."""
         rng = self.rng
         sent = [each for each in self.sent.values() if each.command.acquirer == "cards"]
         at_ms = rng.choice(sent).stamp_ms
@@ -131,16 +131,20 @@ class LongLedger(LedgerHarness):
             [write(f"{rng.randrange(300):09X}00F"), "", "SALE", 5, "00", "", "A", "T", date, ""]
         ]
         rows[0][-1] = _format_time(at_ms)
+        previous = []
         for item in sent:
             command = item.command
             day = business_date_of(command.key)
             is_due = period.overlaps(day, day, item.stamp_ms, item.stamp_ms)
+            original = item.original_rrn if rng.random() < 0.9 else ""
+            cells = [write(item.rrn), write(original), Type(command.type).name]
+            cells += [command.amount_minor, "00", "", command.merchant, command.terminal]
+            cells += [day, _format_time(item.stamp_ms)]
             if rng.random() < (0.8 if is_due else 0.03):
-                original = item.original_rrn if rng.random() < 0.9 else ""
-                cells = [write(item.rrn), write(original), Type(command.type).name]
-                cells += [command.amount_minor, "00", "", command.merchant, command.terminal]
-                rows.append([*cells, day, _format_time(item.stamp_ms)])
-        return period, format_csv(rows)
+                rows.append(cells)
+            if period.starts_after(day, item.stamp_ms) and rng.random() < 0.8:
+                previous.append(cells)
+        return period, format_csv(rows), format_csv(previous[-20:])
 
 
 def _format_time(at_ms):

@@ -125,21 +125,116 @@ def test_declined_row_at_a_cut_off_is_a_difference(day, listed):
     assert categories(listed(day, "--until", until, text=format_csv(rows))) == ["only_ledger"]
 
 
-@pytest.mark.parametrize(("hour", "alone"), [(1, "at_cut_off"), (10, "only_ledger")])
-def test_sale_of_a_late_terminal_must_be_in_one_of_two_files(day, listed, previous, hour, alone):
+def pay_late(day, terminal="T2"):
+    """Make a sale of yesterday's date between two of today's at T1, and return the three rows."""
+    for days_late, name in ((0, "T1"), (1, terminal), (0, "T1")):
+        day.ledger.now_ms += 1000
+        day.date -= days_late
+        day.pay(terminal=name)
+        day.date += days_late
+    return day.rows()[-3:]
+
+
+@pytest.mark.parametrize(("terminal", "alone"), [("T2", "at_cut_off"), ("T1", "only_ledger")])
+def test_late_sale_must_be_in_one_of_two_files(day, listed, previous, terminal, alone):
     yesterday = day.rows()
     day.start_next_day()
-    day.ledger.now_ms += (hour - 10) * HOUR_MS
-    day.pay()
-    day.date -= 1
-    day.pay(terminal="T2")
-    today, late = day.rows()
-    without = format_csv([today])
-    assert listed(day) == listed(day, *previous(yesterday)) == []
+    first, late, last = pay_late(day, terminal)
+    without = format_csv([first, last])
+    strict = "--strict", "--map=ignore.column=approval_code"
+    assert listed(day) == listed(day, *strict) == listed(day, *previous(yesterday)) == []
     assert categories(listed(day, text=without)) == [alone]
+    assert categories(listed(day, *strict, text=without)) == ["only_ledger"]
     assert categories(listed(day, *previous(yesterday), text=without)) == ["only_ledger"]
     assert listed(day, *previous([*yesterday, late]), text=without) == []
     assert categories(listed(day, *previous([*yesterday, late]))) == ["duplicate"]
+
+
+def test_file_of_one_date_agrees_if_the_date_before_was_settled_on_the_same_day(day, run):
+    day.ledger.now_ms += DAY_MS
+    for _ in range(2):
+        day.books.entries.clear()
+        trade(day, random.Random(1), 12, delay_ms=100)
+        day.date += 1
+    assert run(day).exit_code == 0
+
+
+def test_file_with_a_late_row_must_have_all_late_records_of_that_date(day, listed):
+    day.start_next_day()
+    day.ledger.now_ms -= 9 * HOUR_MS
+    rows = [*pay_late(day), *pay_late(day)]
+    del rows[1]
+    assert categories(listed(day, text=format_csv(rows))) == ["only_ledger"]
+
+
+@pytest.mark.parametrize(("lag_s", "category"), [(300, "duplicate"), (None, "unclear_time")])
+def test_late_row_without_its_records_time_may_be_a_second_charge(day, listed, lag_s, category):
+    day.start_next_day()
+    rows = pay_late(day)
+    rows[1][TIME] = shift(rows[1][TIME], lag_s) if lag_s else ""
+    assert categories(listed(day, "--date", str(day.date), text=format_csv(rows))) == [category]
+
+
+def test_follow_up_of_another_period_without_a_time_gets_a_warning(day, run):
+    refund = day.queue(Type.REFUND, of=day.pay())
+    day.start_next_day()
+    day.pay()
+    day.deliver(refund)
+    text = format_csv([[*row[:TIME], ""] for row in day.rows()])
+    result = run(day, "--date", str(day.date), text=text)
+    assert (result.exit_code, "--previous" in result.stderr) == (0, True)
+
+
+@pytest.fixture(params=["date", "time"])
+def three_days(request, day):
+    """Return three files that end in a refund, another acquirer's second, and the last period."""
+    files = []
+    others = []
+    for _ in range(3):
+        day.start_next_day()
+        day.pay(acquirer="other")
+        day.pay(Type.REFUND, 300, of=day.pay())
+        others.append(day.rows()[:1])
+        files.append(day.rows()[1:])
+    since = moment(day.ledger.now_ms - HOUR_MS).isoformat()
+    period = ("--date", str(day.date)) if request.param == "date" else ("--since", since)
+    return files, others[1], period
+
+
+def test_wrong_previous_file_cannot_hide_a_second_refund(day, run, previous, three_days):
+    (older, yesterday, today), foreign, period = three_days
+    assert run(day, *period, *previous(yesterday), text=format_csv(today)).exit_code == 0
+    text = format_csv([*today, yesterday[-1]])
+    assert run(day, *period, *previous(yesterday), text=text).exit_code == 1
+    for wrong in (older, foreign, today, []):
+        result = run(day, *period, *previous(wrong), text=text)
+        assert (result.exit_code, "--previous" in result.stderr) == (2, True)
+
+
+def test_row_from_before_the_previous_file_is_undecided(day, listed, previous, three_days):
+    (older, yesterday, today), _, period = three_days
+    for row in older:
+        found = listed(day, *period, *previous(yesterday), text=format_csv([*today, row]))
+        assert categories(found) == ["unclear_time"]
+
+
+@pytest.mark.parametrize(("margin", "status"), [("10s", 1), ("1h", 2)])
+def test_margin_cannot_leave_the_whole_period_open(day, run, margin, status):
+    text = format_csv(day.rows())
+    day.pay()
+    since, until = (moment(day.ledger.now_ms + each).isoformat() for each in (-60_000, 60_000))
+    result = run(day, "--since", since, "--until", until, "--cut-off-margin", margin, text=text)
+    assert result.exit_code == status
+
+
+def test_batch_of_two_dates_agrees_if_the_later_one_was_booked_first(day, listed):
+    (earlier,) = day.rows()
+    day.start_next_day()
+    day.pay()
+    (later,) = day.rows()
+    later[TIME] = shift(later[TIME], 3600)
+    earlier[TIME] = shift(later[TIME], 1)
+    assert listed(day, text=format_csv([later, earlier])) == []
 
 
 def test_batch_of_two_dates_must_have_all_of_both(day, listed):
@@ -159,13 +254,16 @@ def test_previous_file_tells_a_late_follow_up_from_a_repeated_one(day, listed, p
     day.start_next_day()
     day.pay()
     day.deliver(message)
+    day.pay()
     assert categories(listed(day)) == ["unclear_time"]
     assert listed(day, *previous(yesterday)) == []
-    assert categories(listed(day, *previous([*yesterday, day.rows()[-1]]))) == ["duplicate"]
+    assert categories(listed(day, *previous([*yesterday, day.rows()[1]]))) == ["duplicate"]
 
 
 def test_previous_file_must_be_another_file_and_is_not_overwritten(day, run, previous, tmp_path):
-    option, path = previous([])
+    option, path = previous(day.rows())
+    day.start_next_day()
+    day.pay()
     assert run(day, option, path).exit_code == 0
     for options, cause in (
         ((path, "--csv", path), "overwrite"),

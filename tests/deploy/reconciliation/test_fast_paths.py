@@ -108,7 +108,7 @@ def prepare_comparison(folder, seed):
         rows = [[*map(save_as_excel, row[:2]), *row[2:]] for row in rows]
     (folder / "daily.csv").write_text(format_csv(rows[1:]))
     (folder / "previous.csv").write_text(format_csv(rows[:6]))
-    has_previous = rng.random() < 0.3
+    has_previous = rng.random() < 0.6
     mapping = read_mapping(rng.choice([[], [], ["omits=authorisations"], ["omits=voided"]]))
     period = rng.choice([Period((day.date,)), Period((), start_ms + 4000, start_ms + 22_000)])
     options = {"compares_merchants": rng.random() < 0.7}
@@ -116,7 +116,7 @@ def prepare_comparison(folder, seed):
 
     def compare():
         with open_reconciliation(folder / "daily.csv", mapping) as opened:
-            if has_previous:
+            if has_previous and period.since_ms:
                 opened.read_previous(folder / "previous.csv")
             with recording(Accounts, "add_payment") as by_rules:
                 summary = opened.compare(export, period, "cards", ["cards"], **options)

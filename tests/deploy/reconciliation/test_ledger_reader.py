@@ -73,9 +73,9 @@ def test_result_is_the_same_as_from_the_whole_export(stored, tmp_path, seed):
     results = 0
     with stored(ledger) as source:
         while results < 5:
-            period, text = ledger.cut_file()
-            if has_previous := results % 2 == 1:
-                path.rename(tmp_path / "previous.csv")
+            period, text, previous = ledger.cut_file()
+            has_previous = results % 2 == 1
+            (tmp_path / "previous.csv").write_text(previous)
             path.write_text(text)
             expected = reconcile(path, whole, period, has_previous)
             with open_reader(source) as reader:

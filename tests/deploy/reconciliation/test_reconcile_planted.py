@@ -90,7 +90,6 @@ def plant_double_charge(day, amount):
 
 def plant_second_charge_of_yesterday(day, amount):
     day.date -= 1
-    day.ledger.now_ms -= 86_400_000
     day.pay(amount=amount)
     day.date += 1
     return edit_last_row(day, TIME, shift(day.rows()[-1][TIME], 3600))
