@@ -119,8 +119,8 @@ class LeaderPlacement:
             why = f"{describe_error(problem)}; see {doc_path('etcd.md')}#where-etcds-leader-is"
             if problem.code() is grpc.StatusCode.PERMISSION_DENIED:
                 self._decided_for = (term, wanted)
-                if not await self._is_known_to_lead(target):
-                    self._record("etcd-leader-not-moved", f"run `kessai up` to place it: {why}")
+                if advice := await self._advise_operator(target):
+                    self._record("etcd-leader-not-moved", f"{advice}: {why}")
             elif why != self._last_failure:
                 self._record("etcd-leader-not-moved", why)
             self._last_failure = why
@@ -128,14 +128,14 @@ class LeaderPlacement:
             self._decided_for, self._last_failure = (term, wanted), ""
         return True
 
-    async def _is_known_to_lead(self, target: Candidate) -> bool:
-        """Whether a member reports that it is the leader."""
+    async def _advise_operator(self, target: Candidate) -> str:
+        """Say how to make a member the leader; empty if it reports that it leads."""
         maintenance = self._members[target.endpoint].maintenance
         try:
             status = await maintenance.Status(rpc.StatusRequest(), timeout=self._deadline_s)
         except grpc.aio.AioRpcError:
-            return False
-        return bool(status.leader == target.member_id)
+            return "cannot tell whether it is in place; `kessai up` moves it if it is not"
+        return "" if status.leader == target.member_id else "run `kessai up` to place it"
 
     async def _measure(self, endpoint: str) -> Candidate:
         """Learn a member's id, and the shortest of a few round trips to it."""

@@ -106,6 +106,16 @@ async def test_operator_is_asked_once_and_only_if_the_leader_is_out_of_place(
 
 
 @pytest.mark.asyncio
+async def test_advice_admits_that_etcd_hides_its_leader(etcd, placement, monkeypatch):
+    async def deny(*_, **__):
+        raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, (), (), "permission denied")
+
+    target = await placement._measure(etcd.endpoints[etcd.leader()])
+    monkeypatch.setattr(placement._members[target.endpoint].maintenance, "Status", deny)
+    assert (await placement._advise_operator(target)).startswith("cannot tell")
+
+
+@pytest.mark.asyncio
 async def test_moves_that_do_not_last_become_rarer(placement, monkeypatch):
     slept_s, moves_s = [], []
 
