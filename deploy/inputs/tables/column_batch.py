@@ -39,6 +39,11 @@ class ColumnBatch(Chunk):
         negatives = (not e.isdigit() and (read_number(e) or 0) < 0 for e in self["amount"])
         return list(map(_classify, self["type"], self["response_code"], negatives))
 
+    @cached_property
+    def rows(self) -> list[tuple[str, ...]]:
+        """The values by row."""
+        return list(zip(*self.values, strict=True))
+
 
 @lru_cache(maxsize=16_384)
 def read_number(text: str) -> float | None:

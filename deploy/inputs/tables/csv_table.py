@@ -116,7 +116,8 @@ class CsvTable:
 
     def rows_and_totals(self) -> Iterator[Row]:
         """Iterate, and also yield each total row and trailer in its place, with `skipped` set."""
-        return (each for each in self.read(None) if isinstance(each, Row))
+        parts: Iterator[Row | list[object]] = self.read(None)
+        return (each for each in parts if isinstance(each, Row))
 
     def read(self, parse: ChunkParser[_T] | None) -> Iterator[Row | list[_T]]:
         """Like `rows_and_totals`, but yield the results of `parse` for each run of plain rows."""
@@ -302,6 +303,7 @@ class CsvTable:
             matches={name: self._header.matches[name] for name in self.found},
             with_unit=self.with_unit,
             second_amounts=amounts,
+            ruled=self._rules.ruled,
             scan=None
             if self._for_comparison
             else lambda: ((e.values, e["amount"]) for e in self.scan()),

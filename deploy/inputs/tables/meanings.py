@@ -41,6 +41,8 @@ class Meaning:
     is_about_sales: bool = False
     is_explained_by_refund: bool = False
     """An adverse value is harmless if the file also has the refund or void as a row."""
+    may_be_scheduled: bool = False
+    """A date after today is harmless."""
 
 
 _SUFFIX: Final = "(コード|区分|名|cd|code|flag|フラグ)?"
@@ -126,13 +128,13 @@ _OF_PAYMENTS: Final = (
         column="type",
         must_be_uniform=True,
     ),
-    Meaning(
-        name="another currency",
-        headings=f"(取引|決済|transaction)?(通貨|currency|ccy)(iso)?{_SUFFIX}",
-        adverse="(?!jpy|yen|392)[a-z0-9]{3}",
-        harmless="|".join((*YEN_WORDS, "")),
-        is_flag=True,
-    ),
+)
+_CURRENCY: Final = Meaning(
+    name="another currency",
+    headings=f"(取引|決済|transaction)?(通貨|currency|ccy)(iso)?{_SUFFIX}",
+    adverse="(?!jpy|yen|392)[a-z0-9]{3}",
+    harmless="|".join((*YEN_WORDS, "")),
+    is_flag=True,
 )
 _OF_DAILY_FILES: Final = (
     replace(_UNDONE, headings="amountrefunded|refund(ed)?amount|(返金|返品|取消)金?額"),
@@ -145,7 +147,11 @@ _OF_DAILY_FILES: Final = (
 )
 _OF_MERCHANTS: Final = (
     _VALID,
-    replace(_FLAG, headings=f"(is)?(削除|解約|無効|停止|deleted|disabled|terminated){_DETAIL}"),
+    replace(
+        _FLAG,
+        headings=f"(is)?(削除|解約|無効|停止|deleted|disabled|terminated){_DETAIL}",
+        may_be_scheduled=True,
+    ),
     Meaning(
         name="a closed merchant",
         headings=f"(契約|加盟店|店舗|稼働|merchant|contract|account)?{_STATUS}",
@@ -182,16 +188,21 @@ WORDS: Final = re.compile(
 
 
 def list_meanings(
-    known: Collection[str], found: Collection[str], with_unit: Collection[str]
+    known: Collection[str], found: Collection[str], with_unit: Collection[str], *, is_in_yen: bool
 ) -> list[Meaning]:
     """List what matters to a reader with the `known` columns, of which a file has the `found`.
 
-    The columns `with_unit` have a stated unit or time zone.
+    The columns `with_unit` have a stated unit or time zone. `is_in_yen` says that the
+    amount's heading names its currency.
     """
     meanings: list[Meaning] = []
     if "amount" in known:
         is_only_result = "rrn" in known and "response_code" not in found
         meanings += [replace(_RESULT, must_be_uniform=is_only_result), *_OF_PAYMENTS]
+        # Beside `amount (JPY)`, another currency may be the cardholder's, and is only a doubt.
+        meanings.append(
+            replace(_CURRENCY, adverse=NOTHING, is_flag=False) if is_in_yen else _CURRENCY
+        )
     if "rrn" in known:
         meanings += _OF_DAILY_FILES
     if "contracts" in known:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from functools import lru_cache
 from itertools import filterfalse, zip_longest
 from typing import Final, NamedTuple
@@ -20,12 +21,15 @@ from deploy.inputs.tables.mapping import format_rule, normalise
 from deploy.inputs.tables.meanings import NOTHING, WORDS, Meaning, list_meanings
 from deploy.inputs.tables.rival_columns import RivalHeading, SecondAmount
 from deploy.inputs.tables.summary import count_of, describe_loss
-from deploy.inputs.values import quote
+from deploy.inputs.tables.vocabulary import YEN_WORDS
+from deploy.inputs.values import InputError, parse_date, quote
+from kessai_wire.values import JST
 
 _BATCH_CELLS: Final = 4096
 _MAX_WORD_CHARS: Final = 20
 _MAX_HEADING_CHARS: Final = 100
 _MAX_VALUES: Final = 200
+_MAX_EXPLAINING_COLUMNS: Final = 100
 _OTHER_VALUES: Final = "..."
 _SHOWN_VALUES: Final = 5
 _DIGIT: Final = re.compile("[0-9]")
@@ -138,9 +142,10 @@ class UnreadColumns:
     """Watches the `unread` positions during one pass over a table, a batch of rows at a time.
 
     `known` has the names of the reader's columns, and `matches` the candidates for those that it
-    reads, best first. The positions in `second_amounts` are compared with the amount. `scan` yields
-    each data row's cells and amount again, to tell what a suggested filter would leave out.
-    Without it, no filter is suggested.
+    reads, best first. The positions in `second_amounts` are compared with the amount. Another
+    column may explain their differences, unless they are `ruled`: the user then wants the check.
+    `scan` yields each data row's cells and amount again, to tell what a suggested filter would
+    leave out. Without it, no filter is suggested.
     """
 
     def __init__(
@@ -152,11 +157,13 @@ class UnreadColumns:
         matches: Mapping[str, Sequence[Match]],
         with_unit: Collection[str],
         second_amounts: Iterable[int],
+        ruled: Collection[int],
         scan: Callable[[], Iterable[tuple[Sequence[str], str]]] | None,
     ) -> None:
         self._headings, self._matches, self._scan = headings, matches, scan
         self._absent = set(known) - matches.keys()
-        self._meanings = list_meanings(known, matches, with_unit)
+        is_in_yen = "amount" in matches and _states_yen(headings[matches["amount"][0].position])
+        self._meanings = list_meanings(known, matches, with_unit, is_in_yen=is_in_yen)
         self._tallies = [_Tally(at, headings[at], self._meanings) for at in unread]
         self._rivals = [
             (name, RivalHeading(best.position, other.position))
@@ -165,8 +172,9 @@ class UnreadColumns:
             if other.position in unread
         ]
         recognised = {each.position for each in self._tallies if each.named}
+        others = list(unread)[:_MAX_EXPLAINING_COLUMNS]
         self._amounts = [
-            SecondAmount(matches["amount"][0].position, at)
+            SecondAmount(matches["amount"][0].position, at, () if at in ruled else others)
             for at in second_amounts
             if at not in recognised
         ]
@@ -214,13 +222,16 @@ class UnreadColumns:
             self.add_chunk(Chunk(lines, list(zip_longest(*values, fillvalue="")), named))
 
     def _compare_amounts(self) -> Iterator[Doubt]:
-        """Yield a contradiction for each second amount that differs in some rows."""
+        """Yield a doubt for each second amount that differs; a contradiction if unexplained."""
         for each in self._amounts:
             if lines := each.describe_differences():
                 heading = self._headings[each.position]
                 remedy = _advise(heading, [f"read it with {format_rule('column.amount', heading)}"])
-                text = f"repeats the amount, except in {lines}; {remedy}"
-                yield Doubt(heading, text, is_contradiction=True)
+                text = f"repeats the amount, except in {lines}"
+                explanation = each.find_explanation()
+                if explanation is not None:
+                    text += f", where {quote(self._headings[explanation])} differs too"
+                yield Doubt(heading, f"{text}; {remedy}", is_contradiction=explanation is None)
 
     def _compare_rivals(self) -> Iterator[Doubt]:
         """Yield a doubt for each second candidate that disagrees with the column that is read."""
@@ -281,6 +292,12 @@ def _advise(heading: str, remedies: Iterable[str]) -> str:
     return ", or ".join([*remedies, last])
 
 
+def _states_yen(heading: str) -> bool:
+    """Whether a heading ends in a note such as `(JPY)`."""
+    note = _NOTE_IN_HEADING.search(normalise(heading))
+    return note is not None and note[0][1:-1] in YEN_WORDS
+
+
 def _matches(pattern: str, value: str) -> bool:
     """Whether a cell is one of a `Meaning`'s values."""
     return bool(re.fullmatch(pattern, normalise(value)))
@@ -288,7 +305,18 @@ def _matches(pattern: str, value: str) -> bool:
 
 def _is_harmless(meaning: Meaning, value: str) -> bool:
     """Whether a value certainly changes nothing."""
+    if meaning.may_be_scheduled and _is_future_date(value):
+        return True
     return _matches(meaning.harmless, value) and not _matches(meaning.adverse, value)
+
+
+def _is_future_date(value: str) -> bool:
+    """Whether a cell is a date after today."""
+    try:
+        # The year 9999, which stands for never, is beyond the parser's range.
+        return parse_date(value.replace("9999", "9998")) > datetime.now(JST).date()
+    except InputError:
+        return False
 
 
 @lru_cache(maxsize=4096)

@@ -10,6 +10,7 @@ from deploy.inputs.tables import unread_columns
 from deploy.inputs.tables.csv_table import CsvTable
 from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError
+from deploy.merchants import registry_file
 from deploy.reconciliation.daily_file import DailyFile
 from loadtest.load.replay.rows import COLUMNS
 
@@ -18,10 +19,10 @@ DAY = ("A1,,sale,1200,00", "B1,,sale,5400,00", "C1,,sale,980,00", "D1,A1,refund,
 
 @pytest.fixture
 def replay(tmp_path):
-    def replay(headings, cells, *rules):
+    def replay(headings, cells, *rules, amount="amount"):
         rows = (f"10:0{n},{100 * n},{cell}" for n, cell in enumerate(cells.split("|"), 1))
         path = tmp_path / "t.csv"
-        path.write_text("\n".join([f"time,amount,{headings}", *rows]), encoding="utf-8")
+        path.write_text("\n".join([f"time,{amount},{headings}", *rows]), encoding="utf-8")
         table = CsvTable(path, COLUMNS, read_mapping(rules))
         return [row["amount"] for row in table], table.summary().warnings
 
@@ -127,6 +128,56 @@ def test_daily_file_lists_a_column_only_if_it_contradicts(daily, heading, clean,
     assert (part.place, part.may_hold_rows) == (f"column '{heading}'", True)
     assert not re.search("skip|keep", part.reason)
     assert daily(heading, differing, f"ignore.column={heading}").unread == []
+
+
+@pytest.mark.parametrize(
+    ("headings", "cells"),
+    [
+        ("Subtotal,Tip", "1200,0|5000,400|980,0|200,0"),
+        ("初回請求額,支払回数", "1200,1|1800,3|980,1|200,"),
+        ("Billed,Billed In", "8.05,USD|5400,JPY|980,JPY|1.34,USD"),
+    ],
+)
+def test_second_amount_that_a_column_explains_is_a_doubt_unless_watched(daily, headings, cells):
+    amount, explanation = headings.split(",")
+    summary = daily(headings, cells)
+    assert summary.unread == []
+    assert any(f"where '{explanation}' differs too" in each for each in summary.warnings)
+    assert daily(headings, cells, f"watch={amount}").unread
+
+
+@pytest.mark.parametrize("batch_cells", [1, 4096])
+@pytest.mark.parametrize(
+    "cells",
+    [
+        "1200,0|1200,0|1000,200|900,0",  # one difference has no tip
+        "1200,0|1200,0|1000,200|1200,200",  # one tip makes no difference
+        "1200,0|1000,200|,|,",  # a single sale does not show what is usual
+    ],
+)
+def test_column_must_set_exactly_the_differing_sales_apart(daily, monkeypatch, cells, batch_cells):
+    monkeypatch.setattr(unread_columns, "_BATCH_CELLS", batch_cells)
+    assert daily("Settled,Tip", cells, rows=[DAY[0]] * 4).unread
+
+
+@pytest.mark.parametrize("heading", ["amount (JPY)", "金額（円）"])
+def test_currency_beside_an_amount_in_yen_is_only_a_doubt(replay, heading):
+    amounts, (warning,) = replay("currency", "JPY|USD", amount=heading)
+    assert amounts == ["100", "200"]
+    assert "may give another currency" in warning
+
+
+def test_merchant_is_closed_only_once_its_date_has_come(tmp_path):
+    def read(day):
+        path = tmp_path / "m.csv"
+        path.write_text(f"merchant,contracts,解約日\nM1,credit,\nM2,credit,{day}", encoding="utf-8")
+        return [row["merchant"] for row in CsvTable(path, registry_file.COLUMNS)]
+
+    for day in ("9999/12/31", "99991231", "2099-03-31"):
+        assert read(day) == ["M1", "M2"]
+    for cell in ("2020-03-31", "9999"):
+        with pytest.raises(InputError, match="解約日"):
+            read(cell)
 
 
 def test_row_that_is_read_as_declined_is_not_contradicted(daily):
