@@ -228,10 +228,15 @@ class Leader(msgspec.Struct):
         self._begin_transfer(target, site or "", now, slow_reason)
 
     def on_health(self, health: HealthAssessed, now: float) -> None:
-        """Record which nodes are slow, and hand over leadership if this node is slow (H3)."""
+        """Record which nodes are slow, and hand over leadership if this node is slow (H3).
+
+        It does not wait for a membership change, which a slow link to etcd can keep open for ever.
+        """
         self.slow_nodes.health = health
-        if health.successors and not self._transfer_refusal():
-            target = self.slow_nodes.choose_successor(self.configuration, self.peers.values(), now)
+        if health.successors and self.serving and self.move is None:
+            staying = self._configurations()[-1].members
+            peers = [peer for peer in self.peers.values() if peer.replica in staying]
+            target = self.slow_nodes.choose_successor(self.configuration, peers, now)
             if target is not None:
                 self._begin_transfer(target, "", now, health.reason)
 

@@ -18,6 +18,7 @@ from loadtest.client.history import ResultRecord
 from loadtest.simulator.cluster import SimulatedCluster
 from loadtest.simulator.injector import FaultInjector
 from loadtest.simulator.plan import At, Fault, FaultKind, Target
+from node.replication.membership import Change
 from node.storage.faults import DiskFault
 
 ONE_SITE, TWO_SITES, TWO_PER_SITE = "one-site-3node", "renewed-3node", "two per site"
@@ -145,6 +146,16 @@ def test_H3_leader_with_slow_disk_is_replaced_within_3_s(topology, rate, fsync_m
         assert run.leader_changes == 1
         assert run.slow_causes() == {run.first: "disk"}
         assert ("slow-node", run.first) in [(a.kind, a.about) for a in alarms(run.cluster.view())]
+
+
+def test_H3_slow_leader_hands_over_while_etcd_leaves_its_membership_change_open(monkeypatch):
+    with running(TWO_SITES, 4) as run:
+        monkeypatch.setattr(Change, "_send", lambda change, now: setattr(change, "sent_at", now))
+        run.cluster.kill(["b3"])
+        run.cluster.sleep(2)
+        assert run.events("set-change")[-1].startswith("started: evict b3")
+        run.slow_disk(run.first, 100)
+        run.assert_serving_within(4, is_masked=False)
 
 
 @soak
