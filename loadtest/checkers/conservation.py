@@ -112,6 +112,9 @@ def _check_ledger(ledger: Ledger, scratch: Scratch) -> list[str]:
     totals = _by_place(((_place(row), _line(row)) for row in rows), tuple[_Place, _Line], scratch)
     periods = ((_place(row), _line(row)) for row in ledger.forward if row.of == "period")
     accounts = _by_account(ledger, linked(), scratch)
+    # Times do not always rise along the log, because an operator can set the ledger's time back.
+    early = (e.index for e in ledger.records if ledger.horizon.precedes_deletions(e.settled_at_ms))
+    complete_after = max(early, default=-1) if ledger.horizon.removed else -1
     checks = chain(
         map(_check_totals, bookings, _by_place(periods, tuple[_Place, _Line], scratch), totals),
         (_check_refunds(each, ledger.horizon) for each in by_original),
@@ -119,7 +122,7 @@ def _check_ledger(ledger: Ledger, scratch: Scratch) -> list[str]:
         map(_check_close_merchants, bookings, _closing_merchants(ledger, scratch)),
         map(_check_points_per_receipt, by_original),
         map(_check_dcc_amounts, by_original),
-        (_check_balances(*each, ledger.horizon) for each in accounts),
+        (_check_balances(*each, complete_after) for each in accounts),
         starmap(_check_coupons, accounts),
     )
     return list(chain.from_iterable(checks))
@@ -354,11 +357,12 @@ def _check_balances(
     settled: Iterable[_Linked],
     forward: Iterable[Forward],
     balances: Iterable[Balance],
-    horizon: Horizon,
+    complete_after: int,
 ) -> Iterator[str]:
     """Check that each balance equals the sum of its movements and was never negative.
 
-    The balance that a record left is known only if no deleted record can have followed it.
+    The balance that a record left is known only if no deleted record can have followed it, which
+    holds after the log index `complete_after`.
     """
     running: dict[tuple[int, str], int] = defaultdict(int)
     for row in forward:
@@ -369,7 +373,7 @@ def _check_balances(
             continue
         account = (record.service, record.card_token)
         running[account] += _balance_change(record, original)
-        if horizon.precedes_deletions(record.settled_at_ms):
+        if record.index <= complete_after:
             continue
         if running[account] < 0:
             yield f"{record.key} left {running[account]} on {record.card_token}"

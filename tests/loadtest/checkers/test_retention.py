@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from loadtest.checkers import Verdict, acquirer_books, run_checkers
+from loadtest.checkers import Verdict, acquirer_books, conservation, run_checkers
 from loadtest.client.history import Result, gathered
 from loadtest.evidence import bundle
 from loadtest.evidence.books import AcquirerBooks, BookEntry
@@ -95,6 +95,17 @@ def test_outdated_version_in_the_archive_is_detected(runs):
     records = tuple(edit(each, refunded_minor=0) for each in archive.records)
     evidence = replace(runs["archive"], archive=replace(archive, records=records))
     assert not_passed(evidence) == {"conservation": Verdict.FAIL}
+
+
+@pytest.mark.parametrize("is_set_back", [False, True])
+def test_reported_balance_is_checked_unless_the_time_was_then_set_back(runs, is_set_back):
+    """Deleted records can then be later in the log than a record with a recent time."""
+    *records, last = sorted(runs["recent"].ledgers[0].records, key=lambda each: each.index)
+    at = max(at for at, each in enumerate(records) if each.balance_minor)
+    records[at] = edit(records[at], balance_minor=1)
+    records.append(edit(last, settled_at_ms=0) if is_set_back else last)
+    result = conservation.check(change_ledgers(runs["recent"], records=tuple(records)))
+    assert bool(result.problems) != is_set_back
 
 
 def test_key_executed_again_after_its_deletion_is_detected(runs):
