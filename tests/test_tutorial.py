@@ -58,7 +58,7 @@ def test_tutorial_cluster_commands_print_the_documented_output(checkout):
     assert re.search(r"reference \d+", paid)[0] in retried
     assert "count 1  captured ¥4,980" in retried
     assert "APPROVED" in stopped
-    assert re.search(r"renewed: (?!a1)\w+ leads", stopped)
+    assert re.search(r"renewed: payments are served; (?!a1)\w+ leads", stopped)
     assert "operations/node-lost.md" in stopped
     assert "all 6 agree" in restarted
     assert "lost_approval: 0 found" in load

@@ -46,6 +46,7 @@ RULES: Final = (
     Rule(("acquirer-down", "slow-site"), ("failover-proposed",), Scope.WHILE_SERVING),
     Rule(_SITE_LOST, _SILENT, Scope.LOST_SITE),
     Rule(("standby-down", "disk-full", "slow-site", *_LINK), _STANDBY_BEHIND, Scope.WITHIN),
+    Rule(_HALTED, ("slow-node",), Scope.WITHIN),
     Rule(("slow-site",), ("slow-node", "link-slow"), Scope.WITHIN),
     Rule(("slow-site", "slow-node"), ("overloaded", *_NODE_BEHIND), Scope.WITHIN),
     Rule((*_HALTED, *_LINK), ("cut-off-from-etcd", *_NODE_BEHIND), Scope.WITHIN),

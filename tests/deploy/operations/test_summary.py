@@ -85,6 +85,12 @@ def test_slow_node_explains_only_its_own_eviction(slow, expected):
     assert causes(with_node(evicted, slow, slow_cause="disk")) == expected
 
 
+@pytest.mark.parametrize(("slow", "others"), [("b2", []), ("b3", ["slow-node b3"])])
+def test_halted_node_explains_only_its_own_slowness(slow, others):
+    halted = with_node(HEALTHY, "b2", role="halted")
+    assert causes(with_node(halted, slow, slow_cause="disk")) == ["node-halted b2", *others]
+
+
 @pytest.mark.parametrize(
     ("part", "is_cause"), [("b2", True), ("a-b", True), ("a1-b3", False), ("b/switch-2", False)]
 )
