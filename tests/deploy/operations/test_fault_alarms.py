@@ -207,7 +207,10 @@ def check(row, record):
 def check_causes(row, poll, expected):
     """The first alarm shown names the fault. Of several faults, any may come first."""
     faults = 1 + len(row.step.get("also", ()))
-    assert (*expected, row.runbook) in poll.causes[:faults], poll
+    causes = poll.causes
+    if row.kind == "link-lossy":  # a poll may find no leader, and an outage always comes first
+        causes = [each for each in causes if each[0] != "unavailable"]
+    assert (*expected, row.runbook) in causes[:faults], poll
 
 
 @pytest.mark.soak
