@@ -94,18 +94,19 @@ class StoredRecords:
 
         end = self._read_last_rowid()
         read_to = 0
-        complete_to = -1  # the flush of the first record after this rowid was read to its end
+        flush_end = 0  # the newest record read that is known to be the last of its flush
         for first, last in locate_ranks(rank_after, end, ranges):
             start, stop = max(first - margin_rows, read_to), last + margin_rows
             yield from self._scan_to_start_of_flush(read_to, start)
             read_to = start
-            while complete_to < stop:
+            previous: dict[int, Record] = {}
+            while flush_end <= stop:
                 page = self._read_page(_FORWARDS, read_to, selection.PAGE_ROWS)
                 if not page or read_to >= end:
                     return
                 yield list(page.values())
-                if _has_start_of_flush(page):
-                    complete_to = read_to
+                flush_end = max(_find_flush_ends(previous | page), default=flush_end)
+                previous = page
                 read_to = max(page)
 
     def scan_rrns(self, ranges: Sequence[tuple[str, str]]) -> Pages:
@@ -127,12 +128,14 @@ class StoredRecords:
 
     def _scan_to_start_of_flush(self, after: int, last: int) -> Pages:
         """Read backwards from rowid `last` to the start of a flush, or at most to rowid `after`."""
+        following: dict[int, Record] = {}
         while after < last and (
             page := self._read_page(_BACKWARDS, after, last, selection.PAGE_ROWS)
         ):
             yield list(page.values())
-            if _has_start_of_flush(page):
+            if _find_flush_ends(page | following):
                 return
+            following = page
             last = min(page) - 1
 
     def _read_page(self, query: str, *values: int | bytes) -> dict[int, Record]:
@@ -162,9 +165,10 @@ class StoredRecords:
             raise SnapshotFailed("the ledger was replaced by a snapshot")
 
 
-def _has_start_of_flush(page: dict[int, Record]) -> bool:
-    """Whether a record of the page has a lower key than the one before it."""
-    return any(a.receipt.key > b.receipt.key for a, b in pairwise(page.values()))
+def _find_flush_ends(records: dict[int, Record]) -> list[int]:
+    """Return the rowids of those of some consecutive records that a lower key follows."""
+    pairs = pairwise(records.items())
+    return [rowid for (rowid, a), (_, b) in pairs if a.receipt.key > b.receipt.key]
 
 
 def _rank_rrn(rrn: str) -> Rank:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from contextlib import closing
 from functools import partial
@@ -15,7 +16,11 @@ from deploy.reconciliation.ledger_reader import LedgerReader
 from deploy.reconciliation.model import Category, Period
 from deploy.reconciliation.references import parse_reference, read_as_number
 from deploy.reconciliation.rrn_ranges import list_rrn_ranges
+from kessai_wire.control_pb2 import ExportRequest
 from kessai_wire.keys import business_date_of
+from kessai_wire.services import ACQUIRED_SERVICES
+from node.api import control
+from node.engine import Unsupported
 from node.ledger.commands import Type
 from node.ledger.horizon import Calendar
 from node.ledger.tables import decode_record
@@ -25,6 +30,7 @@ from node.storage.selection import Selection
 from tests.deploy.reconciliation import long_ledger
 from tests.deploy.reconciliation.long_ledger import LongLedger, export_from, list_records
 from tests.deploy.reconciliation.trading_day import save_as_excel
+from tests.node.ledger.acquired_days import acquired_day
 from tests.node.storage.test_views import Busy
 
 MESSAGE_BYTES = 1000
@@ -96,6 +102,7 @@ def test_day_and_an_old_rrn_are_found_without_reading_the_other_days(stored, mon
         rrns=[old["rrn"]],
     )
     read = set()
+    monkeypatch.setattr(selection, "PAGE_ROWS", 1)  # every flush ends between two pages
     with stored(ledger) as source:
         decoder = f"{type(source).__module__}.decode_record"
         monkeypatch.setattr(decoder, lambda row: read.add(row) or decode_record(row))
@@ -127,6 +134,29 @@ def test_search_fails_if_a_snapshot_renumbers_the_rows(tmp_path):
         with pytest.raises(SnapshotFailed, match="replaced by a snapshot"):
             next(pages)
         assert busy.store.horizon().date == 0, "the store has not halted"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_payments_whose_records_are_all_of_the_period_need_no_search(seed):
+    ledger = LongLedger(0, steps=0)
+    for stamp_ms, commands in acquired_day(seed, 400):
+        ledger.now_ms = stamp_ms
+        ledger.apply(*commands)
+    cards = [each for each in list_records(ledger.export()) if each["service"] in ACQUIRED_SERVICES]
+    meta = {"kind": "meta", "index": ledger.index, "is_selection": True}
+
+    def export(wanted):
+        assert not wanted.local_follow_ups
+        return map(json.dumps, [meta, *cards] if wanted.has_messages else [meta])
+
+    with closing(LedgerReader(export, MESSAGE_BYTES)) as reader:
+        assert list_records(reader.read_period(Period(since_ms=0))) == cards
+
+
+@pytest.mark.parametrize("text", [b"{", b"\xff", b'{"rrns":["X"]}', b'{"of_a_later_release":1}'])
+def test_node_refuses_a_selection_that_it_cannot_read(text):
+    with pytest.raises(Unsupported, match="selection"):
+        control._export(None, pytest.fail, ExportRequest(selection=text))
 
 
 def test_node_that_ignores_the_selection_is_asked_once():

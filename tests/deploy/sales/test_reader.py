@@ -10,8 +10,11 @@ from psycopg.conninfo import make_conninfo
 from node.api import sales as api
 from node.ledger.tables import business_date_of
 from node.postgres import move, schema
+from node.postgres.errors import DatabaseError
+from node.postgres.record_source import export_selection
 from node.postgres.sales import open_day
 from node.storage import sales
+from node.storage.selection import Selection
 from tests.deploy.local.test_migrations import FIRST, SECOND, unpack
 from tests.deploy.sales.harness import open_harness
 from tests.node.driver import alone
@@ -167,7 +170,12 @@ def test_postgres_standby_that_is_behind_is_read_only_without_a_primary_and_is_m
             with open_day(make_conninfo(primary.dsn(user="reader"), **both), "M1", 20261123) as day:
                 return day.ledger._connection.info.port, day.may_be_behind
 
+        def export():
+            wanted = Selection(has_messages=True, dates=[20261123], times=[(0, 1)])
+            return list(export_selection(make_conninfo(primary.dsn(), **both), wanted, "a1"))
+
         until(lambda: port_read() == (standby.port, False), "the standby is current")
+        assert '"end"' in export()[-1][0]
         standby.execute("SELECT pg_wal_replay_pause()")
         until(lambda: standby.execute("SELECT 1 WHERE pg_get_wal_replay_pause_state() = 'paused'"))
         primary.execute("CREATE TABLE unreplayed ()")
@@ -178,3 +186,5 @@ def test_postgres_standby_that_is_behind_is_read_only_without_a_primary_and_is_m
         assert port_read() == (primary.port, False)
         primary.stop()
         assert port_read() == (standby.port, True)
+        with pytest.raises(DatabaseError, match="may be behind"):
+            export()
