@@ -89,7 +89,8 @@ def measure(
         for number, order in rounds.interleave(list(runs), repeat):
             log(f"round {number} of {repeat}")
             for subject in order:
-                runs[subject].append(subject.run_idle())
+                runs[subject].append(run := subject.run_idle())
+                log(f"{subject.records:,} records: {sum(run.cpu_s.values()):.2f} s of CPU time")
         log(f"at {LOAD_RATE} payments/s")
         return [LedgerCost(each.records, runs[each], each.run_under_load()) for each in runs]
 
