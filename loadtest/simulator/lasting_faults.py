@@ -57,6 +57,9 @@ _SLOW_SYNC_MS: Final = 30.0
 _SLOW_FOR_MS: Final = 3_000.0
 """In some rounds the healthy nodes have slow disks for this long before the others fail."""
 
+_SLOW_IN_FLIGHT_MIN: Final = 12
+"""With fewer commands in flight, those disks would be overloaded, which L2 excludes."""
+
 _KILLED: Final = (FaultKind.CRASH, 0.0)
 _FAULTS: Final = (
     *((kind, 0.0) for kind in (FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATE)),
@@ -133,8 +136,9 @@ class LastingFaults:
         )
         with self._healed(healthy) as judge:
             if not is_broken_first:
-                # Without group commit, slow disks would be overloaded.
-                if world.setup.limits.batch_commands > 1 and rng.random() < _SLOW_SHARE:
+                limits = world.setup.limits
+                in_flight = limits.batch_commands * limits.batches_under_way
+                if in_flight >= _SLOW_IN_FLIGHT_MIN and rng.random() < _SLOW_SHARE:
                     for name in sorted(healthy & world.nodes.keys()):
                         world.nodes[name].disk.slow(_SLOW_SYNC_MS)
                     world.run(world.timeline.now + _SLOW_FOR_MS)
