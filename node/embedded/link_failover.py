@@ -196,10 +196,10 @@ class LinkFailover:
 
         It is None if there is no reason to hand over, or if no handover could start now.
         """
-        if self._driver.replica.role is not leader or leader.move or leader.change:
+        if self._driver.replica.role is not leader or leader.move:
             return None
         own, peers = self._observe_links(), self._list_candidates(leader)
-        move = choose_move(own, peers)
+        move = None if leader.change else choose_move(own, peers)
         if move is not None and move.target.is_local and self._now_ms() >= self._retry_at:
             return move
         fit = {peer.node for peer in peers if peer.is_local and may_succeed(own, peer)}

@@ -234,7 +234,7 @@ class Leader(msgspec.Struct):
         """
         self.slow_nodes.health = health
         if health.successors and self.serving and self.move is None:
-            staying = self._configurations()[-1].members
+            staying = (self.change.target if self.change else self.configuration).members
             peers = [peer for peer in self.peers.values() if peer.replica in staying]
             target = self.slow_nodes.choose_successor(self.configuration, peers, now)
             if target is not None:

@@ -18,6 +18,7 @@ from loadtest.simulator.plan import (
     Target,
 )
 from loadtest.simulator.world import World
+from node.replication.membership import Change
 from node.settings import Acquirer
 
 CUT_MS = 1_500
@@ -141,6 +142,13 @@ def test_H3_slow_leader_hands_over_although_its_payments_outlast_the_wait():
     )
     setup = replace(ONE_SITE, terminals=40, rate=25.0, acquirers=(acquirer,))
     assert len(Run(setup, [SLOW_DISK], 3_600).leaders) == 1
+
+
+def test_H3_slow_leader_with_links_hands_over_while_etcd_leaves_its_change_open(monkeypatch):
+    monkeypatch.setattr(Change, "_send", lambda change, now: setattr(change, "sent_at", now))
+    faults = [cut(FaultKind.PAUSE, Target.FOLLOWER, 1_000), replace(SLOW_DISK, when=At(3_000))]
+    run = Run(ONE_SITE, faults, 4_500)
+    assert (len(run.leaders), "started: evict" in run.details) == (1, True)
 
 
 def test_H3_slow_leader_stays_if_no_peer_has_its_link():
