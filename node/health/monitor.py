@@ -18,6 +18,7 @@ from node.replication import Replica
 from node.replication.interface import Event, HealthAssessed
 from node.replication.leader import Leader
 from node.replication.messages import HealthReport, PeerMessage
+from node.replication.replica import Halted
 from node.settings import Timings
 from node.storage import Storage
 
@@ -250,4 +251,7 @@ class HealthMonitor:
             is_wanted = link.same_site or to_all or (is_diagnosed and peer == leader)
             if is_wanted and (is_due or peer == self._detector.probe_peer):
                 report = self._detector.report_for(peer, spare_cpu, now)
+                if isinstance(self._driver.replica.role, Halted):
+                    # It does no work, so its figures would make working peers look slow.
+                    report = replace(report, disk_ms=None, lag_ms=None, link_ms=None)
                 self._send(peer, replace(report, storage=storage))

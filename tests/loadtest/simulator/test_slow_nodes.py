@@ -17,7 +17,9 @@ from deploy.topology import find
 from loadtest.client.history import ResultRecord
 from loadtest.simulator.cluster import SimulatedCluster
 from loadtest.simulator.injector import FaultInjector
+from loadtest.simulator.node import NodeIncarnation
 from loadtest.simulator.plan import At, Fault, FaultKind, Target
+from node.replication.interface import HaltCause
 from node.replication.membership import Change
 from node.storage.faults import DiskFault
 
@@ -148,7 +150,7 @@ def test_H3_leader_with_slow_disk_is_replaced_within_3_s(topology, rate, fsync_m
         assert ("slow-node", run.first) in [(a.kind, a.about) for a in alarms(run.cluster.view())]
 
 
-def test_H3_slow_leader_hands_over_while_etcd_leaves_its_membership_change_open(monkeypatch):
+def test_H3_slow_leader_hands_over_while_etcd_leaves_its_change_open(monkeypatch):
     with running(TWO_SITES, 4) as run:
         monkeypatch.setattr(Change, "_send", lambda change, now: setattr(change, "sent_at", now))
         run.cluster.kill(["b3"])
@@ -156,6 +158,19 @@ def test_H3_slow_leader_hands_over_while_etcd_leaves_its_membership_change_open(
         assert run.events("set-change")[-1].startswith("started: evict b3")
         run.slow_disk(run.first, 100)
         run.assert_serving_within(4, is_masked=False)
+
+
+def test_H3_nodes_are_not_compared_with_a_halted_peer(monkeypatch):
+    monkeypatch.setattr(NodeIncarnation, "_on_halt", lambda *_: None)  # nobody restarts it
+    with running(rate=4) as run:
+        halted, other = run.followers
+        host = run.world.nodes[halted]
+        host.loop.enter(lambda: host.running.driver.failed("injected", HaltCause.IO_ERROR))
+        for node in (run.first, other):
+            run.slow_disk(node, 50)
+        run.cluster.sleep(3)
+        assert run.cluster.statuses()[halted].role == "halted"
+        assert not run.slow_causes()
 
 
 @soak
