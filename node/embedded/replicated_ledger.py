@@ -152,7 +152,10 @@ class ReplicatedLedger:
 
     def leader_endpoint(self) -> str:
         """The payment address of the current or incoming leader, or "" if unknown."""
-        return self._terminals.get(self._replica.leader or self._transfer_target, "")
+        replica = self._replica
+        if replica.leader == replica.state.me.node and not isinstance(replica.role, Leader):
+            return ""  # etcd's key is from before this node restarted
+        return self._terminals.get(replica.leader or self._transfer_target, "")
 
     # -- calls from the API ---------------------------------------------------------------------
 

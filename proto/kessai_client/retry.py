@@ -138,6 +138,7 @@ class WaitUntil:
 
 _MAX_TIMEOUT_DOUBLINGS: Final = 3
 _OVERLOADS_PER_NODE: Final = 4
+_HINTS_PER_DETOUR: Final = 4
 
 
 class RetryState:
@@ -168,6 +169,8 @@ class RetryState:
         self._timeouts = 0
         self._acquirer_waits = 0
         self._overloads = 0
+        self._late_hints = 0
+        self._detour = self._endpoint
         self._relay_owed: tuple[str, ...] = ()  # nodes that timed out, with no relay tried since
 
     def step(
@@ -265,7 +268,8 @@ class RetryState:
             # Follow the first hint at once. A second one suggests an election, so back off.
             at_once = not self._hinted and event.retry_after_ms <= 0
             self._hinted, self._staying = True, False
-            self._endpoint = self._selector.preferred = hint
+            self._selector.preferred = hint
+            self._endpoint = self._follow(hint, now_ms)
             if at_once:
                 return self._send(now_ms)
         else:
@@ -279,6 +283,19 @@ class RetryState:
                 if event.disconnected and self._attempts == 1 and self._endpoint != failed:
                     return self._send(now_ms)  # another node may already lead
         return WaitUntil(now_ms + self._backoff_ms(event, now_ms, random))
+
+    def _follow(self, hint: str, now_ms: float) -> str:
+        """Return `hint`, or now and then each node in turn once a failover should have ended.
+
+        Nodes that are cut off from the cluster can name a former leader for ever.
+        """
+        if now_ms - self._began_ms < 2 * self._policy.suspect_ms:
+            return hint
+        self._late_hints += 1
+        if self._late_hints % _HINTS_PER_DETOUR:
+            return hint
+        self._detour = self._selector.next_endpoint(self._detour, now_ms)
+        return self._detour
 
     def _backoff_ms(
         self, event: AttemptFailed, now_ms: float, random: Callable[[], float]

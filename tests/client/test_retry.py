@@ -463,3 +463,14 @@ def test_payment_at_its_acquirer_is_retried_at_the_same_node_with_a_longer_timeo
     assert retry.step(AttemptFailed(at_acquirer=True), 900) == Send(A, 3, 700)
     assert retry.state.in_doubt
     assert not retry.selector.is_suspect(A, retry.now_ms)
+
+
+@pytest.mark.parametrize("hints", [{A: A, B: A}, {A: B, B: A}])
+def test_outdated_hints_are_followed_for_a_while_but_not_for_ever(hints) -> None:
+    harness = RetryHarness()
+    tried = [harness.first.endpoint]
+    while tried[-1] != C and len(tried) < 40:
+        failure = AttemptFailed(leader_endpoint=hints[tried[-1]])
+        tried.append(harness.next_send(failure, after_ms=100).endpoint)
+    assert tried[-1] == C
+    assert len(tried) * 100 > 2 * POLICY.suspect_ms
