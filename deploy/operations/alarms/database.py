@@ -49,6 +49,9 @@ def database_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterato
     yield from (Alarm(code, reported[code]) for code in NODE_REPORTED if code in reported)
     if database.mode == "degraded":
         text = f"degraded: no synchronous standby is outside site {database.site}"
+        for site in cluster.topology.sites:
+            if not any(cluster.statuses.get(node.name) for node in site.nodes):
+                text = f"no node of site {site.name} responds; {text}"
         yield Alarm(
             "database-degraded", f"{text}, so new payments are stored only there", database.site
         )

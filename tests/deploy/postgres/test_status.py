@@ -147,3 +147,13 @@ def test_up_leaves_patroni_running_for_the_import_of_an_embedded_ledger(tmp_path
     (cluster._folder.data("a2") / "disk").mkdir(parents=True)
     cluster._await_serving(0)
     assert "kessai database import" in said[-1]
+
+
+@pytest.mark.parametrize(
+    ("lost", "start"), [(["b1", "b2", "b3"], "no node of site b"), (["b1"], "degraded")]
+)
+def test_degraded_database_names_a_lost_site_first(lost, start):
+    status = cluster(database_standbys=["a1", "a3"])
+    status = replace(status, statuses=status.statuses | dict.fromkeys(lost))
+    (alarm,) = (each for each in alarms(status) if each.kind == "database-degraded")
+    assert alarm.text.startswith(start)
