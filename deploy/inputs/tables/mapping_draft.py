@@ -11,6 +11,7 @@ from typing import Final
 
 import tomlkit
 
+from coordinator.runtime.installation import doc_path
 from deploy.inputs.tables.header import Column, Header, HeaderError, HeaderFinder, locate_heading
 from deploy.inputs.tables.mapping import TableMapping, normalise
 from deploy.inputs.tables.sources import list_sources, split_sheet
@@ -50,7 +51,7 @@ def draft_mapping(
     found = {name: each[0].position for name, each in header.matches.items()}
     if read is not None:
         found = {name: at for name, at in found.items() if name in read}
-    lines = [f"# A mapping for {quote(path.name)}. See docs/input.md#rules.", ""]
+    lines = [f"# A mapping for {quote(path.name)}. See {doc_path('input.md')}#rules.", ""]
     lines.append("# The heading from which each column is read.")
     for column in columns:
         if (at := found.get(column.name)) is not None:

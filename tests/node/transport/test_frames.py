@@ -13,7 +13,15 @@ from msgspec import Struct, defstruct
 from msgspec.structs import astuple, fields
 
 from node.replication.log import Count, Entry
-from node.replication.messages import Append, Fence, HealthReport, LinkMessage, LogHold, PeerMessage
+from node.replication.messages import (
+    Append,
+    Fence,
+    HealthReport,
+    LinkMessage,
+    LogHold,
+    PeerMessage,
+    StorageReport,
+)
 from node.transport.frames import MESSAGES, PREFACE, WIRE_FORMAT, Codec, FrameError, FrameReader
 from node.transport.handshake import (
     ANSWER,
@@ -56,6 +64,7 @@ BY_TYPE: dict[Any, tuple[st.SearchStrategy[Any], Any]] = {
         st.lists(st.builds(LogHold, st.text(max_size=9), counts, st.booleans())).map(tuple),
         (LogHold("a3", 300, True),),
     ),
+    StorageReport: (st.deferred(lambda: messages_of(StorageReport)), StorageReport(50, 70, "a")),
     tuple[Entry, ...]: (
         st.lists(entries, max_size=4).map(tuple),
         (Entry(7, 3, b"payload", b"hash"),),
