@@ -156,4 +156,4 @@ def test_degraded_database_names_a_lost_site_first(lost, start):
     status = cluster(database_standbys=["a1", "a3"])
     status = replace(status, statuses=status.statuses | dict.fromkeys(lost))
     (alarm,) = (each for each in alarms(status) if each.kind == "database-degraded")
-    assert alarm.text.startswith(start)
+    assert alarm.sentence.startswith(start)
