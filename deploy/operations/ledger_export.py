@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
@@ -32,15 +32,6 @@ class _Line(msgspec.Struct):
 
 
 _decode_line: Final = msgspec.json.Decoder(_Line).decode
-
-
-def export_current_ledger(endpoints: Mapping[str, Endpoint]) -> Generator[str]:
-    """Yield the export of the whole ledger, on either engine. Raises `ClusterError`.
-
-    The last checks follow the last line, so do not use the lines before the generator has ended.
-    """
-    with open_current_ledger(endpoints) as export:
-        yield from export(None)
 
 
 @contextmanager

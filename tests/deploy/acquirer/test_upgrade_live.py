@@ -13,7 +13,6 @@ from iso8583.specs import default as spec
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.acquirer.storage import iterate_entries
-from deploy.operations.ledger_export import export_current_ledger
 from deploy.state import PROJECT
 from kessai_client import ArchivedError, KessaiError
 from node.ledger.commands import newest_format
@@ -22,6 +21,7 @@ from tests.deploy.acquirer import test_held_live
 from tests.deploy.acquirer.test_held_live import await_queue, install, install_release, read_json
 from tests.deploy.backup.test_disasters import terminal
 from tests.deploy.backup.test_retention_soak import of_kind
+from tests.deploy.ledger_export import export_current_ledger
 from tests.deploy.reconciliation.test_reconcile_live import TERMINALS, start
 from tests.waiting import until
 

@@ -25,13 +25,13 @@ from deploy.backup.target import DirectoryTarget
 from deploy.hosts.archive import topology_toml
 from deploy.local.open import Kind, opened
 from deploy.operations.alarms import alarms, faults
-from deploy.operations.ledger_export import export_current_ledger
 from deploy.topology import Retention, Simulation, find, standard_acquirers, with_test_acquirers
 from kessai import Client, DeclinedError, RejectedError, RetryPolicy, Service, Type
 from node.ledger.horizon import add_days
 from node.storage.database import DATABASE
 from node.storage.recovery import DISK
 from tests.compatibility.command_line import kessai
+from tests.deploy.ledger_export import export_current_ledger
 from tests.deploy.small import leading
 from tests.waiting import LIMIT_S, until
 

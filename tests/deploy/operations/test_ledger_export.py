@@ -11,6 +11,7 @@ import pytest
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import ControlError
 from deploy.operations import ledger_export
+from tests.deploy.ledger_export import export_current_ledger
 
 LINES = ['{"kind":"meta","index":7}', '{"kind":"record"}', '{"kind":"end","lines":2}']
 
@@ -49,7 +50,7 @@ def export(monkeypatch):
         statuses = iter([before, after])
         monkeypatch.setattr(ledger_export, "poll_nodes", lambda *_: {"a1": next(statuses)})
         monkeypatch.setattr(ledger_export, "Control", lambda _: FakeControl(lines, hangs))
-        return list(ledger_export.export_current_ledger({"a1": None}))
+        return list(export_current_ledger({"a1": None}))
 
     return export
 
@@ -101,7 +102,7 @@ def test_follower_exports_only_if_it_is_in_sync_and_current(monkeypatch, polls, 
     monkeypatch.setattr(ledger_export, "CATCH_UP_S", 60 if polls[1:] else 0)
     monkeypatch.setattr(ledger_export, "poll_nodes", poll)
     monkeypatch.setattr(ledger_export, "Control", connect)
-    assert list(ledger_export.export_current_ledger({"a1": "a1", "a2": "a2"})) == LINES
+    assert list(export_current_ledger({"a1": "a1", "a2": "a2"})) == LINES
     assert asked == [chosen]
 
 
