@@ -38,7 +38,8 @@ def readers() -> Iterator[ThreadPoolExecutor]:
 
 def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
     """Build the engine of a follower of a1, which supports only reads."""
-    driver = SimpleNamespace(replica=SimpleNamespace(leader="a1"))
+    state = SimpleNamespace(me=SimpleNamespace(node="a2"))
+    driver = SimpleNamespace(replica=SimpleNamespace(leader="a1", state=state))
     return ReplicatedLedger(
         cast(Driver, driver),
         cast(Batcher, SimpleNamespace(limits=Limits())),
