@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Final, TypeVar
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeVar
 
 from msgspec import UNSET, UnsetType
 
@@ -153,12 +153,36 @@ class Outcome:
         return self.resumed_safely and self.is_within_limits
 
 
+class Origin(enum.StrEnum):
+    """Where the figures of one scenario on one topology come from."""
+
+    OWN = "own"
+    PUBLISHED = "published"
+    ESTIMATED = "estimated"  # published, and adjusted to another round trip
+
+
+@dataclass(frozen=True, slots=True)
+class UnusedRuns:
+    """The `count` of own runs of the topology `name` that `--published` cannot use.
+
+    They were measured with the value `own` of `setting`, and the review has `wanted`. Both are
+    None if the difference is elsewhere in the topology.
+    """
+
+    name: str
+    count: int
+    setting: Literal["rate", "latency_rate", "rtt_ms", "settled", "topology"]
+    own: float | None = None
+    wanted: float | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class System:
     """The results of one topology. Unmeasured costs are None; `not_measured` names failures.
 
     `capacity` is only a lower bound if `capacity_limits` is not empty. It lists what limited the
-    runs instead of the cluster, with None for a limit that was not recorded.
+    runs instead of the cluster, with None for a limit that was not recorded. `origins` has an
+    entry for each scenario with a result.
     """
 
     name: str
@@ -172,6 +196,7 @@ class System:
     not_measured: tuple[str, ...]
     not_applicable: dict[str, str]
     runs: tuple[Run, ...]
+    origins: dict[str, Origin] = field(default_factory=dict)
 
     @property
     def unplanned(self) -> dict[str, Outcome]:
@@ -239,6 +264,7 @@ class Review:
 
     `derived` names the sizes and variants of the design. The time limits count in every system's
     tolerated failures, but decide the ruling only if the design `is_built_in` and unchanged.
+    `published_rtt_ms`, the round trip of the published runs, is set only with `--published`.
     """
 
     design: str
@@ -254,6 +280,8 @@ class Review:
     earlier_procedure: bool = False
     is_built_in: bool = True
     later_scenarios: tuple[str, ...] = ()
+    published_rtt_ms: float | None = None
+    unused_runs: tuple[UnusedRuns, ...] = ()
 
     @property
     def runs(self) -> list[Run]:
@@ -403,4 +431,5 @@ def _summarise_system(
         not_measured=tuple(each for each in applicable if each not in failures),
         not_applicable={s.name: why for s in wanted if (why := s.unsupported(topology))},
         runs=tuple(runs),
+        origins={scenario: Origin.OWN for run in runs for scenario in run.observations},
     )
