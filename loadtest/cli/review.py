@@ -35,7 +35,7 @@ from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import is_verbose, show_markdown, verbose_option
 from loadtest.compare.tables import machine
 from loadtest.reports.markdown import Markers
-from loadtest.review.plan import DEFAULT_RATE, Plan, ReviewError
+from loadtest.review.plan import DEFAULT_LATENCY_RATE, DEFAULT_RATE, Plan, ReviewError
 from loadtest.review.runner import run_missing, run_on_cluster
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import ReviewStore
@@ -113,6 +113,12 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
 @click.option(
     "--rate", type=params.Number(min=1), help=f"Requests per second. Default: {DEFAULT_RATE:g}."
 )
+@click.option(
+    "--latency-rate",
+    type=params.Number(min=1),
+    help="Requests per second while latency is measured; it must leave the machine half idle. "
+    f"Default: --rate if given, otherwise {DEFAULT_LATENCY_RATE:g}.",
+)
 @settled_option
 @click.option(
     "--attribution/--no-attribution",
@@ -180,6 +186,8 @@ def _apply_options_to_plan(
         chosen = () if _ALL in names else (name for name in SCENARIOS if name in names)
         given["chosen_scenarios"] = tuple(chosen)
         given["later_scenarios"] = tuple(each for each in plan.later_scenarios if each not in names)
+    if "rate" in given and (not plan.topologies or given["rate"] != plan.rate):
+        given.setdefault("latency_rate", given["rate"])
     if given.get("acquirers") is False:
         given["acquirers"] = UNSET  # as in a review that never had the option
     if given.get("quick", plan.quick) != plan.quick:

@@ -33,10 +33,13 @@ from loadtest.evidence.events import (
 from loadtest.evidence.latency import FaultLatency, Latency, around_faults, latency_between
 from loadtest.evidence.metrics import longest_wait, measure, payments_of
 from loadtest.evidence.payments import Payment
-from loadtest.evidence.usage import Limit
-from loadtest.review.scenarios import CAPACITY, STEADY, STEADY_STATE_S, Scenario
+from loadtest.evidence.usage import Limit, summarise_usage
+from loadtest.review.scenarios import CAPACITY, STEADY, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
 from loadtest.verdicts.checks import Metric, Status
+
+MAX_LATENCY_BUSY_SHARE: Final = 0.5
+"""Above this share of its processor time, latency says more about the machine than the design."""
 
 _FORCED: Final = "--allow-data-loss"
 _ORDINARY_MS: Final = 2_000.0
@@ -46,9 +49,18 @@ _E = TypeVar("_E")
 
 
 class SteadyState(msgspec.Struct, frozen=True, tag="steady"):
-    """Latency without a fault."""
+    """Latency without a fault, and the share of the machine's processor time in use meanwhile.
+
+    Results of formats 1 to 5 have no `busy_share`.
+    """
 
     latency: Latency
+    busy_share: float | None = None
+
+    @property
+    def is_saturated(self) -> bool:
+        """Whether the machine was less than half idle."""
+        return (self.busy_share or 0.0) > MAX_LATENCY_BUSY_SHARE
 
 
 class Capacity(msgspec.Struct, frozen=True, tag="capacity"):
@@ -115,7 +127,7 @@ class Run(msgspec.Struct, frozen=True):
     `failed_checks` the step checks that would fail a drill. `busy_share` is the largest share
     of the processors that other programs used before, during or after the run. Older results lack
     it, `date` and `version`. `limited_by` is what left the drill without a verdict, if a limit did.
-    `settled` is the number of preloaded payments.
+    `settled` is the number of preloaded payments. The steady scenario runs at `latency_rate`.
     In a run that `waits`, the operator waited for the repair instead of forcing a failover.
     """
 
@@ -137,6 +149,12 @@ class Run(msgspec.Struct, frozen=True):
     busy_share: float | None = None
     limited_by: Limit | None = None
     settled: int = 0
+    latency_rate: float | None = None
+
+    @property
+    def planned_rate(self) -> float:
+        """The requests per second that this run was meant to send."""
+        return self.latency_rate or self.rate
 
     @property
     def was_busy(self) -> bool:
@@ -146,7 +164,7 @@ class Run(msgspec.Struct, frozen=True):
     @property
     def was_reduced(self) -> bool:
         """Whether this run has results, but at less than the planned load."""
-        return bool(self.observations) and 0 < self.actual_rate < self.rate
+        return bool(self.observations) and 0 < self.actual_rate < self.planned_rate
 
     @property
     def is_starved(self) -> bool:
@@ -167,10 +185,10 @@ def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Obs
         return {name: impact for name, impact in failed if impact.failed_check}
     found: dict[str, Observation] = {}
     if STEADY in batch and (start_ms := verdict.course.steady_ms) is not None:
-        end_ms = start_ms + 1000 * STEADY_STATE_S
-        finished = (each for each in payments_of(evidence.history) if each.ended_ms <= end_ms)
-        if latency := latency_between(finished, start_ms, end_ms):
-            found[STEADY.name] = SteadyState(latency)
+        end_ms = measure(evidence.history).stopped_ms
+        usage = summarise_usage(evidence.history, start_ms, end_ms)
+        if latency := latency_between(payments_of(evidence.history), start_ms, end_ms):
+            found[STEADY.name] = SteadyState(latency, usage.busy_share if usage else None)
     if CAPACITY in batch and verdict.course.carried and verdict.course.carried[0].rate:
         measured = verdict.course.carried[0]
         found[CAPACITY.name] = Capacity(measured.rate, measured.lower_bound, measured.limited_by)

@@ -20,12 +20,15 @@ from loadtest.review.scenarios import (
     LOSSY_SWITCH,
     SCENARIOS,
     SITE_DURING_MAINTENANCE,
+    STEADY,
     Scenario,
     batches,
 )
 from loadtest.review.variants import OLD_SYSTEM, ONE_SITE_APPROVALS, Variant, resized, variants
 
 DEFAULT_RATE: Final = 50.0
+DEFAULT_LATENCY_RATE: Final = 30.0
+"""At this rate, two sites of three nodes and the load leave two cores more than half idle."""
 
 
 class ReviewError(ValueError):
@@ -50,7 +53,8 @@ class Plan(msgspec.Struct, frozen=True):
     with two sites. `crashes_only` leaves out the silent failures, the slow disks and the loss of
     the active site during a standby outage. `chosen_scenarios`, if set, takes the place of both
     that and `quick` in selecting scenarios. `acquirers` adds test acquirers to each topology that
-    has none. `settled` is the number of payments with which every ledger is preloaded.
+    has none. `settled` is the number of payments with which every ledger is preloaded. Latency is
+    measured at `latency_rate`, and everything else at `rate`.
 
     A review that began in formats 1 to 4 keeps their `earlier_procedure`: operators fail over only
     where failover is manual, and `quick` leaves out two scenarios. `later_scenarios` did not exist
@@ -72,6 +76,7 @@ class Plan(msgspec.Struct, frozen=True):
     acquirers: bool | msgspec.UnsetType = msgspec.UNSET
     settled: int = 0
     later_scenarios: tuple[str, ...] = ()
+    latency_rate: float = DEFAULT_LATENCY_RATE
 
     def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
         """Return a copy with topologies added from built-in names or files, and `design` chosen.
@@ -112,6 +117,8 @@ class Plan(msgspec.Struct, frozen=True):
             words += ["--nodes", ",".join(map(str, self.nodes))]
         if self.rtt_ms is not None:
             words += ["--rtt-ms", f"{self.rtt_ms:g}"]
+        if self.latency_rate != self.rate:
+            words += ["--latency-rate", f"{self.latency_rate:g}"]
         return shlex.join([*words, "--repeat", str(self.repeat), "--rate", f"{self.rate:g}"])
 
     def columns(self) -> dict[str, Topology]:
@@ -183,10 +190,26 @@ class Plan(msgspec.Struct, frozen=True):
         return OperatorPolicy.WAIT if job.waits else OperatorPolicy.FAIL_OVER
 
     def current(self, runs: Sequence[Run]) -> list[Run]:
-        """Return the `runs` that used the topology, rate and preloaded ledger now configured."""
+        """Return the `runs` that used the topology, rates and preloaded ledger now configured."""
         topologies = self.all_topologies()
-        runs = [run for run in runs if run.settled == self.settled]
-        return [r for r in runs if (r.topology, r.rate) == (topologies.get(r.name), self.rate)]
+        return [
+            self._without_other_latency(run)
+            for run in runs
+            if run.topology == topologies.get(run.name)
+            and (run.rate, run.settled) == (self.rate, self.settled)
+            and run.latency_rate in (None, self.latency_rate)
+        ]
+
+    def _without_other_latency(self, run: Run) -> Run:
+        """Drop a latency that a run of formats 1 to 5 took at another rate, beside its failures."""
+        if STEADY.name not in run.observations or run.planned_rate == self.latency_rate:
+            return run
+        failures = {name: each for name, each in run.observations.items() if name != STEADY.name}
+        return replace(run, observations=failures)
+
+    def latency_rate_of(self, job: Job) -> float | None:
+        """Return the rate of a job that measures latency; None for any other job."""
+        return self.latency_rate if STEADY in job.batch else None
 
     def missing(self, runs: Sequence[Run]) -> Iterator[Job]:
         """Yield a job per batch of scenarios that has no result in `runs` yet, seed by seed.

@@ -23,7 +23,7 @@ from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.review.observations import Run, failed_checks, observe, violations
 from loadtest.review.plan import Job
-from loadtest.review.scenarios import CAPACITY, drill_of
+from loadtest.review.scenarios import CAPACITY, STEADY, drill_of
 from loadtest.review.store import EVIDENCE, REPORTS, ReviewStore
 from loadtest.review.words import describe
 from loadtest.runs.progress import ProgressReporter
@@ -31,7 +31,10 @@ from loadtest.runs.progress import ProgressReporter
 _BUSY_RUNS_TO_WARN: Final = 2
 """A review warns when this many runs in a row are incomplete on a busy machine."""
 
-_CLUSTER_S, _FAULT_S, _CAPACITY_S = 20.0, 10.0, 45.0  # first estimates of the time left
+# First estimates of the time left.
+_CLUSTER_S: Final = 20.0
+_FAULT_S: Final = 10.0
+_MEASURING_S: Final = {CAPACITY.name: 45.0, STEADY.name: 75.0}
 _ROOT: Final = STATE / "runs" / "review"
 
 
@@ -39,7 +42,8 @@ def run_on_cluster(store: ReviewStore, display: ProgressReporter, job: Job) -> D
     """Run a review job's drill on a temporary cluster, and store its records, log and report."""
     folder = store.folder
     policy = store.plan.operator_policy(job)
-    drill = drill_of(job.batch, job.name, job.topology, store.plan.rate, policy, job.seed)
+    rate = store.plan.latency_rate_of(job) or store.plan.rate
+    drill = drill_of(job.batch, job.name, job.topology, rate, policy, job.seed)
     drill = replace(drill, settled=store.plan.settled)
     options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command(), fitted=True)
     with (folder / "review.log").open("a", encoding="utf-8", buffering=1) as log:
@@ -92,6 +96,7 @@ def _run_queue(
             version=importlib.metadata.version("kessai"),
             busy_share=max(busy_before, busy_after),
             settled=store.plan.settled,
+            latency_rate=store.plan.latency_rate_of(job),
         )
         run = _complete_run(job, run, evidence)
         store.runs.append(run)
@@ -189,7 +194,6 @@ def _retry_jobs(job: Job, run: Run) -> Iterator[Job]:
 def _estimate_duration_s(jobs: Iterable[Job]) -> float:
     """Estimate how many seconds these jobs take to run."""
     return sum(
-        _CLUSTER_S
-        + sum(_CAPACITY_S if s is CAPACITY else _FAULT_S * (len(s.faults) or 1) for s in job.batch)
+        _CLUSTER_S + sum(_MEASURING_S.get(s.name, _FAULT_S * len(s.faults)) for s in job.batch)
         for job in jobs
     )

@@ -30,10 +30,13 @@ from loadtest.drills.steps import (
 )
 from loadtest.load.schedule import MAX_TERMINALS
 
-STEADY_STATE_S: Final = 10.0
 STANDBY_OUTAGE_S: Final = 10.0
 """How long the standby is cut off before the active site is lost; a forced failover loses that."""
 
+_STEADY_REQUESTS: Final = 2200  # arrivals are random, and the p99 should rest on at least 2,000
+_MIN_STEADY_S: Final = 10.0
+_FLEET_TERMINALS: Final = 1000
+_RECONNECTING_S: Final = 10.0  # the lost site stays down while the fleet's terminals reconnect
 _BASELINE_S: Final = 1.5
 _RECOVERY_TIMEOUT_S: Final = 90.0
 _PATRONI_FAILOVER_S: Final = 60.0
@@ -109,6 +112,14 @@ STANDBY: Final = Scenario(
 )
 SITE: Final = Scenario(
     "site", BilingualText("Active site is lost", "稼働系サイトの全損"), (Kill("active-site"),)
+)
+SITE_FLEET: Final = Scenario(
+    "site-fleet",
+    BilingualText(
+        "Active site is lost, and each terminal reconnects", "稼働系サイトの全損と端末ごとの再接続"
+    ),
+    SITE.faults,
+    basic=False,
 )
 DURING_MAINTENANCE: Final = Scenario(
     "leader-during-maintenance",
@@ -186,6 +197,7 @@ SILENT_FAILURES: Final = (*SILENT_LEADER_FAILURES, *SILENT_SITE_FAILURES)
 DOUBLE_FAILURES: Final = (DURING_MAINTENANCE, DURING_OUTAGE, SITE_DURING_MAINTENANCE)
 FAILURES: Final = (
     *SINGLE_FAILURES,
+    SITE_FLEET,
     *SILENT_FAILURES,
     SLOW_DISK,
     SLOW_SITE,
@@ -199,7 +211,8 @@ SCENARIOS: Final = {each.name: each for each in (STEADY, CAPACITY, *FAILURES)}
 # coordinators' cooldown. Network faults come first, because the scripted operator treats an outage
 # as a network failure only if all faults so far were.
 _SEQUENCES: Final = (
-    (STEADY, SWITCH, STANDBY, FOLLOWER, HANDOVER, LEADER, SITE),
+    (SWITCH, STANDBY, FOLLOWER, HANDOVER, LEADER, SITE),
+    (STEADY,),  # it has a rate of its own
     (CAPACITY,),  # it needs more terminals, each of which would have to find a new leader
     (DURING_OUTAGE, DURING_MAINTENANCE),
     (LEADER_VANISHES, LEADER_HANGS, SITE_HANGS),
@@ -209,6 +222,7 @@ _SEQUENCES: Final = (
     (SITE_DURING_MAINTENANCE,),
     (SITE_DURING_OUTAGE,),
     (LOSSY_SWITCH,),
+    (SITE_FLEET,),
 )
 
 
@@ -258,7 +272,8 @@ def drill_of(
     lag_s = max(site.batch_every_ms for site in topology.sites) / 1000
     delay_s = lag_s * ((seed - 1) * _PHASE_STEP % 1)
     steps: list[Step | Fault] = [Hold(delay_s)] if delay_s else []
-    steps += [] if batch[0] is STEADY else [Steady(_BASELINE_S)]
+    steady_s = _steady_duration_s(rate) if batch[0] is STEADY else _BASELINE_S
+    steps.append(Steady(steady_s))
     for scenario in batch:
         steps += _scenario_steps(
             scenario, _failover_timeout_s(topology), policy, last=scenario is batch[-1]
@@ -269,12 +284,26 @@ def drill_of(
         about=" ".join(f"{each.title.en}." for each in batch),
         steps=tuple(steps),
         thresholds=Thresholds(services=0),  # a limited standby may refuse the other services
-        load=Load(rate, _capacity_terminals(topology)) if CAPACITY in batch else Load(rate),
+        load=_load_of(batch, topology, rate),
         topology=name,
         on=Kind.NETNS,
-        longest_s=300.0 * len(batch) + topology.operators.decide_s + delay_s,
+        longest_s=300.0 * len(batch) + topology.operators.decide_s + delay_s + steady_s,
         name="review",
     )
+
+
+def _steady_duration_s(rate: float) -> float:
+    """Return how long the steady scenario must run at this rate for a reliable p99."""
+    return max(_MIN_STEADY_S, _STEADY_REQUESTS / rate)
+
+
+def _load_of(batch: Sequence[Scenario], topology: Topology, rate: float) -> Load:
+    """Return the load of a batch. Except in a fleet, the terminals share their connections."""
+    if CAPACITY in batch:
+        return Load(rate, _capacity_terminals(topology))
+    if SITE_FLEET in batch:
+        return Load(rate, _FLEET_TERMINALS, connections=_FLEET_TERMINALS)
+    return Load(rate)
 
 
 def _capacity_terminals(topology: Topology) -> int:
@@ -301,10 +330,9 @@ def _scenario_steps(
 ) -> Iterator[Step | Fault]:
     """Yield one scenario's drill steps: inject its faults, wait, repair and await recovery.
 
-    The steady-state and capacity scenarios only measure.
+    The capacity scenario only measures, and the steady one needs only the drill's first step.
     """
     if scenario is STEADY:
-        yield Steady(STEADY_STATE_S)
         return
     if scenario is CAPACITY:
         yield MeasureCapacity("healthy", "全系稼働")
@@ -322,7 +350,7 @@ def _scenario_steps(
         yield NoteEtcdLeader()
     yield measured
     yield Operators(failover_s, policy)
-    yield Hold(scenario.degraded_s or 1.0)
+    yield Hold(_RECONNECTING_S if scenario is SITE_FLEET else scenario.degraded_s or 1.0)
     yield from (Services(4.0, required=False), Heal())
     if last:  # this reinitialises the nodes that a forced failover discarded
         yield Operators(failover_s, OperatorPolicy.WAIT)

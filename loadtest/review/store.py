@@ -16,7 +16,7 @@ from coordinator.runtime.atomic_files import (
 from loadtest.evidence.usage import Limit
 from loadtest.review.observations import Capacity, Run
 from loadtest.review.plan import Plan, ReviewError
-from loadtest.review.scenarios import SLOW_SITE
+from loadtest.review.scenarios import SITE_FLEET, SLOW_SITE
 
 FORMAT: Final = 6
 RESULTS: Final = "results.json"
@@ -74,7 +74,11 @@ def _read_results(path: Path) -> _Results:
         if found < 5:
             results.plan = msgspec.structs.replace(results.plan, earlier_procedure=True)
         if found < 6:
-            results.plan = msgspec.structs.replace(results.plan, later_scenarios=(SLOW_SITE.name,))
+            results.plan = msgspec.structs.replace(
+                results.plan,
+                later_scenarios=(SLOW_SITE.name, SITE_FLEET.name),
+                latency_rate=results.plan.rate,
+            )
         for run in results.runs if found < 4 else ():
             _mark_capacity_as_lower_bound(run)
         if results.plan.design not in results.plan.topologies:

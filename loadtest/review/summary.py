@@ -199,6 +199,11 @@ class System:
     origins: dict[str, Origin] = field(default_factory=dict)
 
     @property
+    def is_latency_saturated(self) -> bool:
+        """Whether the machine was less than half idle in any measurement of latency."""
+        return any(each.is_saturated for each in samples(self.runs, STEADY, SteadyState))
+
+    @property
     def unplanned(self) -> dict[str, Outcome]:
         """The outcomes that count as failures: all but the planned handover."""
         return {name: each for name, each in self.failures.items() if not SCENARIOS[name].planned}
@@ -280,6 +285,7 @@ class Review:
     earlier_procedure: bool = False
     is_built_in: bool = True
     later_scenarios: tuple[str, ...] = ()
+    latency_rate: float = 0.0
     published_rtt_ms: float | None = None
     unused_runs: tuple[UnusedRuns, ...] = ()
 
@@ -352,6 +358,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         earlier_procedure=plan.earlier_procedure,
         is_built_in=plan.is_design_built_in,
         later_scenarios=plan.later_scenarios,
+        latency_rate=plan.latency_rate,
     )
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from loadtest.evidence.latency import FaultLatency, Latency
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.observations import Capacity, Impact, Run, SteadyState
-from loadtest.review.plan import Job, Plan
+from loadtest.review.plan import DEFAULT_LATENCY_RATE, Job, Plan
 from loadtest.review.store import ReviewStore
 
 LATENCY = Latency(20, 40, 100)
@@ -57,6 +57,7 @@ def run_of(job: Job) -> Run:
     if job.topology.sites[-1].batch_every_ms:
         special |= {"site": FORCED, "leader-during-maintenance": FORCED, "switch": OUTAGE}
         special |= {
+            "site-fleet": FORCED,
             "site-hangs": FORCED,
             "site-vanishes": OUTAGE,
             "site-during-maintenance": OUTAGE,
@@ -65,6 +66,8 @@ def run_of(job: Job) -> Run:
         special = {job.batch[0].name: OUTAGE}
     observations = {each.name: special.get(each.name, IMPACT) for each in job.batch}
     run = Run(job.name, job.topology, job.seed, 50, "a laptop", observations, 50, "run", "seal")
+    if "steady" in observations:
+        run = replace(run, latency_rate=DEFAULT_LATENCY_RATE, actual_rate=DEFAULT_LATENCY_RATE)
     return replace(run, date="2026-05-29", version="1.2.3", waits=job.waits)
 
 

@@ -187,7 +187,7 @@ def test_review_write_publishes_the_worst_case_and_keeps_other_topologies(tmp_pa
     assert review(tmp_path, "--no-run", "--write").exit_code == 0
     readme, docs = command.README.read_text(), command.DOCS.read_text()
     for published_text in (readme, docs):
-        assert "recovers from 15 of 16 failure scenarios within 5 s" in published_text
+        assert "recovers from 16 of 17 failure scenarios within 5 s" in published_text
         assert "copies\\_min = 3 prevents that loss" in published_text
         assert "Not tolerated: Active site is lost during a standby outage" in published_text
         assert "one run of each scenario" in published_text
@@ -250,7 +250,8 @@ def test_review_refuses_bad_input_before_writing_any_file(tmp_path, results, arg
 def test_review_in_file_format_1_is_complete_unless_all_failures_are_requested(tmp_path):
     """An old saved design review counts as complete, unless `--all-failures` asks for more."""
     plan = plan_of("renewed-3node", attribution=False, crashes_only=True)
-    stored(tmp_path, plan, completed(plan))
+    runs = [replace(run, latency_rate=None, actual_rate=run.rate) for run in completed(plan)]
+    stored(tmp_path, plan, runs)
     document = json.loads((tmp_path / RESULTS).read_text()) | {"format": 1}
     del document["plan"]["crashes_only"]
     (tmp_path / RESULTS).write_text(json.dumps(document))
@@ -344,7 +345,7 @@ def test_decision_prints_on_one_page(tmp_path, language):
 def test_review_runs_missing_scenarios_on_a_real_cluster_with_inter_site_delay(tmp_path):
     plan = plan_of("renewed-3node", attribution=False, rtt_ms=60)
     runs = [replace(run, rate=20) for run in completed(plan)]
-    del runs[0].observations[STEADY.name], runs[0].observations[LEADER.name]
+    del runs[1].observations[STEADY.name], runs[0].observations[LEADER.name]
     stored(tmp_path, replace(plan, rate=20), runs)
     arguments = [sys.executable, PROJECT / "kessai.py", "review", "--json", "--out", tmp_path]
     output = subprocess.run(arguments, stdout=subprocess.PIPE, check=True).stdout

@@ -179,8 +179,8 @@ def test_undetermined_loss_names_the_failure_in_which_no_failover_was_forced():
 
 def test_conclusion_without_targets_compares_the_design_with_the_first_column():
     first, *_, last = overview.conclusion(*decided(targets=Targets()))
-    assert first.en.startswith("renewed-3node recovers from 15 of 16")
-    assert last.en.startswith("legacy-2node recovers from 9 of 16")
+    assert first.en.startswith("renewed-3node recovers from 16 of 17")
+    assert last.en.startswith("legacy-2node recovers from 9 of 17")
 
 
 def test_cost_uses_a_topologys_own_prices_and_names_what_has_none():

@@ -5,10 +5,11 @@ import json
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from loadtest.cli.review import parse_scenarios
 from loadtest.evidence.ruling import Ruling
-from loadtest.review.scenarios import CAPACITY, SCENARIOS, drill_of
+from loadtest.review.scenarios import CAPACITY, SCENARIOS, SITE_FLEET, drill_of
 from loadtest.review.summary import summarise
 from tests.loadtest.review.results import completed, plan_of, stored
 from tests.loadtest.review.test_command import review
@@ -38,12 +39,14 @@ def test_review_warns_of_a_stored_scenario_filter_that_a_new_option_can_replace(
     assert "only chosen scenarios: leader" in document()["warnings"][0]
     wider = document("--scenario", "follower,steady", "--scenario", "leader")["review"]
     assert (wider["failures"], wider["missing"]) == (["leader", "follower"], 2)
-    assert len(document("--scenario", "all")["review"]["failures"]) == 17
+    assert len(document("--scenario", "all")["review"]["failures"]) == 18
 
 
 def test_review_in_file_format_5_needs_the_slow_site_only_once_it_is_chosen(tmp_path):
     plan = plan_of("one-site-3node", attribution=False)
-    stored(tmp_path, plan, [r for r in completed(plan) if "site-slow-disks" not in r.observations])
+    runs = [replace(run, latency_rate=None, actual_rate=run.rate) for run in completed(plan)]
+    runs = [run for run in runs if "site-slow-disks" not in run.observations]
+    stored(tmp_path, replace(plan, latency_rate=plan.rate), runs)
     assert review(tmp_path, "--no-run").exit_code == 2
     file = tmp_path / "results.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 5}))
@@ -83,5 +86,5 @@ def test_only_the_capacity_run_gets_extra_terminals_to_cover_the_round_trip_time
         if CAPACITY in job.batch:
             assert job.batch == (CAPACITY,)
             assert terminals / 2 / (0.1 + 2 * rtt_ms / 1000) >= 2000  # Little's law
-        else:
+        elif SITE_FLEET not in job.batch:
             assert terminals == 100
