@@ -43,6 +43,19 @@ def read_toml(path: Path, max_bytes: int = MAX_BYTES) -> dict[str, Any]:
         return toml_text.parse(text)
 
 
+@contextmanager
+def checking_toml(path: Path) -> Iterator[dict[str, Any]]:
+    """Read a TOML file, and add its name and the key's line to an error in the block."""
+    text = read_text(path)
+    with naming(path):
+        try:
+            yield toml_text.parse(text)
+        except schema.InvalidKeyError as problem:
+            if line := toml_text.find_line(text, problem.key):
+                raise InputError(f"line {line}: {problem}") from problem
+            raise
+
+
 def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
     """Read a UTF-8, UTF-16 or CP932 file, with line ends as `\\n`. Raises `InputError`."""
     with naming(path):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import operator
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import date, time
 from functools import cache
 from typing import Annotated, Any, Final, TypeVar
@@ -52,6 +52,22 @@ _EXPECTED: Final[Mapping[type, str]] = {
 }
 
 
+class InvalidKeyError(InputError):
+    """An unknown key, or a key with an invalid value. `key` is its dotted path."""
+
+    def __init__(self, message: str, key: str = "") -> None:
+        super().__init__(message)
+        self.key = key
+
+
+def unknown_key(table: str, name: str, valid: Collection[str]) -> InvalidKeyError:
+    """Build the error for a key that the table at the dotted path `table` may not have."""
+    hint = did_you_mean(name, valid) or f"; valid keys: {', '.join(valid) or 'none'}"
+    error = _error(table, f"unknown key {quote(name)}{hint}")
+    error.key = _join_key_path(table, name)
+    return error
+
+
 def convert(raw: object, kind: type[_T], key: str = "") -> _T:
     """Convert a raw TOML value to a declared type. Raises `InputError` that names its key."""
     try:
@@ -92,8 +108,7 @@ def _coerce_struct(
         if name in fields:
             result[name] = _coerce(raw, fields[name].type, _join_key_path(key, name))
         elif shape.forbid_unknown_fields and name != shape.tag_field:
-            hint = did_you_mean(name, fields) or f"; valid keys: {', '.join(fields) or 'none'}"
-            raise _error(key, f"unknown key {quote(name)}{hint}")
+            raise unknown_key(key, name, fields)
     for name, field in fields.items():
         if field.required and name not in table:
             raise _error(
@@ -231,6 +246,6 @@ def _join_key_path(key: str, name: str) -> str:
     return f"{key}.{name}" if key else name
 
 
-def _error(key: str, reason: str) -> InputError:
+def _error(key: str, reason: str) -> InvalidKeyError:
     """Builds an `InputError` whose message starts with the TOML key, if there is one."""
-    return InputError(f"{key}: {reason}" if key else reason)
+    return InvalidKeyError(f"{key}: {reason}" if key else reason, key)

@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 import tomllib
 import unicodedata
+from bisect import bisect_left
+from collections.abc import Iterator
 from typing import Any, Final
 
 from deploy.inputs.values import InputError, quote, to_ascii
@@ -61,6 +63,39 @@ def parse(text: str) -> dict[str, Any]:
         raise InputError(f"is not TOML: {_explain_syntax_error(str(problem), normal)}") from problem
     except ValueError as problem:  # Python's limit on the length of an integer
         raise InputError("is not TOML: a number has too many digits") from problem
+
+
+def find_line(text: str, key: str) -> int | None:
+    """Return the line of a valid document that defines a dotted key; None if none does.
+
+    `tomllib` keeps no positions, so this searches for the shortest prefix that has the key.
+    """
+    normal = _normalise(text)
+    ends = [*_statement_ends(normal), len(normal)]
+    index = bisect_left(ends, True, key=lambda end: _has_key(tomllib.loads(normal[:end]), key))
+    if index == len(ends):
+        return None
+    start = ends[index - 1] if index else 0
+    return normal.count("\n", 0, start) + 1
+
+
+def _statement_ends(text: str) -> Iterator[int]:
+    """Yield the offset after each line break that is outside strings and brackets."""
+    depth = 0
+    for token in _TOKEN.finditer(text):
+        for mark in re.finditer(r"[][{}\n]", token["syntax"] or ""):
+            depth += (mark[0] in "[{") - (mark[0] in "]}")
+            if mark[0] == "\n" and not depth:
+                yield token.start() + mark.end()
+
+
+def _has_key(table: dict[str, Any], key: str) -> bool:
+    """Whether nested tables have a dotted key, whose parts may contain dots themselves."""
+    return key in table or any(
+        _has_key(inner, key.removeprefix(f"{name}."))
+        for name, inner in table.items()
+        if isinstance(inner, dict) and key.startswith(f"{name}.")
+    )
 
 
 def _parse_float(text: str) -> float:

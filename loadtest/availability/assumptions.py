@@ -5,13 +5,14 @@ It also holds the targets and prices by which a review judges its designs.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import msgspec
 
 from deploy.inputs import files, schema
-from deploy.inputs.values import InputError, did_you_mean, parse_amount, quote
+from deploy.inputs.values import InputError, parse_amount
 
 DEFAULTS: Final = Path(__file__).with_name("assumptions.toml")
 YEAR_S: Final = 365.25 * 86_400
@@ -218,9 +219,7 @@ class Assumptions(_File, frozen=True):
         changed, sources = {}, dict(self.sources)
         for name, given in tables.items():
             if name not in _OVERRIDABLE:
-                valid = f"; valid keys: {', '.join(_OVERRIDABLE)}"
-                hint = did_you_mean(name, _OVERRIDABLE) or valid
-                raise InputError(f"{prefix.rstrip('.')}: unknown key {quote(name)}{hint}")
+                raise schema.unknown_key(prefix.rstrip("."), name, _OVERRIDABLE)
             current = getattr(self, name)
             kept = msgspec.structs.asdict(current) | {"measured": ""}
             merged = kept | given if isinstance(given, dict) else given
@@ -234,18 +233,17 @@ def _check_time_down(table: _AssumptionTable, key: str) -> None:
     """Raise `InputError` if a component's assumed outages add up to a year or more per year."""
     if isinstance(table, _Outage) and table.per_year * table.duration_s >= YEAR_S:
         days = table.per_year * table.duration_s / 86_400
-        raise InputError(
-            f"{key}: per_year times duration_s must be less than a year, not {days:,.0f} days"
+        raise schema.InvalidKeyError(
+            f"{key}: per_year times duration_s must be less than a year, not {days:,.0f} days", key
         )
 
 
 def load_assumptions(path: Path | None = None) -> Assumptions:
     """The built-in assumptions, overridden by the file at `path`. Raises `InputError`."""
-    given = files.read_toml(path) if path else {}
-    if path and not given:
-        raise InputError(f"{path} holds no assumptions; see `kessai availability --template`")
     defaults = files.read_toml(DEFAULTS)
-    with files.naming(path or DEFAULTS):
+    with files.checking_toml(path) if path else nullcontext(dict[str, Any]()) as given:
+        if path and not given:
+            raise InputError("holds no assumptions; see `kessai availability --template`")
         others = {name: table for name, table in given.items() if name not in TABLES}
         checked = schema.convert({"topology": {}} | defaults | others, _File)
         tables = {name: table for name, table in given.items() if name in _OVERRIDABLE}
