@@ -116,11 +116,15 @@ class Prices(_AssumptionTable, frozen=True):
 
 
 class Input(msgspec.Struct, frozen=True):
-    """One number that the model uses. `source` says where a measured one comes from."""
+    """One number that the model uses. `source` says where a measured one comes from.
+
+    An `estimated` one was measured on a similar topology, or at another round trip.
+    """
 
     value: float
     measured: bool = False
     source: str = ""
+    estimated: bool = False
 
 
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -5,10 +5,58 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import PurePath
 
+from msgspec.structs import replace
+
 from deploy.inputs.values import did_you_mean
-from deploy.topology import Topology
+from deploy.topology import Topology, inherit_defaults
 from loadtest.availability.assumptions import Assumptions
-from loadtest.availability.measurements import MeasuredTopology
+from loadtest.availability.measurements import MeasuredTopology, Measurement
+from loadtest.availability.round_trip import added_downtime_ms
+from loadtest.availability.state import etcd_places
+
+
+def with_nearest_measurements(
+    name: str, topology: Topology, stored: Sequence[MeasuredTopology]
+) -> MeasuredTopology:
+    """Attach to a topology its own failover times from `stored`, or else estimates.
+
+    Estimates start from the topology that fails over alike and has the nearest round trip.
+    """
+    alike = [each for each in stored if fails_over_alike(each.topology, topology)]
+    if not alike:
+        return MeasuredTopology(name, topology, {})
+    for each in alike:
+        if each.topology == inherit_defaults(topology, each.topology):
+            return replace(each, name=name)
+    nearest = min(alike, key=lambda each: abs(each.topology.rtt_ms - topology.rtt_ms))
+    estimated = {}
+    for scenario, runs in nearest.measured.items():
+        added_s = added_downtime_ms(scenario, topology, nearest.topology.rtt_ms) / 1000
+        adjusted = tuple(max(0.0, each + added_s) for each in runs.downtime_s)
+        estimated[scenario] = Measurement(adjusted, runs.source, estimated=True)
+    return MeasuredTopology(name, topology, estimated, nearest.design)
+
+
+def fails_over_alike(one: Topology, other: Topology) -> bool:
+    """Whether two topologies have the same layout, engine and failover settings."""
+    return _failover_settings(one) == _failover_settings(other)
+
+
+def _failover_settings(topology: Topology) -> tuple[object, ...]:
+    """Return what decides a topology's failover times, apart from the round trip."""
+    sites = sorted(topology.sites, key=lambda site: site.name != topology.active_site)
+    etcd = etcd_places(topology)
+    return (
+        [(len(site.nodes), site.switches, site.batch_every_ms) for site in sites],
+        [etcd.count(site.name) for site in sites],
+        len(etcd),
+        len(topology.coordinators),
+        topology.copies_min,
+        topology.timings,
+        topology.switching,
+        topology.postgres,
+        bool(topology.acquirers),
+    )
 
 
 def majority_alternative(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import combinations
 from statistics import fmean
 from typing import Final
@@ -57,6 +57,7 @@ class Estimate(msgspec.Struct, frozen=True):
     lost_by_disk_loss: float
     single_copy_s: float
     modelled_only: bool
+    unprotected_site_losses: float
 
     @property
     def usable(self) -> bool:
@@ -89,15 +90,18 @@ def estimate(
     name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
 ) -> Estimate:
     """Solve the Markov model for a topology's yearly downtime and lost payments."""
-    modelled_only, inputs = is_majority_layout(topology), assumptions.inputs()
-    rules = MajorityRules(topology) if modelled_only else rules_for(topology)
+    inputs = assumptions.inputs()
+    rules = _rules(topology)
     scenarios: dict[str, tuple[str, ...]] = {f"failover.{kind}_s": (kind,) for kind in measured}
     scenarios |= {f"silent.{kind}_s": names for kind, names in SILENT.items()}
     for key, names in scenarios.items():
         found = [each for name in names if (each := measured.get(name)) and each.downtime_s]
         if found and key in inputs and not inputs[key].measured:
             mean_s = fmean(fmean(each.downtime_s) for each in found)
-            inputs[key] = Input(mean_s, True, found[0].source)
+            estimated = any(each.estimated for each in found)
+            inputs[key] = Input(
+                mean_s, measured=not estimated, source=found[0].source, estimated=estimated
+            )
     rules.adjust_failover_times(inputs)
     values = {key: each.value for key, each in inputs.items()}
     model = Model(rules, values)
@@ -123,11 +127,27 @@ def estimate(
         loss_events=model.loss_events(counts, values),
         lost_by_disk_loss=model.lost_payments(counts * model.needs_disk_loss, values),
         single_copy_s=model.single_copy_s(shares),
-        modelled_only=modelled_only,
+        modelled_only=is_majority_layout(topology),
+        unprotected_site_losses=model.unprotected_site_losses(counts),
     )
     if not result.usable:  # its sensitivities would be meaningless, and take minutes to solve
         return result
     return msgspec.structs.replace(result, sensitivity=model.sensitivity(values))
+
+
+def downtime_function(topology: Topology, base: Estimate) -> Callable[[Values], float]:
+    """Return a fast function from changed inputs, by their keys in `base`, to yearly downtime.
+
+    It reuses the states that are likely in `base`. A failure whose rate is 0 there never happens.
+    """
+    values = {key: each.value for key, each in base.inputs.items()}
+    model = Model(_rules(topology), values)
+    return lambda changes: model.downtime_s({**values, **changes})
+
+
+def _rules(topology: Topology) -> Rules:
+    """Return the failover rules of a topology or a majority layout."""
+    return MajorityRules(topology) if is_majority_layout(topology) else rules_for(topology)
 
 
 class Model:
@@ -183,6 +203,11 @@ class Model:
         """Incidents per year that lose any approved payment."""
         losses, lags_s = self._losses_per_transition(counts, values)
         return float(losses[lags_s > 0].sum())
+
+    def unprotected_site_losses(self, counts: Vector) -> float:
+        """Return how often a year the active site is lost while its standby is out of sync."""
+        chosen = [each.is_unprotected_site_loss for each in self.chain.transitions]
+        return float(counts[chosen].sum())
 
     def _losses_per_transition(self, counts: Vector, values: Values) -> tuple[Vector, Vector]:
         """Return two arrays by state transition: data losses per year, and seconds lost in each."""

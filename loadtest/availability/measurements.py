@@ -20,11 +20,15 @@ SILENT: Final = {
 """For each kind of failover, the review's scenarios in which the failure resets no connection."""
 
 
-class Measurement(msgspec.Struct, frozen=True):
-    """The downtime of one kind of failover in each run, and a link to the evidence."""
+class Measurement(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The downtime of one kind of failover in each run, and a link to the evidence.
+
+    If `estimated`, the runs had a similar topology, and are adjusted to this one's round trip.
+    """
 
     downtime_s: tuple[Annotated[float, msgspec.Meta(ge=0)], ...]
     source: str = ""
+    estimated: bool = False
 
 
 class MeasuredTopology(msgspec.Struct, frozen=True):

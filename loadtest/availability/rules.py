@@ -65,7 +65,7 @@ class Rules(ABC):
         """Increase each assumed failover time in `inputs` to at least its detection timeout."""
         for kind, timeout_s in self.timeouts_s().items():
             given = inputs[f"failover.{kind}_s"]
-            if not given.measured and given.value < timeout_s:
+            if not (given.measured or given.estimated) and given.value < timeout_s:
                 inputs[f"failover.{kind}_s"] = Input(timeout_s)
 
     @abstractmethod
@@ -124,6 +124,13 @@ class QuorumLogRules(Rules):
     def __init__(self, topology: Topology) -> None:
         super().__init__(topology)
         self._ids = [ReplicaId(str(index), "disk") for index in range(len(topology.nodes))]
+
+    def timeouts_s(self) -> dict[str, float]:
+        """Return the eviction timeout for a follower, if a site has no majority without one."""
+        sizes = [len(site.nodes) for site in self.topology.sites if not site.batch_every_ms]
+        if any(quorums.majority(size) == size for size in sizes):
+            return {"follower": self.topology.timings.eviction_ms / 1000}
+        return {}
 
     def _recover(self, state: State, network: Connectivity) -> State:
         """Elect a leader, or fail over to the standby site if the coordinators agree."""

@@ -31,6 +31,7 @@ class Transition(NamedTuple):
     `pause` is the kind of failover that it causes. A forced failover loses the payments of `lag_s`
     seconds, plus those of the `duration_s` in the assumptions' table `stale`. If `disks` is set,
     they are lost only if that many failed servers have all lost their disks.
+    `is_unprotected_site_loss` marks the loss of the active site while its standby is out of sync.
     """
 
     target: State
@@ -40,6 +41,7 @@ class Transition(NamedTuple):
     lag_s: float = 0.0
     stale: str = ""
     disks: int = 0
+    is_unprotected_site_loss: bool = False
 
 
 def failures(topology: Topology, state: State) -> Iterator[Failure]:
@@ -78,6 +80,8 @@ def fail(rules: Rules, state: State, failure: Failure) -> Transition:
     target = rules.react(failure.after)
     pause = _failover_kind(state, failure, target) if target.serving else ""
     transition = Transition(target, f"{failure.kind}.per_year", failure.weight, pause)
+    if _is_unprotected_site_loss(rules, state, failure):
+        transition = transition._replace(is_unprotected_site_loss=True)
     sites = rules.topology.sites
     if failure.kind == "disaster" and rules.forces_failover:
         # While another site remains, the forced failover to it counts the loss.
@@ -92,6 +96,14 @@ def fail(rules: Rules, state: State, failure: Failure) -> Transition:
     lag_s = rules.topology.site(standby).batch_every_ms / 1000 / 2
     stale = "backup" if state.stale == "disaster" else state.stale
     return transition._replace(lag_s=lag_s, stale=stale, disks=disks)
+
+
+def _is_unprotected_site_loss(rules: Rules, state: State, failure: Failure) -> bool:
+    """Whether a failure takes the serving site away while no standby server is in sync."""
+    if failure.kind not in ("site", "disaster") or failure.place != state.active:
+        return False
+    in_sync_sites = {each.site for each in state.servers if each.in_sync}
+    return state.serving and bool(rules.standby(state)) and in_sync_sites == {state.active}
 
 
 def _disks_holding_last_copies(state: State) -> int | None:

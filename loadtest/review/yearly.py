@@ -19,7 +19,7 @@ from loadtest.review.scenarios import (
     SITE,
     Scenario,
 )
-from loadtest.review.summary import Review, System, samples
+from loadtest.review.summary import Origin, Review, System, samples
 
 
 def anchor(system: str, subject: str) -> str:
@@ -59,7 +59,11 @@ def _automatic_failovers(system: System) -> dict[str, Measurement]:
             if each.ended_by is DowntimeEnd.ITSELF and (any_site or not each.site_failover)
         )
         if pauses and scenario.name in system.failures:
-            found[scenario.name] = Measurement(pauses, f"#{anchor(system.name, scenario.name)}")
+            found[scenario.name] = Measurement(
+                pauses,
+                source=f"#{anchor(system.name, scenario.name)}",
+                estimated=system.origins.get(scenario.name) is Origin.ESTIMATED,
+            )
     return found
 
 

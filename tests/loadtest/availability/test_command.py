@@ -7,6 +7,8 @@ from deploy.topology import FOLDER, find
 from loadtest.availability.measurements import MeasuredTopology, Measurement, save_measurements
 from loadtest.cli.availability import availability
 
+MEASURED = {"measured": True, "estimated": False}
+
 
 def run(*arguments):
     return CliRunner().invoke(availability, list(map(str, arguments)), catch_exceptions=False)
@@ -21,7 +23,7 @@ def test_only_values_from_a_measured_table_are_labelled_as_measured(tmp_path):
     file = tmp_path / "ours.toml"
     file.write_text('[node]\nduration_s = "２時間"\nmeasured = "障害記録"\n', encoding="cp932")
     found = inputs(file, "-t", "one-site-3node")
-    assert found["node.duration_s"] == {"value": 7200, "measured": True, "source": "障害記録"}
+    assert found["node.duration_s"] == MEASURED | {"value": 7200, "source": "障害記録"}
     assert not found["node.per_year"]["measured"]
 
 
@@ -83,7 +85,7 @@ def test_a_failover_time_that_the_user_measured_is_not_raised_to_the_ttl(tmp_pat
     """A measured Patroni failover time is used as given, even if shorter than the leader lease."""
     (file := tmp_path / "ours.toml").write_text('[failover]\nleader_s = 9\nmeasured = "staging"')
     found = inputs(file, "-t", "postgres-3node")
-    assert found["failover.leader_s"] == {"value": 9, "measured": True, "source": "staging"}
+    assert found["failover.leader_s"] == MEASURED | {"value": 9, "source": "staging"}
     assert found["failover.site_s"]["value"] == 20
 
 

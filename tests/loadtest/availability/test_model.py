@@ -9,7 +9,7 @@ from deploy.topology import find
 from deploy.topology.hosts import Host
 from loadtest.availability import chain
 from loadtest.availability.assumptions import YEAR_S, load_assumptions
-from loadtest.availability.estimate import Model, estimate
+from loadtest.availability.estimate import Model, downtime_function, estimate
 from loadtest.availability.measurements import Measurement
 from loadtest.availability.page import html_section
 from loadtest.availability.rules import QuorumLogRules
@@ -196,3 +196,21 @@ def test_server_failure_rate_is_independent_of_which_server_leads(monkeypatch, l
     values = only(node__per_year=2, software__per_year=1, software__duration_s=HOUR)
     shared = replace(find("one-site-3node"), hosts=(host,))
     assert downtime_s(shared, values) == pytest.approx(HOUR, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("name", "share"),
+    [("renewed-3node", 4 * HOUR / YEAR_S), ("legacy-2node", 1), ("one-site-3node", 0)],
+)
+def test_a_site_loss_is_unprotected_for_the_time_that_the_standby_is_out_of_sync(name, share):
+    values = only(site__per_year=0.01, link__per_year=1)
+    model = Model(QuorumLogRules(find(name)), values)
+    _, counts = model.chain.solve(values)
+    assert model.unprotected_site_losses(counts) == pytest.approx(0.01 * share, rel=0.03)
+
+
+def test_downtime_function_agrees_with_a_new_estimate():
+    topology = find("legacy-2node")
+    downtime_with = downtime_function(topology, estimate("old", topology, DEFAULTS, {}))
+    expected = estimate("old", topology, DEFAULTS.with_tables({"node": {"per_year": 20}}), {})
+    assert downtime_with({"node.per_year": 20}) == pytest.approx(expected.downtime_s, rel=1e-3)

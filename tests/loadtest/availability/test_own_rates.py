@@ -4,9 +4,10 @@ import json
 import shutil
 
 import pytest
+from msgspec.structs import asdict
 
 from deploy.topology import FOLDER
-from loadtest.availability.assumptions import load_assumptions
+from loadtest.availability.assumptions import Input, load_assumptions
 from loadtest.availability.comparison import assumptions_for
 from loadtest.availability.measurements import SHIPPED, load_measurements
 from tests.loadtest.availability.test_command import run
@@ -26,8 +27,8 @@ def test_assumption_override_changes_only_the_named_topology_and_key(file):
     )
     result = run(file, "-t", own, "-t", "one-site-3node", "--json")
     mine, other = json.loads(result.stdout)["estimates"]
-    assert mine["inputs"]["node.per_year"] == {"value": 1, "measured": False, "source": ""}
-    assert mine["inputs"]["node.duration_s"] == {"value": 7200, "measured": True, "source": "log"}
+    assert mine["inputs"]["node.per_year"] == asdict(Input(1, False, ""))
+    assert mine["inputs"]["node.duration_s"] == asdict(Input(7200, True, "log"))
     assert other["inputs"]["node.per_year"]["value"] == 3
     assert (mine["downtime_s"] < other["downtime_s"], result.stderr) == (True, "")
 
