@@ -1,1 +1,4 @@
-"""The deterministic ledger: request validation, payment rules, tables and audits. No I/O."""
+"""The deterministic ledger: request validation, payment rules, tables and audits. No I/O.
+
+`prechecks.build_admission` decides which refusal a terminal gets.
+"""
