@@ -3,6 +3,10 @@
 Payments are compared by reference number (RRN), to the yen. An authorisation's hold counts as a
 charge. `compare_books` is a pure function of the rows. The checker runs only if the topology has a
 simulated acquirer, because a real one does not show its books.
+
+A payment that its terminal voided or reversed is not expected to be charged. A charge from before
+the horizon that has no record is compared only with the terminal's response. The result is unknown
+if a test acquirer's books are missing, or if no acquirer approved a payment.
 """
 
 from __future__ import annotations

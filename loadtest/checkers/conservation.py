@@ -3,6 +3,10 @@
 Every sum is recomputed from the individual records, with an independent implementation of the
 ledger's rules. Brought-forward rows stand for the deleted records. If the archive is known, each
 ledger must also balance with those records themselves.
+
+A transaction must have the same merchant as its original and its close. DCC amounts must match the
+accepted offer, and points are awarded once per receipt. Without the archive, the balance in a
+response from before the horizon is not checked, because a deleted record may have followed it.
 """
 
 from __future__ import annotations

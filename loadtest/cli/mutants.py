@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import datetime
 import os
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
 import click
@@ -21,7 +19,6 @@ from loadtest.reports.markdown import Markers
 from loadtest.runs.progress import ProgressReporter
 
 SIMULATOR: Final = PROJECT / "docs" / "simulator.md"
-EVIDENCE: Final = PROJECT / "docs" / "evidence.md"
 
 
 @click.command()
@@ -86,7 +83,7 @@ def _run_simulations(
     else:
         show_markdown(seeds.table(rows))
     if write:
-        _write(SIMULATOR, seeds.MARKERS, seeds.catalogue_table())
+        _write(seeds.MARKERS, seeds.catalogue_summary())
     return 0 if all(row.invariant for row in rows) else 1
 
 
@@ -121,14 +118,13 @@ def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bo
     else:
         show_markdown(trials.table(rows))
     if write:
-        caption = f"Run on {datetime.date.today():%d %B %Y}, with seed {seed}."
-        _write(EVIDENCE, trials.MARKERS, [caption, "", *trials.manual_table(rows)])
+        _write(trials.MARKERS, trials.catalogue_table())
     return 0 if all(row.as_expected for row in rows) else 1
 
 
-def _write(document: Path, markers: Markers, lines: Sequence[str]) -> None:
-    """Replace the marked section of a documentation page with `lines`."""
+def _write(markers: Markers, lines: Sequence[str]) -> None:
+    """Replace the marked section of the simulator's page with `lines`."""
     try:
-        markers.update(document, lines)
+        markers.update(SIMULATOR, lines)
     except (OSError, ValueError) as problem:
-        raise click.UsageError(f"{document}: {problem}") from problem
+        raise click.UsageError(f"{SIMULATOR}: {problem}") from problem

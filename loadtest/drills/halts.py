@@ -1,4 +1,8 @@
-"""Finds the nodes that halted although nothing that the drill did explains it."""
+"""Finds the nodes that halted although nothing that the drill did explains it.
+
+Each fault says in `Fault.explains_halt` which halts it causes. Times are not compared for a node
+whose clock the drill has shifted.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """An explicit-state model of the replication protocol, checked exhaustively by Spin.
 
 `protocol.pml` is written from docs/protocol.md alone and shares no code with node/replication.
-`kessai model` checks the bounded configurations in `instances`. docs/protocol.md lists what the
+`kessai model` checks the bounded configurations in `instances`. docs/model.md lists what the
 model covers.
 """

@@ -1,4 +1,15 @@
-"""Bounded instances of `protocol.pml`, and mutants that show its assertions can fail."""
+"""Bounded instances of `protocol.pml`, and mutants that show its assertions can fail.
+
+`BUG_S4_SEEN` shows why a leader must confirm that a set change is its own. Seeing the new
+configuration C' in etcd is not enough to leave the joint quorum, because a later leader may have
+written the same C'. The old leader would then count Acks from before the fence against C' alone,
+and commit an entry that its successor dropped. Neither the rule nor the nodes rely on etcd
+reporting the leader change first.
+
+`BUG_E2` omits both E2 (b) and T3, because either is enough. After an election, E4 stops other nodes
+from changing the configuration. Comparing its revision during the election and reading it
+afterwards are therefore equivalent, and are one step in the model. The nodes do both.
+"""
 
 from __future__ import annotations
 

@@ -17,9 +17,13 @@
  * Time is not modelled. An eligible replica may take over at any point, so lease expiry, suspicion
  * and handover (T1, T2, H1) are the same step, `win`.
  *
+ * etcd. Each guarded transaction is one step (E2 with T3, E4, E5, X4). A change may arrive after
+ * its leader is gone, and its response may be lost permanently (S4).
+ *
  * Disks. `persist` makes all earlier writes durable. A write that completes after a later one was
  * issued is equivalent to one that completed before. Once no crashes remain, an unsynced write is
- * indistinguishable from an undelivered message, so writes become durable immediately.
+ * indistinguishable from an undelivered message, so writes become durable immediately. A lost disk
+ * is a replica that never responds again, and its replacement is a non-member.
  */
 
 /* An entry is three bits: the epoch it was written in, and 4 more if by a leader that went on after

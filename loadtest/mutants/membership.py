@@ -1,4 +1,8 @@
-"""Mutants that break changes to the in-sync sets, the active site and the leader key."""
+"""Mutants that break changes to the in-sync sets, the active site and the leader key.
+
+`standby-back-too-early` also breaks S2 for the standby. Breaking S6 alone only adds delay, because
+the leader still waits for the new set to catch up.
+"""
 
 from __future__ import annotations
 

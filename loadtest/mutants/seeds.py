@@ -98,7 +98,7 @@ def table(rows: Sequence[SearchResult]) -> list[str]:
     return markdown(_HEADS, [row.cells for row in rows])
 
 
-def catalogue_table() -> list[str]:
-    """Format the manual's table of the simulated mutants, which depends on no run."""
-    rows = [(f"`{each.name}`", each.rule, each.wrong) for each in catalogue.SIMULATED]
-    return markdown(("mutant", "rule", "bug"), rows)
+def catalogue_summary() -> list[str]:
+    """Format the manual's list of the rules that the simulated mutants break."""
+    rules = ", ".join(sorted({each.rule for each in catalogue.SIMULATED}))
+    return [f"Its {len(catalogue.SIMULATED)} mutants break these invariants and rules: {rules}."]

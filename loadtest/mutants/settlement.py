@@ -1,4 +1,8 @@
-"""Mutants that break idempotency, ledger totals, timestamps and reads."""
+"""Mutants that break idempotency, ledger totals, timestamps and reads.
+
+`snapshot-without-totals` patches the simulated disk. The tests of `node.storage` cover real
+snapshot files.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,10 @@ without a second disk, and none without the other site. Three mutants need more 
 - `replay-applied-twice` skips the check of the idempotency key both before the leader proposes and
   before each replica applies. Either check alone prevents a duplicate charge.
 - `loses-its-tail` drops many entries, because the last few may not have been acknowledged.
+
+A drill must expose its bug every time. For example, responding before a quorum loses data only if
+the leader fails before replicating, so that drill pauses the followers first. Bugs in the order of
+fsyncs are left to the simulator, because a killed process keeps its unsynced writes.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ from loadtest.drills.runner import RunOptions, run_drill
 from loadtest.drills.series import DrillNotRun, attempt
 from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.ruling import Ruling
+from loadtest.mutants import catalogue
 from loadtest.mutants.mutant import Mutant
 from loadtest.reports.markdown import Markers, markdown
 from loadtest.runs.progress import ProgressReporter
@@ -112,10 +117,13 @@ def table(rows: Sequence[TrialResult]) -> list[str]:
     return markdown(_HEADS, [_table_cells(row) for row in rows])
 
 
-def manual_table(rows: Sequence[TrialResult]) -> list[str]:
-    """Format `table` without the violation's text and the duration, which differ in every run."""
-    kept = _HEADS.index("first violation")
-    return markdown(_HEADS[:kept], [_table_cells(row)[:kept] for row in rows])
+def catalogue_table() -> list[str]:
+    """Format the manual's table of the mutants that each checker must detect."""
+    names: dict[str, list[str]] = {}
+    for each in catalogue.DRILLED:
+        names.setdefault(each.checker, []).append(f"`{each.name}`")
+    rows = [(f"`{checker}`", ", ".join(mutants)) for checker, mutants in names.items()]
+    return markdown(("checker", "must detect"), rows)
 
 
 def _table_cells(row: TrialResult) -> tuple[str, ...]:

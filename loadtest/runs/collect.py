@@ -1,4 +1,12 @@
-"""Collects evidence after the load: resolves unknown outcomes and exports the ledgers."""
+"""Collects evidence after the load: resolves unknown outcomes and exports the ledgers.
+
+Each in-sync replica audits itself: it checks its totals, and rebuilds its ledger from the log for
+comparison. If the log was pruned, it compares each later record with its log entry instead.
+
+On a running cluster, other clients may keep paying, so the replicas can be exported at different
+log indexes. Each export must be at or after `run_end_index`, the index from which the run's own
+rows no longer change.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,13 @@
 docs/acquirers.md admits two causes of a difference, which only reconciliation finds: a forced
 failover, and a late charge by an acquirer that forgets reversals. An excuse covers one payment, and
 only the differences that its cause explains. Each use is counted as an event.
+
+- A forced failover discarded the entry that made the payment pending. That excuses a charge without
+  a sale, even if it was refunded.
+- It discarded the entry of an advice or reversal that was sent. That excuses a sale without a
+  charge, or different amounts. For the reversal of a late approval, it excuses that charge.
+- The acquirer charged the payment after two reversals, `reverse_again_ms` apart, and no running
+  process has received the approval. That excuses a charge after its reversal.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A simulated archiver. It plans with the real code, and makes the mistakes that A1 to A4 allow."""
+"""A simulated archiver. It plans with the real code, and makes the mistakes that A1 to A4 allow.
+
+Its target fails, or it crashes between storing rows and requesting their deletion. It reads stale
+rows, delays and repeats commands, asks for too high a horizon, and names rows that must stay.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 The ordinary terminals cannot measure that: they may offer more than they can send, and many of
 their requests are meant to be refused. These payments use new coupons, which need no acquirer and
 which no service window stops.
+
+A payment that is late, declined, refused, unanswered or never sent counts as missed.
 """
 
 from __future__ import annotations

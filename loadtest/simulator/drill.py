@@ -1,4 +1,12 @@
-"""Runs a drill file on a simulated cluster."""
+"""Runs a drill file on a simulated cluster.
+
+Invariants are checked at every step. A drill is rejected if it needs packet loss below TCP, a CPU
+quota, a permanent disk failure, a flipped bit in a database file, or a change of rate or business
+date.
+
+Three more drills give no meaningful result. `leader-deaf` needs TCP to time out a one-way link.
+`terminals-cut` and `leader-cut-from-terminals` need nodes that forward requests.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Builds the same evidence as a drill, in memory. Responses for entries discarded by a promotion with
 loss (X4) are excluded by key, index and timestamp, so any other loss is still detected.
+
+The loss report need not list a record that its source has archived.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 Each round heals one sufficient set of processes, and leaves the others faulty or makes them so.
 A later round starts from the in-sync sets that the previous one left, which are often degraded.
 The `_SHARE` constants are the probabilities of a round's variants.
+
+A round also heals etcd, the acquirers and the links to them. It may pause automatic failover, or
+make the healthy disks a little slower. In some rounds the only fault is slow storage, on the leader
+or across the active site, which must then fail over. If L3 exempts a round for a slow member, the
+slow nodes are stopped and L2 is required again. Every acquirer must approve a payment too.
 """
 
 from __future__ import annotations

@@ -2,6 +2,13 @@
 
 It applies the committed log to a ledger of its own. The conditions are an independent reading of
 docs/protocol.md, and use nothing of `node.ledger.retention`.
+
+- A1: the horizon never falls, and is followed by as many noted dates as the retention.
+- A2: no deleted key gets a record again, and no new key gets one below the horizon. No recent key
+  is answered with `ARCHIVED`.
+- A3: the archive has every deleted row in its last version.
+- A4: nothing is deleted that is recent, unclosed, unresolved, in an outbox or linked to a record
+  that stays.
 """
 
 from __future__ import annotations

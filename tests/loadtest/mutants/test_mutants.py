@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -89,7 +88,7 @@ _FEW = 6
 def test_simulator_detects_mutant_within_a_few_seeds(name: str, invariant: str) -> None:
     """Each deliberately injected bug is caught within a few simulation runs.
 
-    Covers the mutants that are quick to detect. docs/simulator.md lists all of them.
+    Covers the mutants that are quick to detect. `kessai mutants` runs all of them.
     """
     assert seeds.search_seeds(name, 2, _FEW).invariant == invariant
 
@@ -138,7 +137,7 @@ def test_mutation_testing_control_run_succeeds_only_if_its_drill_passes() -> Non
 def test_drill_detects_real_nodes_that_acknowledge_before_quorum(tmp_path: Path) -> None:
     """A drill on real nodes finds lost payments if a bug makes nodes approve before replicating.
 
-    The others are in docs/evidence.md: `kessai mutants --drills` plays them all.
+    `kessai mutants --drills` runs the other mutants too.
     """
     told: list[str] = []
     mutant = catalogue.find("answers-before-quorum")
@@ -183,24 +182,7 @@ def test_mutants_command_exits_with_1_if_a_control_drill_fails(
     assert all(each.name in done.output for each in catalogue.DRILLED)
 
 
-def documented(document: Path, begin: str) -> list[list[str]]:
-    """Return the Markdown table rows that follow the marker `begin` in a file."""
-    _, _, rest = document.read_text().partition(begin)
-    return [row.split(" | ") for row in rest.splitlines() if row.startswith("| `")]
-
-
-def names(known: Iterable[Mutant]) -> set[str]:
-    """Return the mutants' names as the first cells of a Markdown table."""
-    return {f"| `{each.name}`" for each in known}
-
-
-def test_docs_list_every_simulated_mutant() -> None:
-    table = [seeds.MARKERS.begin, *seeds.catalogue_table(), seeds.MARKERS.end]
-    assert "\n".join(table) in mutants.SIMULATOR.read_text()
-
-
-def test_docs_list_every_drilled_mutant_as_detected() -> None:
-    """The documentation lists every bug that is injected into a drill as caught."""
-    convicted = documented(mutants.EVIDENCE, trials.MARKERS.begin)
-    assert {row[0] for row in convicted} == names(catalogue.DRILLED) | {"| `healthy`"}
-    assert not any("UNEXPECTED" in cell for row in convicted for cell in row)
+def test_manual_matches_the_catalogue() -> None:
+    page = mutants.SIMULATOR.read_text()
+    assert seeds.MARKERS.fill(page, seeds.catalogue_summary()) == page
+    assert trials.MARKERS.fill(page, trials.catalogue_table()) == page
