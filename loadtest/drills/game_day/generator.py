@@ -1,4 +1,8 @@
-"""Generates a game day's drill from a seed: rounds of overlapping faults, each with a recovery."""
+"""Generates a game day's drill from a seed: rounds of overlapping faults, each with a recovery.
+
+On the embedded engine, some rounds begin with a planned handover. Faults are healed in random
+order. All replicas must then be in sync, every process in service, and throughput steady.
+"""
 
 from __future__ import annotations
 
