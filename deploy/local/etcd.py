@@ -3,6 +3,10 @@
 etcd below 3.5.16 is refused: a stalled etcd leader of those versions that wakes up revokes leases
 it should not (etcd#15247), and 3.5.0 to 3.5.2 may disagree about the data itself.
 `python -m deploy.local.etcd` prints the path, after fetching one if there is none.
+
+Without `KESSAI_ETCD`, the newest copy on the machine within one series is used. A download takes
+the newest 3.5 of this and every later apt suite, with apt's signature checks. If apt fails, as it
+does without a network, the existing copy is kept.
 """
 
 from __future__ import annotations

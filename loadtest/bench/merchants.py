@@ -1,4 +1,8 @@
-"""Measures payment throughput without a merchant registry, during its import and with it."""
+"""Measures payment throughput without a merchant registry, during its import and with it.
+
+Each round ends by emptying the registry. Ratios are against the mean of the measurements with an
+empty registry before and after. Payments are not retried.
+"""
 
 from __future__ import annotations
 
