@@ -157,7 +157,16 @@ def site_silence_ms(report: View, configuration: Configuration) -> int:
 
 
 def failover_delay_ms(report: View, configuration: Configuration, switching: Switching) -> float:
-    """How long the active site must be unavailable before this location votes for failover."""
+    """How long the active site must be unavailable before this location votes for failover.
+
+    | the active site | wait, with the default `agree_ms` |
+    |---|---|
+    | is unreachable | 0.4 s |
+    | hangs: it only accepts connections, and the standby gets no heartbeat | 0.8 s |
+    | can elect a leader, or reports `NO_ACQUIRER_LINK` or `SLOW_STORAGE` | 1.1 s |
+    | stalls in another way, so it may be busy or evicting the standby | 5 s |
+    | has not served since it became active, or since monitoring began | 10 s |
+    """
     if report.awaited:
         return max(STARTUP_GRACE_MS, switching.agree_ms)
     there = [node for node in report.nodes if node.site == configuration.active_site]

@@ -48,6 +48,12 @@ def test_table_in_the_manual_matches_its_source(page):
     assert MARKERS.fill(text, TABLES[page]()) == text
 
 
+@pytest.mark.parametrize("code", ALARM_TYPES)
+def test_runbook_names_the_alarm_code_so_that_a_search_finds_it(code):
+    page = PROJECT / f"docs/operations/{ALARM_TYPES[code].runbook}.md"
+    assert f"`{code}`" in page.read_text()
+
+
 if __name__ == "__main__":
     for page, table in TABLES.items():
         MARKERS.update(PROJECT / page, table())
