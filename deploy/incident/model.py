@@ -21,7 +21,22 @@ ALERTS: Final = "alerts.json"
 
 
 class Kind(StrEnum):
-    """The category of a timeline entry, by which the page filters."""
+    """The category of a timeline entry, by which the page filters.
+
+    - `fault`: a drill injected a fault, or a process crashed, halted or refused to start.
+    - `detection`: a process found the active site, etcd, its leader or its database unavailable.
+    - `failover`: a site, node or database server replaced a failed one.
+    - `payment`: the first new payment that a node approved after it began serving.
+    - `leader`: a node began serving, or there was a planned handover or switchover.
+    - `alarm`, `repair`: a condition or an alert began or ended, or a drill's fault was repaired.
+    - `restart`: a process or a host started or stopped.
+    - `certificate`: a certificate or CA was written, first seen or revoked.
+    - `change`: an operator's command, or a change of a host's settings, clock or package.
+    - `replication`: elections and membership changes.
+    - `log`: all other lines, including etcd's, and the kernel's warnings and link changes.
+
+    The last two are not key moments.
+    """
 
     FAULT = "fault"
     DETECTION = "detection"

@@ -4,6 +4,9 @@ Rows keep their rowid, and each flush appends its new records in key order. Wher
 than the one before it, a flush has therefore begun, and no earlier record has a higher log index
 than any later one. A search bisects the rowids, and reads outwards up to such a place. A ledger
 that was moved from PostgreSQL counts as one flush.
+
+Two searches read far. An RRN that the ledger lacks costs about 200,000 records. A merchant without
+a record in the period costs all records since its last one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,17 @@
-"""Checks the whole database for corruption, at startup and repeatedly in the background."""
+"""Checks the whole database for corruption, at startup and repeatedly in the background.
+
+| data | protected by | verified |
+|---|---|---|
+| pages, including the index | a checksum each | on every read from the file; by the page scan |
+| write-ahead log | frame checksums | at each checkpoint, start and stop; by the page scan |
+| ledger rows | a checksum each | on every read |
+| ledger tables | row count and checksum sum | in snapshots; by the row scan |
+| log entries | the hash chain | on every read from disk; by the row scan |
+| snapshots | those of the rows; a checksum of each 256 KiB | when made, sent and received |
+| high-water record | two slots with checksums | at start |
+
+Both scans begin when the node starts, or after a pause if the start itself read everything.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,10 @@ The lines are those of `node.storage.export`, with these differences. `meta` has
 Only the messages are read from a view, as of `index`. Records are read a page at a time, so that
 nothing is held meanwhile. None up to `index` is missed, but there may be newer ones, and newer
 states. The last `horizon` line covers whatever was deleted during the export.
+
+A follow-up outside the period is searched for among its terminal's records since the payment. If
+another terminal sent it, all records between the two are read. For an RRN that a spreadsheet has
+turned into a number, the records around each RRN that it may stand for are read.
 """
 
 from __future__ import annotations

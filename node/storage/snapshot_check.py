@@ -2,6 +2,9 @@
 
 A large one is read by another process (`snapshot_worker`), because a thread would compete with
 payments for the GIL.
+
+A damaged snapshot is deleted and made again. If the second is damaged too, the node verifies the
+ledger itself, and halts only if that is damaged. Otherwise the snapshot is requested again later.
 """
 
 from __future__ import annotations

@@ -3,6 +3,17 @@
 A view is a long read transaction. It pins SQLite's write-ahead log, whose pages are not verified
 when they are read. Changed ledger rows therefore stay in memory until no view is open and that log
 has been checkpointed again.
+
+| view | if another is open | when `limits.held_rows` rows are in memory |
+|---|---|---|
+| audit or export | waits, then reads at the requested index | is cancelled |
+| snapshot | waits | continues in a new view |
+| sales page | starts at once, and includes the rows in memory | is cancelled |
+| the row scan's long checks | waits, and gives way to a waiting view | is retried later |
+| returning free pages | is put off, and gives way to a waiting view | continues later |
+
+If only sales pages delay an overdue flush, another replica serves the next page. A node that
+crashes with rows in memory applies their log entries again when it starts.
 """
 
 from __future__ import annotations
