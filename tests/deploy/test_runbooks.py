@@ -6,11 +6,13 @@ import re
 import shlex
 import shutil
 import sqlite3
+import subprocess
 import sys
 from contextlib import closing, suppress
 
 import pytest
 
+from coordinator.configuration import Configuration
 from coordinator.keyvalue import OutcomeUnknown, QuotaExceeded, Unavailable
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Ability
@@ -332,6 +334,31 @@ def test_runbook_restarts_or_replaces_an_etcd_member(book, cluster):
     assert "etcd member e2 exited" in book.run(1, status=1)
     book.run(2)
     await_healthy(cluster)
+
+
+def test_etcd_runbook_saves_every_field_of_the_newest_configuration(tmp_path):
+    expected = {
+        "cluster_id": "c1",
+        "active_site": "b",
+        "in_sync": {"a": ["a1/01"], "b": ["b1/02", "b2/03"]},
+        "copies_min": 3,
+        "given_up": ["a2/04"],
+        "log_format": 9,
+        "reference_base": 2**30,
+    }
+    assert expected.keys() == set(Configuration.__struct_fields__)
+    sets = expected["in_sync"]
+    node = expected | {"in_sync": sets["b"], "standby_in_sync": sets["a"]}
+    nodes = {
+        "a1": node | {"configuration_revision": 1, "active_site": "a"},
+        "a2": None,
+        "b1": node | {"configuration_revision": 2},
+    }
+    status = {"nodes": nodes, "sites": [{"name": name} for name in sets]}
+    (tmp_path / "status.json").write_text(json.dumps(status))
+    script = (PAGES / "etcd-restored.md").read_text().split("<<'END'\n")[1].split("\nEND\n")[0]
+    saved = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path)
+    assert json.loads(Configuration.from_json(saved).to_json()) == expected
 
 
 @covers("etcd-restored", 1, 2, 3, 4, 5)
