@@ -155,6 +155,7 @@ class ClusterView(Router):
     def _reconnect(self) -> None:
         """Drop the connections to the proxy, so that it can choose another node.
 
+        This follows a call that ran out of time, at most once in `_RECONNECT_INTERVAL_MS`.
         The next call first checks whether the proxy is down.
         """
         if monotonic_ms() >= self._reconnect_at_ms:

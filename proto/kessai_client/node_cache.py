@@ -1,6 +1,7 @@
 """A file that remembers a cluster's nodes, for a restart while the given addresses are down.
 
-It is only a hint: a file that cannot be read or written is reported and otherwise ignored.
+It is only a hint: a file that cannot be read or written is reported and otherwise ignored. A client
+uses it only if its addresses are unchanged, and the nodes report the same cluster ID.
 """
 
 from __future__ import annotations

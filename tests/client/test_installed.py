@@ -116,13 +116,13 @@ def command(environment, program, address):
 
 
 @pytest.mark.parametrize("libraries", ["oldest", "pinned", "newest"])
-def test_readme_program_pays_once_through_leader_kill_and_site_loss(
+def test_first_example_pays_once_through_leader_kill_and_site_loss(
     libraries, request, cluster, tmp_path
 ):
     environment = request.getfixturevalue(libraries)
     print(environment.site, environment.distributions())
     assert len(environment.distributions()) <= 7
-    (program,) = programs("README.md")
+    program = programs("docs/client.md")[0]
     assert len(program.splitlines()) <= 10
     first = leading(cluster, lambda leader: len(leader.standby_in_sync) == 3)
     printed = []
@@ -182,7 +182,7 @@ def test_documented_examples_run_given_only_the_address_of_a_standby_node(
             subprocess.check_output(
                 command(environment, each, nodes.endpoints[-1]), cwd=tmp_path, text=True
             )
-            for each in programs("docs/client.md")
+            for each in programs("docs/client.md")[1:]
         )
         assert output.startswith("51\n")
         assert "captured_minor=5980, voided_minor=980, refunded_minor=1200" in output
@@ -195,7 +195,7 @@ def test_documented_examples_run_given_only_the_address_of_a_standby_node(
 
 
 def test_mypy_sees_the_types_of_the_installed_client(newest, tmp_path):
-    pages = ("README.md", "docs/client.md", "docs/gateways.md")
+    pages = ("docs/client.md", "docs/gateways.md")
     for number, program in enumerate(each for page in pages for each in programs(page)):
         (tmp_path / f"example{number}.py").write_text(program)
     assert newest.type_errors("kessai_client", tmp_path) == [f"wrong.py:{n}" for n in (3, 4, 5)]
