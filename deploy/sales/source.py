@@ -1,4 +1,8 @@
-"""Reads a merchant's day from the cluster, preferring the standby site."""
+"""Reads a merchant's day from the cluster, preferring the standby site.
+
+Before each read, the replica must have every payment that was acknowledged before the request.
+One that fails, or does not catch up within `_CATCH_UP_S`, is passed over for the next.
+"""
 
 from __future__ import annotations
 
