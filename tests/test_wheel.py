@@ -42,6 +42,7 @@ def test_wheel_has_no_clashing_package_name_and_works_outside_the_checkout(tmp_p
     }
     for name in ("settlement", "control"):
         assert "option go_package" in (site / "kessai_wire" / f"{name}.proto").read_text()
+    assert (site / "loadtest" / "review" / "published.json").exists()
 
     script = (
         "import deploy.state, kessai, kessai_wire.settlement_pb2\n"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
+import tempfile
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -27,29 +28,31 @@ from deploy.local.open import Kind, enter
 from deploy.state import PROJECT
 from loadtest.availability.assumptions import Assumptions, load_assumptions
 from loadtest.availability.comparison import unused_overrides
-from loadtest.availability.measurements import SHIPPED, load_measurements, update_measurements
+from loadtest.availability.measurements import (
+    FILE_NAME,
+    SHIPPED,
+    save_measurements,
+    update_measurements,
+)
 from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_options import settled_option
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import is_verbose, show_markdown, verbose_option
 from loadtest.compare.tables import machine
-from loadtest.reports.markdown import Markers
+from loadtest.review import published
+from loadtest.review.combined import combine
 from loadtest.review.plan import DEFAULT_LATENCY_RATE, DEFAULT_RATE, Plan, ReviewError
 from loadtest.review.runner import run_missing, run_on_cluster
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Review, summarise
+from loadtest.review.yearly import measurements
 from loadtest.runs.machine_load import measure_busy_share
 
 MAX_NODES: Final = 9
 _ALL: Final = "all"
-README: Final = PROJECT / "README.md"
-DOCS: Final = PROJECT / "docs" / "review.md"
-TABLES: Final = Markers("<!-- review: made by `kessai review --write` -->", "<!-- review: end -->")
-ACQUIRER_TABLE: Final = Markers(
-    "<!-- acquirers: made by `kessai review --acquirers --write` -->", "<!-- acquirers: end -->"
-)
+_PICTURE: Final = PROJECT / "docs" / "review.png"
 
 
 def parse_counts(text: str) -> tuple[int, ...]:
@@ -69,6 +72,13 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
 @click.command(cls=DrillCommand, epilog=docs_epilog("review.md"))
 @click.argument("topologies", nargs=-1, type=params.TEXT, metavar="[TOPOLOGY]...")
 @click.option(
+    "--published",
+    "use_published",
+    is_flag=True,
+    help="Start no cluster, and decide from the published measurements. Your runs in --out "
+    "replace them, scenario by scenario.",
+)
+@click.option(
     "--design",
     type=params.TEXT,
     metavar="TOPOLOGY",
@@ -82,7 +92,8 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
 @click.option(
     "--rtt-ms",
     type=params.Duration("ms", max=1000),
-    help="Round-trip time between the sites. Default: each topology's rtt_ms.",
+    help="Round-trip time between the sites. Default: each topology's rtt_ms, or with "
+    "--published the measured one.",
 )
 @click.option(
     "--quick/--full",
@@ -139,11 +150,17 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
     help="The review directory.",
 )
 @click.option("--no-run", is_flag=True, help="Only write the page from the stored results.")
-@click.option("--write", is_flag=True, hidden=True, help="Update README.md and docs/review.md.")
+@click.option("--write", is_flag=True, hidden=True, help="Publish the results in this checkout.")
 @verbose_option
 @json_option
 def review(
-    assumptions: Path | None, out: Path, no_run: bool, write: bool, as_json: bool, **settings: Any
+    use_published: bool,
+    assumptions: Path | None,
+    out: Path,
+    no_run: bool,
+    write: bool,
+    as_json: bool,
+    **settings: Any,
 ) -> None:
     """Compare topologies, and show what each design change buys.
 
@@ -157,13 +174,27 @@ def review(
     require("review")
     try:
         assumed, store = load_assumptions(assumptions), ReviewStore(out)
-        if no_run and not store.runs:
-            raise ReviewError(f"{out} holds no results; run the review without --no-run")
-        store.plan = _apply_options_to_plan(store.plan, **settings)
-        _check_selection(store.plan, write)
-        interrupted = not no_run and not _run(store, as_json)
-        results = summarise(store.plan, store.runs)
-        _report(results, assumed, store, show=not interrupted, write=write, as_json=as_json)
+        if use_published:
+            _refuse_measuring_options(settings)
+            interrupted = False
+            results = combine(published.load(), (store.plan, store.runs), settings["rtt_ms"])
+            out.mkdir(parents=True, exist_ok=True)
+        else:
+            if no_run and not store.runs:
+                raise ReviewError(
+                    f"{out} holds no results; use the published ones with --published, "
+                    "or run the review without --no-run"
+                )
+            store.plan = _apply_options_to_plan(store.plan, **settings)
+            _check_selection(store.plan, write)
+            interrupted = not no_run and not _run(store, as_json)
+            results = summarise(store.plan, store.runs)
+            save_measurements(out / FILE_NAME, measurements(results))
+        _report(results, assumed, out, show=not interrupted, as_json=as_json)
+        if write and use_published:
+            _update_generated_files(assumed)
+        elif write:
+            _publish(results, store, assumed)
     except (values.InputError, ReviewError) as problem:
         raise click.ClickException(str(problem)) from problem
     if interrupted:
@@ -171,6 +202,21 @@ def review(
         click.echo(f"Interrupted; resume with: kessai review {shlex.join(options)}", err=True)
         sys.exit(Interrupted.exit_code)
     sys.exit(1 if results.check_failed else 2 if results.missing else 0)
+
+
+def _refuse_measuring_options(settings: dict[str, Any]) -> None:
+    """Raise `ReviewError` if `--published` comes with an option that chooses what is measured."""
+    given = {name for name, value in settings.items() if value not in (None, ())} - {"rtt_ms"}
+    names = [
+        "/".join(each.opts + each.secondary_opts) if isinstance(each, click.Option) else "TOPOLOGY"
+        for each in review.params
+        if each.name in given
+    ]
+    if names:
+        raise ReviewError(
+            f"--published measures nothing, so it cannot take {', '.join(names)}; measure without "
+            "--published first, and then use the same --out"
+        )
 
 
 def _apply_options_to_plan(
@@ -196,11 +242,9 @@ def _apply_options_to_plan(
 
 
 def _check_selection(plan: Plan, write: bool) -> None:
-    """Raise `ReviewError` if `--scenario` matches nothing, or is combined with `--write`."""
-    if write and plan.chosen_scenarios and not plan.has_acquirers:
-        raise ReviewError("--write publishes the worst case, so it needs --scenario all")
-    if write and plan.earlier_procedure:
-        raise ReviewError("--write cannot publish an earlier release's review; use a new --out")
+    """Raise `ReviewError` if `--scenario` matches nothing, or `--write` cannot publish it."""
+    if write:
+        published.check_publishable(plan)
     if not any(plan.missing([])):
         design = plan.topologies[plan.design]
         reasons = (f"{s.name}: {s.unsupported(design)}" for s in plan.scenarios(plan.design))
@@ -228,22 +272,16 @@ def _run(store: ReviewStore, as_json: bool) -> bool:
 
 
 def _report(
-    results: Review,
-    assumed: Assumptions,
-    store: ReviewStore,
-    *,
-    show: bool,
-    write: bool,
-    as_json: bool,
+    results: Review, assumed: Assumptions, folder: Path, *, show: bool, as_json: bool
 ) -> None:
     """Write the review's HTML and JSON, and print its decision, or with `--verbose` all of it."""
     from loadtest.review import markdown, modelled, page  # they need the `review` extra
 
     for warning in unused_overrides(modelled.subjects(results), assumed):
         click.echo(f"warning: {warning}", err=True)
-    estimates, decision = page.write(results, assumed, store.folder)
+    estimates, decision = page.write(results, assumed, folder)
     lines = markdown.whole(results, estimates, decision)
-    html, document = store.folder / page.PAGE, store.folder / page.DOCUMENT
+    html, document = folder / page.PAGE, folder / page.DOCUMENT
     if show and as_json:
         click.echo(document.read_bytes())
     elif show and is_verbose():
@@ -251,28 +289,29 @@ def _report(
     elif show:
         show_markdown(markdown.first_page(results, estimates, decision))
         click.echo("The page has the result of each failure, and --verbose prints them here.")
-    if write and (results.missing or results.check_failed):
-        click.echo(f"{DOCS} was not updated: the review is incomplete or failed", err=True)
-    elif write and results.has_acquirers:
-        details = [*markdown.acquirers(results), *markdown.conditions(results)]
-        _publish_acquirers(markdown.acquirer_headline(results), details, store.plan)
-    elif write:
-        _publish(markdown.headline(results, estimates), lines, html, store.plan)
     click.echo(f"Open the review: {html} (data: {document})", err=as_json)
 
 
-def _publish_acquirers(headline: Sequence[str], lines: Sequence[str], plan: Plan) -> None:
-    """Update the results with acquirers in this checkout's docs, and leave the other results."""
-    ACQUIRER_TABLE.update(DOCS, ["", *lines, "```sh", f"./{plan.command()}", "```", ""])
-    ACQUIRER_TABLE.update(README, ["", *headline])
-    click.echo(f"Updated {README} and {DOCS}", err=True)
+def _publish(results: Review, store: ReviewStore, assumed: Assumptions) -> None:
+    """Make a review this checkout's published one, if it is complete and failed no check."""
+    if results.missing or results.check_failed:
+        click.echo(
+            f"{published.PATH} was not updated: the review is incomplete or failed", err=True
+        )
+        return
+    published.save(store.plan, store.runs)
+    click.echo(f"Updated {published.PATH}", err=True)
+    _update_generated_files(assumed)
 
 
-def _publish(headline: Sequence[str], lines: Sequence[str], html: Path, plan: Plan) -> None:
-    """Updates this checkout's docs and the measurements that `kessai availability` uses."""
-    save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1150")
-    picture = f"![The first page of the review]({DOCS.parent.name}/{DOCS.stem}.png)"
-    TABLES.update(DOCS, ["", *lines, "```sh", f"./{plan.command()}", "```", ""])
-    TABLES.update(README, ["", *headline, picture, ""])
-    update_measurements(SHIPPED, load_measurements(html.parent))
-    click.echo(f"Updated {README}, {DOCS} and {SHIPPED}", err=True)
+def _update_generated_files(assumed: Assumptions) -> None:
+    """Regenerate what derives from the published review. Only the picture uses `assumed`."""
+    from loadtest.review import manual, page  # they need the `review` extra
+
+    results = combine(published.load())
+    update_measurements(SHIPPED, measurements(results))
+    manual.TABLES.update(manual.PAGE, manual.results())
+    with tempfile.TemporaryDirectory() as folder:
+        page.write(results, assumed, Path(folder))
+        save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1250")
+    click.echo(f"Updated {SHIPPED}, {manual.PAGE} and {_PICTURE}", err=True)

@@ -12,7 +12,6 @@ from loadtest.availability import majority
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.estimate import Estimate
 from loadtest.availability.labels import format_duration
-from loadtest.availability.measurements import FILE_NAME, save_measurements
 from loadtest.availability.page import html_section
 from loadtest.reports.page import both, environment
 from loadtest.review import modelled, overview, tables, words
@@ -20,7 +19,7 @@ from loadtest.review.decision import Decision, decide
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import REPORTS
 from loadtest.review.summary import NOISE_MS, Review
-from loadtest.review.yearly import anchor, measurements
+from loadtest.review.yearly import anchor
 
 FORMAT: Final = 1
 PAGE: Final = "review.html"
@@ -30,8 +29,7 @@ DOCUMENT: Final = "review.json"
 def write(
     review: Review, assumptions: Assumptions, folder: Path
 ) -> tuple[dict[str, Estimate], Decision]:
-    """Write a review's page, JSON and measurements; return its yearly estimates and decision."""
-    save_measurements(folder / FILE_NAME, measurements(review))
+    """Write a review's page and JSON; return its yearly estimates and decision."""
     estimates = modelled.estimates(review, assumptions)
     decision = decide(review, estimates, assumptions)
     document = {

@@ -353,13 +353,19 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         ),
         missing=sum(len(job.batch) for job in plan.missing(runs)),
         crashes_only=plan.crashes_only and not plan.chosen_scenarios,
-        chosen_scenarios=plan.chosen_scenarios,
+        chosen_scenarios=plan.chosen_scenarios if left_out(plan) else (),
         derived=tuple(name for name in systems if name not in plan.topologies),
         earlier_procedure=plan.earlier_procedure,
         is_built_in=plan.is_design_built_in,
         later_scenarios=plan.later_scenarios,
         latency_rate=plan.latency_rate,
     )
+
+
+def left_out(plan: Plan) -> list[str]:
+    """Name the scenarios that a decision needs and the plan lacks. No target needs `capacity`."""
+    covered = (*plan.scenarios(plan.design), CAPACITY)
+    return [name for name, each in SCENARIOS.items() if each not in covered]
 
 
 def samples(

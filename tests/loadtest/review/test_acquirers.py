@@ -7,13 +7,11 @@ import json
 import re
 from pathlib import Path
 
-import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from deploy.topology import Acquirer, find
 from loadtest.checkers.acquirer_books import Discrepancy, Kind
-from loadtest.cli import review as command
 from loadtest.drills import record
 from loadtest.drills.acquirer_metrics import AcquirerMetrics
 from loadtest.evidence.ruling import Ruling
@@ -131,18 +129,3 @@ def test_review_results_in_file_format_3_can_be_read():
     results = summarise(store.plan, store.runs)
     assert not results.missing
     assert results.systems["legacy-2node"].acquirer_outcomes["site"].most_without_sale > 0
-
-
-@pytest.mark.parametrize("document", ["README", "DOCS"])
-def test_write_replaces_only_the_table_about_acquirers(tmp_path, monkeypatch, document):
-    markers = command.ACQUIRER_TABLE
-    for name in ("README", "DOCS"):
-        (path := tmp_path / name).write_text(getattr(command, name).read_text())
-        monkeypatch.setattr(command, name, path)
-    before = (tmp_path / document).read_text()
-    stored(tmp_path, PLAN, LOSSY)
-    assert review(tmp_path, "--no-run", "--write").exit_code == 0
-    after = (tmp_path / document).read_text()
-    assert {"README": "| 60 | 0 |", "DOCS": "50 (40–60) charged without a sale"}[document] in after
-    assert "have repeats = true, remembers\\_reversals = true" in after
-    assert markers.fill(after, []) == markers.fill(before, [])

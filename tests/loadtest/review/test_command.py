@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from deploy.state import PROJECT
 from deploy.topology import FOLDER
-from loadtest.availability.measurements import SHIPPED, load_measurements
 from loadtest.cli import review as command
 from loadtest.drills.operators import OperatorPolicy
 from loadtest.drills.verify import verify
@@ -24,7 +23,7 @@ from loadtest.review.store import RESULTS, ReviewStore
 from loadtest.review.summary import summarise
 from loadtest.review.words import caveats
 from tests.deploy.web.pages import assert_accessible, browser
-from tests.loadtest.review.results import IMPACT, TARGETS_AND_PRICES, completed, plan_of, stored
+from tests.loadtest.review.results import TARGETS_AND_PRICES, completed, plan_of, stored
 
 ODD_NAME = '東京 <i>"#1" 50%'
 
@@ -163,74 +162,10 @@ def test_review_exits_with_1_after_a_consistency_violation(small):
     assert "A consistency check failed" in result.output
 
 
-@pytest.fixture
-def published(tmp_path, monkeypatch):
-    """Makes `--write` update copies of the project's files."""
-    for name in ("README", "DOCS"):
-        monkeypatch.setattr(command, name, Path(shutil.copy(getattr(command, name), tmp_path)))
-    monkeypatch.setattr(command, "SHIPPED", tmp_path / "shipped.json")
-    monkeypatch.setattr(command, "save_screenshot", lambda *_: None)
-
-
-def test_review_write_publishes_the_worst_case_and_keeps_other_topologies(tmp_path, published):
-    """Publishing a design review to the docs shows worst-case figures and keeps other columns."""
-    plan = plan_of("legacy-2node", "renewed-3node", nodes=(2, 3, 5))
-    runs = completed(plan)
-    worst = {
-        "site-vanishes": replace(IMPACT, downtime_ms=4_200, longest_wait_ms=4_300),
-        "leader-slow-disk": replace(IMPACT, longest_wait_ms=6_100),
-    }
-    for run in (each for each in runs if each.name == plan.design):
-        run.observations.update({k: v for k, v in worst.items() if k in run.observations})
-    stored(tmp_path, plan, runs)
-    shutil.copy(SHIPPED, command.SHIPPED)
-    assert review(tmp_path, "--no-run", "--write").exit_code == 0
-    readme, docs = command.README.read_text(), command.DOCS.read_text()
-    for published_text in (readme, docs):
-        assert "recovers from 16 of 17 failure scenarios within 5 s" in published_text
-        assert "copies\\_min = 3 prevents that loss" in published_text
-        assert "Not tolerated: Active site is lost during a standby outage" in published_text
-        assert "one run of each scenario" in published_text
-        assert not re.search("within 2 s|figures (are )?for crashes", published_text)
-    assert "downtime of any run is 4.20 s (Active site vanishes)" in readme
-    assert "| 4.20 s, longest wait 4.30 s, 0 lost |" in docs
-    assert "| 6.10 s, Leader's disk is slow |" in docs
-    assert "| majority-2+2+1 (modelled only) |" in docs
-    assert "| More reliable servers (an assumption) |" in docs
-    shipped = {each.name: each.measured for each in load_measurements(command.SHIPPED)}
-    assert "site-hangs" in shipped["renewed-3node"]
-    assert "postgres-two-sites" in shipped  # it was not in this review
-    table = readme.partition("| Median (range) | ")[2].partition("\n\n")[0].splitlines()
-    assert table[0] == "legacy-2node | renewed-2node | renewed-3node |"
-    assert table[4:6] == [
-        "| Active site is lost | stops, or 117 lost | 0.10 s | 0.10 s |",
-        "| Active site is lost during a standby outage |" + " stops, or 480 lost |" * 3,
-    ]
-    assert "legacy-2node is assumed to have no failover after a network fault" in readme
-
-
-def test_review_with_a_failed_check_exits_with_1_and_is_not_published(small, published):
-    first, *others = small.runs
-    stored(small.folder, small.plan, [replace(first, failed_checks="no steady state"), *others])
-    result = review(small.folder, "--no-run", "--write", "--json")
-    assert (result.exit_code, json.loads(result.stdout)["verdict"]) == (1, "fail")
-    assert not command.SHIPPED.exists()
-
-
-def test_only_a_complete_review_is_published(small, published):
-    """`kessai review --write` updates the docs only if every planned run has a result."""
-    docs, shipped = command.DOCS, command.SHIPPED
-    assert "not updated" in review(small.folder, "--no-run", "--write", "--repeat=2").output
-    assert not shipped.exists()
-    review(small.folder, "--no-run", "--write")
-    assert "| Leader fails | 0.10 s, 0 lost |" in docs.read_text()
-    assert [each.name for each in load_measurements(shipped)] == ["one-site-3node"]
-
-
 @pytest.mark.parametrize(
     ("results", "arguments", "message"),
     [
-        (None, ["--no-run"], "holds no results"),
+        (None, ["--no-run"], "holds no results; use the published ones with --published"),
         (None, ["renewed-3nod"], "did you mean"),
         (None, ["--nodes", "2,x"], "--nodes"),
         (None, ["--assumptions", "absent.toml"], "absent.toml"),

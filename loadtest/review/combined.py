@@ -1,0 +1,137 @@
+"""Combines the published runs with a user's own, without I/O.
+
+Own runs replace the published runs of the same scenario on the same topology, so no figure pools
+the two. An own run that was measured under other conditions is reported as unused.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from deploy.topology import Topology
+from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms
+from loadtest.review.observations import Impact, Observation, Run, SteadyState
+from loadtest.review.plan import Plan, ReviewError
+from loadtest.review.scenarios import STEADY
+from loadtest.review.summary import Origin, Review, UnusedRuns, summarise
+
+
+def combine(
+    published: tuple[Plan, Sequence[Run]],
+    own: tuple[Plan, Sequence[Run]] = (Plan(), ()),
+    rtt_ms: float | None = None,
+) -> Review:
+    """Summarise the published and the own plan and runs, at `rtt_ms` or the published round trip.
+
+    Raises `ReviewError`.
+    """
+    plan, published_runs = published
+    own_plan, own_runs = own
+    if own_plan.earlier_procedure:
+        raise ReviewError(
+            "the stored review has an earlier release's procedure, so its runs cannot be compared "
+            "with the published ones; choose another --out"
+        )
+    published_rtt_ms = plan.columns()[plan.design].rtt_ms
+    # One own run is enough to replace a published figure.
+    plan = replace(plan, repeat=1, rtt_ms=published_rtt_ms if rtt_ms is None else rtt_ms)
+    plan = _with_own_columns(plan, own_plan, own_runs)
+    topologies = plan.all_topologies()
+    reasons = [_other_setting(run, plan) or _other_topology(run, topologies) for run in own_runs]
+    runs = [run for run, reason in zip(own_runs, reasons, strict=True) if reason is None]
+    origins: dict[str, dict[str, Origin]] = {name: {} for name in topologies}
+    for run in _not_replaced(published_runs, tuple(runs)):
+        is_as_measured = run.topology == topologies[run.name]
+        runs.append(run if is_as_measured else _at_round_trip(run, topologies[run.name].rtt_ms))
+        origin = Origin.PUBLISHED if is_as_measured else Origin.ESTIMATED
+        origins[run.name] |= dict.fromkeys(runs[-1].observations, origin)
+    review = summarise(plan, runs)
+    unused = Counter(filter(None, reasons))
+    return dataclasses.replace(
+        review,
+        systems={
+            name: dataclasses.replace(system, origins=system.origins | origins[name])
+            for name, system in review.systems.items()
+        },
+        published_rtt_ms=published_rtt_ms,
+        unused_runs=tuple(dataclasses.replace(each, count=n) for each, n in unused.items()),
+    )
+
+
+def _with_own_columns(plan: Plan, own: Plan, runs: Sequence[Run]) -> Plan:
+    """Add the user's columns that have a new name, and a run under this plan's conditions."""
+    comparable = {run.name for run in runs if not _other_setting(run, plan)}
+    names = comparable - plan.all_topologies().keys()
+    for name, topology in own.columns().items():
+        if name not in names:
+            continue
+        resized = replace(plan, nodes=(*plan.nodes, len(topology.sites[0].nodes)))
+        if resized.columns().get(name) == topology:  # it shares the design's prices and rates
+            plan = resized
+        else:
+            plan = replace(plan, topologies=plan.topologies | {name: topology})
+    return plan
+
+
+def _other_setting(run: Run, plan: Plan) -> UnusedRuns | None:
+    """Return the first condition of measurement in which a run differs from the plan, if any."""
+    if run.rate != plan.rate:
+        return UnusedRuns(run.name, 1, "rate", run.rate, plan.rate)
+    if len(run.topology.sites) > 1 and run.topology.rtt_ms != plan.rtt_ms:
+        return UnusedRuns(run.name, 1, "rtt_ms", run.topology.rtt_ms, plan.rtt_ms)
+    if run.settled != plan.settled:
+        return UnusedRuns(run.name, 1, "settled", run.settled, plan.settled)
+    if STEADY.name in run.observations and run.planned_rate != plan.latency_rate:
+        return UnusedRuns(run.name, 1, "latency_rate", run.planned_rate, plan.latency_rate)
+    return None
+
+
+def _other_topology(run: Run, topologies: dict[str, Topology]) -> UnusedRuns | None:
+    """Return a run as unused if its topology is not among these."""
+    return None if run.topology == topologies.get(run.name) else UnusedRuns(run.name, 1, "topology")
+
+
+def _not_replaced(published: Sequence[Run], own: Sequence[Run]) -> Iterator[Run]:
+    """Yield the published runs, without the scenarios that own runs measured on their topology."""
+    replaced = {(run.name, scenario) for run in own for scenario in run.observations}
+    for run in published:
+        kept = {name: e for name, e in run.observations.items() if (run.name, name) not in replaced}
+        if kept or run.problem:
+            yield replace(run, observations=kept)
+
+
+def _at_round_trip(run: Run, rtt_ms: float) -> Run:
+    """Estimate a run's results at another round trip. A capacity cannot be estimated."""
+    topology = replace(run.topology, rtt_ms=rtt_ms)
+    measured_rtt_ms = run.topology.rtt_ms
+    estimates: dict[str, Observation] = {}
+    for name, each in run.observations.items():
+        if isinstance(each, Impact):
+            estimates[name] = _longer(each, added_downtime_ms(name, topology, measured_rtt_ms))
+        elif isinstance(each, SteadyState):
+            estimates[name] = _slower(each, added_latency_ms(topology, measured_rtt_ms))
+    return replace(run, topology=topology, observations=estimates)
+
+
+def _longer(impact: Impact, added_ms: float) -> Impact:
+    """Add a time, which may be negative, to a failure's downtime and longest wait."""
+    return replace(
+        impact,
+        downtime_ms=max(0.0, impact.downtime_ms + added_ms),
+        pause_ms=max(0.0, impact.pause_ms + added_ms),
+        longest_wait_ms=impact.longest_wait_ms and max(0.0, impact.longest_wait_ms + added_ms),
+    )
+
+
+def _slower(steady: SteadyState, added_ms: float) -> SteadyState:
+    """Add a time to the steady latency, which always includes the measured round trip."""
+    latency = dataclasses.replace(
+        steady.latency,
+        p50_ms=steady.latency.p50_ms + added_ms,
+        p99_ms=steady.latency.p99_ms + added_ms,
+    )
+    return replace(steady, latency=latency)

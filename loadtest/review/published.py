@@ -1,0 +1,73 @@
+"""The file of published results, which ships with Kessai.
+
+It is a review's results.json with one run per line, and with each topology stored only once.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from coordinator.runtime.atomic_files import write_atomically
+from loadtest.drills.built_in_topologies import is_unchanged_built_in
+from loadtest.review.observations import Run
+from loadtest.review.plan import Plan, ReviewError
+from loadtest.review.summary import left_out
+
+PATH: Final = Path(__file__).with_suffix(".json")
+
+_OMITTED: Final = ("topology", "evidence", "seal")  # the evidence does not ship
+_FOLDERS: Final = re.compile(r"(?<![\w:/])/(?:[\w.-]+/)+")
+
+
+def load() -> tuple[Plan, list[Run]]:
+    """Read the published review's plan and runs."""
+    document = msgspec.json.decode(PATH.read_bytes())
+    runs = [run | {"topology": document["topologies"][run["name"]]} for run in document["runs"]]
+    return msgspec.convert(document["plan"], Plan), msgspec.convert(runs, list[Run])
+
+
+def check_publishable(plan: Plan) -> None:
+    """Raise `ReviewError` unless a plan covers the worst case, and every user can repeat it."""
+    if plan.earlier_procedure:
+        raise ReviewError("--write cannot publish an earlier release's review; use a new --out")
+    if plan.has_acquirers or not all(map(is_unchanged_built_in, plan.sources.values())):
+        raise ReviewError("--write publishes only built-in topologies without acquirers")
+    if names := ", ".join(left_out(plan)):
+        raise ReviewError(
+            f"--write publishes the worst case, so it needs --scenario all; missing: {names}"
+        )
+
+
+def save(plan: Plan, runs: Sequence[Run]) -> None:
+    """Replace the published results with the first `plan.repeat` runs of each scenario."""
+    runs = [run for run in plan.current(runs) if run.seed <= plan.repeat]
+    topologies = (f"{_encode(name)}:{_encode(e)}" for name, e in plan.all_topologies().items())
+    document = (
+        f'{{"plan":{_encode(plan)},\n'
+        f'"topologies":{{{_one_per_line(topologies)}}},\n'
+        f'"runs":[{_one_per_line(map(_encode_run, runs))}]}}\n'
+    )
+    write_atomically(PATH, document.encode())
+
+
+def _encode_run(run: Run) -> str:
+    """Encode a run to three decimals, without its topology and the paths of its machine."""
+    text = _FOLDERS.sub("", _encode(run))
+    fields = json.loads(text, parse_float=lambda number: round(float(number), 3))
+    return _encode({key: value for key, value in fields.items() if key not in _OMITTED})
+
+
+def _encode(value: object) -> str:
+    """Encode a value as one line of JSON."""
+    return msgspec.json.encode(value).decode()
+
+
+def _one_per_line(items: Iterable[str]) -> str:
+    """Join the items of a JSON array or object."""
+    return "\n" + ",\n".join(items) + "\n"
