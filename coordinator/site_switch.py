@@ -71,7 +71,16 @@ async def switch_active_site(
     previous = seen.configuration.active_site
     why = f"site {to} is active instead of {previous}: {why}"
     facts: dict[str, int | str] = {"previous": previous, "to": to, "cause": cause.value}
-    event = EventRecord(stamp.at_ms, by, place or to, "site-switch", 0, 0, why, facts)
+    event = EventRecord(
+        at_ms=stamp.at_ms,
+        source=by,
+        site=place or to,
+        kind="site-switch",
+        epoch=0,
+        index=0,
+        why=why,
+        facts=facts,
+    )
     guards = (Unchanged(keys.pause, 0),) if automatic else ()
     return await _send(etcd, keys, seen.configuration_revision, planned, event, stamp, *guards)
 

@@ -105,16 +105,16 @@ class Books:
             return Response(message_type, rrn, code, request.amount_minor)
         is_new_charge = code == APPROVED and kind in ONLINE_KINDS
         entry = Entry(
-            rrn,
-            request.original_rrn,
-            kind,
-            request.amount_minor,
-            code,
-            f"{(self._approvals + 1) % 1_000_000:06d}" if is_new_charge else "",
-            request.merchant,
-            request.terminal,
-            request.business_date,
-            now_ms,
+            rrn=rrn,
+            original_rrn=request.original_rrn,
+            type=kind,
+            amount=request.amount_minor,
+            response_code=code,
+            approval_code=f"{(self._approvals + 1) % 1_000_000:06d}" if is_new_charge else "",
+            merchant=request.merchant,
+            terminal=request.terminal,
+            business_date=request.business_date,
+            processed_at_ms=now_ms,
         )
         self.entries.append(entry)
         self.apply(entry)

@@ -103,7 +103,9 @@ class AcquirerServer:
         while True:
             await asyncio.sleep(TICK_S)
             behaviour, now_ms = self._behaviour, 1000 * self._loop.time()
-            for each in tuple(self.connections) if behaviour.silence != "all" else ():
+            if behaviour.silence == "all":
+                continue
+            for each in tuple(self.connections):
                 if 0 < behaviour.keep_alive_ms <= now_ms - each.kept_alive_ms:
                     each.kept_alive_ms = now_ms
                     each.write(add_length_prefix(b"", self._settings.profile.framing))

@@ -271,8 +271,10 @@ def _start(
     except _START_ERRORS as problem:
         failure = failure or problem
         remedy += ", then `kessai backup restore --revocations-only`"
-        remedy += " and `kessai init --etcd-auth`" * state.has_etcd_auth
-        remedy += " and `kessai pause`" * bool(state.pause)
+        if state.has_etcd_auth:
+            remedy += " and `kessai init --etcd-auth`"
+        if state.pause:
+            remedy += " and `kessai pause`"
     if failure:
         raise StartFailed(failure, remedy) from failure
 

@@ -133,10 +133,11 @@ class LeftOut:
             lines = {
                 msgspec.json.decode(line)["key"]: line for line in unapplied_command_lines(entry)
             }
-            for command in decode_batch(entry.payload).commands if entry.payload else ():
-                payment = kept.pending_payments.get(command.original_key)
-                if payment is not None and command.type == Type.RESOLVE:
-                    lines[payment.key] = possible_command_line(payment, entry.index)
+            if entry.payload:
+                for command in decode_batch(entry.payload).commands:
+                    payment = kept.pending_payments.get(command.original_key)
+                    if payment is not None and command.type == Type.RESOLVE:
+                        lines[payment.key] = possible_command_line(payment, entry.index)
             known = kept.known_keys(lines)
             self._possible.update((key, line) for key, line in lines.items() if key not in known)
 

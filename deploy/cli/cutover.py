@@ -170,8 +170,7 @@ def _print_cutover_status(cutover: Cutover, as_json: bool) -> None:
     click.echo(
         f"site {cutover.old_site} -> site {cutover.new_site}, {window.id}: "
         f"{local(window.start_ms)} to {local(window.end_ms)}"
-        + f", roll back by {local(cutover.back_by_ms)}"
-        * bool(cutover.way_back_ms)
+        + (f", roll back by {local(cutover.back_by_ms)}" if cutover.way_back_ms else "")
     )
     for step, taken in itertools.zip_longest(STEPS, cutover.taken):
         if taken is None:

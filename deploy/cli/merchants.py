@@ -132,7 +132,7 @@ def _print_change_preview(changes: Sequence[Change], limit: int) -> None:
 
 def _count_of(number: int, noun: str) -> str:
     """Formats a count with its noun, such as `1 merchant` or `2 merchants`."""
-    return f"{number:,} {noun}{'s' * (number != 1)}"
+    return f"{number:,} {noun}{'s' if number != 1 else ''}"
 
 
 def _summarise_changes(changes: Sequence[Change]) -> str:

@@ -342,7 +342,16 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
     cause = FailureCause(rejection.response_code, rejection.reason)
     if as_json:
         refused = ResultRecord(
-            "", "", Result.REFUSED, 0.0, 0.0, 0.0, 0, "", code=code, detail=detail
+            ask="",
+            key="",
+            result=Result.REFUSED,
+            intended_ms=0.0,
+            sent_ms=0.0,
+            heard_ms=0.0,
+            attempts=0,
+            endpoint="",
+            code=code,
+            detail=detail,
         )
         print_json(refused, cause=cause)
     else:

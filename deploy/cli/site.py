@@ -104,7 +104,8 @@ def _switch_over(topology: Topology, to: str, *, dry_run: bool, yes: bool, as_js
         as_json,
         {"changed": True, **asdict(moved)},
         f"site {moved.from_site} -> site {moved.to_site}: {moved.leader} leads epoch "
-        f"{moved.epoch} after {moved.took_ms} ms" + (", sent to etcd directly" * moved.direct),
+        f"{moved.epoch} after {moved.took_ms} ms"
+        + (", sent to etcd directly" if moved.direct else ""),
     )
 
 

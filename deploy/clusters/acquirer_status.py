@@ -38,8 +38,9 @@ def links_by_acquirer(cluster: ClusterStatus) -> dict[str, dict[str, AcquirerSta
     """Return the reachable nodes' links, by acquirer and then by node."""
     links: dict[str, dict[str, AcquirerStatus]] = {}
     for name, node in cluster.statuses.items():
-        for link in node.acquirers if node else ():
-            links.setdefault(link.name, {})[name] = link
+        if node:
+            for link in node.acquirers:
+                links.setdefault(link.name, {})[name] = link
     return links
 
 

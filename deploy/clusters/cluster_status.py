@@ -109,14 +109,14 @@ async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
     nodes = [NodeRecord.from_json(pair.value) for pair in (await etcd.list(keys.nodes)).pairs]
     reports = [ReportRecord.from_json(pair.value) for pair in (await etcd.list(keys.reports)).pairs]
     return EtcdRecords(
-        seen.configuration,
-        seen.configuration_revision,
-        seen.leader,
-        tuple(node for node in nodes if node is not None),
-        tuple(report for report in reports if report is not None),
-        (PauseRecord.from_json(pause.value) or PauseRecord("unknown", 0)) if pause else None,
-        ReconfigurationProgress.from_json(change.value) if change else None,
-        cutover.value if (cutover := outcome.found.get(keys.cutover)) else b"",
+        configuration=seen.configuration,
+        revision=seen.configuration_revision,
+        leader=seen.leader,
+        nodes=tuple(node for node in nodes if node is not None),
+        reports=tuple(report for report in reports if report is not None),
+        pause=(PauseRecord.from_json(pause.value) or PauseRecord("unknown", 0)) if pause else None,
+        reconfiguration=ReconfigurationProgress.from_json(change.value) if change else None,
+        cutover=cutover.value if (cutover := outcome.found.get(keys.cutover)) else b"",
     )
 
 

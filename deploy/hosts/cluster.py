@@ -211,9 +211,10 @@ class SshCluster(LiveCluster):
             self._for_names("admin", ["join"], joining)
             self._for_names("admin", ["start"], [name for name in names if name not in joining])
         nodes = {node.name: node.peers for node in self.topology.nodes if node.name in names}
-        for name, address in nodes.items() if wait_s else ():
-            responds = partial(self._node_responds, name)
-            self._await(f"{name} to respond at {address}", [name], wait_s, responds)
+        if wait_s:
+            for name, address in nodes.items():
+                responds = partial(self._node_responds, name)
+                self._await(f"{name} to respond at {address}", [name], wait_s, responds)
         services = [name for name in names if wait_s and name not in self.topology.programs]
         # A service reports no health, but a mistake in its command makes it exit early.
         crashed = partial(self._describe_crash, services)
@@ -442,7 +443,9 @@ class SshCluster(LiveCluster):
         host, unit = self._host(name), unit_name(kind_of(self.topology, name), name)
         self._call(host, "admin", "status")  # fails with a better message than the command would
         words = ["journalctl", "--quiet", "--output=cat", f"--lines={lines}", f"--unit={unit}"]
-        return self._ssh.command(host, words + ["--follow"] * follow, root=True)
+        if follow:
+            words.append("--follow")
+        return self._ssh.command(host, words, root=True)
 
     def clock_offsets_ms(self) -> dict[str, int]:
         """Measure the clock of each process's host minus ours, to within one SSH round trip."""

@@ -181,14 +181,14 @@ def assemble(
         if each.event == "dropped"
     }
     return Incident(
-        topology.cluster,
-        request.since_ms,
-        request.until_ms,
-        wall_ms(),
-        summaries,
-        entries,
-        sorted(gaps, key=lambda gap: (gap.source not in hosts, gap.source, gap.what, gap.why)),
-        {path: _redact_file(content, redactor) for path, content in collected.files.items()},
+        cluster=topology.cluster,
+        since_ms=request.since_ms,
+        until_ms=request.until_ms,
+        collected_ms=wall_ms(),
+        hosts=summaries,
+        entries=entries,
+        gaps=sorted(gaps, key=lambda gap: (gap.source not in hosts, gap.source, gap.what, gap.why)),
+        files={path: _redact_file(content, redactor) for path, content in collected.files.items()},
     )
 
 

@@ -70,7 +70,16 @@ def _add_crash(root: Path, node: str, collected: Collected) -> None:
         at_ms = alive.stat().st_mtime_ns // 1_000_000
         message = "last sign of life; it exited without a clean stop"
         collected.entries.append(
-            Entry(at_ms, LOCAL_HOST, node, Kind.FAULT, "exited", message, "file", at_ms)
+            Entry(
+                at_ms=at_ms,
+                host=LOCAL_HOST,
+                process=node,
+                kind=Kind.FAULT,
+                event="exited",
+                message=message,
+                origin="file",
+                logged_ms=at_ms,
+            )
         )
 
 
@@ -96,8 +105,9 @@ def _add_log(root: Path, process: str, request: Request, collected: Collected) -
         collected.gaps.append(Gap(LOCAL_HOST, f"the start of the log of {process}", why))
     try:
         for changed_s, path in sorted((path.stat().st_mtime, path) for path in paths):
-            for line in _read_lines(path, request) if changed_s * 1000 >= request.since_ms else ():
-                log.add(line)
+            if changed_s * 1000 >= request.since_ms:
+                for line in _read_lines(path, request):
+                    log.add(line)
     finally:
         collected.entries += [parse_line(line, LOCAL_HOST, process) for line in log.lines()]
         if log.omitted:

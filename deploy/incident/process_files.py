@@ -35,7 +35,18 @@ def add_file(
         collected.files[path] = content
         kind, message = Kind.CHANGE, f"{base} was last written"
     at_ms = changed_ms - collected.clocks[host].offset_ms
-    collected.entries.append(Entry(at_ms, host, process, kind, "file", message, "file", changed_ms))
+    collected.entries.append(
+        Entry(
+            at_ms=at_ms,
+            host=host,
+            process=process,
+            kind=kind,
+            event="file",
+            message=message,
+            origin="file",
+            logged_ms=changed_ms,
+        )
+    )
 
 
 def add_omission(collected: Collected, host: str, process: str, count: int) -> None:

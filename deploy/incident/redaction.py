@@ -113,9 +113,10 @@ class Redactor:
         """Redacts `text` in one pass; returns the result and the types of secret found."""
         redacted = self._known.redact(text)
         kinds = ["known secret"] if redacted != text else []
-        for kind, pattern in _RULES if _MAY_MATCH.search(redacted.lower()) else ():
-            redacted, count = pattern.subn(_replace_secret_group, redacted)
-            kinds += [kind] if count else []
+        if _MAY_MATCH.search(redacted.lower()):
+            for kind, pattern in _RULES:
+                redacted, count = pattern.subn(_replace_secret_group, redacted)
+                kinds += [kind] if count else []
         for kind, pattern, replace in (
             ("card token", _CARD_TOKEN, self._replace_card_token),
             ("card number", _CARD_NUMBER, _replace_card_number),

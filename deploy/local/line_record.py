@@ -42,7 +42,9 @@ class LineRecord(msgspec.Struct, frozen=True):
                     "refunds and reversals a test acquirer of that name would consume: give the "
                     "test cluster another name"
                 )
-        for name in () if is_allowed else topology.real_acquirers:
+        if is_allowed:
+            return
+        for name in topology.real_acquirers:
             if name not in self.real and self.is_copy:
                 raise ClusterError(
                     f"the ledger of {cluster} is a restored copy, which would reverse the payments "
@@ -79,7 +81,7 @@ class LineRecordFile:
     def __init__(self, root: Path, topology: Topology) -> None:
         self._folder = Folder(root)
         self._is_on_hosts = bool(topology.hosts)
-        self.path = self._folder.identity / f"{'hosts-' * self._is_on_hosts}acquirers.json"
+        self.path = self._folder.identity / f"{'hosts-' if self._is_on_hosts else ''}acquirers.json"
 
     def read(self) -> LineRecord:
         """Return the record. Without the file, a local cluster's last topology stands in for it."""

@@ -79,8 +79,9 @@ def enter(
     """
     os.environ.pop("KESSAI_TLS", None)  # exported for another cluster; ours has its own CA
     topologies = list(topologies)
-    for each in topologies if kind is Kind.DOCKER else ():
-        compose.refuse_acquirers(each)
+    if kind is Kind.DOCKER:
+        for each in topologies:
+            compose.refuse_acquirers(each)
     if any(each.acquirers for each in topologies):
         add_extra("acquirers")
     if any(each.postgres for each in topologies):

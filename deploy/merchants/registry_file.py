@@ -100,8 +100,9 @@ def read(
 ) -> Registry:
     """Read and validate a merchant file: CSV, a workbook or .toml. Raises `InputError`."""
     registry, summary = read_with_summary(path, warn, mapping)
-    for text in summary.describe_left_out() if summary else ():
-        warn(f"{path}: {text}")
+    if summary:
+        for text in summary.describe_left_out():
+            warn(f"{path}: {text}")
     return registry
 
 

@@ -40,8 +40,9 @@ def stopped(stop: Stop) -> BilingualText:
 def instructions(stop: Stop) -> list[BilingualText]:
     """Tell merchants how to take payments while these services are stopped for maintenance."""
     by_fallback: dict[BilingualText, list[Service]] = defaultdict(list)
-    for service in (stop.services or Service) if Act.PAY in stop.acts else ():
-        by_fallback[fallback(service)].append(service)
+    if Act.PAY in stop.acts:
+        for service in stop.services or Service:
+            by_fallback[fallback(service)].append(service)
     lines = [
         BilingualText(
             f"For {_bilingual_service_names(services).en}: {text.en}.",

@@ -196,7 +196,9 @@ def _check_hosts(now: Topology, new: Topology, active: str) -> None:
     if bool(now.hosts) != bool(new.hosts):
         raise ClusterError("either both systems or neither must have [[hosts]]")
     staying = [each.name for group in (now.site(active).nodes, now.etcd) for each in group]
-    for name in staying if now.hosts else ():
+    if not now.hosts:
+        return
+    for name in staying:
         if (host := now.host_of(name)).ssh != new.host_of(name).ssh:
             raise ClusterError(f"{name} holds live data and must stay on {host.ssh}")
 

@@ -171,9 +171,10 @@ def notice(window: Window) -> str:
         whose = ", ".join(each.name for each in names) or "all services"
         japanese.append(f"{hours}  {whose_ja}: {'・'.join(ja for _, ja in acts)}は停止します。")
         english.append(f"{hours}  {whose}: no {', '.join(en for en, _ in acts)}.")
-        for each in names if Act.PAY in stop.acts else ():
-            japanese.append(f"  {each.name_ja}: {each.fallback_ja}。")
-            english.append(f"  {each.name}: {each.fallback}.")
+        if Act.PAY in stop.acts:
+            for each in names:
+                japanese.append(f"  {each.name_ja}: {each.fallback_ja}。")
+                english.append(f"  {each.name}: {each.fallback}.")
     if window.reserve_ms:
         japanese.append(f"予備日: {local(window.reserve_ms)}")
         english.append(f"Reserve date: {local(window.reserve_ms)}")

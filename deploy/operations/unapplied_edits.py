@@ -39,7 +39,9 @@ def _edits_of_live_values(status: ClusterStatus) -> Iterator[Edit]:
     if ours.retention and status.leader and status.leader.retention_days:
         retention = replace(ours.retention, days=status.leader.retention_days)
         yield from find_edits(replace(ours, retention=retention), ours)
-    for report in status.records.reports if status.records else ():
+    if not status.records:
+        return
+    for report in status.records.reports:
         if report.switching and status.at_ms - report.at_ms <= ours.switching.fresh_ms:
             with suppress(msgspec.ValidationError):  # the keys of a later release
                 switching = msgspec.convert(report.switching, Switching)

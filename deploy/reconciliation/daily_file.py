@@ -262,16 +262,20 @@ class DailyFile:
             payment = row.parse("original_rrn", parse_reference)
         if amount < 0 and kind not in CREDIT_TYPES:
             raise row.error(f"amount: a {kind} cannot be negative; write a refund as a REFUND")
+        code = row.parse("response_code", _parse_code) if "response_code" in found else APPROVED
+        day = row.parse("business_date", parse_business_date) if "business_date" in found else 0
+        processed_ms, resolution_ms = self._read_time(row) or _NO_TIME
         message = FileRow(
-            row.line,
-            own.text,
-            kind,
-            abs(amount),
-            row.parse("response_code", _parse_code) if "response_code" in found else APPROVED,
-            row["merchant"].removeprefix("'"),
-            row["terminal"].removeprefix("'"),
-            row.parse("business_date", parse_business_date) if "business_date" in found else 0,
-            *(self._read_time(row) or _NO_TIME),
+            line=row.line,
+            rrn=own.text,
+            type=kind,
+            amount=abs(amount),
+            code=code,
+            merchant=row["merchant"].removeprefix("'"),
+            terminal=row["terminal"].removeprefix("'"),
+            business_date=day,
+            processed_ms=processed_ms,
+            resolution_ms=resolution_ms,
         )
         if amount and kind in CREDIT_TYPES and message.code == APPROVED:
             self._require_same_sign(row, kind, is_negative=amount < 0)
@@ -425,12 +429,33 @@ def _read_other_row(row: Row, kind: str, detail: str) -> OtherRow:
         amount = _parse_yen(row["amount"])
     with suppress(InputError):
         day = parse_business_date(row["business_date"])
-    origin = row["merchant"].removeprefix("'"), row["terminal"].removeprefix("'"), day
+    merchant = row["merchant"].removeprefix("'")
+    terminal = row["terminal"].removeprefix("'")
     finding = None
     if detail:
-        rrn, is_exact, text = reference.text, reference.span is None, f"line {row.line}: {detail}"
-        finding = Finding(Category(kind), rrn, is_exact, amount, 0, *origin, "", row.line, text)
-    return OtherRow(row.line, str(kind), amount, *origin, code, finding)
+        finding = Finding(
+            category=Category(kind),
+            rrn=reference.text,
+            is_rrn_exact=reference.span is None,
+            acquirer_minor=amount,
+            ledger_minor=0,
+            merchant=merchant,
+            terminal=terminal,
+            business_date=day,
+            key="",
+            line=row.line,
+            detail=f"line {row.line}: {detail}",
+        )
+    return OtherRow(
+        line=row.line,
+        type=str(kind),
+        amount=amount,
+        merchant=merchant,
+        terminal=terminal,
+        business_date=day,
+        code=code,
+        finding=finding,
+    )
 
 
 @lru_cache(maxsize=256)

@@ -182,7 +182,7 @@ def _describe_period(period: Period) -> str:
     days = [
         f"{day // 10_000}-{day // 100 % 100:02}-{day % 100:02}" for day in period.business_dates
     ]
-    parts = [f"business date{'s' * (len(days) > 1)} {', '.join(days)}"] if days else []
+    parts = [f"business date{'s' if len(days) > 1 else ''} {', '.join(days)}"] if days else []
     for word, at_ms in (("since", period.since_ms), ("until", period.until_ms)):
         if at_ms is not None:
             parts.append(

@@ -421,17 +421,19 @@ def _build_finding(
     if category is Category.UNCLEAR_RRN:
         del sides["ledger"]
     parts = [f"{side}: {_join_rows(rows)}" for side, rows in sides.items()]
+    acquirer_minor, ledger_minor = amounts
     return Finding(
-        category,
-        rrn,
-        is_rrn_exact,
-        *amounts,
-        first.merchant,
-        first.terminal,
-        first.business_date,
-        ledger[0].key if ledger else "",
-        next((row.line for row in file if not isinstance(row, PreviousRow)), 0),
-        "; ".join([*parts, remark] if remark else parts),
+        category=category,
+        rrn=rrn,
+        is_rrn_exact=is_rrn_exact,
+        acquirer_minor=acquirer_minor,
+        ledger_minor=ledger_minor,
+        merchant=first.merchant,
+        terminal=first.terminal,
+        business_date=first.business_date,
+        key=ledger[0].key if ledger else "",
+        line=next((row.line for row in file if not isinstance(row, PreviousRow)), 0),
+        detail="; ".join([*parts, remark] if remark else parts),
     )
 
 

@@ -126,8 +126,8 @@ def _leader_banner(
                 _FROM,
                 BilingualText(f"Site {site}", f"サイト {site}"),
                 BilingualText(
-                    f"leader {leader.node}{' since' * bool(since)}{since}",
-                    f"リーダー {leader.node}{since}{'から' * bool(since)}",
+                    f"leader {leader.node}{' since' if since else ''}{since}",
+                    f"リーダー {leader.node}{since}{'から' if since else ''}",
                 ),
             ),
             (

@@ -244,7 +244,8 @@ def named(topologies: Sequence[Topology]) -> dict[str, Topology]:
     found: dict[str, Topology] = {}
     for topology in topologies:
         name = f"{len(topology.nodes)} {'nodes on PostgreSQL' if topology.postgres else 'replicas'}"
-        name += " with acquirers" * bool(topology.acquirers)
+        if topology.acquirers:
+            name += " with acquirers"
         found[name if name not in found else f"{name} ({topology.cluster})"] = topology
     if len(found) < len(topologies):
         raise BenchError("two of the topologies cannot be told apart: give their clusters names")

@@ -285,7 +285,7 @@ def _etcd_targets(topologies: list[Topology], kind: Kind) -> Iterator[Target]:
     for each in topologies:
         if not each.etcd:
             raise click.UsageError(f"--etcd needs [[etcd]] members, and {each.cluster} has none")
-        name = f"{len(each.etcd)} etcd members" + " without TLS" * (each.tls == PLAIN)
+        name = f"{len(each.etcd)} etcd members" + (" without TLS" if each.tls == PLAIN else "")
         if kind is Kind.NETNS and each.rtt_ms:
             name += f", {each.rtt_ms:g} ms apart"
         distinct.setdefault(name, each)

@@ -76,7 +76,7 @@ def machine() -> str:
     except (OSError, KeyError):
         system = platform.system()
     cores = count_cores()
-    return f"a machine with {cores} processor core{'s' * (cores != 1)} ({system})"
+    return f"a machine with {cores} processor core{'s' if cores != 1 else ''} ({system})"
 
 
 def _before_and_after_rows(line: ComparisonRow) -> Iterator[tuple[str, ...]]:

@@ -429,7 +429,8 @@ def _check_against_topology(drill: Drill) -> None:
         raise ValueError(f"topology: {problem}") from problem
     for rule in rules.broken(drill.changed(topology)):
         raise ValueError(f"{rule} (in {drill.topology}, with this drill's overrides)")
-    for key in () if topology.acquirers else drill.thresholds.about_acquirers:
+    if drill.thresholds.about_acquirers and not topology.acquirers:
+        key = drill.thresholds.about_acquirers[0]
         raise ValueError(f"thresholds: {key}: the cluster has no acquirer (in {drill.topology})")
     for step, absent in unsupported_steps(drill, topology):
         raise ValueError(f"{describe_step(step)}: {absent} (in {drill.topology})")

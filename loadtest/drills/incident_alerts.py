@@ -31,7 +31,16 @@ def read_alerts(url: str, cluster: str, request: Request, collected: Collected) 
             at_ms = max(request.since_ms, at_s * 1000)
             if at_s <= until_s:
                 collected.entries.append(
-                    Entry(at_ms, OPERATOR_HOST, "prometheus", kind, "alert", text, "alerts", at_ms)
+                    Entry(
+                        at_ms=at_ms,
+                        host=OPERATOR_HOST,
+                        process="prometheus",
+                        kind=kind,
+                        event="alert",
+                        message=text,
+                        origin="alerts",
+                        logged_ms=at_ms,
+                    )
                 )
     collected.files[ALERTS] = [each.metric for each in found]
 

@@ -46,4 +46,13 @@ def _read_entries(folder: Path) -> Iterator[Entry]:
         elif isinstance(event, events.Healed):
             kind, name = Kind.REPAIR, "fault-repaired"
         at_ms, text = round(zero_ms + event.at_ms), events.sentence(event)
-        yield Entry(at_ms, OPERATOR_HOST, "drill", kind, name, text, "drill", at_ms)
+        yield Entry(
+            at_ms=at_ms,
+            host=OPERATOR_HOST,
+            process="drill",
+            kind=kind,
+            event=name,
+            message=text,
+            origin="drill",
+            logged_ms=at_ms,
+        )

@@ -72,8 +72,9 @@ class _EventConverter:
         if names and (fault := _FAULT_VERBS.get(verb)):
             lasts = FAULTS[fault].lasts
             yield events.Injected(self._count, fault, targets, old.detail, lasts)
-            for target in targets if lasts else ():
-                self._active.setdefault(target, []).append(self._count)
+            if lasts:
+                for target in targets:
+                    self._active.setdefault(target, []).append(self._count)
             self._count += 1
         elif verb in _HEALING_VERBS and any(map(self._active.get, targets)):
             for target in filter(self._active.get, targets):

@@ -172,9 +172,8 @@ class ScriptedOperator:
             if loss and not self._allow_data_loss:
                 self._note("a failover would lose data, so waiting for the repair")
                 return
-            self._log.add(
-                OperatorCommand(f"kessai site switch --to {to}" + " --allow-data-loss" * loss),
-            )
+            option = " --allow-data-loss" if loss else ""
+            self._log.add(OperatorCommand(f"kessai site switch --to {to}{option}"))
             self._note(self.promote(to) if loss else self.switch(to))
         except (SwitchRefused, EtcdRequestError, ControlError) as problem:
             self._note(f"the standby cannot take over: {problem}")

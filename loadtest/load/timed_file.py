@@ -52,14 +52,14 @@ class TimedFile:
         rate = (replay.rows + replay.setup) / duration_s
         profile = Profile("replay", about, rate, duration_s, replay.terminals)
         return cls(
-            path,
-            speed,
-            profile,
-            replay.peak_rate,
-            replay.peak_at_s,
-            replay,
-            replay.summary,
-            mapping,
+            path=path,
+            speed=speed,
+            profile=profile,
+            peak_rate=replay.peak_rate,
+            peak_at_s=replay.peak_at_s,
+            replay=replay,
+            summary=replay.summary,
+            mapping=mapping,
         )
 
     @classmethod

@@ -147,7 +147,8 @@ class TimeReader:
         if self._last is None or self._last[0] != texts:
             found = row.parse("time", lambda _: self._parse(*texts))
             if self._kind not in (None, found.kind):
-                hint = "; is its date in a merged cell?" * (texts[0] == "" and "date" in row.cells)
+                lacks_date = texts[0] == "" and "date" in row.cells
+                hint = "; is its date in a merged cell?" if lacks_date else ""
                 raise row.error(
                     f"time: expected {self._kind} as in the first row, not {quote(texts[1])}{hint}"
                 )

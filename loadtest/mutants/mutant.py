@@ -76,7 +76,16 @@ def mutant(
         wrong = " ".join((inspect.getdoc(into) or "").split()).removeprefix("Mutant: ").rstrip(".")
         wrong = wrong[:1].lower() + wrong[1:]
         made = Mutant(
-            called, rule, wrong, [], profiles, drill, checker, simulated, acquirers, retention
+            name=called,
+            rule=rule,
+            wrong=wrong,
+            changes=[],
+            profiles=profiles,
+            drill=drill,
+            checker=checker,
+            simulated=simulated,
+            acquirers=acquirers,
+            retention=retention,
         )
         made.also(name, *owners)(into)
         return made

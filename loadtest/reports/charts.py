@@ -84,7 +84,7 @@ class Chart:
         for there, run in groupby(seconds, lambda each: getattr(each, name) is not None):
             points = [f"{self.x(e.at_s + 0.5)} {self.wait(getattr(e, name))}" for e in run if there]
             if points:  # a single one is a dot
-                parts.append(f"M{' L'.join(points)}" + " h0.01" * (len(points) == 1))
+                parts.append(f"M{' L'.join(points)}" + (" h0.01" if len(points) == 1 else ""))
         return " ".join(parts)
 
 

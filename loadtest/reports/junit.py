@@ -72,9 +72,10 @@ def _failure_reasons(run: Document) -> Iterator[str]:
     """Yield the reasons why a drill run did not pass."""
     reasons = (run.get("reason"), run["broken"], run["unplayed"])
     yield from dict.fromkeys(filter(None, reasons))
-    for row in run["rows"] if run["ruling"] == "fail" else ():
-        if row["good"] is False:
-            yield f"{row_label(row['what'])}: {row['value']} (threshold {row['limit']})"
+    if run["ruling"] == "fail":
+        for row in run["rows"]:
+            if row["good"] is False:
+                yield f"{row_label(row['what'])}: {row['value']} (threshold {row['limit']})"
     for finding in run["findings"]:
         if finding["verdict"] != "pass":
             yield f"{finding['checker']}: {next(iter(finding['problems']), finding['verdict'])}"

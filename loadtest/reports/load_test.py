@@ -55,17 +55,17 @@ def _build(
     history = history_file.scan(folder)
     figures = result.figures
     return LoadTestReport(
-        folder.name,
-        manifest,
-        altered,
-        replace(result, latency_breakdown=None),
-        _inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
-        name_rows(
+        folder=folder.name,
+        manifest=manifest,
+        altered=altered,
+        result=replace(result, latency_breakdown=None),
+        reason=_inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
+        latency_breakdown=name_rows(
             break_down(history, figures.began_ms, None, bundle.list_acquirers(folder)), folder
         ),
-        plot_latency(history, figures.began_ms, figures.stopped_ms, folder),
-        plot_usage(history, figures.began_ms, figures.stopped_ms),
-        measure_drift(history, figures.began_ms, figures.stopped_ms),
+        latency_plot=plot_latency(history, figures.began_ms, figures.stopped_ms, folder),
+        usage_plot=plot_usage(history, figures.began_ms, figures.stopped_ms),
+        drift=measure_drift(history, figures.began_ms, figures.stopped_ms),
     )
 
 

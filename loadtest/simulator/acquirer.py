@@ -277,10 +277,11 @@ def _report_pending_payments(sim: SimContext, node: str, engine: ReplicatedLedge
 
     def report(receipts: Receipts) -> None:
         """Emit the events, then pass the receipts on."""
-        for _, answers in receipts if engine.is_serving() else ():
-            for each in answers:
-                if each.outcome == Outcome.PENDING:
-                    sim.emit(EventKind.PENDING, node, f"{each.rrn} ({each.key})")
+        if engine.is_serving():
+            for _, answers in receipts:
+                for each in answers:
+                    if each.outcome == Outcome.PENDING:
+                        sim.emit(EventKind.PENDING, node, f"{each.rrn} ({each.key})")
         on_receipts(receipts)
 
     engine.driver.on_receipts = report

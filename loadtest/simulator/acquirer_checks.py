@@ -62,9 +62,10 @@ def why_not_drained(world: World) -> str:
     for name, acquirer in world.acquirers.items():
         if acquirer.messages_held:
             return f"{name} still holds {acquirer.messages_held} messages"
-    for name, node in world.nodes.items() if world.acquirers else ():
-        if node.running and (terminals := find_open_outboxes(node.running.store.copy_rows())):
-            return f"{name} has not drained the outbox of {terminals[0]}"
+    if world.acquirers:
+        for name, node in world.nodes.items():
+            if node.running and (terminals := find_open_outboxes(node.running.store.copy_rows())):
+                return f"{name} has not drained the outbox of {terminals[0]}"
     return ""
 
 

@@ -93,9 +93,10 @@ class AcquirerObserver:
 
     def on_observation(self, observed: Observation) -> None:
         """Record the commands of the entries that a replica is the first to apply."""
-        for entry in observed.output.apply if isinstance(observed, Step) else ():
+        if not isinstance(observed, Step):
+            return
+        for entry in observed.output.apply:
             if entry.payload and entry.hash not in self._seen:
-                assert isinstance(observed, Step)
                 self._seen.add(entry.hash)
                 batch = decode_batch(entry.payload)
                 for position, command in enumerate(batch.commands):
@@ -154,7 +155,7 @@ class AcquirerObserver:
             sim.emit(EventKind.FOLLOW_UP_SENT, node, f"{what}, for {request.original_rrn}")
             return
         self._sent_keys.add(pending.command.key)
-        sim.emit(EventKind.PAYMENT_SENT, node, f"{what}{', repeated' * request.is_repeat}")
+        sim.emit(EventKind.PAYMENT_SENT, node, f"{what}, repeated" if request.is_repeat else what)
         if sim.etcd.leader is not None and sim.etcd.leader.node != node:
             sim.emit(EventKind.SENT_WHEN_DEPOSED, node, what)
         elif request.is_repeat and pending.entry.epoch < sim.etcd.epoch:

@@ -145,8 +145,9 @@ class RetentionObserver:
             if table is Table.RECORD:
                 records.append(tables.decode_record(before))
                 self._sim.archived_keys.add(key)
-        for problem in self._find_premature(records, stamp_ms) if records else ():
-            raise Violation("A4", f"{problem}, but is deleted at the horizon {self._horizon}")
+        if records:
+            for problem in self._find_premature(records, stamp_ms):
+                raise Violation("A4", f"{problem}, but is deleted at the horizon {self._horizon}")
         if records and entry.hash not in self._counted:
             self._counted.add(entry.hash)
             for record in records:

@@ -138,17 +138,17 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
     timeline = world.timeline
     world.close()
     return RunResult(
-        plan,
-        violated,
-        excused,
-        findings,
-        timeline.trace,
-        timeline.events,
-        timeline.now,
-        counts,
-        scheduler.met,
-        exemption,
-        +lasting.rounds,
+        plan=plan,
+        violation=violated,
+        excused=excused,
+        findings=findings,
+        trace=timeline.trace,
+        events=timeline.events,
+        virtual_ms=timeline.now,
+        counts=counts,
+        met=scheduler.met,
+        exemption=exemption,
+        rounds=+lasting.rounds,
     )
 
 
@@ -185,9 +185,10 @@ def _check_liveness(world: World, excused: str) -> bool:
             terminal.stop()
         if world.archiver:
             world.archiver.is_stopped = True
-        for probe in world.probes if world.acquirers else ():
-            # The outboxes become empty only without new payments, and with their operator.
-            probe.is_stopped = not isinstance(probe, HeldMessageOperator)
+        if world.acquirers:
+            for probe in world.probes:
+                # The outboxes become empty only without new payments, and with their operator.
+                probe.is_stopped = not isinstance(probe, HeldMessageOperator)
         _wait_for_recovery(world, lambda since: _why_not_at_rest(world, since))
     except Violation as violation:
         if not excused or violation.invariant != LIVENESS:

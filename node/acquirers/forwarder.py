@@ -137,9 +137,10 @@ class Forwarder:
     def sum_backlogs(self) -> dict[str, Backlog]:
         """Return each acquirer's backlog as last read. Empty unless this node is serving."""
         sums: defaultdict[str, Backlog] = defaultdict(Backlog)
-        for backlogs in self._backlogs.values() if self._is_serving() else ():
-            for name, backlog in backlogs.items():
-                sums[name] = sums[name].add(backlog)
+        if self._is_serving():
+            for backlogs in self._backlogs.values():
+                for name, backlog in backlogs.items():
+                    sums[name] = sums[name].add(backlog)
         return sums
 
     def dismissal_wait_ms(self, item: OutboxItem) -> int:
@@ -274,7 +275,8 @@ class Forwarder:
     async def _read_item(self, delivery: Delivery) -> OutboxItem | None:
         """Read a delivery's message, or return None if it is not queued. Raises `EngineError`."""
         rows = await self._engine.read_rows(Table.OUTBOX, (delivery.terminal,))
-        for item in decode_outbox(rows[delivery.terminal]) if rows else ():
-            if (item.rrn, item.version, item.held_code) == (delivery.rrn, delivery.version, ""):
-                return item
+        if rows:
+            for item in decode_outbox(rows[delivery.terminal]):
+                if (item.rrn, item.version, item.held_code) == (delivery.rrn, delivery.version, ""):
+                    return item
         return None

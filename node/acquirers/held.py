@@ -176,16 +176,16 @@ def _describe(item: OutboxItem) -> HeldMessage:
     """Describe a held item."""
     command = item.command
     return HeldMessage(
-        command.acquirer,
-        item.rrn,
-        Type(command.type).name,
-        command.amount_minor,
-        item.held_code,
-        command.merchant,
-        command.terminal,
-        item.payment_key,
-        item.payment_rrn,
-        item.stamp_ms,
-        item.held_at_ms,
-        item.version,
+        acquirer=command.acquirer,
+        rrn=item.rrn,
+        type=Type(command.type).name,
+        amount_minor=command.amount_minor,
+        code=item.held_code,
+        merchant=command.merchant,
+        terminal=command.terminal,
+        payment_key=item.payment_key,
+        payment_rrn=item.payment_rrn,
+        queued_at_ms=item.stamp_ms,
+        held_at_ms=item.held_at_ms,
+        version=item.version,
     )

@@ -176,14 +176,14 @@ class Wiring:
         settings, environment = self._settings, self._environment
         recovered = environment.recovered
         record = NodeRecord(
-            settings.node,
-            recovered.meta.disk_id,
-            settings.site,
-            settings.terminals,
-            settings.peers,
-            recovered.end.index,
-            READY,
-            newest_format(),
+            node=settings.node,
+            disk=recovered.meta.disk_id,
+            site=settings.site,
+            terminals=settings.terminals,
+            peers=settings.peers,
+            last_index=recovered.end.index,
+            health=READY,
+            log_format=newest_format(),
             restored=recovered.restored,
         )
         return Session(

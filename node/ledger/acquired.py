@@ -128,7 +128,17 @@ def apply_result(ledger: WorkingSet, command: Command) -> Receipt:
         has_effect = _update_message(ledger, command, item, result)
     outcome, code = int(Outcome.INTERNAL), APPROVED if has_effect else ""
     return Receipt(
-        command.key, b"", outcome, code, "", "", 0, None, ledger.stamp_ms, ledger.index, ""
+        key=command.key,
+        fingerprint=b"",
+        outcome=outcome,
+        response_code=code,
+        rrn="",
+        approval_code="",
+        state=0,
+        balance_minor=None,
+        settled_at_ms=ledger.stamp_ms,
+        index=ledger.index,
+        reason="",
     )
 
 

@@ -213,7 +213,20 @@ def control_command(key: str, text: str) -> Command:
 
     `key` must hold exactly one dot.
     """
-    return Command(key, fingerprint(text), "", "", 0, "", int(Type.ORDER), 0, "", 0, 0, memo=text)
+    return Command(
+        key=key,
+        fingerprint=fingerprint(text),
+        merchant="",
+        terminal="",
+        service=0,
+        brand="",
+        type=int(Type.ORDER),
+        amount_minor=0,
+        currency="",
+        business_date=0,
+        stan=0,
+        memo=text,
+    )
 
 
 def result_command(
@@ -221,7 +234,19 @@ def result_command(
 ) -> Command:
     """Build a command of the `RESULT_TYPES` for one version of a payment's message."""
     key = f"{payment_key}/{int(kind)}/{result.rrn}" + (f"/{version}" if version else "")
-    command = Command(key, b"", "", terminal_of(payment_key), 0, "", int(kind), 0, "", 0, version)
+    command = Command(
+        key=key,
+        fingerprint=b"",
+        merchant="",
+        terminal=terminal_of(payment_key),
+        service=0,
+        brand="",
+        type=int(kind),
+        amount_minor=0,
+        currency="",
+        business_date=0,
+        stan=version,
+    )
     return msgspec.structs.replace(command, original_key=payment_key, result=result, memo=memo)
 
 

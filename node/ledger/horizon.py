@@ -190,4 +190,16 @@ def archived_receipt(horizon: Horizon, command: Command) -> Receipt:
     It is a receipt so that no later check can replace it with a refusal, which would deny a charge.
     """
     outcome = int(Outcome.ARCHIVED)
-    return Receipt(command.key, command.fingerprint, outcome, "", "", "", 0, horizon.date, 0, 0, "")
+    return Receipt(
+        key=command.key,
+        fingerprint=command.fingerprint,
+        outcome=outcome,
+        response_code="",
+        rrn="",
+        approval_code="",
+        state=0,
+        balance_minor=horizon.date,
+        settled_at_ms=0,
+        index=0,
+        reason="",
+    )

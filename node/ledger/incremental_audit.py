@@ -175,8 +175,9 @@ class IncrementalAudit:
             for batch in holders.changed():
                 self._check_holders(table, batch)
         self._read_decoded_rows(Table.WINDOWS, [tables.WINDOWS_KEY], decode_windows)
-        for problem in registry.find_problems(self._ledger.get) if self._has_control else ():
-            self._report.add_problem(problem)
+        if self._has_control:
+            for problem in registry.find_problems(self._ledger.get):
+                self._report.add_problem(problem)
         for service, live in self._sums.live_minor.items():
             totals = self._sums.totals[Service(service).name]
             if (net := totals["open_minor"] + totals["closed_minor"]) != live:

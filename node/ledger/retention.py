@@ -118,7 +118,20 @@ def order_command(order: Order) -> Command:
     memo = msgspec.json.encode(order).decode()
     content = fingerprint(memo)
     key = f"archive/{content.hex()}"
-    return Command(key, content, "", "", 0, "", int(Type.ARCHIVE), 0, "", 0, 0, memo=memo)
+    return Command(
+        key=key,
+        fingerprint=content,
+        merchant="",
+        terminal="",
+        service=0,
+        brand="",
+        type=int(Type.ARCHIVE),
+        amount_minor=0,
+        currency="",
+        business_date=0,
+        stan=0,
+        memo=memo,
+    )
 
 
 def deleted_records(receipt: Receipt) -> int:
@@ -132,7 +145,17 @@ def apply_order(
     """Apply an ARCHIVE command. If it is refused, the receipt has a reason and no response code."""
     before = read_horizon(storage)
     receipt = Receipt(
-        command.key, b"", int(Outcome.INTERNAL), "", "", "", 0, 0, stamp_ms, index, ""
+        key=command.key,
+        fingerprint=b"",
+        outcome=int(Outcome.INTERNAL),
+        response_code="",
+        rrn="",
+        approval_code="",
+        state=0,
+        balance_minor=0,
+        settled_at_ms=stamp_ms,
+        index=index,
+        reason="",
     )
     try:
         order = _read_order(command.memo, log_format)

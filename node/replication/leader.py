@@ -245,14 +245,14 @@ class Leader(msgspec.Struct):
     ) -> None:
         """Start transferring leadership to `target`."""
         self.move = transfer.Transfer(
-            self.state,
-            self.state.next_attempt(),
-            self.epoch,
-            self.revision,
-            self.configuration,
-            target,
-            site,
-            now,
+            state=self.state,
+            number=self.state.next_attempt(),
+            epoch=self.epoch,
+            revision=self.revision,
+            configuration=self.configuration,
+            target=target,
+            site=site,
+            started_at=now,
             slow_reason=slow_reason,
         )
         self.move.advance(now)

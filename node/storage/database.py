@@ -245,7 +245,8 @@ class Database:
             # Afterwards, because only now is it known how far the readers let the checkpoint go.
             self.wal.check_frames(self.connection, before, copied)
             self.has_unprotected_rows &= copied < min(frames, self._last_ledger_frame)
-        self._retry_at = time.monotonic() + CHECKPOINT_RETRY_S * self.has_unprotected_rows
+        delay_s = CHECKPOINT_RETRY_S if self.has_unprotected_rows else 0
+        self._retry_at = time.monotonic() + delay_s
 
     def _unpin_wal(self) -> None:
         """After the last view has closed, allow flushes again once its backlog is checkpointed."""

@@ -217,7 +217,19 @@ def _as_submitted(requests: list[Request]) -> list[Request]:
 
 def _unsent(request: Request) -> Outcome:
     """Build the unknown outcome of a request for which no call is made."""
-    return Outcome(request, ResultRecord("", request.key, Result.UNKNOWN, 0.0, 0.0, 0.0, 0, ""))
+    return Outcome(
+        request,
+        ResultRecord(
+            ask="",
+            key=request.key,
+            result=Result.UNKNOWN,
+            intended_ms=0.0,
+            sent_ms=0.0,
+            heard_ms=0.0,
+            attempts=0,
+            endpoint="",
+        ),
+    )
 
 
 def _attribute(outcome: Outcome, intent: Intent) -> Outcome:

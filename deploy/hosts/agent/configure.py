@@ -112,12 +112,13 @@ def _refuse_foreign_ca(files: Mapping[Path, bytes]) -> None:
 def _retire_removed_processes(before: Manifest, after: Manifest, *, force: bool) -> None:
     """Stops the processes no longer assigned to this host, and deletes their configuration."""
     gone = [name for name, kind in before.kinds.items() if after.kinds.get(name) != kind]
-    for name in () if force else gone:
-        if before.kinds[name] != "service" and states(before)[name] != "stopped":
-            raise AgentError(
-                f"{name} is running here, but not in this bundle: build the bundle from the "
-                f"running topology, and move or remove {name} with `kessai reconfigure`"
-            )
+    if not force:
+        for name in gone:
+            if before.kinds[name] != "service" and states(before)[name] != "stopped":
+                raise AgentError(
+                    f"{name} is running here, but not in this bundle: build the bundle from the "
+                    f"running topology, and move or remove {name} with `kessai reconfigure`"
+                )
     systemctl("disable --now --no-reload", map(before.unit, gone))
     for name in gone:
         shutil.rmtree(CONFIG / name, ignore_errors=True)

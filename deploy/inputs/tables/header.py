@@ -338,7 +338,8 @@ def unit_in_heading(heading: str) -> str:
 def list_headings(headings: Sequence[str]) -> str:
     """Formats a table's first few headings as a quoted list for a message."""
     named = [each for each in headings if each]
-    return ", ".join(map(quote, named[:_SHOWN_HEADINGS])) + ", ..." * (len(named) > _SHOWN_HEADINGS)
+    shown = ", ".join(map(quote, named[:_SHOWN_HEADINGS]))
+    return f"{shown}, ..." if len(named) > _SHOWN_HEADINGS else shown
 
 
 def fold(heading: str) -> str:

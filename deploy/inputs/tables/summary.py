@@ -30,7 +30,7 @@ class Lines:
 
     def __str__(self) -> str:
         more = f" and {self.count - _EXAMPLES:,} more" if self.count > _EXAMPLES else ""
-        return f"line{'s' * (self.count > 1)} {', '.join(map(str, self.first))}{more}"
+        return f"line{'s' if self.count > 1 else ''} {', '.join(map(str, self.first))}{more}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -165,7 +165,8 @@ class Network:
         yield from (f"netns add {name}" for name in self.layout.hosts if name != MANAGEMENT)
         for link in self.layout.links:
             near, far = (
-                f"{link.label} index {link.interface(end)}" + f" netns {end}" * (end != MANAGEMENT)
+                f"{link.label} index {link.interface(end)}"
+                + (f" netns {end}" if end != MANAGEMENT else "")
                 for end in link.ends
             )
             yield f"link add {near} type veth peer name {far}"

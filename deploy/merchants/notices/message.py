@@ -128,7 +128,8 @@ def _details(event: Event) -> Iterator[BilingualText]:
             yield BilingualText(
                 *(f"\n{hours(stop.start_ms, window.end_ms)}\n{t}" for t in stopped(stop))
             )
-            for line in instructions(stop) if applies else ():
-                yield BilingualText(f"- {line.en}", f"・{line.ja}")
+            if applies:
+                for line in instructions(stop):
+                    yield BilingualText(f"- {line.en}", f"・{line.ja}")
         if window.reserve_ms and applies:
             yield BilingualText(f"\nReserve date: {reserve}", f"\n予備日：{reserve}")

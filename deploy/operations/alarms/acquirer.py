@@ -146,7 +146,7 @@ def _describe_settings(node: NodeStatus) -> str:
 
 def _describe(name: str, routes: tuple[str, ...], repeats: bool) -> str:
     """Describe one acquirer's settings, as in `cards for CREDIT DCC with repeats`."""
-    return f"{name} for {' '.join(routes)}{' with repeats' * repeats}"
+    return f"{name} for {' '.join(routes)}{' with repeats' if repeats else ''}"
 
 
 def _backup_address_alarms(name: str, links: _Links) -> Iterator[Alarm]:

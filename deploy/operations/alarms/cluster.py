@@ -326,7 +326,9 @@ def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
             yield Alarm("node-halted", f"{name} has halted: {why}", name)
         elif out and leader is not None:
             yield Alarm("not-in-sync", f"{name} is not in sync{_catch_up(each, leader)}", name)
-    for peer in leader.peers if leader else ():
+    if not leader:
+        return
+    for peer in leader.peers:
         answers = cluster.statuses.get(peer.node) is not None  # else its lag is not known
         if answers and peer.lag >= LAG_ALARM and peer.feed != "in batches":
             yield Alarm("not-in-sync", f"{peer.node} is {peer.lag} entries behind", peer.node)
@@ -341,7 +343,9 @@ def _slow_node_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 def _repeated_eviction_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm for each running replica that the leader keeps evicting, or keeps out."""
-    for peer in cluster.leader.peers if cluster.leader else ():
+    if not cluster.leader:
+        return
+    for peer in cluster.leader.peers:
         is_repeated = peer.evictions >= EVICTIONS_ALARM
         if cluster.statuses.get(peer.node) and (is_repeated or peer.held_out):
             facts = [f"evictions in five minutes: {peer.evictions}"]
@@ -400,7 +404,7 @@ def _etcd_member_alarms(cluster: ClusterStatus, *, has_link_fault: bool = False)
         yield Alarm("etcd-member-cut-off", f"etcd member {name} {text}{risk}", name)
     if down := [name for name in failed if name not in cut_off]:
         names = ", ".join(down)
-        text = f"etcd member{'s' * (len(down) > 1)} down: {names}{risk}"
+        text = f"etcd member{'s' if len(down) > 1 else ''} down: {names}{risk}"
         if set(down) & set(silent):
             text += "; Kessai cannot tell a hung member from one that this host cannot reach"
         yield Alarm("etcd-member-down", text, names)

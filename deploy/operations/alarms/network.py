@@ -41,7 +41,9 @@ def network_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 def late_acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm for each acquirer whose link is up, but whose responses are often late."""
-    for link in cluster.leader.acquirers if cluster.leader else ():
+    if not cluster.leader:
+        return
+    for link in cluster.leader.acquirers:
         is_late = link.recent_late >= max(_MIN_PAYMENTS, LATE_ALARM * link.recent_payments)
         if is_late and not link.failed:
             yield Alarm(

@@ -186,10 +186,11 @@ def _with_nodes(old: Topology, new: Topology, names: Collection[str]) -> Topolog
         added = (node for node in new.site(site.name).nodes if node.name in names)
         sites.append(replace(site, nodes=(*site.nodes, *added)))
     hosts = {host.ssh: host for host in old.hosts}
-    for name in names if new.hosts else ():
-        host = new.host_of(name)
-        host = hosts.get(host.ssh) or replace(host, programs=(), services=())
-        hosts[host.ssh] = replace(host, programs=(*host.programs, name))
+    if new.hosts:
+        for name in names:
+            host = new.host_of(name)
+            host = hosts.get(host.ssh) or replace(host, programs=(), services=())
+            hosts[host.ssh] = replace(host, programs=(*host.programs, name))
     return replace(old, sites=tuple(sites), hosts=tuple(hosts.values()))
 
 

@@ -72,9 +72,10 @@ def mismatches(status: ClusterStatus, new: Topology) -> Iterator[str]:
     An outdated file must not undo a setting as a side effect of another change.
     """
     addresses = status.topology.terminal_endpoints
-    for record in status.records.nodes if status.records else ():
-        if addresses.get(record.node) != record.terminals:
-            yield f"{record.node} runs at {record.terminals}"
+    if status.records:
+        for record in status.records.nodes:
+            if addresses.get(record.node) != record.terminals:
+                yield f"{record.node} runs at {record.terminals}"
     if (leader := status.leader) and not status.topology.postgres:
         for name in sorted(addresses.keys() ^ {leader.node, *(p.node for p in leader.peers)}):
             yield f"the leader {'does not know' if name in addresses else 'also knows'} {name}"

@@ -40,5 +40,6 @@ def withhold(
             folder.rename(options.evidence / folder.name)
         with suppress(OSError):
             hidden.rmdir()
-        for message in ("What happened:", *messages) if messages else ():
-            reporter.log(message)
+        if messages:
+            for message in ("What happened:", *messages):
+                reporter.log(message)

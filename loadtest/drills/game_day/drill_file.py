@@ -21,7 +21,7 @@ def format_drill(drill: Drill) -> str:
     lines.append("steps = [")
     for step in drill.steps:
         keys = {"do": step.__struct_config__.tag, **_omit_defaults(step)}
-        lines.append(f"  {_format_value(keys)}," + "\n" * isinstance(step, Steady))
+        lines.append(f"  {_format_value(keys)}," + ("\n" if isinstance(step, Steady) else ""))
     return "\n".join(lines).rstrip() + "\n]\n"
 
 

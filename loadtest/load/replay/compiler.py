@@ -350,7 +350,16 @@ class _Scheduler:
         if setup:  # while the terminal is idle, so that it does not delay the row
             at_ms = (at_ms + last_ms) / 2
         if self._stores_steps:
-            step = Step(terminal, stan, at_ms, service, kind, amount, setup, original)
+            step = Step(
+                terminal=terminal,
+                stan=stan,
+                at_ms=at_ms,
+                service=service,
+                type=kind,
+                amount=amount,
+                setup=setup,
+                original=original,
+            )
             self._unwritten.append(step)
         self._last[terminal] = stan, at_ms
         return stan
