@@ -1,4 +1,4 @@
-"""Prints the public interface, one sorted line per item.
+"""Prints the public interface and its defaults, one sorted line per item.
 
     python -m tests.compatibility.surface > tests/compatibility/releases/NAME/surface.txt
 
@@ -20,6 +20,7 @@ import click
 import msgspec
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
+from tests.compatibility.defaults import default_line, field_defaults
 from tests.compatibility.releases import RELEASES, lines
 
 PUBLIC_MODULES = (
@@ -34,17 +35,29 @@ PUBLIC_MODULES = (
     "loadtest.load",
 )
 OWN_PACKAGES = ("coordinator", "deploy", "kessai_client", "kessai_wire", "loadtest", "node")
+# These follow the machine, its Python or the newest stored format.
+VARYING_DEFAULTS = (
+    "default option kessai bundle --python ",
+    "default option kessai mutants --jobs ",
+    "default option kessai sim --jobs ",
+    "default python loadtest.evidence.bundle.Manifest format ",
+)
 
 
 def command_lines(command, path="kessai"):
     yield f"command {path}"
     arguments = [each for each in command.params if isinstance(each, click.Argument)]
-    for position in range(1, len(arguments) + 1):
+    for position, argument in enumerate(arguments, 1):
         yield f"argument {path} {position}"
+        if not argument.required:
+            yield default_line(f"argument {path} {position}", argument.to_info_dict()["default"])
     for option in command.params:
         if isinstance(option, click.Option):
             for name in (*option.opts, *option.secondary_opts):
                 yield f"option {path} {name}" + ("" if option.is_flag else " VALUE")
+            if not option.required:
+                subject = f"option {path} {max(option.opts, key=len)}"
+                yield default_line(subject, option.to_info_dict()["default"])
             for choice in getattr(option.type, "choices", ()):
                 yield f"choice {path} {max(option.opts, key=len)} {choice}"
     if isinstance(command, click.Group):
@@ -109,8 +122,11 @@ def key_lines(path, kind):
     shape = kind if isinstance(kind, msgspec.inspect.Type) else msgspec.inspect.type_info(kind)
     match shape:
         case msgspec.inspect.StructType():
+            defaults = field_defaults(shape.cls)
             for field in shape.fields:
                 yield f"key {path}.{field.encode_name}"
+                if field.name in defaults:
+                    yield default_line(f"key {path}.{field.encode_name}", defaults[field.name])
                 yield from key_lines(f"{path}.{field.encode_name}", field.type)
         case msgspec.inspect.Metadata(type=inner) | msgspec.inspect.CollectionType(item_type=inner):
             yield from key_lines(path, inner)
@@ -138,19 +154,31 @@ def file_lines():
         yield from key_lines(f"drill.steps.{name}", kind)
 
 
-def signature(value):
-    """Such as `(a, b=, *, c)`, where `=` marks a default. Empty for constants."""
+def find_signature(value):
+    """Return the signature of a function or constructor, and None for anything else."""
     if not (inspect.isroutine(value) or inspect.isclass(value)) or isinstance(value, type(Enum)):
-        return ""
+        return None
     try:
-        found = inspect.signature(value)
+        return inspect.signature(value)
     except (TypeError, ValueError):  # a cached property or a built-in constructor
-        return ""
+        return None
+
+
+def signature_lines(path, value):
+    """Yield a line like `f(a, b=, *, c)`, where `=` marks a default, and one for each default."""
+    found = find_signature(value)
+    if found is None:
+        yield f"python {path}"
+        return
     plain = [
         each.replace(annotation=each.empty, default=each.empty if each.default is each.empty else 0)
         for each in found.parameters.values()
     ]
-    return str(inspect.Signature(plain)).replace("=0", "=")
+    yield f"python {path}{inspect.Signature(plain)}".replace("=0", "=")
+    fields = field_defaults(value) if inspect.isclass(value) else {}
+    for name, each in found.parameters.items():
+        if each.default is not each.empty:
+            yield default_line(f"python {path} {name}", fields.get(name, each.default))
 
 
 @cache
@@ -175,7 +203,7 @@ def python_lines(path, owner, names):
             continue
         # A field without a default is only an annotation of its class.
         value = getattr(owner, name) if inspect.ismodule(owner) else getattr(owner, name, None)
-        yield f"python {path}.{name}{signature(value)}"
+        yield from signature_lines(f"{path}.{name}", value)
         if inspect.ismodule(owner) and inspect.isclass(value):
             yield from class_lines(f"{path}.{name}", value)
 
@@ -236,7 +264,7 @@ def main():
         *route_lines(),
         *file_lines(),
     }
-    print("\n".join(sorted(surface)))
+    print("\n".join(sorted(line for line in surface if not line.startswith(VARYING_DEFAULTS))))
 
 
 if __name__ == "__main__":

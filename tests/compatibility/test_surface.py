@@ -1,4 +1,7 @@
-"""Every release's commands, options, RPCs, metrics, routes, file keys and Python names exist."""
+"""Every release's commands, options, RPCs, metrics, routes, file keys and Python names exist.
+
+They also keep their defaults.
+"""
 
 import inspect
 import re
@@ -8,6 +11,8 @@ import tomllib
 from dataclasses import dataclass
 from types import ModuleType
 
+import click
+import msgspec
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
@@ -16,7 +21,7 @@ from deploy.state import PROJECT
 from kessai import main
 from kessai_wire import control_pb2
 from tests.compatibility.releases import FIRST, RELEASES, lines
-from tests.compatibility.surface import public_names, python_lines
+from tests.compatibility.surface import command_lines, key_lines, public_names, python_lines
 
 
 @pytest.fixture(scope="module")
@@ -69,6 +74,31 @@ def test_public_interface_of_each_release_is_still_supported(release, current):
     assert not broken, "\n".join(sorted(broken))
 
 
+def test_defaults_of_the_last_release_whose_surface_lacks_them_are_unchanged(current):
+    changed = lines("0.3.0", "defaults.txt") - lines("0.3.0", "removed.txt") - current
+    assert not changed, "\n".join(sorted(changed))
+
+
+def lines_with_default(rate):
+    """Describe an option, a file's key and a function's argument that default to `rate`."""
+    module = ModuleType("example")
+    module.run = lambda rate=rate: None
+    return {
+        *command_lines(click.Command("run", params=[click.Option(["--rate"], default=rate)])),
+        *key_lines("drill", msgspec.defstruct("Drill", [("rate", float, rate)])),
+        *python_lines("m", module, ["run"]),
+    }
+
+
+def test_changed_default_is_a_break_but_an_equal_one_is_not():
+    assert breaks(lines_with_default(300), lines_with_default(300.0)) == set()
+    assert breaks(lines_with_default(300), lines_with_default(200)) == {
+        "default option kessai --rate = 300",
+        "default key drill.rate = 300",
+        "default python m.run rate = 300",
+    }
+
+
 def test_the_projects_version_has_a_snapshot():
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text("utf-8"))["project"]
     assert project["version"] in RELEASES
@@ -109,6 +139,8 @@ def test_surface_lists_fields_parameters_and_exception_bases():
         "python m.Late.key",
         "python m.Late.attempts",
         "python m.Late.retry(self, node, /, wait_s=, *, hedge)",
+        "default python m.Late attempts = 1",
+        "default python m.Late.retry wait_s = 0",
         "exception m.Late is ValueError",
         "exception m.Late is Exception",
     }

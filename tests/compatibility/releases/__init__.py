@@ -3,11 +3,13 @@
 A folder is named after its release's version, or after its commit for the releases before 0.3.0.
 
 surface.txt      the output of tests/compatibility/surface.py
+defaults.txt     its lines about defaults, for 0.3.0; later releases have them in surface.txt
 json-keys.txt    the keys of each command's JSON output
 frames.txt       the output of tests/compatibility/acquirer_frames.py
 doc-links.txt    the output of tests/compatibility/doc_links.py
-removed.txt      lines of the first two files that no longer hold; docs/upgrading/ gives the reasons
+removed.txt      lines of the first three files that no longer hold; docs/upgrading/ says why
 servers.tar.xz   the node, the coordinator, and the generators of their settings and certificates
+inputs.tar.xz    the output of tests/compatibility/input_files.py
 drills.tar.xz    the built-in drills
 evidence*.tar.xz the evidence of one drill each
 evidence*.json   the figures that the release itself reported for that evidence

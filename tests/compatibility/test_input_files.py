@@ -1,0 +1,34 @@
+"""The topologies, drills and sample files of a release are read as that release read them."""
+
+import json
+
+import pytest
+
+from tests.compatibility.input_files import RESULTS, read_input
+from tests.compatibility.releases import FOLDER, unpack
+
+
+def differences(old, new, path=""):
+    """Yield each value of `old` that `new` lacks or changes. `new` may have more keys."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        for key, value in old.items():
+            yield from differences(value, new.get(key, "missing"), f"{path}/{key}")
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        yield from differences(dict(enumerate(old)), dict(enumerate(new)), path)
+    elif old != new:
+        yield f"{path}: was {old}, is {new}"
+
+
+@pytest.mark.parametrize("release", sorted(p.parent.name for p in FOLDER.glob("*/inputs.tar.xz")))
+def test_input_files_of_a_release_keep_their_results(release, tmp_path):
+    released = json.loads((unpack(release, "inputs", tmp_path) / RESULTS).read_text())
+    assert released
+    changed = list(differences(released, {name: read_input(tmp_path / name) for name in released}))
+    assert not changed, "\n".join(changed)
+
+
+@pytest.mark.parametrize(
+    ("steps", "count"), [([{"a": 1, "b": 2}], 0), ([{"a": 2}], 1), ([{}], 1), ([], 1)]
+)
+def test_added_key_is_no_difference_but_a_changed_or_missing_value_is(steps, count):
+    assert len(list(differences({"steps": [{"a": 1}]}, {"steps": steps}))) == count
