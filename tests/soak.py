@@ -20,23 +20,16 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tests.soak_shards import CI_SHARD, SHARDS
+
 PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest")
 _TWO_WORKERS: Final = ("-n", "2", "--dist", "loadfile")
 _PASSED: Final = re.compile(r"(\d+) passed")
+_NOT_PASSED: Final = re.compile(r"^(?:FAILED|ERROR) \S+\.py\b.*", re.MULTILINE)
+_PROGRESS: Final = ("-p", "tests.soak_progress", "-o", "console_output_style=classic")
 
 FIXED_SEED: Final = 1
-
-CI_PATHS: Final = (
-    "tests/compatibility",
-    "tests/coordinator",
-    "tests/loadtest/simulator",
-    "tests/node",
-)
-"""CI runs all soak tests in these folders, and elsewhere those marked `soak(ci=True)`.
-
-They need no container and no idle machine.
-"""
 
 
 class Job(NamedTuple):
@@ -72,27 +65,19 @@ def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
     )
 
 
-def long_tests(seed: int, *paths: str) -> Job:
-    """Return a job that runs the `soak` tests in `paths`.
-
-    Outside `CI_PATHS` they run one at a time: many need an idle machine, some use the checkout's
-    own clusters, and some compare the machine's mounts and interfaces before and after.
-    """
-    workers = _TWO_WORKERS if all(path.startswith(CI_PATHS) for path in paths) else ("-n", "0")
-    selection = ("-m", "soak", f"--hypothesis-seed={seed}", *paths)
-    return Job("long tests", (*_PYTEST, *workers, *selection))
+def long_tests(seed: int, *selection: str, is_parallel: bool = False) -> Job:
+    """Return a job that runs the `soak` tests which the pytest arguments in `selection` choose."""
+    workers = _TWO_WORKERS if is_parallel else ("-n", "0")
+    options = ("-m", "soak", "--continue-on-collection-errors", f"--hypothesis-seed={seed}")
+    return Job("long tests", (*_PYTEST, *_PROGRESS, *workers, *options, *selection))
 
 
-def fixed_jobs(paths: Iterable[str]) -> list[Job]:
-    """Return one job of each kind, with fixed seeds."""
-    return [*map(next, _seeded_jobs(FIXED_SEED)), long_tests(FIXED_SEED, *paths)]
-
-
-def ci_jobs() -> list[Job]:
-    """Return the jobs that CI runs."""
-    selection = ("-m", "soak(ci=True)", *(f"--ignore={path}" for path in CI_PATHS))
-    marked = (*_PYTEST, *_TWO_WORKERS, *selection, f"--hypothesis-seed={FIXED_SEED}")
-    return [*fixed_jobs(CI_PATHS), Job("long tests", marked)]
+def shard_jobs(number: int) -> Iterator[Job]:
+    """Yield the jobs of one shard, with fixed seeds."""
+    if number == CI_SHARD:
+        yield from map(next, _seeded_jobs(FIXED_SEED))
+    selection = ("-p", "tests.soak_shards", f"--shard={number}")
+    yield long_tests(FIXED_SEED, *selection, is_parallel=SHARDS[number].is_parallel)
 
 
 def random_jobs(minutes: float) -> Iterator[Job]:
@@ -111,24 +96,38 @@ def random_jobs(minutes: float) -> Iterator[Job]:
         yield next(kind)
 
 
+def _run(job: Job) -> tuple[int, str]:
+    """Run a job, print its output as it comes, and return its exit status and that output."""
+    lines = []
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(job.command, cwd=PROJECT, errors="replace", **pipes) as process:
+        for line in process.stdout:
+            print(line, end="", flush=True)
+            lines.append(line)
+    return process.returncode, "".join(lines)
+
+
 def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
     """Run the jobs and print a summary. Return 1 if one failed or nothing passed, otherwise 0."""
     began = time.monotonic()
     passed: Counter[str] = Counter()
-    failures = 0
+    failures: list[str] = []
     for job in jobs:
         command = shlex.join(job.command)
         print(f"{(time.monotonic() - began) / 60:5.1f} min  {command}", flush=True)
-        done = subprocess.run(job.command, cwd=PROJECT, capture_output=True, text=True, check=False)
-        if done.returncode:
-            print(f"{done.stdout}{done.stderr}\nFAILED; reproduce with: {command}", flush=True)
-            failures += 1
+        status, output = _run(job)
+        if status:
+            print(f"\nFAILED; reproduce with: {command}", flush=True)
+            failures.append(f"exit status {status}: {command}")
+            failures += _NOT_PASSED.findall(output)
             if stop_at_failure:
                 break
         else:
-            counts = _PASSED.findall(done.stdout)
+            counts = _PASSED.findall(output)
             passed[job.label] += job.runs or (int(counts[-1]) if counts else 0)
+    print(f"{(time.monotonic() - began) / 60:5.1f} min  in all")
     if failures:
+        print("These did not pass:", *failures, sep="\n")
         return 1
     if not passed.total():
         print("FAILED: no test ran")
@@ -140,16 +139,29 @@ def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
 
 def main() -> int:
     """Run the soak test jobs that the command line selects, and return the exit status."""
-    parser = argparse.ArgumentParser(prog="kessai soak", description=__doc__)
+    shards = "".join(f"\n{number:4}  {shard.title}" for number, shard in SHARDS.items())
+    parser = argparse.ArgumentParser(
+        prog="kessai soak",
+        description=__doc__,
+        epilog=f"shards:{shards}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
         "--minutes", type=float, default=20.0, help="start no job after this time (default: 20)"
     )
     mode.add_argument("--ci", action="store_true", help="run CI's selection, with fixed seeds")
     mode.add_argument("--all", action="store_true", help="run every soak test once")
+    parser.add_argument(
+        "--shard", type=int, choices=SHARDS, metavar="N", help="with --all: run only this shard"
+    )
     options = parser.parse_args()
-    if options.ci or options.all:
-        return run_jobs(ci_jobs() if options.ci else fixed_jobs(("tests",)), stop_at_failure=False)
+    if options.shard and not options.all:
+        parser.error("--shard needs --all")
+    if options.ci or options.shard:
+        return run_jobs(shard_jobs(options.shard or CI_SHARD), stop_at_failure=False)
+    if options.all:
+        return run_jobs(itertools.chain(*map(shard_jobs, SHARDS)), stop_at_failure=False)
     return run_jobs(random_jobs(options.minutes), stop_at_failure=True)
 
 

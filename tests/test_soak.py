@@ -8,7 +8,9 @@ import sys
 
 import pytest
 
-from tests.soak import CI_PATHS, PROJECT, Job, ci_jobs, fixed_jobs, random_jobs, run_jobs
+from tests import soak
+from tests.soak import PROJECT, Job, random_jobs, run_jobs, shard_jobs
+from tests.soak_shards import CI_SHARD, SHARDS, shard_of
 
 
 def job(code):
@@ -35,37 +37,107 @@ def test_soak_run_prints_each_failure_with_the_command_to_reproduce_it(stop, fai
     assert capsys.readouterr().out.count("the cause\n\nFAILED; reproduce with: ") == failures
 
 
-def test_ci_soak_jobs_are_deterministic_and_name_existing_test_paths():
-    assert ci_jobs() == ci_jobs()
-    assert [path for path in CI_PATHS if not (PROJECT / path).exists()] == []
+def selected_jobs(monkeypatch, *arguments):
+    monkeypatch.setattr(soak, "run_jobs", lambda jobs, stop_at_failure: list(jobs))
+    monkeypatch.setattr(sys, "argv", ["soak", *arguments])
+    return soak.main()
 
 
-def test_ci_runs_each_soak_test_that_is_in_its_paths_or_marked_for_it_once(tmp_path):
-    tests = "".join(
-        f"@pytest.mark.{mark}\ndef test_{name}(): pass\n"
-        for name, mark in (("marked", "soak(ci=True)"), ("plain", "soak"))
+def test_shards_together_run_each_job_once_and_ci_runs_the_first(monkeypatch):
+    shards = [selected_jobs(monkeypatch, "--all", f"--shard={number}") for number in SHARDS]
+    jobs = list(itertools.chain(*shards))
+    assert jobs == selected_jobs(monkeypatch, "--all")
+    assert len(set(jobs)) == len(jobs)
+    assert shards[0] == selected_jobs(monkeypatch, "--ci")
+
+
+@pytest.mark.parametrize("arguments", ["--shard=1", "--ci --shard=1", "--all --shard=0"])
+def test_shard_must_exist_and_needs_all(monkeypatch, arguments):
+    with pytest.raises(SystemExit, match="2"):
+        selected_jobs(monkeypatch, *arguments.split())
+
+
+def test_every_pattern_of_a_shard_matches_a_file():
+    tests = PROJECT / "tests"
+    files = [str(path.relative_to(tests)) for path in tests.rglob("test_*.py")]
+    for shard in SHARDS.values():
+        for pattern in shard.patterns:
+            assert any(re.match(pattern.partition("::")[0], file) for file in files), pattern
+
+
+@pytest.mark.parametrize(
+    ("test", "workers"),
+    [
+        ("node/test_new.py::test", "2"),
+        ("deploy/operations/test_fault_alarms.py::test[simulated-kill]", "2"),
+        ("deploy/operations/test_fault_alarms.py::test[real-kill]", "0"),
+        ("new/test_new.py::test", "0"),
+    ],
+)
+def test_only_the_soak_tests_that_tolerate_a_busy_machine_run_in_parallel(test, workers):
+    *_, tests = shard_jobs(shard_of(f"tests/{test}"))
+    assert tests.command[tests.command.index("-n") + 1] == workers
+
+
+@pytest.fixture
+def write_tests(tmp_path, monkeypatch):
+    """Make jobs run in an empty project, and return a function that adds a test file to it."""
+    monkeypatch.setattr(soak, "PROJECT", tmp_path)
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -q\nmarkers = soak")
+
+    def write(name, source):
+        path = tmp_path / "tests" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"import pytest\n{source}")
+
+    return write
+
+
+@pytest.mark.soak(ci=True)
+def test_each_soak_test_of_a_new_file_is_in_exactly_one_shard(write_tests, tmp_path):
+    source = (
+        "@pytest.mark.soak(ci=True)\ndef test_marked(): pass\n"
+        "@pytest.mark.soak\ndef test_plain(): pass\n"
+        "def test_quick(): pass\n"
     )
-    for path in CI_PATHS:
-        (tmp_path / path).mkdir(parents=True)
-    (tmp_path / CI_PATHS[0] / "test_inside.py").write_text(f"import pytest\n{tests}")
-    (tmp_path / "tests/test_outside.py").write_text(f"import pytest\n{tests}")
-    output = "".join(
-        subprocess.check_output([*each.command, "--collect-only", "-q"], cwd=tmp_path, text=True)
-        for each in ci_jobs()
-        if each.label == "long tests"
+    for name in ("node/test_a.py", "deploy/hosts/test_b.py", "new/test_c.py"):
+        write_tests(name, source)
+    found = []
+    for number in SHARDS:
+        *_, tests = shard_jobs(number)
+        command = [*tests.command, "--collect-only"]
+        output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
+        found += [(*each, number) for each in re.findall(r"test_(\w)\.py::test_(\w+)", output)]
+    assert sorted(found) == [
+        ("a", "marked", CI_SHARD),
+        ("a", "plain", CI_SHARD),
+        ("b", "marked", CI_SHARD),
+        ("b", "plain", shard_of("tests/deploy/hosts/")),
+        ("c", "marked", CI_SHARD),
+        ("c", "plain", max(SHARDS)),
+    ]
+
+
+@pytest.mark.parametrize(
+    "folder", ["new", pytest.param("loadtest/model", marks=pytest.mark.soak(ci=True))]
+)
+def test_shard_reports_a_failure_at_once_goes_on_and_lists_it_last(write_tests, folder, capsys):
+    write_tests(f"{folder}/test_a.py", "import missing_module")
+    write_tests(
+        f"{folder}/test_b.py",
+        "pytestmark = pytest.mark.soak\n"
+        "def test_bad(): print('its', 'output'); assert False\n"
+        "def test_good(): pass\n",
     )
-    found = re.findall(r"^tests/\S*test_(\w+)\.py::test_(\w+)$", output, re.MULTILINE)
-    assert found == [("inside", "marked"), ("inside", "plain"), ("outside", "marked")]
-
-
-@pytest.mark.parametrize(("paths", "workers"), [(CI_PATHS, "2"), (("tests",), "0")])
-def test_only_the_soak_tests_that_tolerate_a_busy_machine_run_in_parallel(paths, workers):
-    command = fixed_jobs(paths)[-1].command
-    assert command[command.index("-n") + 1] == workers
+    assert run_jobs(shard_jobs(shard_of(f"tests/{folder}/")), stop_at_failure=False) == 1
+    progress, summary = capsys.readouterr().out.split("These did not pass:")
+    assert re.search(r"(?s)missing_module.*its output.* 2/2 +\d+ s  \S+test_b.py", progress)
+    assert progress.count("its output") == 1
+    assert set(re.findall(r"/(test_\w\.py\S*)", summary)) == {"test_a.py", "test_b.py::test_bad"}
 
 
 def test_fixed_and_random_soak_runs_simulate_plain_with_acquirers_and_with_retention():
-    for jobs in (fixed_jobs(CI_PATHS), itertools.islice(random_jobs(minutes=60), 5)):
+    for jobs in (shard_jobs(CI_SHARD), itertools.islice(random_jobs(minutes=60), 5)):
         options = [each.command[3] for each in jobs if "sim" in each.command]
         assert options == ["--seeds", "--acquirers", "--retention"]
 

@@ -1,0 +1,110 @@
+"""Divides the soak tests into shards of about half an hour on two cores.
+
+It is also the pytest plugin that selects a shard's tests, with `--shard N`.
+"""
+
+import re
+from typing import Final, NamedTuple
+
+import pytest
+
+
+class Shard(NamedTuple):
+    """Related tests. Each pattern is a regular expression for the start of an id below tests/.
+
+    Tests run one at a time unless `is_parallel`: many need an idle machine, some use the checkout's
+    own clusters, and some compare the machine's mounts and interfaces before and after.
+    """
+
+    title: str
+    patterns: tuple[str, ...]
+    is_parallel: bool = False
+
+
+CI_SHARD: Final = 1
+"""It also has the seeded jobs, and every test that is marked `soak(ci=True)`."""
+
+_IN_ORDER: Final = (
+    Shard(
+        "CI's selection",
+        ("compatibility/", "coordinator/", "loadtest/simulator/", "node/"),
+        is_parallel=True,
+    ),
+    Shard(
+        "models, simulated faults and files",
+        (
+            "deploy/inputs/",
+            "deploy/monitoring/test_default_intervals",
+            r"deploy/operations/test_fault_alarms.py::(?!.*\[real-)",
+            "deploy/reconciliation/(?!test_reconcile_live)",
+            "loadtest/(availability|checkers|model|reports)/",
+            "loadtest/load/test_(plain_rows|traffic_files)",
+            "loadtest/mutants/test_acquirers",
+        ),
+        is_parallel=True,
+    ),
+    Shard(
+        "clients, pages, backup storage and load commands",
+        (
+            "client/test_(gateway|node_example_failures|proxy)",
+            "deploy/backup/test_(archive_slips|s3|service|verification)",
+            "deploy/(cli|sales|tls|topology)/",
+            "deploy/merchants/test_(engines|status_page)",
+            "loadtest/load/test_(endings|load_results|scenario)",
+            "test_(iso8583_peer|node_example|stock_clients)",
+        ),
+        is_parallel=True,
+    ),
+    Shard(
+        "hosts: installation and upgrades",
+        ("deploy/hosts/test_(bundle|cutover|guards|guide|patch|upgrade)",),
+    ),
+    Shard("hosts: commands and runbooks", ("deploy/hosts/",)),
+    Shard(
+        "hosts: drills, incidents and backups",
+        (
+            "deploy/backup/test_hosts",
+            "deploy/incident/",
+            r"loadtest/drills/\w+_on_(hosts|named_sites)",
+        ),
+    ),
+    Shard(
+        "PostgreSQL and Docker",
+        (
+            "deploy/local/test_containers",
+            "deploy/operations/test_fault_alarms.py::.*postgres",
+            "deploy/postgres/",
+            "loadtest/drills/test_postgres",
+        ),
+    ),
+    Shard("acquirers", ("deploy/(acquirer|reconciliation)/", "loadtest/drills/test_acquirer")),
+    Shard("alarms for real faults", ("deploy/operations/test_fault_alarms",)),
+    Shard("local runbooks, backups and disks", ("deploy/backup/", "deploy/test_")),
+    Shard("other operations", ("deploy/",)),
+    Shard("verdicts and their causes", ("loadtest/verdicts/", "loadtest/drills/test_known_causes")),
+    Shard("drills, benchmarks and reviews", ("loadtest/(?!load/)",)),
+    Shard("load tests, installation and everything else", ("",)),
+)
+SHARDS: Final = dict(enumerate(_IN_ORDER, 1))
+
+
+def shard_of(test_id: str) -> int:
+    """Return the number of the first shard that matches a test. The last matches every test."""
+    return next(
+        number
+        for number, shard in SHARDS.items()
+        if any(re.match(each, test_id.removeprefix("tests/")) for each in shard.patterns)
+    )
+
+
+def _shard_of_item(item: pytest.Item) -> int:
+    is_in_ci = any(mark.kwargs.get("ci") for mark in item.iter_markers("soak"))
+    return CI_SHARD if is_in_ci else shard_of(item.nodeid)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shard", type=int, choices=SHARDS, help="run only this shard's tests")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    items[:] = [each for each in items if _shard_of_item(each) == config.getoption("shard")]
