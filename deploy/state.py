@@ -3,7 +3,7 @@
 clusters/NAME   what `kessai up` started; NAME is the `cluster` of its topology
 runs/NAME       temporary clusters of drills, comparisons and benchmarks
 aged-ledgers/   the large ledgers that drills with --settled copy
-evidence/ load/ terminals/ tools/
+evidence/ load/ reports/ terminals/ tools/
 """
 
 from __future__ import annotations

@@ -106,6 +106,7 @@ def enter(
     if kind is Kind.NETNS and not namespaces.inside():
         # The namespace has no outside network, so download tools first.
         etcd.find(report=report)
+        namespaces.check_allowed()  # the other tools are of no use without one
         nft.find(report=report)
         if Ability.CLOCK in needs:
             faketime.find(report=report)

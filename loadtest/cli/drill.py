@@ -14,6 +14,7 @@ from deploy.cli.terminal import plain_console
 from deploy.local.open import Kind, choose, enter
 from deploy.packages import add_extra
 from deploy.state import STATE
+from deploy.topology import DEFAULT
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
@@ -61,21 +62,54 @@ from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
+from loadtest.review.variants import OLD_SYSTEM
 
 
 @click.command(cls=DrillCommand)
+@click.option(
+    "--compare",
+    "compares",
+    is_flag=True,
+    help="Let the old and the new system each lose a server, a network switch and the active site.",
+)
+@click.option(
+    "--before", metavar="TOPOLOGY", help=f"The old system of --compare. Default: {OLD_SYSTEM}."
+)
+@click.option(
+    "--after", metavar="TOPOLOGY", help=f"The new system of --compare. Default: {DEFAULT.stem}."
+)
 @rate_option
 @seed_option
 @json_option
 @verbose_option
 @explain_option
-def demo(rate: float | None, seed: int, as_json: bool) -> None:
+def demo(
+    compares: bool,
+    before: str | None,
+    after: str | None,
+    rate: float | None,
+    seed: int,
+    as_json: bool,
+) -> None:
     """Kill the leader of a temporary cluster under load.
 
     Starts etcd and three nodes, generates payments with Locust, kills the leader, checks for lost
     and duplicate payments, and stops everything. Takes about 30 seconds. Exit status as for
     `kessai drill run`.
+
+    With --compare, it takes about two minutes at a fixed, light load, and ends with a table of both
+    systems and a page. It passes if the new system resumes every service by itself after each
+    failure, and loses no payment.
     """
+    if compares:
+        from loadtest.cli.demo_compare import compare_systems  # only this needs the review's code
+
+        ruling = compare_systems(
+            before or OLD_SYSTEM, after or DEFAULT.stem, rate=rate, seed=seed, as_json=as_json
+        )
+        sys.exit(EXIT_CODES[ruling])
+    if before or after:
+        raise click.UsageError("--before and --after need --compare")
     drill = find("demo")
     console = plain_console(stderr=as_json)
     console.print(f"{localize_title(drill)}\n{drill.about}\n", soft_wrap=True)

@@ -40,6 +40,7 @@ from loadtest.drills.prometheus import PrometheusSettings
 from loadtest.drills.recovery import AwaitRecovery  # noqa: F401 (registers the step)
 from loadtest.drills.redundancy import AwaitRedundancy  # noqa: F401 (registers the step)
 from loadtest.drills.renewal.step import Renewal
+from loadtest.drills.replication_cycle import AwaitMidCycle  # noqa: F401 (registers the step)
 from loadtest.drills.same_leader import ExpectSameLeader  # noqa: F401 (registers the step)
 from loadtest.drills.step_support import explain_unsupported
 from loadtest.drills.steps import (

@@ -41,7 +41,6 @@ def html(comparison: Comparison) -> str:
             passed=counts[Ruling.PASS],
             worst=worst(judged),
             systems=_first_report_per_topology(comparison),
-            shown=_SHOWN,
         )
     )
 
@@ -114,6 +113,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         deed=fault_label,
         filled=filled,
         gap_ended=compare.gap_ended,
+        shown=_SHOWN,
         asked=_checker_description,
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),
         script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),

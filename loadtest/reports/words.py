@@ -25,7 +25,9 @@ TABLE: Final[dict[str, BilingualText]] = {
 def filled(name: str, *values: object) -> BilingualText:
     """Look up a report text in English and Japanese, and fill in its placeholders."""
     words = word(name)
-    return BilingualText(words.en.format(*values), words.ja.format(*values))
+    english = (each.en if isinstance(each, BilingualText) else each for each in values)
+    japanese = (each.ja if isinstance(each, BilingualText) else each for each in values)
+    return BilingualText(words.en.format(*english), words.ja.format(*japanese))
 
 
 def describe_limit(limit: Limit | None) -> BilingualText:

@@ -34,6 +34,11 @@ def inside() -> bool:
     return os.environ.get(MARK, _namespace_id()) != _namespace_id()
 
 
+def check_allowed() -> None:
+    """Raise `ClusterError` unless this user can create a private network namespace."""
+    _unshare_command()
+
+
 def enter() -> None:
     """Re-executes this command in a private network namespace, unless it is already in one.
 
