@@ -35,8 +35,7 @@ STANDBY_OUTAGE_S: Final = 10.0
 
 _STEADY_REQUESTS: Final = 2200  # arrivals are random, and the p99 should rest on at least 2,000
 _MIN_STEADY_S: Final = 10.0
-_FLEET_TERMINALS: Final = 1000
-_RECONNECTING_S: Final = 10.0  # the lost site stays down while the fleet's terminals reconnect
+_RECONNECTING_S: Final = 5.0  # the lost site stays down while the fleet's terminals reconnect
 _BASELINE_S: Final = 1.5
 _RECOVERY_TIMEOUT_S: Final = 90.0
 _PATRONI_FAILOVER_S: Final = 60.0
@@ -302,7 +301,7 @@ def _load_of(batch: Sequence[Scenario], topology: Topology, rate: float) -> Load
     if CAPACITY in batch:
         return Load(rate, _capacity_terminals(topology))
     if SITE_FLEET in batch:
-        return Load(rate, _FLEET_TERMINALS, connections=_FLEET_TERMINALS)
+        return Load(rate, connections=Load().terminals)
     return Load(rate)
 
 

@@ -95,5 +95,5 @@ def test_latency_records_whether_the_machine_was_half_idle(tmp_path, busy_share,
 
 def test_only_the_fleet_has_a_connection_per_terminal():
     fleet, shared = (drill_of([s], "new", find("renewed-3node"), 50) for s in (SITE_FLEET, SITE))
-    assert fleet.load.connections == fleet.load.terminals == 1000
+    assert fleet.load.connections == fleet.load.terminals == shared.load.terminals
     assert not shared.load.connections

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from loadtest.cli.review import parse_scenarios
 from loadtest.evidence.ruling import Ruling
-from loadtest.review.scenarios import CAPACITY, SCENARIOS, SITE_FLEET, drill_of
+from loadtest.review.scenarios import CAPACITY, SCENARIOS, drill_of
 from loadtest.review.summary import summarise
 from tests.loadtest.review.results import completed, plan_of, stored
 from tests.loadtest.review.test_command import review
@@ -86,5 +86,5 @@ def test_only_the_capacity_run_gets_extra_terminals_to_cover_the_round_trip_time
         if CAPACITY in job.batch:
             assert job.batch == (CAPACITY,)
             assert terminals / 2 / (0.1 + 2 * rtt_ms / 1000) >= 2000  # Little's law
-        elif SITE_FLEET not in job.batch:
+        else:
             assert terminals == 100
