@@ -94,6 +94,11 @@ def round_step(rough: float) -> float:
     return next(scale * each for each in (1, 2, 5, 10, 20) if scale * each >= rough)
 
 
+def label_width(label: BilingualText) -> int:
+    """Estimate the width of a bar's label with its margins, in SVG units."""
+    return 7 * len(label.en) + 12
+
+
 def lanes_of(timeline: Timeline) -> Iterator[Lane]:
     """Yield the rows of bars in the timeline chart: leaders, warm-up, replication mode, faults."""
     epoch = word("epoch")
@@ -130,13 +135,16 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
 
 def _pack_into_rows(timeline: Timeline) -> list[list[Span]]:
     """Pack the faults into rows so that their labels do not overlap."""
-    room = timeline.length_s / 7.0  # a label's width, in seconds
+    unit_s = timeline.length_s / (RIGHT - LEFT)
     rows: list[list[Span]] = []
     for span in sorted(timeline.faults, key=lambda each: each.from_s):
         for row in rows:
             last = row[-1]
             end = timeline.length_s if last.until_s is None else last.until_s
-            if max(end, last.from_s + room) <= span.from_s:
+            label_s = unit_s * label_width(fault_label(last.kind, last.who))
+            if label_s >= end - last.from_s:  # the label is drawn after the bar
+                end += label_s
+            if end <= span.from_s:
                 row.append(span)
                 break
         else:

@@ -118,6 +118,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),
         script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),
         chart_of=charts.Chart,
+        label_width=charts.label_width,
         round_step=charts.round_step,
         latency_findings=latency_text.findings,
         cause_table=latency_text.cause_table,

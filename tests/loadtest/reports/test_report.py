@@ -32,7 +32,14 @@ from loadtest.reports import live
 from loadtest.reports.build import build, recoveries
 from loadtest.reports.charts import lanes_of
 from loadtest.reports.compare import compare
-from loadtest.reports.model import DowntimeEnd, DrillReport, FailoverStage, LeaderTerm, Span
+from loadtest.reports.model import (
+    DowntimeEnd,
+    DrillReport,
+    FailoverStage,
+    LeaderTerm,
+    Span,
+    Timeline,
+)
 from loadtest.reports.words import TABLE, fault_label
 from tests.compatibility.releases import unpack
 from tests.loadtest.drills.test_verdict import figures
@@ -319,3 +326,10 @@ def test_timeline_labels_the_calibration_period(tmp_path):
     timeline = build(record.read(unpack("a6be0eb", "evidence", tmp_path / "e"))).timeline
     bars = {bar.words.en: bar for lane in lanes_of(timeline) for bar in lane.bars}
     assert 0 < bars["calibration"].until_s < timeline.faults[0].from_s
+
+
+@pytest.mark.parametrize(("repaired_s", "rows"), [(3, 2), (9, 1)])
+def test_fault_gets_a_new_row_only_if_it_would_cover_a_label(repaired_s, rows):
+    faults = (Span(0, repaired_s, "switch-down", "switch:a/1"), Span(9, 12, "kill", "a1"))
+    _, *fault_lanes = lanes_of(Timeline(40, 20, (), faults, (), (), ()))
+    assert len(fault_lanes) == rows
