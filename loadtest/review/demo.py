@@ -47,8 +47,9 @@ def find_systems(before: str, after: str) -> dict[str, Topology]:
 def demo_drill(job: Job, rate: float, kind: Kind) -> Drill:
     """Build the review's drill for a job, adapted to a single run.
 
-    A review spreads its runs over the standby's replication cycle. One run takes the middle of it.
-    The rate is never reduced, because both systems must have the same load.
+    A review spreads its runs over the standby's replication cycle. One run takes the middle of it,
+    with evenly spaced requests, so that chance does not decide the loss. The rate is never reduced,
+    because both systems must have the same load.
     """
     drill = drill_of(job.batch, job.name, job.topology, rate)
     steps = list(drill.steps)
@@ -61,7 +62,7 @@ def demo_drill(job: Job, rate: float, kind: Kind) -> Drill:
         title=title.en,
         title_ja=title.ja,
         steps=tuple(steps),
-        load=replace(drill.load, min_rate=rate),
+        load=replace(drill.load, min_rate=rate, constant=True),
         on=kind,
     )
 

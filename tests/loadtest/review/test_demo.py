@@ -15,15 +15,19 @@ from deploy.clusters import ClusterError
 from deploy.local.open import Kind
 from deploy.topology import find
 from loadtest.cli import demo_compare
+from loadtest.client.history import Result
+from loadtest.client.services import OFFERED
 from loadtest.drills import record
 from loadtest.drills.replication_cycle import AwaitMidCycle
 from loadtest.drills.runner import DrillResult
 from loadtest.evidence.downtime import DowntimeEnd
+from loadtest.evidence.events import ServicesProbed
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.build import build
 from loadtest.review import demo
 from loadtest.review.demo_report import assumptions
-from loadtest.review.scenarios import SITE, SWITCH
+from loadtest.review.plan import Job
+from loadtest.review.scenarios import LEADER, SITE, SWITCH
 from loadtest.runs.progress import CurrentStep
 from tests.compatibility.command_line import kessai
 from tests.deploy.web.pages import assert_accessible, browser
@@ -142,6 +146,27 @@ def test_system_without_data_has_no_figures_and_does_not_pass(runs, side):
     result = kessai("demo", "--compare")
     assert result.exit_code == 2
     assert [row.count("–") for row in table_of(result.output)] == [3] * 3
+
+
+@pytest.mark.parametrize(
+    ("change", "ruling"),
+    [
+        (lambda responses: responses, Ruling.PASS),
+        (lambda responses: [], Ruling.FAIL),
+        (lambda responses: [replace(e, result=Result.REFUSED) for e in responses], Ruling.FAIL),
+    ],
+    ids=["as recorded", "no responses", "errors only"],
+)
+def test_verdict_follows_the_recorded_responses(sample, change, ruling):
+    evidence, _ = sample
+    events = [*evidence.events, ServicesProbed(tuple(map(str, OFFERED)), (), at_ms=11_000)]
+    evidence = dataclasses.replace(
+        evidence,
+        events=sorted(events, key=lambda each: each.at_ms),
+        history=dataclasses.replace(evidence.history, heard=change(evidence.history.heard)),
+    )
+    system = demo.DemoSystem.of([(Job("sample", evidence.topology, 1, (LEADER,)), evidence)])
+    assert demo.DemoResult(system, system, (LEADER,), 20).ruling is ruling
 
 
 @pytest.mark.parametrize("kind", [Kind.PROCESSES, Kind.NETNS])
