@@ -28,6 +28,7 @@ from deploy.local import started
 from deploy.local.folder import Folder
 from deploy.local.source_file import describe_source_edits, remember_source
 from deploy.topology import DEFAULT, Topology, TopologyError, find, with_certificates
+from deploy.topology.loader import is_file_or_built_in
 
 if TYPE_CHECKING:
     from deploy.hosts.cluster import SshCluster
@@ -51,13 +52,22 @@ class TopologyFile(click.ParamType[Topology]):
         """Loads the `--topology` value: a built-in name, a file path or a local cluster's name."""
         if ctx and param and os.path.isfile(path := os.path.expanduser(str(value))):
             ctx.meta[f"{__name__}.{param.name}"] = Path(path)
+        name = str(value)
         try:
-            return find(str(value))
+            found = find(name)
         except TopologyError as problem:
-            try:
-                return Folder(CLUSTERS / Path(str(value)).name).topology()
-            except ClusterError:
-                self.fail(str(problem), param, ctx)
+            return _stored_topology(name) or self.fail(str(problem), param, ctx)
+        if is_file_or_built_in(name):
+            return found
+        return _stored_topology(name) or found  # a cluster may be named like a derived topology
+
+
+def _stored_topology(name: str) -> Topology | None:
+    """Return the topology of the local cluster of this name, if there is one."""
+    try:
+        return Folder(CLUSTERS / Path(name).name).topology()
+    except ClusterError:
+        return None
 
 
 def remember_topology_file(parameter: str, root: Path) -> None:

@@ -77,6 +77,20 @@ def convert(raw: object, kind: type[_T], key: str = "") -> _T:
         raise _error((key + below.rstrip("`")).lstrip("."), reason) from problem
 
 
+def move_alias(table: msgspec.Struct, alias: str, key: str, divisor: float = 1) -> None:
+    """Move a number from the field `alias` to `key`, in a struct's `__post_init__`.
+
+    `alias` becomes unset, so it is never stored. Raises `ValueError` if both are given.
+    """
+    value = getattr(table, alias)
+    if value is msgspec.UNSET:
+        return
+    if getattr(table, key) is not None:
+        raise ValueError(f"{alias} and {key} are the same setting; keep one")
+    msgspec.structs.force_setattr(table, key, value / divisor)
+    msgspec.structs.force_setattr(table, alias, msgspec.UNSET)
+
+
 def _coerce(raw: object, shape: inspect.Type, key: str) -> object:
     """Converts a raw TOML value to the declared type, recursively."""
     match shape.type if isinstance(shape, inspect.Metadata) else shape, raw:

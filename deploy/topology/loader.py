@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import glob
 import logging
 import os
+import re
 from collections.abc import Container, Mapping, Sequence
 from functools import cache
 from pathlib import Path
@@ -13,7 +15,7 @@ import msgspec
 
 from deploy.inputs import files, schema
 from deploy.inputs.values import InputError, did_you_mean
-from deploy.topology import acquirers, external_etcd, rules
+from deploy.topology import acquirers, derived, external_etcd, rules
 from deploy.topology.model import Topology
 from node.settings import Limits, Timings
 
@@ -22,6 +24,11 @@ DEFAULT: Final = FOLDER / "renewed-3node.toml"
 
 WITH_ACQUIRERS: Final = "+acquirers"
 """The suffix that adds the standard test acquirers to a topology's name or path."""
+
+_DERIVED_NAME: Final = re.compile(
+    r"(?P<base>.+)(?P<suffix>\+acquirers|-one-switch|-async|-manual|-one-copy"
+    r"|-(?P<copies>[0-9]{1,2})-copies|-(?P<nodes>[1-9][0-9]?)node(?:-both-sites)?)"
+)
 
 _SLOW_TIMINGS: Final = Timings(suspicion_ms=500, eviction_ms=1500)
 """Fallback defaults. They were the first release's defaults, so its files keep their timings."""
@@ -125,20 +132,74 @@ def inherit_defaults(topology: Topology, stored: Topology) -> Topology:
 def find(name: str) -> Topology:
     """Load the built-in topology `name`, or the file at that path. Raises `TopologyError`.
 
-    A name such as `legacy-2node+acquirers` adds the standard test acquirers.
+    A suffix derives another topology from it, as in `renewed-3node-async` or
+    `legacy-2node+acquirers` (docs/topology.md).
     """
-    for path in (FOLDER / f"{name}.toml", Path(os.path.expanduser(name))):
+    if topology := _look_up(name):
+        return topology
+    if name.startswith("majority-"):
+        raise TopologyError(
+            f"{name}: a majority layout can only be modelled: `kessai availability`"
+        )
+    known = sorted(each.stem for each in FOLDER.glob("*.toml"))
+    hint = did_you_mean(name, known) or f" ({', '.join(known)})"
+    raise TopologyError(f"{name}: cannot be read: No such file or built-in topology{hint}")
+
+
+def is_file_or_built_in(name: str) -> bool:
+    """Whether `name` is exactly a path that exists, or a built-in topology's name."""
+    return os.path.isfile(FOLDER / f"{name}.toml") or os.path.exists(os.path.expanduser(name))
+
+
+def _look_up(name: str) -> Topology | None:
+    """Return the built-in topology, file or derived topology of this name, in that order."""
+    own = os.path.expanduser(name)
+    for path in (FOLDER / f"{name}.toml", Path(own), Path(f"{own}.toml")):
         if path.parent == FOLDER and os.path.isfile(path):
             return _load_built_in(path, path.stat().st_mtime_ns)
         if os.path.exists(path):
             return load(path)
-    if base := name.removesuffix(WITH_ACQUIRERS) if name.endswith(WITH_ACQUIRERS) else "":
-        topology = with_test_acquirers(find(base))
-        check(topology, Path(name))
-        return topology
-    known = sorted(each.stem for each in FOLDER.glob("*.toml"))
-    hint = did_you_mean(name, known) or f" ({', '.join(known)})"
-    raise TopologyError(f"{name}: cannot be read: No such file or built-in topology{hint}")
+    parts = _DERIVED_NAME.fullmatch(name)
+    if not parts:
+        return None
+    base = _look_up(_name_with_size(parts["base"]) if parts["nodes"] else parts["base"])
+    if not base:
+        return None
+    topology = _derive(base, parts)
+    check(topology, Path(name))
+    return topology
+
+
+def _name_with_size(stem: str) -> str:
+    """Complete a name such as `renewed` to `renewed-3node`, if there is such a topology.
+
+    Raises `TopologyError` if there are several.
+    """
+    for prefix in (str(FOLDER / stem), os.path.expanduser(stem)):
+        found = sorted(glob.glob(f"{glob.escape(prefix)}-[1-9]node.toml"))
+        if len(found) > 1:
+            raise TopologyError(f"{stem}: may be {' or '.join(found)}; add the suffix to one")
+        if found:
+            return found[0]
+    return stem
+
+
+def _derive(base: Topology, parts: re.Match[str]) -> Topology:
+    """Apply the suffix of a `_DERIVED_NAME`. Raises `TopologyError`."""
+    suffix = parts["suffix"]
+    if parts["nodes"]:
+        return derived.resized(parts["base"], base, int(parts["nodes"]))[1]
+    if parts["copies"] or suffix == "-one-copy":
+        return msgspec.structs.replace(base, copies_min=int(parts["copies"] or 1))
+    if suffix == WITH_ACQUIRERS:
+        return with_test_acquirers(base)
+    if suffix == "-one-switch":
+        return derived.with_one_switch(base)
+    if len(base.sites) == 1:
+        raise TopologyError(f"{parts.string}: {parts['base']} has no standby site")
+    if suffix == "-async":
+        return derived.with_standby_of(base, find(derived.OLD_SYSTEM))
+    return derived.with_manual_failover(base)
 
 
 @cache

@@ -103,6 +103,10 @@ class Targets(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     availability_percent: _Percent | None = None
     p99_ms: _Limit | None = None
     overlapping_failures: bool = True
+    max_downtime_ms: _Limit | msgspec.UnsetType = msgspec.UNSET
+
+    def __post_init__(self) -> None:
+        schema.move_alias(self, "max_downtime_ms", "rto_s", divisor=1000)
 
 
 class Prices(_AssumptionTable, frozen=True):

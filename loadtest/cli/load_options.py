@@ -255,7 +255,10 @@ threshold_options: Final = option_group(
     click.option("--max-p95-ms", type=_MS, help="Threshold for the p95 latency of payments."),
     click.option("--max-p99-ms", type=_MS, help="Threshold for the p99 latency of payments."),
     click.option("--max-wait-ms", type=_MS, help="Threshold for the maximum latency of payments."),
-    click.option("--max-gap-ms", type=_MS, help="Threshold for the longest downtime."),
+    click.option(
+        "--max-downtime-ms", "max_gap_ms", type=_MS, help="Threshold for the longest downtime."
+    ),
+    alias_option("--max-gap-ms", "max_gap_ms"),
     click.option(
         "--max-error-percent",
         type=Number(0, 100),

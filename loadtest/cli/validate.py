@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -180,6 +181,8 @@ def _detect_kind(file: Path, mapping: TableMapping) -> str:
     """Detect the kind of an input file from its columns or TOML keys."""
     if is_table(file):
         return _detect_table(file, mapping)
+    if _is_topology_name(file):
+        return "topology"
     first_key = _FIRST_KEY.search(read_text(file, registry_file.MAX_TOML_BYTES))
     if first_key and clean(first_key[1]) == "merchant":  # no other kind may be that large
         return "merchants"
@@ -190,6 +193,17 @@ def _detect_kind(file: Path, mapping: TableMapping) -> str:
         if keys & table.keys():
             return kind
     raise InputError("not recognised as a topology, drill or window file; use --kind for details")
+
+
+def _is_topology_name(file: Path) -> bool:
+    """Whether an argument is no file, but the name of a built-in or derived topology."""
+    if os.path.exists(file):
+        return False
+    try:
+        topology.find(str(file))
+    except topology.TopologyError:
+        return False
+    return True
 
 
 def _detect_table(file: Path, mapping: TableMapping) -> str:
@@ -267,7 +281,7 @@ def _open_header(file: Path, columns: Sequence[Column], mapping: TableMapping) -
 
 def _read_topology(file: Path, warn: _Warn) -> _Understood:
     """Validate a topology file, count its sites and nodes, and list its acquirers."""
-    loaded = topology.load(file)
+    loaded = topology.find(str(file)) if _is_topology_name(file) else topology.load(file)
     with naming(file):
         check_files(loaded.acquirers)
     for warning in likely_mistakes(loaded.acquirers, loaded.without_acquirer):

@@ -3,7 +3,7 @@
 ```toml
 title = "The leader's disk is slow"
 method = [{ do = "slow-disk", target = "leader", delay_ms = 300 }]
-thresholds = { longest_gap_ms = 1000, failed = 0 }
+thresholds = { max_downtime_ms = 1000, failed = 0 }
 ```
 """
 
@@ -20,7 +20,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.inputs import files, schema
 from deploy.inputs.tables.mapping import read_mapping
-from deploy.inputs.values import InputError, did_you_mean, parse_choice
+from deploy.inputs.values import InputError, did_you_mean
 from deploy.local.open import Kind
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS
 from deploy.operations.cutover import old_system_within
@@ -28,6 +28,7 @@ from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import WITH_ACQUIRERS, Topology, TopologyError, fit_defaults, rules
 from deploy.topology import find as find_topology
 from loadtest.client.services import OFFERED
+from loadtest.drills import aliases
 from loadtest.drills.alert_steps import check_alert_steps
 from loadtest.drills.etcd_leader import NoteEtcdLeader  # noqa: F401 (registers the step)
 from loadtest.drills.faults import FAULTS, Fault
@@ -126,6 +127,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `scale`: the time limits are meant for the default timings, and grow with a slower topology.
     `built_in_gap_ms` and `built_in_p50_ms` tighten `longest_gap_ms` and `steady_p50_ms` on an
     unchanged built-in topology. `scale_thresholds` resolves both before a run.
+
+    `max_downtime_ms` is another name of `longest_gap_ms`, and is moved there.
     """
 
     longest_gap_ms: float | None = None
@@ -153,6 +156,10 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     strict: bool = False
     built_in_gap_ms: float | None = None
     built_in_p50_ms: float | None = None
+    max_downtime_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
+
+    def __post_init__(self) -> None:
+        schema.move_alias(self, "max_downtime_ms", "longest_gap_ms")
 
     @property
     def about_acquirers(self) -> tuple[str, ...]:
@@ -336,7 +343,7 @@ def _read_step(raw: object) -> Step | Fault:
     if not isinstance(raw, dict) or not isinstance(raw.get("do"), str):
         raise ValueError(f"expected a step, such as {_EXAMPLE_STEP}")
     with files.naming("do"):
-        name = parse_choice(raw["do"], kinds)
+        name = aliases.parse_step_name(raw["do"], kinds)
     return schema.convert(raw | {"do": name}, kinds[name])
 
 
@@ -450,15 +457,16 @@ def find(name: str, topology: str = "", warn: Callable[[str], None] = lambda tex
 
 
 def path_of(name: str) -> Path:
-    """Return the path of a drill's file. Raises `DrillError` listing the available names."""
-    path = FOLDER / f"{name}.toml"
+    """Return the path of a drill's file. Raises `DrillError` with the nearest name."""
+    path = FOLDER / f"{aliases.DRILL_ALIASES.get(name, name)}.toml"
     if os.path.exists(path):
         return path
     if Path(name).suffix.lower() == ".toml":
         return Path(name)
-    known = [each.stem for each in _catalogue_files()]
-    meant = did_you_mean(name, known)
-    raise DrillError(f"unknown drill {name!r}{meant}; available: {', '.join(known)}")
+    if name in aliases.SCENARIOS_WITHOUT_DRILL:
+        raise DrillError(f"{name} has no drill; run it with `kessai review --scenario {name}`")
+    known = [*(each.stem for each in _catalogue_files()), *aliases.DRILL_ALIASES]
+    raise DrillError(f"unknown drill {name!r}{did_you_mean(name, known)}; see `kessai drill list`")
 
 
 def catalogue() -> tuple[Drill, ...]:

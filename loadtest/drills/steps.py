@@ -341,7 +341,7 @@ class ExpectOutage(Step, frozen=True, tag="stalled"):
 
 
 class Alarm(Step, frozen=True, tag="alarm"):
-    """Require that `kessai status` raises an alarm containing the given text."""
+    """Require that `kessai status` raises an alarm with the given code, or containing that text."""
 
     contains: str
     within_s: float = 10.0
@@ -352,8 +352,10 @@ class Alarm(Step, frozen=True, tag="alarm"):
 
         def matching_alarms() -> list[str]:
             """Return the cluster's current alarms that contain the expected text."""
-            raised[:] = [each.sentence for each in alarms(context.cluster.view())]
-            return [each for each in raised if alarm_contains(each, self.contains)]
+            current = list(alarms(context.cluster.view()))
+            raised[:] = [each.sentence for each in current]
+            by_code = [each.sentence for each in current if each.kind == self.contains]
+            return [each for each in raised if alarm_contains(each, self.contains)] or by_code
 
         found = context.cluster.wait(matching_alarms, self.within_s, POLL_INTERVAL_S)
         if not found:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from deploy.topology import DEFAULT, Topology, check, find, with_test_acquirers
 from deploy.topology.acquirers import simulate_all
+from deploy.topology.derived import OLD_SYSTEM, resized
 from loadtest.drills.built_in_topologies import is_unchanged_built_in
 from loadtest.drills.operators import OperatorPolicy
 from loadtest.review.observations import Impact, Run
@@ -24,7 +25,7 @@ from loadtest.review.scenarios import (
     Scenario,
     batches,
 )
-from loadtest.review.variants import OLD_SYSTEM, ONE_SITE_APPROVALS, Variant, resized, variants
+from loadtest.review.variants import ONE_SITE_APPROVALS, Variant, variants
 
 DEFAULT_RATE: Final = 50.0
 DEFAULT_LATENCY_RATE: Final = 30.0

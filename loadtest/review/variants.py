@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import itertools
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from coordinator.configuration import majority
 from coordinator.monitor.settings import Mode
-from deploy.topology import Node, Site, Topology, find
+from deploy.topology import Topology, find
+from deploy.topology.derived import (
+    OLD_SYSTEM,
+    resized,
+    with_manual_failover,
+    with_one_switch,
+    with_standby_of,
+)
 from loadtest.review import scenarios
 from loadtest.review.scenarios import Scenario
 
-OLD_SYSTEM: Final = "legacy-2node"
 ONE_SITE_APPROVALS: Final = "one_site_approvals"
 """The change whose variant has a `copies_min` that only both sites together can meet."""
 
@@ -35,43 +39,14 @@ class Variant:
     base: str = ""
 
 
-def resized(name: str, topology: Topology, count: int) -> tuple[str, Topology]:
-    """Return a derived name and a copy of the topology with `count` nodes in every site.
-
-    `copies_min` is kept unless one site alone could no longer meet it.
-    """
-    if all(len(site.nodes) == count for site in topology.sites):
-        return name, topology
-    sites = tuple(
-        replace(site, nodes=tuple(itertools.islice(_extendable_nodes(site, topology), count)))
-        for site in topology.sites
-    )
-    copies_min = min(topology.copies_min, majority(count))
-    derived = re.sub(r"-\d+node$", "", name) + f"-{count}node"
-    return (
-        f"{name}-both-sites" if derived == name else derived,
-        replace(topology, sites=sites, copies_min=copies_min, hosts=()),
-    )
-
-
-def _extendable_nodes(site: Site, topology: Topology) -> Iterator[Node]:
-    """Yield a site's existing nodes, then endless new ones with generated names and addresses."""
-    yield from site.nodes
-    for number in itertools.count(len(site.nodes) + 1):
-        name, host = f"{site.name[:28]}{number}", f"127.1.{topology.sites.index(site)}.{number}"
-        if name not in topology.programs:
-            yield Node(name, f"{host}:7101", f"{host}:7201", f"{host}:7301")
-
-
 def variants(name: str, design: Topology) -> Iterator[Variant]:
     """Yield copies of a topology that each lack one feature, like a third node or second switch."""
     active = design.site(design.active_site)
     if len(active.nodes) > 2:
         yield from _two_node_variants(name, design)
     if active.switches > 1:
-        sites = tuple(replace(site, switches=1) for site in design.sites)
         affected = (scenarios.SWITCH, scenarios.LOSSY_SWITCH)
-        yield Variant("second_switch", f"{name}-one-switch", replace(design, sites=sites), affected)
+        yield Variant("second_switch", f"{name}-one-switch", with_one_switch(design), affected)
     if design.coordinators:
         yield from _weaker_standby_variants(name, design)
     if copies := copies_for_both_sites(design):
@@ -121,28 +96,15 @@ def _two_node_variants(name: str, design: Topology) -> Iterator[Variant]:
 
 def _weaker_standby_variants(name: str, design: Topology) -> Iterator[Variant]:
     """Yield variants with an asynchronous standby site or without automatic site failover."""
-    manual = replace(design, switching=replace(design.switching, mode=Mode.MANUAL))
     if not any(site.batch_every_ms for site in design.sites):
-        old = find(OLD_SYSTEM).sites[-1]
-        # Coordinators never promote a standby that lacks data, so failover is manual too.
-        lagging = _with_standby_settings(
-            manual, batch_every_ms=old.batch_every_ms, services=old.services
-        )
-        local_copies = majority(len(design.site(design.active_site).nodes))
         yield Variant(
             "synchronous_standby",
             f"{name}-async",
-            replace(lagging, copies_min=min(design.copies_min, local_copies)),
+            with_standby_of(design, find(OLD_SYSTEM)),
             (scenarios.STEADY, scenarios.STANDBY, scenarios.SITE),
         )
     if design.switching.mode is Mode.AUTOMATIC:
         affected = (scenarios.LEADER, scenarios.SITE)
-        yield Variant("automatic_failover", f"{name}-manual", manual, affected)
-
-
-def _with_standby_settings(topology: Topology, **settings: Any) -> Topology:
-    """Return the topology with `settings` applied to every site except the active one."""
-    sites = (
-        s if s.name == topology.active_site else replace(s, **settings) for s in topology.sites
-    )
-    return replace(topology, sites=tuple(sites))
+        yield Variant(
+            "automatic_failover", f"{name}-manual", with_manual_failover(design), affected
+        )

@@ -159,7 +159,7 @@ def test_drill_lookup_accepts_a_path_and_suggests_drills_for_an_unknown_name(
     assert (found.name, found.topology) == ("mine", "renewed-3node")
     with pytest.raises(DrillError, match=r"unknown target 'b1'.*in one-site-3node"):
         find(str(drill_file), "one-site-3node")
-    with pytest.raises(DrillError, match=r"leader-crash.*two-crashes"):
+    with pytest.raises(DrillError, match=r"kessai drill list"):
         find("tea-break")
     with pytest.raises(DrillError, match="did you mean 'leader-crash'"):
         find("leader-crush")

@@ -15,6 +15,7 @@ import pytest
 
 from deploy.clusters import ClusterError, ClusterNotReady
 from deploy.clusters.node_client import NodeStatus
+from deploy.operations.alarms.types import Alarm as RaisedAlarm
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED
 from loadtest.drills.faults import Fault
@@ -23,6 +24,7 @@ from loadtest.drills.faults.process import Kill
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.runner import DrillTimeout, describe_abort, run_steps, time_limit
 from loadtest.drills.steps import (
+    Alarm,
     Await,
     AwaitInSync,
     Cutover,
@@ -379,3 +381,13 @@ def test_abort_names_an_unexpected_exception_but_not_an_interrupt():
     assert describe_abort(OSError("no space")) == "OSError: no space"
     assert "Ctrl-C" in describe_abort(KeyboardInterrupt())
     assert "KeyboardInterrupt" not in describe_abort(KeyboardInterrupt())
+
+
+@pytest.mark.parametrize(
+    ("contains", "is_found"), [("disk-full", True), ("no space", True), ("disk-low", False)]
+)
+def test_alarm_step_matches_a_code_or_a_text(harness, monkeypatch, contains, is_found):
+    raised = [RaisedAlarm("disk-full", "a1 has no space")]
+    monkeypatch.setattr(harness.cluster, "view", lambda: None, raising=False)
+    monkeypatch.setattr("loadtest.drills.steps.alarms", lambda view: raised)
+    assert bool(harness.run(Alarm(contains, within_s=0)).broken) != is_found
