@@ -16,6 +16,7 @@ from deploy.packages import add_extra
 from deploy.state import STATE
 from deploy.topology import DEFAULT
 from deploy.topology import find as find_topology
+from deploy.topology.derived import OLD_SYSTEM
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
 from loadtest.cli.drill_batch import drill_junit_option, run_batch, runnable_drills
@@ -62,7 +63,6 @@ from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
-from loadtest.review.variants import OLD_SYSTEM
 
 
 @click.command(cls=DrillCommand)
@@ -332,7 +332,13 @@ def _run_in_this_process(
         """Run one repetition of the drill with its own seed."""
         console.print(f"{localize_title(wanted)}{_repeat_suffix(number, repeat)}")
         return run_and_print(
-            wanted, console, rate=rate, seed=seed + number, hosts=hosts, traffic=traffic
+            wanted,
+            console,
+            rate=rate,
+            seed=seed + number,
+            hosts=hosts,
+            traffic=traffic,
+            inspectable=True,
         )
 
     results: list[DrillResult] = []

@@ -16,6 +16,8 @@ from rich.console import Console
 from rich.text import Text
 
 from deploy.cli.language import tr
+from deploy.local.open import Kind, choose
+from deploy.local.started import CLUSTERS
 from deploy.state import STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.drill_hosts import HostDrills
@@ -26,7 +28,7 @@ from loadtest.drills.game_day.blind import withhold
 from loadtest.drills.runner import DrillResult, RunOptions, run_drill
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
-from loadtest.runs.folders import reserve_cluster_folder
+from loadtest.runs.folders import link_cluster, reserve_cluster_folder
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 
 _ROOT: Final = STATE / "runs" / "drill"
@@ -107,12 +109,12 @@ def run_and_print(
     hosts: HostDrills | None = None,
     traffic: FileTraffic | None = None,
     blind: bool = False,
-    cluster_name: str = "",
+    inspectable: bool = False,
 ) -> DrillResult:
     """Runs a drill on `hosts` or on a temporary cluster under `root`, and prints its verdict.
 
-    If `blind`, its steps and messages are shown only when it has ended. `cluster_name` replaces
-    the name of a temporary cluster.
+    If `blind`, its steps and messages are shown only when it has ended. If `inspectable`, other
+    commands can select a temporary cluster by its folder's name.
     """
     exact = rate is not None and not traffic  # with a rate table, it scaled the table
     if exact:
@@ -132,13 +134,29 @@ def run_and_print(
             result = hosts.run(drill, wanted, reporter)
         else:
             topology = drill.changed(find_topology(drill.topology))
-            topology = msgspec.structs.replace(topology, cluster=cluster_name or topology.cluster)
             root = stack.enter_context(reserve_cluster_folder(root))
+            if (
+                inspectable
+                and _can_inspect(drill)
+                and stack.enter_context(link_cluster(root, CLUSTERS))
+            ):
+                topology = msgspec.structs.replace(topology, cluster=root.name)
+                console.print(
+                    f"Inspect the cluster with: kessai status -t {root.name}", soft_wrap=True
+                )
             result = run_drill(drill, topology, root, wanted, reporter)
     if blind:
         result = replace(result, folder=evidence / result.folder.name)
     show(console, result)
     return result
+
+
+def _can_inspect(drill: Drill) -> bool:
+    """Whether a drill's cluster is reachable from another terminal, and may take another name.
+
+    Prometheus knows a cluster by the name in its topology.
+    """
+    return choose(drill.name, drill.needs, drill.on) is Kind.PROCESSES and not drill.prometheus
 
 
 def with_load(drill: Drill, **changes: object) -> Drill:

@@ -21,7 +21,6 @@ from deploy.cli.json_output import json_option, print_json
 from deploy.cli.terminal import plain_console
 from deploy.clusters.interface import Ability, NotAble
 from deploy.local.open import KINDS, PATRONI_KINDS, Kind, enter
-from deploy.local.started import CLUSTERS
 from deploy.state import STATE
 from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import Topology
@@ -165,10 +164,7 @@ def _run(
     blind: bool,
 ) -> DrillResult:
     """Run the game day. A temporary cluster gets its own name, so several can run at once."""
-    name = f"game-day-{os.getpid()}"
-    root = CLUSTERS / name  # where `--topology NAME` finds it
-    if drill.on is Kind.PROCESSES:
-        console.print(f"Inspect the cluster with: kessai status -t {name}", soft_wrap=True)
+    root = STATE / "runs" / f"game-day-{os.getpid()}"
     if blind:
         console.print("The faults are hidden until the end. Ctrl-C heals and reveals them.")
     try:
@@ -180,7 +176,7 @@ def _run(
             root=root,
             hosts=hosts,
             blind=blind,
-            cluster_name=name,
+            inspectable=True,
         )
     finally:
         shutil.rmtree(root, ignore_errors=True)

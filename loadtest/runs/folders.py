@@ -7,7 +7,7 @@ import fcntl
 import itertools
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 
@@ -27,6 +27,25 @@ def reserve_cluster_folder(usual: Path) -> Iterator[Path]:
             return
         finally:
             os.close(lock)
+
+
+@contextmanager
+def link_cluster(folder: Path, clusters: Path) -> Iterator[bool]:
+    """Link a reserved folder into `clusters` for the block, where `--topology NAME` finds it.
+
+    Yields False if a cluster has that name, or `clusters` is not writable. A link that a killed run
+    left behind is reused.
+    """
+    link = clusters / folder.name
+    with suppress(OSError):
+        clusters.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(os.path.relpath(folder.resolve(), clusters.resolve()))
+    is_linked = link.resolve() == folder.resolve()
+    try:
+        yield is_linked
+    finally:
+        if is_linked:
+            link.unlink(missing_ok=True)
 
 
 def create_evidence_folder(parent: Path, started: datetime.datetime, name: str) -> Path:

@@ -33,7 +33,7 @@ def kessai(*arguments):
 def state(tmp_path, monkeypatch):
     for module in (drill_execution, drill_random):
         monkeypatch.setattr(module, "STATE", tmp_path)
-    monkeypatch.setattr(drill_random, "CLUSTERS", tmp_path / "clusters")
+    monkeypatch.setattr(drill_execution, "CLUSTERS", tmp_path / "clusters")
     return tmp_path
 
 
@@ -114,6 +114,7 @@ def test_blind_game_day_reveals_its_faults_only_at_the_end(runner, state, error,
     assert record.read_drill(evidence) == runner.drill
     assert error or str(evidence) in done.output
     assert not any((state / "clusters").iterdir())
+    assert not any((state / "runs").iterdir())
 
 
 def test_dry_run_saves_the_drill_but_never_replaces_another_file(state):
