@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import PurePath
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -13,6 +14,9 @@ from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.measurements import MeasuredTopology, Measurement
 from loadtest.availability.round_trip import added_downtime_ms
 from loadtest.availability.state import etcd_places
+
+OLD_SERVERS: Final = "-old-servers"
+"""The suffix of an estimate that is made with the old servers' failure rate."""
 
 
 def with_nearest_measurements(
@@ -80,6 +84,20 @@ def assumptions_for(subject: MeasuredTopology, assumptions: Assumptions) -> Assu
     Its own overrides take precedence over those of the design that it derives from.
     """
     return assumptions.for_topologies(*_topology_aliases(subject))
+
+
+def assumptions_with_old_servers(
+    subject: MeasuredTopology, first: MeasuredTopology, assumptions: Assumptions
+) -> Assumptions:
+    """Return a topology's assumptions with the old servers' failure rate.
+
+    `first` is the review's first topology. It is the old system, unless it derives from the design.
+    """
+    design = assumptions.for_topologies(subject.design)
+    old_system = design if first.design else assumptions_for(first, assumptions)
+    return assumptions_for(subject, assumptions).with_server_rate(
+        design.old_server_rate(old_system)
+    )
 
 
 def unused_overrides(

@@ -138,7 +138,8 @@ def estimate(
 def downtime_function(topology: Topology, base: Estimate) -> Callable[[Values], float]:
     """Return a fast function from changed inputs, by their keys in `base`, to yearly downtime.
 
-    It reuses the states that are likely in `base`. A failure whose rate is 0 there never happens.
+    It reuses the states that are likely in `base`. It understates the downtime at much higher
+    failure rates or repair times, so give `base` the highest that you need.
     """
     values = {key: each.value for key, each in base.inputs.items()}
     model = Model(_rules(topology), values)

@@ -2,31 +2,39 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
 
 import click
-import msgspec
+from msgspec.structs import replace
 
 from coordinator.runtime.installation import docs_epilog
+from deploy.cli import params
 from deploy.cli.errors import CannotRunError
 from deploy.cli.extras import require
 from deploy.cli.json_output import json_option, print_result
+from deploy.inputs.tables.summary import count_of
 from deploy.inputs.values import InputError
-from deploy.topology import TopologyError, find, inherit_defaults
+from deploy.topology import Topology, TopologyError, find
 from deploy.topology.loader import ThreeSitesError
-from loadtest.availability import labels, majority
-from loadtest.availability.assumptions import DEFAULTS, Assumptions, load_assumptions
-from loadtest.availability.comparison import assumptions_for, majority_alternative, unused_overrides
-from loadtest.availability.labels import format_duration
+from loadtest.availability import majority
+from loadtest.availability.assumptions import (
+    DEFAULTS,
+    Assumptions,
+    Prices,
+    Targets,
+    load_assumptions,
+)
+from loadtest.availability.comparison import (
+    OLD_SERVERS,
+    assumptions_for,
+    assumptions_with_old_servers,
+    majority_alternative,
+    unused_overrides,
+    with_nearest_measurements,
+)
 from loadtest.availability.measurements import SHIPPED, MeasuredTopology, load_measurements
-
-if TYPE_CHECKING:
-    from loadtest.availability.estimate import Estimate
-
-_ROWS: Final = 4
-_BAR_WIDTH: Final = 12
 
 
 @click.command(epilog=docs_epilog("availability.md"))
@@ -46,10 +54,22 @@ _BAR_WIDTH: Final = 12
     default=SHIPPED,
     help="The directory of a `kessai review`. Default: the built-in results.",
 )
+@click.option(
+    "--rtt-ms",
+    type=params.Duration("ms", max=1000),
+    help="Round-trip time between the sites. Default: the review's, or the topology's rtt_ms.",
+)
+@click.option("--details", is_flag=True, help="Add each topology's causes and sensitive inputs.")
 @click.option("--template", is_flag=True, help="Print the built-in assumptions, to edit as FILE.")
 @json_option
 def availability(
-    file: Path | None, names: tuple[str, ...], results: Path, template: bool, as_json: bool
+    file: Path | None,
+    names: tuple[str, ...],
+    results: Path,
+    rtt_ms: float | None,
+    details: bool,
+    template: bool,
+    as_json: bool,
 ) -> None:
     """Estimate yearly downtime and lost payments for each topology.
 
@@ -60,28 +80,39 @@ def availability(
         click.echo(DEFAULTS.read_text(encoding="utf-8"), nl=False)
         return
     require("review")
+    from loadtest.availability import text
     from loadtest.availability.estimate import estimate
 
     try:
-        assumptions, stored = load_assumptions(file), load_measurements(results)
-        chosen = [_select(name, stored) for name in names or _reviewed_names(stored)]
+        assumptions = load_assumptions(file)
+        stored = load_measurements(results)
+        chosen = [_select(name, stored, rtt_ms) for name in names or _reviewed_names(stored)]
+        rates = [_rates_for(each, assumptions, stored) for each in chosen]
         estimates = [
-            estimate(each.name, each.topology, assumptions_for(each, assumptions), each.measured)
-            for each in chosen
+            estimate(each.name, each.topology, its_rates, each.measured)
+            for each, its_rates in zip(chosen, rates, strict=True)
         ]
     except (InputError, TopologyError) as problem:
         raise CannotRunError(str(problem)) from problem
-    for warning in unused_overrides([*chosen, *stored], assumptions):
-        click.echo(f"warning: {warning}", err=True)
-    print_result(
-        as_json,
-        {"format": 1, "estimates": estimates},
-        *(line for each in estimates for line in _describe(each, assumptions)),
-        "Lost payments are approved payments that a forced failover or a restore discards.",
-        "Their yearly figure is a long-run mean of rare, large losses: most years have none.",
-        f"Failure rates: {file or 'illustrative built-in assumptions (see --template)'}.",
+    lines = [
+        *text.summary_table(estimates, [each.topology for each in chosen]),
+        "",
+        *text.notes(estimates),
+        f"Failure rates: {_describe_rates(file, rates)}.",
         f"Failover times: {'built in (see --results)' if results == SHIPPED else results}.",
-    )
+    ]
+    if details:
+        for each in estimates:
+            lines += ["", *text.details(each, assumptions)]
+    else:
+        lines.append("--details shows lost payments, the causes, and the inputs that matter most.")
+    print_result(as_json, {"format": 1, "estimates": estimates}, *lines)
+    unused = [
+        *unused_overrides([*chosen, *stored], assumptions),
+        *_unused_tables(file, assumptions),
+    ]
+    for warning in unused:
+        click.echo(f"warning: {warning}", err=True)
 
 
 def _reviewed_names(stored: Sequence[MeasuredTopology]) -> list[str]:
@@ -93,77 +124,66 @@ def _reviewed_names(stored: Sequence[MeasuredTopology]) -> list[str]:
     return [*(each.name for each in stored), *alternatives]
 
 
-def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
+def _select(
+    name: str, stored: Sequence[MeasuredTopology], rtt_ms: float | None
+) -> MeasuredTopology:
     """Look up a topology by name or path, and attach its failover times from `stored`, if any."""
-    for each in stored:
-        if each.name == name:
-            return each
+    moved = {
+        each.name: with_nearest_measurements(
+            each.name, _with_round_trip(each.topology, rtt_ms), [each]
+        )
+        for each in stored
+    }
+    if found := moved.get(name) or moved.get(name.removesuffix(OLD_SERVERS)):
+        return replace(found, name=name)
     if layout := majority.parse_layout(name):
-        return majority_alternative(majority.name_of(layout), layout, stored)
+        return majority_alternative(majority.name_of(layout), layout, list(moved.values()))
     try:
         topology = find(name)
     except ThreeSitesError as problem:
         hint = f"to model a majority quorum over three locations, use -t {majority.DEFAULT_NAME}"
         raise TopologyError(f"{problem}; {hint}") from problem
-    for each in stored:
-        if each.topology == inherit_defaults(topology, each.topology):
-            return msgspec.structs.replace(each, name=name)
-    return MeasuredTopology(name, topology, {})
+    return with_nearest_measurements(name, _with_round_trip(topology, rtt_ms), stored)
 
 
-def _describe(found: Estimate, shared: Assumptions) -> Iterator[str]:
-    """Yield the text report of one topology's availability estimate."""
-    yield (
-        f"{found.name}: {format_duration(found.downtime_s)} downtime per year "
-        f"({labels.format_availability(found.availability)}), "
-        f"{labels.format_count(found.lost_payments)} lost payments per year"
-    )
-    if found.modelled_only:
-        yield "  modelled only: Kessai cannot run this layout, so no drill has tested it"
-    yield from _describe_losses(found)
-    usual = {key: each.value for key, each in shared.inputs().items()}
-    for key, own in found.inputs.items():
-        if not labels.is_failover_time(key) and own.value != usual.get(key):
-            yield f"  own assumption: {key} = {labels.format_input(key, own.value)}"
-    if rebuild := found.inputs.get("ledger.rebuild_s"):
-        yield f"  assumed: a server takes {format_duration(rebuild.value)} to copy the ledger"
-    if found.planned_stop_s:
-        yield f"  {format_duration(found.downtime_s - found.planned_stop_s)} without planned stops"
-    if found.reduced_service_s:
-        yield f"  plus {format_duration(found.reduced_service_s)} with only some services"
-    if found.omitted_s > found.downtime_s / 20:
-        advice = "; do not use this estimate" * (not found.usable)
-        omitted = format_duration(found.omitted_s)
-        yield f"  warning: {omitted} in states that are not modelled{advice}"
-    failovers = [each for key, each in found.inputs.items() if key.startswith("failover.")]
-    yield f"  {sum(e.measured for e in failovers)} of {len(failovers)} failover times are measured"
-    if kinds := " or ".join(found.silent_unknown):
-        yield f"  optimistic: a {kinds} that hangs or vanishes has no figure and counts as a crash"
-    yield "  largest contributors:"
-    for each in found.contributors[:_ROWS]:
-        yield f"    {format_duration(each.downtime_s):>9}  {labels.causes_label(each.causes).en}"
-    if found.sensitivity:
-        yield "  downtime with an input halved and doubled:"
-    swings = [abs(row.doubled_s - row.halved_s) for row in found.sensitivity[:_ROWS]]
-    for row, swing in zip(found.sensitivity, swings, strict=False):
-        bar, used = "#" * max(1, round(_BAR_WIDTH * swing / swings[0])), found.inputs[row.input]
+def _with_round_trip(topology: Topology, rtt_ms: float | None) -> Topology:
+    """Apply `--rtt-ms` to a topology, if it has two sites."""
+    if rtt_ms is None or len(topology.sites) == 1:
+        return topology
+    return replace(topology, rtt_ms=rtt_ms)
+
+
+def _rates_for(
+    subject: MeasuredTopology, assumptions: Assumptions, stored: Sequence[MeasuredTopology]
+) -> Assumptions:
+    """Return a topology's assumptions; for `NAME-old-servers`, with the review's server rate."""
+    by_name = {each.name: each for each in stored}
+    base = by_name.get(subject.name.removesuffix(OLD_SERVERS))
+    if base and subject.name not in by_name:
+        return assumptions_with_old_servers(base, stored[0], assumptions)
+    return assumptions_for(subject, assumptions)
+
+
+def _unused_tables(file: Path | None, assumptions: Assumptions) -> Iterator[str]:
+    """Yield a warning if the file has targets or prices, which only a review applies."""
+    has_own_prices = any("prices" in tables for tables in assumptions.topology.values())
+    if assumptions.targets != Targets() or assumptions.prices != Prices() or has_own_prices:
         yield (
-            f"    {format_duration(row.halved_s):>9}  {bar:<{_BAR_WIDTH}}  "
-            f"{format_duration(row.doubled_s):>9}  {row.input} = "
-            f"{labels.format_input(row.input, used.value)} "
-            f"({'measured' if used.measured else 'assumed'})"
+            "[targets] and [prices] are not used here; apply them with "
+            f"`kessai review --published --assumptions {shlex.quote(str(file))}`"
         )
-    yield ""
 
 
-def _describe_losses(found: Estimate) -> Iterator[str]:
-    """Yield the lines about expected data loss and time with a single copy."""
-    if found.loss_events:
-        size = labels.format_count(found.lost_payments / found.loss_events)
-        years = labels.format_interval(found.loss_events)
-        yield f"  that is one loss in {years} years, of {size} payments on average"
-    if found.lost_by_disk_loss:
-        yield f"  disk loss accounts for {labels.format_count(found.lost_by_disk_loss)} a year"
-    if found.single_copy_s:
-        alone = format_duration(found.single_copy_s)
-        yield f"  risk: for {alone} a year, payments are approved on a single disk"
+def _describe_rates(file: Path | None, used: Sequence[Assumptions]) -> str:
+    """Say how many inputs are the user's own. A copy of a built-in value is still illustrative."""
+    built_in = load_assumptions().inputs()
+    own = {
+        key
+        for each in used
+        for key, value in each.inputs().items()
+        if key in each.sources and value != built_in.get(key)
+    }
+    illustrative = "illustrative built-in assumptions (see --template)"
+    if not (file and own):
+        return illustrative
+    return f"{count_of(len(own), 'value')} from {file}; any others are {illustrative}"

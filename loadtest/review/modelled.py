@@ -6,7 +6,12 @@ from collections.abc import Iterator
 
 from loadtest.availability import majority
 from loadtest.availability.assumptions import Assumptions
-from loadtest.availability.comparison import assumptions_for, majority_alternative
+from loadtest.availability.comparison import (
+    OLD_SERVERS,
+    assumptions_for,
+    assumptions_with_old_servers,
+    majority_alternative,
+)
 from loadtest.availability.estimate import Estimate, estimate
 from loadtest.availability.measurements import MeasuredTopology
 from loadtest.review.summary import Review
@@ -27,11 +32,11 @@ def estimates(review: Review, assumptions: Assumptions) -> dict[str, Estimate]:
     by_name = {each.name: each for each in subjects(review)}
     rates = {name: assumptions_for(each, assumptions) for name, each in by_name.items()}
     first = by_name[review.columns[0]]
-    old_system = rates[review.design if first.design else first.name]
-    old_rate = rates[review.design].old_server_rate(old_system)
     for name in server_comparison(review):
         by_name[with_old_servers(name)] = by_name[name]
-        rates[with_old_servers(name)] = rates[name].with_server_rate(old_rate)
+        rates[with_old_servers(name)] = assumptions_with_old_servers(
+            by_name[name], first, assumptions
+        )
     return {
         name: estimate(name, each.topology, rates[name], each.measured)
         for name, each in by_name.items()
@@ -50,4 +55,4 @@ def server_comparison(review: Review) -> Iterator[str]:
 
 def with_old_servers(name: str) -> str:
     """Return `NAME-old-servers`, the key of an estimate made with the old servers' failure rate."""
-    return f"{name}-old-servers"
+    return name + OLD_SERVERS

@@ -36,7 +36,7 @@ def test_assumptions_template_gives_the_same_estimate_as_the_defaults(tmp_path):
 def test_an_estimate_that_omits_most_of_the_year_is_marked_as_unusable(tmp_path):
     """An availability estimate is marked "do not use" if its model leaves out likely states."""
     (file := tmp_path / "ours.toml").write_text('[node]\nper_year = 100\nduration_s = "3d"\n')
-    output = run(file, "-t", "renewed-3node").stdout
+    output = run(file, "-t", "renewed-3node", "--details").stdout
     assert "do not use" in output
     assert "halved and doubled" not in output  # solving for those took minutes
     assert "do not use" not in run("-t", "renewed-3node").stdout
@@ -47,8 +47,9 @@ def test_estimate_takes_topologies_and_failover_times_from_review_results(tmp_pa
     stored = MeasuredTopology("mine", find("one-site-3node"), {"leader": Measurement((7,))})
     save_measurements(tmp_path / "measurements.json", [stored])
     assert inputs("--results", tmp_path)["failover.leader_s"]["value"] == 7
-    assert "1 of 6 failover times" in run("--results", tmp_path, "-t", "one-site-3node").stdout
-    assert "0 of 6 failover times" in run("--results", tmp_path, "-t", "legacy-2node").stdout
+    options = ("--results", tmp_path, "--details", "-t")
+    assert "1 of 6 failover times are measured" in run(*options, "one-site-3node").stdout
+    assert "6 of 6 failover times are assumed" in run(*options, "legacy-2node").stdout
 
 
 @pytest.mark.parametrize(
@@ -95,3 +96,35 @@ def test_availability_command_refuses_a_topology_with_an_external_database(tmp_p
     result = run("-t", own)
     assert result.exit_code == 2
     assert "remove postgres.dsn" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "rtt_ms", "origin"), [((), "8", "measured"), (("--rtt-ms", 20), "20", "estimated")]
+)
+def test_the_summary_shows_the_round_trip_and_marks_an_estimate(options, rtt_ms, origin):
+    output = run("-t", "legacy-2node", "-t", "one-site-3node", *options).stdout
+    two_sites, one_site = (line.split() for line in output.splitlines()[2:4])
+    assert (two_sites[0], two_sites[1], two_sites[-1]) == ("legacy-2node", rtt_ms, origin)
+    assert (one_site[1], one_site[-1]) == ("-", "assumed")
+    assert "largest contributors" not in output
+
+
+@pytest.mark.parametrize(
+    ("text", "rates", "warns"),
+    [
+        ("[targets]\nrto_s = 30", "illustrative", True),
+        ("[prices]\nserver = 1", "illustrative", True),
+        ("[topology.one-site-3node.prices]\nserver = 1", "illustrative", True),
+        ("[node]\nper_year = 2", "illustrative", False),
+        ("[node]\nper_year = 3", "1 value from", False),
+    ],
+)
+def test_the_output_says_what_it_used_of_the_file(tmp_path, text, rates, warns):
+    (file := tmp_path / "ours.toml").write_text(text)
+    result = run(file, "-t", "one-site-3node")
+    assert f"Failure rates: {rates}" in result.stdout
+    assert ("review --published" in result.stderr) == warns
+
+
+def test_the_reviews_estimate_with_old_servers_can_be_named():
+    assert inputs("-t", "renewed-2node-old-servers")["node.per_year"]["value"] == 4

@@ -58,6 +58,6 @@ def test_availability_output_warns_of_a_single_disk_only_with_one_copy(tmp_path,
     """The availability estimate warns of single-disk risk only if one copy is enough to commit."""
     pair = MeasuredTopology("pair", sized("one-site-3node", 2, copies_min=copies), {})
     save_measurements(tmp_path / "measurements.json", [pair])
-    output = run("--results", tmp_path, "-t", "pair").stdout
+    output = run("--results", tmp_path, "-t", "pair", "--details").stdout
     assert ("on a single disk" in output) is (copies == 1)
     assert all(each in output for each in ("one loss in", "disk loss accounts", "long-run mean"))

@@ -50,7 +50,7 @@ def test_an_impossible_size_or_rate_is_refused(table):
 def test_the_output_and_the_page_state_the_assumed_rebuild_time(tmp_path, table):
     file = tmp_path / "ours.toml"
     file.write_text(f"[{table}]\nrecords = 1_000_000_000\n")
-    output = CliRunner().invoke(availability, [str(file), "-t", NAME]).output
+    output = CliRunner().invoke(availability, [str(file), "-t", NAME, "--details"]).output
     assert "assumed: a server takes 2.48 h" in output
     assumptions = load_assumptions(file)
     found = estimate(NAME, find(NAME), assumptions.for_topologies(NAME), {})
