@@ -38,7 +38,7 @@ from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_options import settled_option
 from loadtest.cli.machine_check import warn_if_busy
-from loadtest.cli.output import is_verbose, show_markdown, verbose_option
+from loadtest.cli.output import is_verbose, verbose_option
 from loadtest.compare.tables import machine
 from loadtest.review import published
 from loadtest.review.combined import combine
@@ -275,20 +275,16 @@ def _report(
     results: Review, assumed: Assumptions, folder: Path, *, show: bool, as_json: bool
 ) -> None:
     """Write the review's HTML and JSON, and print its decision, or with `--verbose` all of it."""
-    from loadtest.review import markdown, modelled, page  # they need the `review` extra
+    from loadtest.review import modelled, page, terminal  # they need the `review` extra
 
     for warning in unused_overrides(modelled.subjects(results), assumed):
         click.echo(f"warning: {warning}", err=True)
     estimates, decision = page.write(results, assumed, folder)
-    lines = markdown.whole(results, estimates, decision)
     html, document = folder / page.PAGE, folder / page.DOCUMENT
     if show and as_json:
         click.echo(document.read_bytes())
-    elif show and is_verbose():
-        show_markdown(lines)
     elif show:
-        show_markdown(markdown.first_page(results, estimates, decision))
-        click.echo("The page has the result of each failure, and --verbose prints them here.")
+        terminal.show(results, estimates, decision, verbose=is_verbose())
     click.echo(f"Open the review: {html} (data: {document})", err=as_json)
 
 

@@ -1,260 +1,230 @@
-"""The review's first page: its conclusion, the table behind it, and what that table assumes."""
+"""The two tables of the review's first page: the designs, and the price of each change."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from deploy.bilingual import BilingualText, same
 from loadtest.availability import labels
 from loadtest.availability.assumptions import Targets
 from loadtest.availability.estimate import Estimate
-from loadtest.evidence.ruling import Ruling
-from loadtest.reports.model import DowntimeEnd
-from loadtest.review import tables, words
-from loadtest.review.decision import (
-    OVERLAPPING,
-    SINGLE,
-    Cost,
-    Decision,
-    TargetStatus,
-    is_loss_untested,
+from loadtest.review import words
+from loadtest.review.cells import (
+    Cell,
+    Row,
+    Table,
+    design_first,
+    measured_cell,
+    modelled_cell,
+    unmeasured_cell,
 )
-from loadtest.review.scenarios import SCENARIOS, STANDBY_OUTAGE_S, STEADY, Scenario
-from loadtest.review.summary import (
-    MAX_ADDED_LATENCY_MS,
-    MAX_DOWNTIME_MS,
-    MAX_WAIT_MS,
-    Review,
-    System,
-)
-from loadtest.review.tables import Cell, Row
+from loadtest.review.changes import AUTOMATIC_FAILOVER, STANDBY, BreakEven, Change
+from loadtest.review.costs import Cost
+from loadtest.review.decision import Assessment, Decision
+from loadtest.review.summary import Review, System
+from loadtest.review.targets import Figure, TargetStatus
 from loadtest.review.variants import ONE_SITE_APPROVALS, copies_for_both_sites
 from loadtest.review.words import joined, text
 from loadtest.review.yearly import anchor
 
-# --- the conclusion -------------------------------------------------------------------------------
+# --- the designs ----------------------------------------------------------------------------------
 
 
-def conclusion(
-    review: Review, estimates: Mapping[str, Estimate], decision: Decision
-) -> list[BilingualText]:
-    """Return the review's answer in sentences, of which the first is the most important."""
-    design, first = review.systems[review.design], review.systems[review.columns[0]]
-    sentences = [*_target_sentences(review, decision), words.headline(design)]
-    sentences += words.not_tolerated(design)
-    if first is not design and first.unplanned and design.unplanned:
-        yearly = (labels.format_duration(estimates[e.name].downtime_s) for e in (design, first))
-        counts = first.tolerated, len(first.unplanned), design.servers, first.servers
-        sentences.append(text("compared", first.name, *counts, *yearly))
-    return sentences
-
-
-def tone(review: Review, decision: Decision) -> Ruling:
-    """Return the colour of the conclusion: by the targets if there are any, else by the verdict."""
-    design, ruling = decision.designs[review.design], review.ruling
-    if design.targets and not review.check_failed:
-        rulings = {TargetStatus.MET: Ruling.PASS, TargetStatus.MISSED: Ruling.FAIL}
-        ruling = rulings.get(design.status, Ruling.INCONCLUSIVE)
-    # A pass on distorted measurements must not look like a clean one.
-    return Ruling.INCONCLUSIVE if ruling is Ruling.PASS and any(words.problems(review)) else ruling
-
-
-def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualText]:
-    """Yield which designs meet every target, which costs least, and where the others fail.
-
-    The others are the design under review, and those that would have cost less.
-    """
-    design, designs = decision.designs[review.design], decision.designs
-    if not design.targets:
-        return
-    costs = {name: e.cost for name, e in designs.items() if e.status is TargetStatus.MET}
-    cheaper: list[str] = []
-    if not costs:
-        is_certain = all(each.status is TargetStatus.MISSED for each in designs.values())
-        yield text("none_meets" if is_certain else "none_shown")
-    else:
-        yield text("meets_all", joined(map(same, costs)))
-        if not any(each.unpriced for each in costs.values()):
-            yen, name = min((each.yearly_yen or 0, name) for name, each in costs.items())
-            yield text("cheapest" if len(costs) > 1 else "costs", name, yen)
-            cheaper = [other for other, e in designs.items() if (e.cost.yearly_yen or 0) < yen]
-    for name in dict.fromkeys((review.design, *cheaper)):
-        for status in (TargetStatus.MISSED, TargetStatus.NOT_MEASURED):
-            if keys := [key for key, each in designs[name].targets.items() if each is status]:
-                names = joined(text(f"target_{key}") for key in keys)
-                yield text(f"targets_{status}", name, names)
-    if not decision.targets.overlapping_failures and design.targets.keys() & {"rto", "rpo"}:
-        yield text("single_failures_only")
-
-
-# --- the table ------------------------------------------------------------------------------------
-
-
-def rows(review: Review, estimates: Mapping[str, Estimate], decision: Decision) -> Iterator[Row]:
-    """Yield the rows of the decision table, each with its target and statuses if it has one."""
-    systems = [review.systems[name] for name in review.columns]
-    columns = [_cells(each, estimates[each.name], decision) for each in systems]
-    for key in columns[0]:
-        statuses = [decision.designs[each.name].targets.get(key) for each in systems]
-        cells = [
-            replace(column[key], status=status, bad=status is TargetStatus.MISSED)
-            if status
-            else column[key]
-            for column, status in zip(columns, statuses, strict=True)
-        ]
-        target = _describe_target(key, decision.targets) if any(statuses) else None
-        yield Row(text(key), cells, target=target)
-
-
-def tolerated_cell(system: System) -> Cell:
-    """Build the cell that counts the failures which a topology tolerated."""
-    source = anchor(system.name, "evidence")
-    if not system.unplanned:
-        return Cell(text("not_measured"), source)
-    count = text("count_of", system.tolerated, len(system.unplanned))
-    gaps = (text("unmeasured", len(system.not_measured)),) if system.not_measured else ()
-    return Cell(count, source, gaps)
-
-
-def _cells(system: System, estimate: Estimate, decision: Decision) -> dict[str, Cell]:
-    """Build one column of the decision table, by the keys of its rows."""
-    yearly = tables.yearly_downtime_cell(estimate)
-    share = same(labels.format_availability(estimate.availability))
-    targets, response_s = decision.designs[system.name].targets, _response_s(estimate)
-    return {
-        "tolerated": tolerated_cell(system),
-        "rto": _worst_downtime_cell(system, SINGLE, response_s if "rto" in targets else None),
-        "rpo": _worst_loss_cell(system, SINGLE, targets.get("rpo")),
-        "rto_overlapping": _worst_downtime_cell(
-            system, OVERLAPPING, response_s if "rto_overlapping" in targets else None
-        ),
-        "rpo_overlapping": _worst_loss_cell(system, OVERLAPPING, targets.get("rpo_overlapping")),
-        "availability": replace(yearly, details=(share,)),
-        "p99": tables.cost_cell(system, STEADY, system.p99_ms, " ms"),
-        "cost": _cost_cell(system, decision.designs[system.name].cost),
+def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decision) -> Table:
+    """Build the table of the figures by which each design is judged, and of its cost."""
+    systems = design_first(review, reversed(decision.designs))
+    columns = [_cells(review, e, estimates[e.name], decision.designs[e.name]) for e in systems]
+    targets = decision.designs[review.design].targets
+    is_shown = {
+        "p99": "p99" in targets or any(each.p99_ms for each in systems),
+        "cost": any(each.cost.yearly_yen is not None for each in decision.designs.values()),
     }
-
-
-def _response_s(estimate: Estimate) -> float:
-    """Return how long the centre assumes that its operators need to fail over."""
-    return estimate.inputs["operator.response_s"].value
-
-
-def _describe_target(key: str, targets: Targets) -> BilingualText:
-    """Format the target of a row of the decision table."""
-    if key == "availability":
-        return text("target", f"{targets.availability_percent:.10g}%")
-    if key == "p99":
-        limit = f"{targets.p99_ms:,.10g} ms"
-    else:
-        limit = f"{targets.rto_s if key.startswith('rto') else targets.rpo_s:,.10g} s"
-    return text("in_every_run", text("target", limit))
-
-
-def _worst_downtime_cell(
-    system: System, group: Sequence[Scenario], response_s: float | None
-) -> Cell:
-    """Build the cell for the failure of a group that had the longest downtime in any run.
-
-    `response_s` is the operator time with which a target judges it, if there is a target.
-    """
-    found = {e.name: system.failures[e.name] for e in group if e.name in system.failures}
-    if not found:
-        return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    name = max(
-        found,
-        key=lambda n: (list(DowntimeEnd).index(found[n].ended_by), found[n].downtime_ms.greatest),
+    rows = [
+        Row(
+            text(f"row_{key}", review.latency_rate),
+            [each[key] for each in columns],
+            text("target", _format_target(key, decision.targets)) if key in targets else None,
+        )
+        for key in columns[0]
+        if is_shown.get(key, True)
+    ]
+    return Table(
+        "designs",
+        text("worst_case"),
+        [same(each.name) for each in systems],
+        rows,
+        notes=list(_design_notes(review, systems, estimates, decision)),
+        background=list(_forced_failover_note(review, estimates)),
     )
-    worst = found[name]
-    details = [SCENARIOS[name].title, *words.assumed(system, name), *words.limited_services(worst)]
-    if response_s and worst.ended_by is DowntimeEnd.OPERATORS:
-        details.append(text("judged_with", labels.format_duration(response_s)))
-    if worst.waiting:
-        details.append(text("downtime_if_waiting", words.downtime(worst.waiting)))
-    details += [text("check_failed")] if any(each.failed_check for each in found.values()) else []
-    value, extent = words.downtime(worst), words.downtime_extent(worst)
-    return Cell(value, anchor(system.name, name), tuple(details), not worst.tolerated, extent)
 
 
-def _worst_loss_cell(
-    system: System, group: Sequence[Scenario], status: TargetStatus | None
-) -> Cell:
-    """Build the cell for the failure of a group that lost most payments in any run.
-
-    `status` is that of the group's target, if there is one.
-    """
-    found = {e.name: system.failures[e.name] for e in group if e.name in system.failures}
-    everything = anchor(system.name, "evidence")
-    if not found:
-        return Cell(text("not_measured"), everything)
-    name = max(found, key=lambda name: found[name].lost.greatest)
-    worst = found[name]
-    untested = [each for each in found if is_loss_untested(system, each)]
-    if not worst.lost.greatest:
-        if not all(each.ledgers_checked for each in found.values()):
-            return Cell(text("loss_unknown"), everything, bad=True)
-        if untested:
-            return Cell(
-                text("not_measured"), anchor(system.name, untested[0]), (text("not_forced"),)
-            )
-        return Cell(same("0"), everything)
-    details = []
-    if SCENARIOS[name].outage_expected and worst.forced:
-        details.append(text("forced_after_outage", STANDBY_OUTAGE_S))
-    elif lag_ms := max(site.batch_every_ms for site in system.topology.sites):
-        details.append(text("assumed_lag", lag_ms / 1000))
-    if worst.waiting:
-        details.append(text("lost_if_waiting", words.median_and_extent(worst.waiting.lost)))
-    if untested and status is TargetStatus.NOT_MEASURED:
-        details.append(text("not_forced_in", SCENARIOS[untested[0]].title))
-    value, extent = same(f"{worst.lost.median:,.0f}"), words.extent(worst.lost)
-    return Cell(value, anchor(system.name, name), tuple(details), True, extent)
+def _cells(
+    review: Review, system: System, estimate: Estimate, assessment: Assessment
+) -> dict[str, Cell]:
+    """Build one column of the table of designs, by the keys of its rows."""
+    figures = assessment.figures
+    mark = words.origin_marks(review, system.origins.values())
+    topology = anchor(system.name, "topology")
+    cells = {"tolerated": unmeasured_cell(system)}
+    if system.unplanned:
+        count = text("count_of", system.tolerated, len(system.unplanned))
+        cells["tolerated"] = Cell(count, anchor(system.name, "evidence"), mark=mark)
+    for key in ("rto", "rpo", "rto_overlapping", "rpo_overlapping", "p99"):
+        cells[key] = _figure_cell(review, system, key, figures[key])
+    yearly = {
+        "availability": labels.format_availability(estimate.availability),
+        "downtime": labels.format_duration(estimate.downtime_s),
+        "single_copy": labels.format_duration(estimate.single_copy_s),
+    }
+    cells |= {key: replace(modelled_cell(each), mark=mark) for key, each in yearly.items()}
+    cells["servers"] = Cell(same(str(system.servers)), topology)
+    cells["cost"] = Cell(_format_price(assessment.cost) or text("no_price"), topology)
+    for key, status in assessment.targets.items():
+        cells[key] = replace(cells[key], status=status, bad=status is TargetStatus.MISSED)
+    return cells
 
 
-def _cost_cell(system: System, cost: Cost) -> Cell:
-    """Build the cell with a topology's yearly price, or without prices its number of servers."""
-    source, topology = anchor(system.name, "topology"), system.topology
-    items = [text(f"many_{key}" if n > 1 else f"one_{key}", n) for key, n in cost.items.items()]
-    notes = []
-    if "witness" in cost.items and not (topology.coordinators or topology.postgres):
-        notes.append(text("assumed_witness"))
+def _figure_cell(review: Review, system: System, key: str, figure: Figure) -> Cell:
+    """Build the cell of the downtime, loss or latency that the target `key` judges."""
+    if not figure.scenario:
+        return unmeasured_cell(system)
+    is_loss = key.startswith("rpo")
+    if figure.is_unlimited and is_loss:
+        value = text("no_limit")
+    elif figure.is_unlimited:
+        value = text("until_repair" if system.failures[figure.scenario].recovered else "failed")
+    elif figure.value is None:
+        value = text("loss_unknown")
+    elif key == "p99":
+        value = same(f"{figure.value:,.0f} ms")
+    elif is_loss:
+        value = text("last", labels.format_duration(figure.value)) if figure.value else text("none")
+    else:
+        value = same(labels.format_duration(figure.value))
+    is_bad = figure.is_unlimited or (is_loss and figure.value != 0)
+    return measured_cell(review, system, figure.scenario, value, bad=is_bad)
+
+
+def _format_target(key: str, targets: Targets) -> str:
+    """Format the limit that a target sets."""
+    if key == "availability":
+        return f"{targets.availability_percent:.10g}%"
+    if key == "p99":
+        return f"{targets.p99_ms:,.10g} ms"
+    return f"{targets.rto_s if key.startswith('rto') else targets.rpo_s:,.10g} s"
+
+
+def _format_price(cost: Cost) -> BilingualText | None:
+    """Format a yearly price; None if no item has one."""
     if cost.yearly_yen is None:
-        return Cell(items[0], source, (joined(items[1:]), *notes))
-    value = text("yen_a_year", cost.yearly_yen)
-    if cost.unpriced:
-        value = text("at_least", value)
-        notes.append(text("unpriced", joined(text(f"item_{key}") for key in cost.unpriced)))
-    notes += [text("price_source", each) for each in cost.sources]
-    return Cell(value, source, (joined(items), *notes))
+        return None
+    yen = text("price", cost.yearly_yen)
+    return text("at_least", yen) if cost.unpriced else yen
 
 
-# --- what the table assumes -----------------------------------------------------------------------
+def _design_notes(
+    review: Review, systems: Sequence[System], estimates: Mapping[str, Estimate], decision: Decision
+) -> Iterator[BilingualText]:
+    """Yield what the table of designs assumes, and why any target is undetermined."""
+    responses_s = sorted(estimates[e.name].inputs["operator.response_s"].value for e in systems)
+    response = words.format_range([*map(labels.format_duration, responses_s)])
+    sentences = [text("assumptions_about", response)]
+    if common_s := min(each.unavoidable_s for each in estimates.values()):
+        sentences.append(text("unavoidable", labels.format_duration(float(f"{common_s:.2g}"))))
+    yield words.paragraph(sentences)
+    for system in systems:
+        if bases := dict.fromkeys(run.name for run in system.runs if run.name != system.name):
+            copies = system.topology.copies_min
+            yield text("inherits", system.name, copies, joined(map(same, bases)))
+    if saturated := [same(each.name) for each in systems if each.is_latency_saturated]:
+        yield text("latency_saturated", joined(saturated))
+    figures = [figure for each in decision.designs.values() for figure in each.figures.values()]
+    if doubts := dict.fromkeys(each.doubt for each in figures if each.doubt):
+        yield text("undetermined_because", joined(text(f"doubt_{each}") for each in doubts))
+    costs = [e.cost for e in decision.designs.values() if e.cost.yearly_yen is not None]
+    if unpriced := dict.fromkeys(key for each in costs for key in each.unpriced):
+        yield text("unpriced", joined(text(f"item_{key}") for key in unpriced))
+    if sources := dict.fromkeys(source for each in costs for source in each.sources):
+        yield text("price_source", joined(map(same, sources)))
 
 
-def notes(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[tuple[str, BilingualText]]:
-    """Yield the notes that belong beside the main figures, each with the id of its details."""
-    design, estimate = review.systems[review.design], estimates[review.design]
-    if copies := copies_for_both_sites(design.topology):
-        sentences = [text("operator_choice")]
-        if estimate.loss_events:
-            size = labels.format_count(
-                float(f"{estimate.lost_payments / estimate.loss_events:.2g}")
-            )
-            years = labels.format_interval(estimate.loss_events)
-            sentences.append(text("expected_loss", review.design, years, size))
-        yield "failures", words.paragraph(sentences)
-        sentences, source = [text("prevention", copies)], "method"
-        for each in (each for each in review.attribution if each.change == ONE_SITE_APPROVALS):
-            yearly = (estimates[each.without].downtime_s, estimate.downtime_s)
-            sentences.append(text("prevention_cost", *map(labels.format_duration, yearly)))
-            source = each.change
-        yield source, words.paragraph(sentences)
-    limits = MAX_DOWNTIME_MS / 1000, MAX_WAIT_MS / 1000, MAX_ADDED_LATENCY_MS
-    yield "method", text("tolerated_about", *limits)
-    if any(review.systems[name].p99_ms for name in review.columns):
-        yield "method", text("latency_about")
-    responses_s = (_response_s(estimates[name]) for name in review.columns)
-    response = words.format_range([*map(labels.format_duration, sorted(responses_s))])
-    sentences = [text("yearly_about", response), *filter(None, [tables.unavoidable(estimates)])]
-    yield "availability", words.paragraph(sentences)
+def _forced_failover_note(
+    review: Review, estimates: Mapping[str, Estimate]
+) -> Iterator[BilingualText]:
+    """Yield how the design can lose payments, how often, and what it would cost to prevent."""
+    if not (copies := copies_for_both_sites(review.systems[review.design].topology)):
+        return
+    estimate = estimates[review.design]
+    sentences = [text("operator_choice")]
+    if estimate.loss_events and estimate.unprotected_site_losses:
+        size = labels.format_count(float(f"{estimate.lost_payments / estimate.loss_events:.2g}"))
+        years = map(
+            labels.format_interval, (estimate.unprotected_site_losses, estimate.loss_events)
+        )
+        sentences.append(text("expected_loss", review.design, *years, size))
+    prevention = text("prevention", copies)
+    for each in review.attribution:
+        if each.change == ONE_SITE_APPROVALS:
+            downtime = labels.format_duration(estimates[each.without].downtime_s)
+            prevention = text("prevention_cost", copies, downtime)
+    yield words.paragraph([*sentences, prevention])
+
+
+# --- the changes ----------------------------------------------------------------------------------
+
+
+def changes(decision: Decision) -> Table:
+    """Build the table of each change's cost and gains, and of the targets that need it."""
+    heads = ("row_cost", "saved_downtime", "saved_payments", "needed_for", "break_even")
+    rule = [text("needed_about")]
+    targets = decision.change_targets
+    if decision.targets.rto_s != targets.rto_s:
+        keys = ("rto", "rpo", "availability")
+        rule.append(text("default_targets", *(_format_target(key, targets) for key in keys)))
+    if found := next((each.break_even for each in decision.changes if each.break_even), None):
+        rule.append(text("break_even_about", found.availability_percent))
+    is_split = {STANDBY, AUTOMATIC_FAILOVER} <= {each.change for each in decision.changes}
+    return Table(
+        "changes",
+        text("change"),
+        [*map(text, heads), text("assumed")],
+        [_change_row(each) for each in decision.changes],
+        notes=[words.paragraph(rule)],
+        background=[text("counted_once")] if is_split else [],
+    )
+
+
+def _change_row(change: Change) -> Row:
+    """Build one change's row. What it takes stands in for a price, or beside the title."""
+    counts = change.cost.items.items()
+    items = joined(text(f"many_{key}" if n > 1 else f"one_{key}", n) for key, n in counts)
+    price = _format_price(change.cost)
+    needed = text("status_not_measured" if change.undetermined else "no_target")
+    if change.needed_for:
+        needed = joined(text(f"target_{key}") for key in change.needed_for)
+    cells = [
+        Cell(price or (items if counts else text("none")), "method"),
+        modelled_cell(_signed(change.saved_downtime_s, labels.format_duration)),
+        modelled_cell(_signed(round(change.saved_payments, 1), labels.format_count)),
+        Cell(needed, change.change),
+        *_break_even_cells(change.break_even),
+    ]
+    return Row(text(f"change_{change.change}"), cells, items if price else None)
+
+
+def _signed(value: float, format_size: Callable[[float], str]) -> str:
+    """Format a difference that may be negative."""
+    return ("-" if value < 0 else "") + format_size(abs(value))
+
+
+def _break_even_cells(found: BreakEven | None) -> list[Cell]:
+    """Build the cells of a break-even and of the value that is assumed."""
+    if found is None:
+        return [modelled_cell("–")] * 2
+    shown = labels.format_input(found.input, float(f"{found.value:.2g}"))
+    value = text(f"input_{found.input.partition('.')[0]}", shown)
+    if not found.is_found:
+        value = text("met_even_at" if found.is_met else "missed_even_at", value)
+    assumed = same(labels.format_input(found.input, found.assumed))
+    return [Cell(value, "availability"), Cell(assumed, f"input-{found.input}")]

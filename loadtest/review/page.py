@@ -8,17 +8,15 @@ from typing import Final
 
 import msgspec
 
-from loadtest.availability import majority
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.estimate import Estimate
-from loadtest.availability.labels import format_duration
 from loadtest.availability.page import html_section
 from loadtest.reports.page import both, environment
-from loadtest.review import modelled, overview, tables, words
+from loadtest.review import chart, conclusion, modelled, overview, tables, words
 from loadtest.review.decision import Decision, decide
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import REPORTS
-from loadtest.review.summary import NOISE_MS, Review
+from loadtest.review.summary import NOISE_MS, Outcome, Review
 from loadtest.review.yearly import anchor
 
 FORMAT: Final = 1
@@ -64,9 +62,9 @@ def _render_html(
         words=words,
         t=lambda *arguments: both(words.text(*arguments)),
         anchor=anchor,
-        yearly={name: format_duration(each.downtime_s) for name, each in estimates.items()},
-        majority=majority.DEFAULT_NAME,
-        old_design=modelled.with_old_servers(review.design),
+        conclusion=conclusion,
+        bars=chart.bars(review),
+        outcome_of=Outcome.of,
         reports=REPORTS,
         noise_ms=NOISE_MS,
     )

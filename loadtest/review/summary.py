@@ -218,19 +218,6 @@ class System:
         """The acquirer metrics of each measured failure; empty without acquirers."""
         return {k: v.acquirers for k, v in self.failures.items() if v.acquirers is not UNSET}
 
-    def longest_tolerated(self, *, wait: bool) -> tuple[float, str] | None:
-        """Return the worst downtime or latency among tolerated failures, and its scenario.
-
-        `wait` selects latency.
-        Returns milliseconds and the scenario's name, or None if nothing was measured.
-        """
-        spreads = {
-            name: each.longest_wait_ms if wait else each.downtime_ms
-            for name, each in self.unplanned.items()
-            if each.tolerated
-        }
-        return max(((each.greatest, name) for name, each in spreads.items() if each), default=None)
-
 
 class Benefit(enum.StrEnum):
     """What a change buys in one failure, most valuable first."""
@@ -256,11 +243,6 @@ class Attribution:
     without: str
     base: str
     benefits: dict[str, Benefit]
-
-    @property
-    def decisive(self) -> str:
-        """Return the name of the failure scenario in which this topology feature helps most."""
-        return min(self.benefits, key=lambda name: list(Benefit).index(self.benefits[name]))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,272 +1,298 @@
-"""The review's tables, shared by the page and the Markdown output. Every cell has a link."""
+"""The tables behind the decision, shared by the page, the terminal and the Markdown output."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from deploy.bilingual import BilingualText, same
 from loadtest.availability import majority
 from loadtest.availability.estimate import Estimate
 from loadtest.availability.labels import format_count, format_duration
+from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
-from loadtest.reports.compare import seconds
+from loadtest.reports.model import DowntimeEnd
 from loadtest.review import modelled, words
-from loadtest.review.decision import TargetStatus, is_loss_untested
+from loadtest.review.cells import (
+    Cell,
+    Row,
+    Table,
+    design_first,
+    measured_cell,
+    modelled_cell,
+    unmeasured_cell,
+)
 from loadtest.review.scenarios import (
     CAPACITY,
     DOUBLE_FAILURES,
     SCENARIOS,
     SITE,
     SITE_DURING_OUTAGE,
+    STANDBY_OUTAGE_S,
     STEADY,
-    Scenario,
 )
-from loadtest.review.summary import Attribution, Benefit, Review, System
-from loadtest.review.variants import ONE_SITE_APPROVALS
-from loadtest.review.words import text
+from loadtest.review.summary import (
+    MAX_ADDED_LATENCY_MS,
+    MAX_DOWNTIME_MS,
+    MAX_WAIT_MS,
+    Attribution,
+    Benefit,
+    Outcome,
+    Review,
+    System,
+)
+from loadtest.review.targets import is_loss_untested
+from loadtest.review.words import joined, text
 from loadtest.review.yearly import anchor, model_recovers
 
 _AGAINST_MAJORITY: Final = (SITE, *DOUBLE_FAILURES, SITE_DURING_OUTAGE)
+_NO_FIGURE: Final = "–"
+
+_Format = Callable[[Outcome], BilingualText | str]
 
 
-@dataclass(frozen=True, slots=True)
-class Cell:
-    """A figure, and the id of its evidence or assumption. `bad` highlights it.
-
-    `extent` is the range around `value`. `status` says whether it meets its row's target.
-    """
-
-    value: BilingualText
-    source: str
-    details: tuple[BilingualText, ...] = ()
-    bad: bool = False
-    extent: str = ""
-    status: TargetStatus | None = None
-
-    def __str__(self) -> str:
-        figure = ", ".join([self.value.en + self.extent, *(each.en for each in self.details)])
-        return f"**{text(f'status_{self.status}').en}:** {figure}" if self.status else figure
+def measured(review: Review) -> list[Table]:
+    """Build those tables of the columns' measurements that have any rows."""
+    found = [failures(review), consequences(review), acquirers(review)]
+    outcomes = (each for name in review.columns for each in review.systems[name].failures.values())
+    if any(each.runs > 1 for each in outcomes):
+        found.append(_by_failure(review, "ranges", _format_downtime_range))
+    found += [_by_failure(review, "waits", _format_longest_wait), steady_state(review)]
+    return [each for each in found if each.rows]
 
 
-@dataclass(frozen=True, slots=True)
-class Row:
-    """A table row. Only attribution tables have a `benefit`, and only the decision a `target`."""
-
-    title: BilingualText
-    cells: Sequence[Cell]
-    benefit: Benefit | None = None
-    target: BilingualText | None = None
+def alternatives(review: Review, estimates: Mapping[str, Estimate]) -> list[Table]:
+    """Build the tables of the alternatives that only the yearly model can compare."""
+    servers = [_reliable_servers(review, estimates)] if review.attribution else []
+    return [*servers, against_majority(review, estimates)]
 
 
-def summary(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
-    """Build the table of the benefits and costs that the decision table leaves out."""
-    columns = [_summary_cells(review.systems[name], estimates[name]) for name in review.columns]
-    if review.has_acquirers:
-        yield from worst_at_acquirers(review)
-    for key in columns[0]:
-        yield Row(text(key), [each[key] for each in columns])
+# --- by failure -----------------------------------------------------------------------------------
 
 
-def worst_at_acquirers(review: Review) -> Iterator[Row]:
-    """Yield the rows for the most charges without a sale, and the most declines, of any run."""
-    systems = [review.systems[name] for name in review.columns]
-    yield Row(text("worst_without_sale"), list(map(_worst_without_sale_cell, systems)))
-    yield Row(text("worst_declines"), list(map(_worst_declines_cell, systems)))
+def failures(review: Review) -> Table:
+    """Build the table of median downtime by failure and topology."""
+    limits = MAX_DOWNTIME_MS / 1000, MAX_WAIT_MS / 1000, MAX_ADDED_LATENCY_MS
+    systems = design_first(review, review.columns)
+    notes = [text("tolerated_about", *limits), *_downtime_assumptions(systems)]
+    return _by_failure(review, "failures", words.downtime, notes)
 
 
-def failures(review: Review) -> Iterator[Row]:
-    """Build the table of downtime (RTO) and lost payments (RPO) by failure and topology."""
-    for name in review.failures:
-        yield Row(
-            SCENARIOS[name].title, [failure_cell(review.systems[c], name) for c in review.columns]
-        )
+def failure_cell(
+    review: Review, system: System, name: str, format_outcome: _Format = words.downtime
+) -> Cell:
+    """Build the cell with one figure of a failure, highlighted unless the failure is tolerated."""
+    if (outcome := system.failures.get(name)) is None:
+        return unmeasured_cell(system, name)
+    return measured_cell(review, system, name, format_outcome(outcome), bad=not outcome.tolerated)
 
 
-def acquirers(review: Review) -> Iterator[Row]:
-    """Build the table of charges without a sale and of declines, by failure and topology."""
-    for name in review.failures:
-        yield Row(
-            SCENARIOS[name].title, [_acquirer_cell(review.systems[c], name) for c in review.columns]
-        )
+def _by_failure(
+    review: Review, key: str, format_outcome: _Format, notes: Sequence[BilingualText] = ()
+) -> Table:
+    """Build a table of one figure by failure and topology."""
+    systems = design_first(review, review.columns)
+    rows = [
+        Row(SCENARIOS[name].title, [failure_cell(review, e, name, format_outcome) for e in systems])
+        for name in review.failures
+    ]
+    return Table(key, text("failure"), [same(each.name) for each in systems], rows, notes)
 
 
-def attribution(
-    review: Review, change: Attribution, estimates: Mapping[str, Estimate]
-) -> Iterator[Row]:
-    """Yield table rows of downtime and latency without and with one feature, like a third node."""
-    old_and_new_estimates = review.systems[change.without], review.systems[review.design]
+def _format_downtime_range(outcome: Outcome) -> str:
+    """Format the shortest and longest downtime in seconds, unless the drill chose them."""
+    return _NO_FIGURE if words.is_open_ended(outcome) else words.span(outcome.downtime_ms, 1000, 2)
+
+
+def _format_longest_wait(outcome: Outcome) -> str:
+    """Format the longest wait of any run in seconds, unless the drill chose it."""
+    if words.is_open_ended(outcome) or not outcome.longest_wait_ms:
+        return _NO_FIGURE
+    return f"{outcome.longest_wait_ms.greatest / 1000:,.2f}"
+
+
+def _downtime_assumptions(systems: Sequence[System]) -> Iterator[BilingualText]:
+    """Yield the assumptions and chance events on which the downtimes depend."""
+    responses_s = sorted(
+        system.topology.operators.decide_s
+        for system in systems
+        if any(each.ended_by is DowntimeEnd.OPERATORS for each in system.failures.values())
+    )
+    if responses_s:
+        yield text("assumed_response", words.format_range([f"{each:g}" for each in responses_s]))
+    if any(is_loss_untested(each, name) for each in systems for name in each.failures):
+        yield text("not_forced")
+    counts = []
+    for system in systems:
+        if not system.topology.operators.network_failures:
+            yield text("no_network_failover_of", system.name)
+        hits = [
+            hit
+            for name, each in system.failures.items()
+            if SCENARIOS[name].loses_site and each.ended_by is DowntimeEnd.ITSELF
+            for hit in each.etcd_leader_hit
+        ]
+        if hits:
+            counts.append(text("runs_of", system.name, sum(hits), len(hits)))
+    if counts:
+        yield text("etcd_leader_about", joined(counts))
+
+
+def consequences(review: Review) -> Table:
+    """Build the table of the failures that did more harm than their downtime shows."""
+    rows = []
+    notes = []
+    for system in review.systems.values():
+        for name, outcome in system.failures.items():
+            only_stopped = words.is_open_ended(outcome) and outcome.safe
+            if outcome.ledgers_checked and (outcome.tolerated or only_stopped):
+                continue
+            cells = [measured_cell(review, system, name, each) for each in _harm(outcome)]
+            rows.append(Row(SCENARIOS[name].title, cells, same(system.name)))
+            if name == SITE_DURING_OUTAGE.name:
+                notes.append(text("standby_outage", STANDBY_OUTAGE_S))
+            if lag_ms := max(site.batch_every_ms for site in system.topology.sites):
+                notes.append(text("assumed_lag", lag_ms / 1000))
+    keys = ("outcome", "most_lost", "services_afterwards", "downtime_if_waiting", "lost_if_waiting")
+    heads = list(map(text, keys))
+    return Table("consequences", text("failure"), heads, rows, list(dict.fromkeys(notes)))
+
+
+def _harm(outcome: Outcome) -> list[BilingualText | str]:
+    """Format how a failure ended, what it lost, and what happened when the operator waited."""
+    waiting = outcome.waiting
+    return [
+        joined(words.remarks(outcome)) if any(words.remarks(outcome)) else _NO_FIGURE,
+        words.most_lost(outcome),
+        f"{outcome.services}/{len(OFFERED)}",
+        words.downtime(waiting) if waiting else _NO_FIGURE,
+        words.most_lost(waiting) if waiting else _NO_FIGURE,
+    ]
+
+
+def acquirers(review: Review) -> Table:
+    """Build the table of the most charges without a sale and declines of any run."""
+    rows = []
+    for system in design_first(review, review.columns):
+        for name, each in system.acquirer_outcomes.items():
+            cell = partial(measured_cell, review, system, name)
+            is_known = each.books_checked or each.most_without_sale > 0
+            is_bad = not each.books_checked or each.most_without_sale > 0
+            cells = [
+                cell(_format_most(each.without_sale if is_known else None), bad=is_bad),
+                cell(_format_most(each.without_sale_minor if is_known else None), bad=is_bad),
+                cell(_format_most(each.failover_declines), bad=each.failover_declines.greatest > 0),
+                cell(_format_most(each.in_flight)),
+            ]
+            rows.append(Row(SCENARIOS[name].title, cells, same(system.name)))
+    heads = [text(f"head_{key}") for key in ("without_sale", "yen", "declined", "in_flight")]
+    notes = list(words.acquirer_settings(review))
+    return Table("acquirers", text("worst_run"), heads, rows, notes, [text("acquirers_about")])
+
+
+def _format_most(count: Spread | None) -> BilingualText:
+    """Format the highest count of any run."""
+    return same(f"{count.greatest:,.0f}") if count else text("not_known")
+
+
+# --- without a failure ----------------------------------------------------------------------------
+
+
+def steady_state(review: Review) -> Table:
+    """Build the table of latency and capacity, without the figures that no system has."""
+    systems = [each for each in review.systems.values() if each.p50_ms or each.capacity]
+    found = [_steady_cells(review, each) for each in systems]
+    keys = dict.fromkeys(key for cells in found for key in cells)
+    rows = [
+        Row(same(system.name), [cells.get(key) or unmeasured_cell(system) for key in keys])
+        for system, cells in zip(systems, found, strict=True)
+    ]
+    notes = list(words.capacity_bounds(review))
+    if "p50_ms" in keys:
+        notes.insert(0, text("latency_about", review.latency_rate))
+    return Table("summary", text("topology"), list(map(text, keys)), rows, notes)
+
+
+def _steady_cells(review: Review, system: System) -> dict[str, Cell]:
+    """Build a system's cells of latency and capacity, by the keys of their headings."""
+    cells = {}
+    for key, scenario, spread, unit in (
+        ("p50_ms", STEADY, system.p50_ms, " ms"),
+        ("p99_ms", STEADY, system.p99_ms, " ms"),
+        ("capacity", CAPACITY, system.capacity, "/s"),
+    ):
+        if spread is None:
+            continue
+        cell = partial(measured_cell, review, system, scenario.name)
+        median = f"{spread.median:,.0f}{unit}"
+        is_bound = scenario is CAPACITY and bool(system.capacity_limits)
+        cells[key] = cell(text("at_least", median) if is_bound else median)
+        # The range of a lower bound would suggest an upper one.
+        cells[f"{key}_range"] = cell(_NO_FIGURE if is_bound else words.span(spread))
+    return cells
+
+
+# --- other designs --------------------------------------------------------------------------------
+
+
+def attribution(review: Review, change: Attribution) -> Table:
+    """Build the table of downtime without and with one change, such as a third node."""
+    systems = review.systems[change.without], review.systems[review.design]
+    rows = []
     for name, benefit in change.benefits.items():
-        yield Row(
-            SCENARIOS[name].title,
-            [failure_cell(each, name) for each in old_and_new_estimates],
-            benefit,
-        )
-    yield Row(
-        text("availability"),
-        [yearly_downtime_cell(estimates[each.name]) for each in old_and_new_estimates],
-    )
-    if change.change.startswith(("third_node", ONE_SITE_APPROVALS)):
-        yield from _durability_rows([estimates[each.name] for each in old_and_new_estimates])
-    if all(each.p50_ms for each in old_and_new_estimates):
-        yield Row(
-            text("p50_ms"),
-            [cost_cell(each, STEADY, each.p50_ms, " ms") for each in old_and_new_estimates],
-        )
+        cells = [failure_cell(review, each, name) for each in systems]
+        cells.append(Cell(text(benefit), cells[0].source, bad=benefit is Benefit.WORSE))
+        rows.append(Row(SCENARIOS[name].title, cells))
+    heads = [*(same(each.name) for each in systems), text("buys")]
+    about = [text(f"{change.change}_about")]
+    return Table(change.change, text("failure"), heads, rows, background=about)
 
 
-def reliable_servers(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
-    """Yield table rows of yearly downtime with the old and with the new servers' failure rate.
-
-    The review must include attribution.
-    """
-
-    def old_and_new_estimates(name: str) -> tuple[Estimate, Estimate]:
-        """Return a system's availability estimates with old servers and with its own servers."""
-        return estimates[modelled.with_old_servers(name)], estimates[name]
-
-    rates = (
-        f"{each.inputs['node.per_year'].value:g}" for each in old_and_new_estimates(review.design)
-    )
-    yield Row(text("server_rate"), [Cell(same(each), "input-node.per_year") for each in rates])
-    for name in modelled.server_comparison(review):
-        yield Row(
-            text("yearly_of", name),
-            [yearly_downtime_cell(each) for each in old_and_new_estimates(name)],
-        )
+def variants(review: Review) -> list[Table]:
+    """Build the tables of the changes, without the figures that the columns' tables have."""
+    changes = (e for e in review.attribution if e.benefits and e.without not in review.columns)
+    return [attribution(review, each).select(0, 2) for each in changes]
 
 
-def against_majority(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
+def _reliable_servers(review: Review, estimates: Mapping[str, Estimate]) -> Table:
+    """Build the table of yearly downtime with the old and with the new servers' failure rate."""
+    pairs = {
+        name: (estimates[modelled.with_old_servers(name)], estimates[name])
+        for name in modelled.server_comparison(review)
+    }
+    rates = (f"{each.inputs['node.per_year'].value:g}" for each in pairs[review.design])
+    rows = [Row(text("server_rate"), [Cell(same(each), "input-node.per_year") for each in rates])]
+    rows += [Row(text("yearly_of", name), _yearly_cells(pair)) for name, pair in pairs.items()]
+    heads = [text("without"), text("with")]
+    about = [text("reliable_servers_about")]
+    return Table("reliable_servers", text("metric"), heads, rows, background=about)
+
+
+def against_majority(review: Review, estimates: Mapping[str, Estimate]) -> Table:
     """Build the table that compares the design with a modelled majority quorum."""
-    design, layout = review.systems[review.design], majority.layout()
+    design = review.systems[review.design]
+    layout = majority.layout()
+    rows = []
     for scenario in (each for each in _AGAINST_MAJORITY if each.name in review.failures):
         recovers = model_recovers(majority.MajorityRules(layout), scenario)
         outcome = text("continues" if recovers else "until_repair")
         predicted = Cell(outcome, "availability", bad=not recovers)
-        yield Row(scenario.title, [failure_cell(design, scenario.name), predicted])
-    old_and_new_estimates = [estimates[review.design], estimates[majority.DEFAULT_NAME]]
-    yield Row(text("availability"), [yearly_downtime_cell(each) for each in old_and_new_estimates])
-    yield from _durability_rows(old_and_new_estimates)
+        rows.append(Row(scenario.title, [failure_cell(review, design, scenario.name), predicted]))
+    pair = estimates[review.design], estimates[majority.DEFAULT_NAME]
+    lost = [modelled_cell(format_count(each.lost_payments)) for each in pair]
+    rows += [Row(text("row_downtime"), _yearly_cells(pair)), Row(text("yearly_lost"), lost)]
     sources = anchor(design.name, "topology"), "majority"
     for key, counts in (
-        ("servers", (design.servers, len(layout.nodes))),
+        ("row_servers", (design.servers, len(layout.nodes))),
         ("locations", (len(design.topology.sites), len(layout.sites))),
     ):
         cells = [Cell(same(str(n)), source) for n, source in zip(counts, sources, strict=True)]
-        yield Row(text(key), cells)
+        rows.append(Row(text(key), cells))
+    heads = [same(design.name), text("because", majority.DEFAULT_NAME, text("modelled_only"))]
+    return Table("majority", text("metric"), heads, rows, background=[text("majority_about")])
 
 
-def unavoidable(estimates: Mapping[str, Estimate]) -> BilingualText | None:
-    """Return a sentence giving the yearly downtime that all topologies share; None if it is 0."""
-    common_s = min(each.unavoidable_s for each in estimates.values())
-    return text("unavoidable", format_duration(float(f"{common_s:.2g}"))) if common_s else None
-
-
-def reliable_servers_position(review: Review) -> int:
-    """Return the index in `review.attribution` of the last third-node comparison, or 0.
-
-    The server reliability table is shown after that comparison. That change is the third node.
-    """
-    return max(0, sum(each.change.startswith("third_node") for each in review.attribution) - 1)
-
-
-def _summary_cells(system: System, estimate: Estimate) -> dict[str, Cell]:
-    """Build one topology's column of the summary table, by the keys of its rows."""
-    capacity = cost_cell(system, CAPACITY, system.capacity, "/s")
-    if system.capacity_limits:  # a range would suggest an upper bound
-        capacity = replace(capacity, value=text("at_least", capacity.value), extent="")
-    return {
-        "tolerated_rto": _longest_tolerated_cell(system, wait=False),
-        "tolerated_wait": _longest_tolerated_cell(system, wait=True),
-        "yearly_lost": Cell(same(format_count(estimate.lost_payments)), "availability"),
-        "copies": Cell(same(str(system.topology.copies_min)), anchor(system.name, "topology")),
-        "p50_ms": cost_cell(system, STEADY, system.p50_ms, " ms"),
-        "capacity": capacity,
-    }
-
-
-def _longest_tolerated_cell(system: System, *, wait: bool) -> Cell:
-    """Build the cell for the longest downtime, or wait, in a tolerated failure."""
-    if (longest := system.longest_tolerated(wait=wait)) is None:
-        return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    longest_ms, name = longest
-    return Cell(same(seconds(longest_ms)), anchor(system.name, name), (SCENARIOS[name].title,))
-
-
-def failure_cell(system: System, name: str) -> Cell:
-    """Build the cell with one failure's downtime and consequences on one topology."""
-    if name in system.not_applicable:
-        return Cell(text("not_applicable"), anchor(system.name, "topology"))
-    if (outcome := system.failures.get(name)) is None:
-        return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    details = (*words.assumed(system, name), *words.consequences(outcome))
-    details += (text("not_forced"),) if is_loss_untested(system, name) else ()
-    value, extent = words.downtime(outcome), words.downtime_extent(outcome)
-    return Cell(value, anchor(system.name, name), details, not outcome.tolerated, extent)
-
-
-def _acquirer_cell(system: System, name: str) -> Cell:
-    """Build the cell with one failure's charges without a sale and declines on one topology."""
-    if name in system.not_applicable:
-        return Cell(text("not_applicable"), anchor(system.name, "topology"))
-    if (outcome := system.acquirer_outcomes.get(name)) is None:
-        return _no_acquirer_metrics_cell(system)
-    value, *details = words.acquirer_consequences(outcome)
-    harm = outcome.most_without_sale + outcome.failover_declines.greatest
-    return Cell(
-        value, anchor(system.name, name), tuple(details), harm > 0 or not outcome.books_checked
-    )
-
-
-def _worst_without_sale_cell(system: System) -> Cell:
-    """Build the cell with the most charges without a sale, and the most yen, of any one run."""
-    if not (outcomes := system.acquirer_outcomes):
-        return _no_acquirer_metrics_cell(system)
-    count, name = max((each.most_without_sale, name) for name, each in outcomes.items())
-    unknown = [text("without_sale_unknown")] * any(not e.books_checked for e in outcomes.values())
-    if not count:
-        value = unknown[0] if unknown else same("0")
-        return Cell(value, anchor(system.name, "evidence"), bad=bool(unknown))
-    yen = max(e.without_sale_minor.greatest for e in outcomes.values() if e.without_sale_minor)
-    details = (text("yen_at_most", yen), *unknown)
-    return Cell(same(f"{count:,.0f}"), anchor(system.name, name), details, bad=True)
-
-
-def _worst_declines_cell(system: System) -> Cell:
-    """Build the cell with the most payments that a failover declined in any one run."""
-    if not (outcomes := system.acquirer_outcomes):
-        return _no_acquirer_metrics_cell(system)
-    count, name = max((each.failover_declines.greatest, name) for name, each in outcomes.items())
-    source = anchor(system.name, name if count else "evidence")
-    details = (text("with_settings", words.format_acquirer_settings(system.topology.acquirers)),)
-    return Cell(same(f"{count:,.0f}"), source, details, bad=count > 0)
-
-
-def _no_acquirer_metrics_cell(system: System) -> Cell:
-    """Build the cell of a topology that has no acquirers, or no measurement with them."""
-    if system.topology.acquirers:
-        return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    return Cell(text("no_acquirers"), anchor(system.name, "topology"))
-
-
-def cost_cell(system: System, scenario: Scenario, spread: Spread | None, unit: str) -> Cell:
-    """Build a table cell with the median and range of a latency or throughput measurement."""
-    if spread is None:
-        return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    value = same(f"{spread.median:,.0f}{unit}")
-    return Cell(value, anchor(system.name, scenario.name), extent=words.extent(spread))
-
-
-def yearly_downtime_cell(estimate: Estimate) -> Cell:
-    """Build the review table cell that shows a topology's estimated downtime per year."""
-    return Cell(same(format_duration(estimate.downtime_s)), "availability")
-
-
-def _durability_rows(estimates: Sequence[Estimate]) -> Iterator[Row]:
-    """Yield the rows for payments lost per year and for time spent on a single copy."""
-    lost = (format_count(each.lost_payments) for each in estimates)
-    yield Row(text("yearly_lost"), [Cell(same(each), "availability") for each in lost])
-    if any(each.single_copy_s for each in estimates):
-        times = (format_duration(each.single_copy_s) for each in estimates)
-        yield Row(text("single_copy"), [Cell(same(each), "availability") for each in times])
+def _yearly_cells(estimates: Sequence[Estimate]) -> list[Cell]:
+    """Build a cell of yearly downtime for each estimate."""
+    return [modelled_cell(format_duration(each.downtime_s)) for each in estimates]

@@ -14,17 +14,16 @@ from msgspec import UNSET
 from deploy.bilingual import BilingualText, same
 from deploy.topology import Acquirer
 from loadtest.client.services import OFFERED
-from loadtest.drills.operators import OperatorPolicy, RecoveryPath, recovery_path
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import describe_limit
-from loadtest.review.observations import Capacity, Observation, SteadyState
-from loadtest.review.scenarios import SCENARIOS
+from loadtest.review.observations import AcquirerImpact, Capacity, Impact, Observation, SteadyState
+from loadtest.review.scenarios import FAILURES, SCENARIOS
 from loadtest.review.summary import (
     MAX_ADDED_LATENCY_MS,
     MAX_DOWNTIME_MS,
-    AcquirerOutcome,
+    Origin,
     Outcome,
     Review,
     System,
@@ -33,6 +32,7 @@ from loadtest.review.yearly import contradictions
 
 _TABLE: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 _OPEN_ENDED: Final = {DowntimeEnd.REPAIR: "until_repair", DowntimeEnd.NEVER: "never_recovered"}
+_MARKS: Final = {Origin.OWN: "†", Origin.ESTIMATED: "‡"}
 
 
 def text(key: str, *values: object) -> BilingualText:
@@ -55,15 +55,15 @@ def paragraph(sentences: Sequence[BilingualText]) -> BilingualText:
     return BilingualText(" ".join(s.en for s in sentences), "".join(s.ja for s in sentences))
 
 
-def extent(spread: Spread, unit: float = 1, digits: int = 0) -> str:
-    """Format a min-max range to follow a median; empty if all runs round to one value."""
+def span(spread: Spread, unit: float = 1, digits: int = 0) -> str:
+    """Format a min-max range, or one value if all runs round to it."""
     low, high = (f"{each / unit:,.{digits}f}" for each in (spread.least, spread.greatest))
-    return f" ({low}–{high})" if low != high else ""
+    return low if low == high else f"{low}–{high}"
 
 
-def median_and_extent(spread: Spread) -> str:
-    """Format a count's median, with its range if the runs differ."""
-    return f"{spread.median:,.0f}{extent(spread)}"
+def is_open_ended(outcome: Outcome) -> bool:
+    """Whether an outage lasted as long as the drill kept the fault, or longer."""
+    return outcome.ended_by in _OPEN_ENDED
 
 
 def _in_runs(what: BilingualText, count: int, outcome: Outcome) -> BilingualText:
@@ -73,42 +73,27 @@ def _in_runs(what: BilingualText, count: int, outcome: Outcome) -> BilingualText
 
 def downtime(outcome: Outcome) -> BilingualText:
     """Format a failure's median downtime, or say that it lasted until the repair."""
-    if outcome.ended_by in _OPEN_ENDED:
+    if is_open_ended(outcome):
         return _in_runs(text(_OPEN_ENDED[outcome.ended_by]), outcome.worst_runs, outcome)
     return same(seconds(outcome.downtime_ms.median))
 
 
-def downtime_extent(outcome: Outcome) -> str:
-    """Format the min-max range of a failure's downtime over repeated runs."""
-    return "" if outcome.ended_by in _OPEN_ENDED else extent(outcome.downtime_ms, 1000, 2)
-
-
-def assumed(system: System, name: str) -> Iterator[BilingualText]:
-    """Yield short texts on the assumptions and chance events that a failure's downtime includes."""
-    outcome, topology = system.failures[name], system.topology
-    path = recovery_path(topology, SCENARIOS[name].faults, OperatorPolicy.FAIL_OVER)
-    if outcome.ended_by is DowntimeEnd.OPERATORS:
-        response = text("assumed_response", topology.operators.decide_s)
-        yield _in_runs(response, outcome.worst_runs, outcome)
-    elif outcome.ended_by is DowntimeEnd.REPAIR and path is RecoveryPath.REPAIR:
-        yield text("no_network_failover")
-    elif outcome.ended_by is DowntimeEnd.ITSELF and (hits := outcome.etcd_leader_hit):
-        yield text("etcd_leader", sum(hits), len(hits))
-
-
-def consequences(outcome: Outcome) -> Iterator[BilingualText]:
-    """Yield short texts on a failure's side effects: longest wait, lost payments, failover, etc."""
-    if (wait := outcome.longest_wait_ms) and outcome.ended_by not in _OPEN_ENDED:
-        yield text("longest_wait", seconds(wait.median) + extent(wait, 1000, 2))
+def most_lost(outcome: Outcome) -> BilingualText:
+    """Format the most payments that any run lost."""
     if outcome.ledgers_checked or outcome.lost.greatest:
-        yield text("lost", median_and_extent(outcome.lost))
+        return same(f"{outcome.lost.greatest:,.0f}")
+    return text("not_known")
+
+
+def remarks(outcome: Outcome) -> Iterator[BilingualText]:
+    """Yield short texts on how a failure ended, and on the checks and limits that it failed."""
     if not outcome.ledgers_checked:
         yield text("loss_unknown")
     if outcome.failed_check:
         yield text("check_failed")
     if outcome.duplicates:
         yield text("duplicates", outcome.duplicates)
-    if outcome.ended_by in _OPEN_ENDED:
+    if is_open_ended(outcome):
         return
     if outcome.forced:
         yield _in_runs(text("forced_failover"), outcome.forced_runs, outcome)
@@ -116,32 +101,32 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
         yield _in_runs(text("manual_failover"), outcome.worst_runs, outcome)
     elif outcome.site_failover:
         yield _in_runs(text("site_failover"), outcome.site_failovers, outcome)
-    yield from limited_services(outcome)
     if outcome.ended_by is DowntimeEnd.ITSELF and not outcome.is_within_limits:
         if (added := outcome.added_latency_ms) and added.greatest > MAX_ADDED_LATENCY_MS:
             yield text("still_slower", added.greatest)
         yield text("beyond_limits")
-    if outcome.waiting:
-        yield text("if_waiting", describe(outcome.waiting))
 
 
-def limited_services(outcome: Outcome) -> Iterator[BilingualText]:
-    """Yield how many services worked after a recovery, unless all did."""
-    if outcome.ended_by not in _OPEN_ENDED and outcome.services < len(OFFERED):
-        yield text("services", outcome.services, len(OFFERED))
+def side_effects(impact: Impact) -> Iterator[BilingualText]:
+    """Yield short texts on what a failure did in one run, besides its downtime, wait and loss."""
+    yield from remarks(Outcome.of([impact]))
+    if impact.ended_by not in _OPEN_ENDED and impact.services < len(OFFERED):
+        yield text("services", impact.services, len(OFFERED))
+    if impact.acquirers is not UNSET:
+        yield from _acquirer_effects(impact.acquirers)
 
 
-def acquirer_consequences(outcome: AcquirerOutcome) -> Iterator[BilingualText]:
+def _acquirer_effects(impact: AcquirerImpact) -> Iterator[BilingualText]:
     """Yield short texts on charges without a sale, declines and the payments in flight."""
-    if outcome.without_sale and (outcome.books_checked or outcome.most_without_sale):
-        yield text("without_sale", median_and_extent(outcome.without_sale))
-    if outcome.without_sale_minor and outcome.most_without_sale:
-        yield text("yen", median_and_extent(outcome.without_sale_minor))
-    if not outcome.books_checked:
+    if impact.without_sale is None:
         yield text("without_sale_unknown")
-    yield text("declined", median_and_extent(outcome.failover_declines))
-    if outcome.in_flight:
-        yield text("in_flight", median_and_extent(outcome.in_flight))
+    else:
+        yield text("without_sale", impact.without_sale)
+    if impact.without_sale_minor:
+        yield text("yen", impact.without_sale_minor)
+    yield text("declined", impact.failover_declines)
+    if impact.in_flight is not None:
+        yield text("in_flight", impact.in_flight)
 
 
 def format_acquirer_settings(acquirers: Sequence[Acquirer]) -> str:
@@ -160,7 +145,7 @@ def acquirer_settings(review: Review) -> Iterator[BilingualText]:
         yield text("acquirer_settings", names, settings)
 
 
-def describe(result: Observation | Outcome) -> BilingualText:
+def describe(result: Observation) -> BilingualText:
     """Return one bilingual line for a measurement: latency, throughput, or downtime and losses."""
     if isinstance(result, SteadyState):
         return same(f"p50 / p99: {result.latency}")
@@ -169,12 +154,13 @@ def describe(result: Observation | Outcome) -> BilingualText:
         if result.lower_bound:
             return text("because", text("at_least", rate), describe_limit(result.limited_by))
         return rate
-    outcome = result if isinstance(result, Outcome) else Outcome.of([result])
-    median, spread = downtime(outcome), downtime_extent(outcome)
-    parts = [BilingualText(median.en + spread, median.ja + spread), *consequences(outcome)]
-    if outcome.acquirers is not UNSET:
-        parts += acquirer_consequences(outcome.acquirers)
-    return joined(parts)
+    outcome = Outcome.of([result])
+    parts = [downtime(outcome)]
+    if result.longest_wait_ms is not None and not is_open_ended(outcome):
+        parts.append(text("longest_wait", seconds(result.longest_wait_ms)))
+    if result.ledgers_checked or result.lost:
+        parts.append(text("lost", most_lost(outcome)))
+    return joined([*parts, *side_effects(result)])
 
 
 def headline(system: System) -> BilingualText:
@@ -186,20 +172,14 @@ def headline(system: System) -> BilingualText:
     return text(key, system.name, *counts, MAX_DOWNTIME_MS / 1000)
 
 
-def longest_downtime(system: System) -> Iterator[BilingualText]:
-    """Yield a sentence on the longest downtime in the failures that a topology tolerates."""
-    if longest := system.longest_tolerated(wait=False):
-        yield text("worst_downtime", seconds(longest[0]), SCENARIOS[longest[1]].title)
-
-
 def not_tolerated(system: System) -> Iterator[BilingualText]:
     """Yield a sentence that names the failures which a topology does not tolerate, if any."""
     if names := [name for name, each in system.failures.items() if not each.tolerated]:
-        yield text("not_tolerated", joined(SCENARIOS[name].title for name in names))
+        yield text("not_tolerated", system.name, joined(SCENARIOS[name].title for name in names))
 
 
 def provenance(review: Review) -> BilingualText:
-    """Return a line with the measurements' dates, version, round-trip time, runs and rate."""
+    """Return a line with the measurements' dates, version, round trip, runs, rate and origins."""
     runs = [run for run in review.runs if run.observations]
     dates = sorted({run.date for run in runs if run.date})
     versions = sorted({run.version for run in runs if run.version})
@@ -220,7 +200,35 @@ def provenance(review: Review) -> BilingualText:
         parts.append(text("acquirer_latency", format_range(latencies)))
     if settled := max((run.settled for run in runs), default=0):
         parts.append(text("preloaded", settled))
-    return joined([*parts, text("requests_s", review.rate)])
+    line = joined([*parts, text("requests_s", review.rate)])
+    for each in _origins(review):
+        line = text("two_sentences", line, each)
+    return line
+
+
+def origin_marks(review: Review, origins: Iterable[Origin]) -> str:
+    """Return the footnote marks of a figure that rests on these origins; none if all are own."""
+    if review.published_rtt_ms is None:
+        return ""
+    return "".join(sorted({_MARKS.get(each, "") for each in origins}))
+
+
+def _origins(review: Review) -> Iterator[BilingualText]:
+    """Yield which figures are published, estimated and the user's own, if any can be published."""
+    if review.published_rtt_ms is None:
+        return
+    found = {each for system in review.systems.values() for each in system.origins.values()}
+    if Origin.PUBLISHED in found:
+        yield text("all_published" if len(found) == 1 else "unmarked_published")
+    if Origin.ESTIMATED in found:
+        yield text("estimated_from", _MARKS[Origin.ESTIMATED], review.published_rtt_ms)
+    own = [
+        text("because", system.name, ", ".join(names))
+        for system in review.systems.values()
+        if (names := [name for name, each in system.origins.items() if each is Origin.OWN])
+    ]
+    if own:
+        yield text("own_runs", _MARKS[Origin.OWN], joined(own))
 
 
 def format_range(ordered: Sequence[object]) -> BilingualText:
@@ -244,16 +252,19 @@ def problems(review: Review) -> Iterator[BilingualText]:
             yield text("failed_checks", run.name, run.failed_checks)
     distorted = [run for run in review.runs if run.observations and run.was_busy]
     sentences = [text("incomplete", review.missing)] if review.missing else []
+    remedy = "resume"
     if distorted:
         names = ", ".join(dict.fromkeys(run.name for run in distorted))
         share = max(run.busy_share or 0 for run in distorted)
-        sentences += [text("not_idle", len(distorted), names, share), text("start_again")]
+        sentences.append(text("not_idle", len(distorted), names, share))
+        remedy = "start_again"
     elif review.missing and (starved := sum(run.is_starved for run in review.runs)):
-        sentences += [text("starved", starved), text("resume_when_idle")]
-    elif review.missing:
-        sentences.append(text("resume"))
+        sentences.append(text("starved", starved))
+        remedy = "resume_when_idle"
+    if review.published_rtt_ms is not None:
+        remedy = "measure_own"
     if sentences:
-        yield paragraph(sentences)
+        yield paragraph([*sentences, text(remedy)])
 
 
 def caveats(review: Review) -> Iterator[BilingualText]:
@@ -262,8 +273,11 @@ def caveats(review: Review) -> Iterator[BilingualText]:
         yield text("earlier_procedure")
     if review.crashes_only:
         yield text("crashes_only")
-    if review.chosen_scenarios:
+    if review.chosen_scenarios and len(review.failures) < len(FAILURES):
         yield text("chosen_scenarios", ", ".join(review.chosen_scenarios))
+    for each in review.unused_runs:
+        key = "unused_topology" if each.setting == "topology" else "unused_setting"
+        yield text(key, each.name, each.count, each.setting, each.own, each.wanted)
     if failed := sum(bool(run.problem) for run in review.runs):
         yield text("failed_runs", failed)
     if reduced := [run for run in review.runs if run.was_reduced]:

@@ -62,6 +62,8 @@ def run_of(job: Job) -> Run:
             "site-vanishes": OUTAGE,
             "site-during-maintenance": OUTAGE,
         }
+    if job.name == "renewed-2node":
+        special |= {"leader-during-standby-outage": OUTAGE, "site-during-maintenance": OUTAGE}
     if job.waits:
         special = {job.batch[0].name: OUTAGE}
     observations = {each.name: special.get(each.name, IMPACT) for each in job.batch}

@@ -94,13 +94,13 @@ def test_text_page_and_json_show_charges_without_a_sale_and_declines(tmp_path):
     html = (tmp_path / "review.html").read_text()
     assert set(re.findall(r'href="#([^"]*)"', html)) <= set(re.findall(r' id="([^"]+)"', html))
     for shown in (
-        "50 (40–60) charged without a sale",
-        "売上なしの請求 50 (40–60) 件",
+        "60 charged without a sale",
+        "売上なしの請求 60 件",
         "110,000 yen",
-        "with repeats = true, remembers_reversals = true",
+        "have repeats = true, remembers_reversals = true",
     ):
         assert shown in html
-    assert "100,000 (90,000–110,000)" in " ".join(markdown.acquirers(summarise(PLAN, LOSSY)))
+    assert "| 60 | 110,000 |" in " ".join(markdown.acquirers(summarise(PLAN, LOSSY)))
 
 
 def test_design_fails_if_it_charges_a_customer_without_a_sale():
@@ -110,9 +110,9 @@ def test_design_fails_if_it_charges_a_customer_without_a_sale():
 
 def test_books_that_were_not_compared_never_read_as_zero():
     results = summarise(PLAN, runs_with(new=[CLEAN, AcquirerImpact(9, None, None, 0)]))
-    cell = list(tables.acquirers(results))[-1].cells[-1]
+    cell = next(r for r in tables.acquirers(results).rows if "site is lost" in r.label).cells[0]
     assert cell.bad
-    assert str(cell).startswith("charges without a sale unknown")
+    assert str(cell) == "unknown"
 
 
 def test_review_without_acquirers_mentions_none(tmp_path):

@@ -78,21 +78,21 @@ def test_review_page_has_no_external_resources_and_escapes_user_text(page):
 
 def test_review_page_states_the_yearly_downtime_that_no_topology_prevents(page):
     """A design review's page states how much of the yearly downtime is common to all topologies."""
-    assert page.read_text().count("figure includes about 3 min of") == 1  # 0.1 faults of 30 min
+    assert page.read_text().count("include about 3 min of") == 1  # 0.1 faults of 30 min
 
 
 def test_review_page_starts_with_the_test_conditions_and_lists_the_design_first(page):
     top, _, table = page.read_text().partition('<table class="matrix">')
     assert "Measured 2026-05-29, Kessai 1.2.3, 0 ms round trip between the sites, 2 runs" in top
     heads, first_row = table.split("</tr>")[:2]
-    assert heads.index("under review") < heads.index("legacy-2node")
-    assert re.findall(r'href="#evidence\.(.)', first_row) == ["%", "l"]
+    assert heads.index("chosen") < heads.index("legacy-2node")
+    assert re.findall(r'href="#evidence\.(.)', first_row) == ["%", "%", "l"]
 
 
 def test_review_page_does_not_sum_losses_across_failures(page):
     """A design review shows the worst data loss of any one failure, not a total."""
-    row = re.search(r"(?s)lost in one failure.*?</tr>", page.read_text())[0]
-    assert re.findall(r"<b>(\d+)</b>", row) == ["0", "117"]
+    row = re.search(r"(?s)lost, one failure.*?</tr>", page.read_text())[0]
+    assert re.findall(r'<b><span lang="en">(.*?)<', row) == ["none", "none", "the last 5 s"]
 
 
 def test_a_complete_review_is_rendered_without_running_anything(small, monkeypatch):
@@ -134,11 +134,11 @@ def test_incomplete_review_on_a_busy_machine_has_one_banner_and_one_remedy(tmp_p
     first, second = (replace(each, busy_share=0.99) for each in completed(plan))
     stored(tmp_path, plan, [first, replace(second, observations={}, problem="no steady state")])
     assert review(tmp_path, "--no-run").exit_code == 2
-    top = (tmp_path / "review.html").read_text().partition('<section id="failures">')[0]
+    top = (tmp_path / "review.html").read_text().partition('<section id="failures"')[0]
     assert re.findall(r'class="(verdict|warning)', top) == ["verdict"]
     assert (top.count("new directory"), top.count("to resume")) == (1, 0)
     assert re.findall(r"\b1 of (?:the )?(\d+)", top) == ["1", "1"]
-    assert "1 not measured" in top
+    assert "Not measured: 1." in top
 
 
 def test_mistyped_node_count_can_be_replaced_in_a_stored_review(small):
@@ -260,8 +260,9 @@ def test_review_page_is_accessible_and_has_no_broken_links(page):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("language", ["en", "ja"])
-def test_decision_prints_on_one_page(tmp_path, language):
-    plan = plan_of(nodes=(2, 3, 5), repeat=3)
+@pytest.mark.parametrize("nodes", [(2, 3), (2, 3, 5)])
+def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, language, nodes):
+    plan = plan_of(nodes=nodes, repeat=3)
     stored(tmp_path, plan, completed(plan))
     (own := tmp_path / "own.toml").write_text(TARGETS_AND_PRICES)
     assert review(tmp_path, "--no-run", "--assumptions", str(own)).exit_code == 0
@@ -269,6 +270,8 @@ def test_decision_prints_on_one_page(tmp_path, language):
         tab = chromium.new_page()
         tab.goto(f"{(tmp_path / 'review.html').as_uri()}#lang={language}")
         assert_accessible(tab)
+        tab.set_viewport_size({"width": 390, "height": 800})
+        assert tab.evaluate("document.documentElement.scrollWidth") <= 390
         tab.emulate_media(media="print")
         tab.set_viewport_size({"width": 680, "height": 900})  # A4 without its margins
         assert tab.evaluate("document.documentElement.scrollWidth") <= 680  # or all would shrink

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from types import SimpleNamespace
 
 import pytest
@@ -12,12 +13,16 @@ from msgspec.structs import replace
 from deploy.inputs import schema
 from deploy.inputs.values import InputError
 from loadtest.availability.assumptions import Prices, Targets, load_assumptions
-from loadtest.review import markdown, overview
+from loadtest.review import overview, tables, words
+from loadtest.review.conclusion import conclusion, tone
 from loadtest.review.decision import decide
-from loadtest.review.summary import summarise
+from loadtest.review.observations import SteadyState
+from loadtest.review.scenarios import FAILURES
+from loadtest.review.summary import Origin, UnusedRuns, summarise
 from tests.loadtest.review.results import (
     FORCED,
     IMPACT,
+    LATENCY,
     OUTAGE,
     TARGETS_AND_PRICES,
     completed,
@@ -30,15 +35,21 @@ DEFAULTS = load_assumptions()
 TARGETS = Targets(rto_s=60, rpo_s=0, availability_percent=99.999, p99_ms=200)
 PRICES = Prices(server=1000, switch=100, site=10_000, link=10, witness=1)
 ESTIMATE = SimpleNamespace(
-    usable=True, availability=0.999995, downtime_s=158, inputs=DEFAULTS.inputs()
+    usable=True,
+    availability=0.999995,
+    downtime_s=158,
+    single_copy_s=0,
+    unavoidable_s=0,
+    loss_events=0,
 )
 
 
 def decided(runs=None, plan=PLAN, estimate=ESTIMATE, **tables):
-    """Return the arguments of `overview.conclusion`, without solving the yearly model."""
+    """Return the arguments of `conclusion`, without solving the yearly model."""
     review = summarise(plan, completed(plan) if runs is None else runs)
-    estimates = dict.fromkeys(review.systems, estimate)
     assumptions = replace(DEFAULTS, **({"targets": TARGETS} | tables))
+    own = SimpleNamespace(**vars(estimate), inputs=assumptions.inputs())
+    estimates = dict.fromkeys(review.systems, own)
     return review, estimates, decide(review, estimates, assumptions)
 
 
@@ -55,19 +66,20 @@ def with_result(scenario, impact, name=DESIGN):
 
 
 def cells(key, *arguments, **keywords):
-    title = overview.text(key)
-    return next(
-        r.cells for r in overview.rows(*decided(*arguments, **keywords)) if r.title == title
-    )
+    """Return a row of the table of designs, in which the design is first and the old one last."""
+    rows = overview.designs(*decided(*arguments, **keywords)).rows
+    return next(list(map(str, r.cells)) for r in rows if r.title == words.text(f"row_{key}"))
+
+
+def notes(*arguments, **keywords):
+    return words.paragraph(overview.designs(*decided(*arguments, **keywords)).notes).en
 
 
 def test_forced_failover_misses_the_targets_for_overlapping_failures_only():
     missed = {key for key, status in statuses().items() if status != "met"}
     assert missed == {"rto_overlapping", "rpo_overlapping"}
-    assert "judged with an operator time of 30 min" in str(cells("rto_overlapping")[-1])
-    assert str(cells("rpo_overlapping")[-1]) == (
-        "**missed:** 480, if forced after a 10 s standby outage, 0 if the operator waits"
-    )
+    assert cells("rto_overlapping")[0] == "30 min (missed)"
+    assert cells("rpo_overlapping")[0] == "no limit (missed)"
 
 
 def test_stored_review_meets_its_targets_without_a_scenario_of_a_later_release():
@@ -80,8 +92,8 @@ def test_no_target_is_met_without_data_or_with_failed_runs_only():
     for runs in ([], [replace(run, observations={}, problem="no etcd") for run in completed(PLAN)]):
         review, estimates, decision = decided(runs)
         assert set(decision.designs[DESIGN].targets.values()) == {"not_measured"}
-        assert overview.tone(review, decision) == "inconclusive"
-        assert "has been shown" in overview.conclusion(review, estimates, decision)[0].en
+        assert tone(review, decision) == "inconclusive"
+        assert "has been shown" in conclusion(review, estimates, decision)[0].en
 
 
 def test_target_is_not_met_if_the_review_left_out_a_failure():
@@ -119,9 +131,56 @@ def test_rpo_is_judged_by_the_most_that_a_forced_failover_can_lose():
     assert statuses(targets=Targets(rpo_s=3600))["rpo_overlapping"] == "missed"
 
 
-def test_busy_machine_decides_no_target_of_time_and_a_violation_misses_the_rpo():
-    found = statuses([replace(run, busy_share=0.9) for run in completed(PLAN)])
-    assert (found["rto"], found["p99"], found["rpo"]) == ("not_measured", "not_measured", "met")
+@pytest.mark.parametrize(
+    ("impact", "busy_in", "expected"),
+    [
+        (IMPACT, "site", "met"),
+        (replace(IMPACT, downtime_ms=60_001), "site", "not_measured"),
+        (replace(IMPACT, downtime_ms=60_001), "site-hangs", "missed"),
+        (replace(FORCED, services=7), "site", "missed"),  # the operator alone takes too long
+    ],
+)
+def test_only_a_miss_that_a_busy_machine_can_explain_is_undetermined(impact, busy_in, expected):
+    runs = with_result("site", impact)
+    runs = [replace(run, busy_share=0.9) if busy_in in run.observations else run for run in runs]
+    assert statuses(runs)["rto"] == expected
+    assert ("other programs" in notes(runs)) is (expected == "not_measured")
+
+
+@pytest.mark.parametrize(("p99_ms", "expected"), [(200, "met"), (1, "missed")])
+def test_latency_from_a_saturated_machine_decides_nothing(p99_ms, expected):
+    for share, status in ((0.5, expected), (0.51, "not_measured")):
+        runs = completed(PLAN)
+        for run in (each for each in runs if "steady" in each.observations):
+            run.observations["steady"] = SteadyState(LATENCY, share)
+        assert statuses(runs, targets=Targets(p99_ms=p99_ms)) == {"p99": status}
+        assert ("--latency-rate" in notes(runs)) is (share > 0.5)
+
+
+def test_own_and_estimated_figures_are_marked_among_published_ones():
+    review, estimates, _ = decided()
+    assert "published" not in words.provenance(review).en
+    unused = (UnusedRuns(DESIGN, 3, "rate", 150, 50), UnusedRuns(DESIGN, 1, "topology"))
+    review = dataclasses.replace(review, published_rtt_ms=8, unused_runs=unused)
+    for system in review.systems.values():
+        system.origins.update(dict.fromkeys(system.origins, Origin.PUBLISHED))
+    assert "All measurements are the published" in words.provenance(review).en
+    review.systems[DESIGN].origins.update(leader=Origin.OWN, steady=Origin.ESTIMATED)
+    assert "8 ms. † Uses your own runs: renewed-3node (leader)" in words.provenance(review).en
+    decision = decide(review, estimates, replace(DEFAULTS, targets=TARGETS))
+    shown = {str(row.cells[0]) for row in overview.designs(review, estimates, decision).rows}
+    assert {"0.1 s† (met)", "40 ms‡ (undetermined)", "30 min (missed)"} <= shown
+    assert ["rate = 150" in each.en for each in words.warnings(review)] == [True, False]
+
+
+def test_review_of_every_failure_omits_capacity_without_a_warning():
+    plan = replace(PLAN, chosen_scenarios=("steady", *(each.name for each in FAILURES)))
+    review = summarise(plan, completed(plan))
+    assert not list(words.warnings(review))
+    assert words.text("capacity") not in tables.steady_state(review).heads
+
+
+def test_violation_misses_the_rpo():
     diverged = [replace(run, violations=("divergence",)) for run in completed(PLAN)]
     assert statuses(diverged)["rpo"] == "missed"
 
@@ -135,65 +194,63 @@ def test_availability_target_needs_a_usable_estimate(usable, availability, expec
     assert statuses(estimate=estimate)["availability"] == expected
 
 
-def test_cells_show_the_median_and_range_of_the_worst_failure():
+def test_cells_show_the_worst_run_of_the_worst_failure():
     cell = cells("rto", with_result("switch", replace(IMPACT, downtime_ms=700)), targets=Targets())
-    assert str(cell[-1]) == "0.40 s (0.10–0.70), Network switch fails"
+    assert cell == ["0.7 s", "0.1 s", "until repair"]
 
 
 def test_conclusion_names_the_cheapest_design_that_meets_every_target():
     targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
     review, estimates, decision = decided(targets=targets, prices=PRICES)
-    assert [each.en for each in overview.conclusion(review, estimates, decision)[:2]] == [
-        "Every target is met by renewed-2node, renewed-3node.",
-        "The cheapest of these is renewed-2node, at 24,411 yen a year.",
-    ]
-    assert (overview.tone(review, decision), overview.tone(*decided()[::2])) == ("pass", "fail")
+    first, second, _ = conclusion(review, estimates, decision)
+    assert first.en == "Every target is met by renewed-2node, renewed-3node."
+    assert second.en.startswith("The cheapest of these is renewed-2node, at ¥24,411 a year.")
+    assert (tone(review, decision), tone(*decided()[::2])) == ("pass", "fail")
 
 
 def test_conclusion_says_which_targets_a_cheaper_design_misses():
     targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
     runs = with_result("leader", OUTAGE, "renewed-2node")
-    sentences = [e.en for e in overview.conclusion(*decided(runs, targets=targets, prices=PRICES))]
+    sentences = [e.en for e in conclusion(*decided(runs, targets=targets, prices=PRICES))]
     assert sentences[0] == "Every target is met by renewed-3node."
-    assert sentences[2:4] == ["legacy-2node misses: RTO, RPO.", "renewed-2node misses: RTO."]
+    assert "legacy-2node misses: RTO, RPO. renewed-2node misses: RTO." in sentences[1]
 
 
 @pytest.mark.parametrize("applies", [True, False])
 def test_conclusion_says_if_the_targets_leave_out_overlapping_failures(applies):
-    sentences = overview.conclusion(
-        *decided(targets=replace(TARGETS, overlapping_failures=applies))
-    )
-    assert (overview.text("single_failures_only") in sentences) != applies
+    sentences = conclusion(*decided(targets=replace(TARGETS, overlapping_failures=applies)))
+    assert (words.text("single_failures_only").en in sentences[-1].en) != applies
 
 
-def test_downtime_of_a_forced_failover_stands_beside_that_of_waiting():
-    assert "until repair if the operator waits" in str(cells("rto_overlapping")[-1])
+def test_loss_of_a_forced_failover_stands_beside_the_outcome_of_waiting():
+    row = tables.consequences(decided()[0]).rows[0]
+    assert row.label == "Active site is lost; legacy-2node"
+    assert list(map(str, row.cells)) == ["forced failover", "117", "1/7", "until repair", "0"]
 
 
-def test_undetermined_loss_names_the_failure_in_which_no_failover_was_forced():
+def test_loss_is_undetermined_if_no_failover_was_forced():
     targets = replace(TARGETS, rpo_s=10)
-    cell = cells("rpo", with_result("site-vanishes", OUTAGE, "legacy-2node"), targets=targets)[0]
-    assert cell.status == "not_measured"
-    assert "no failover was forced in: Active site vanishes" in str(cell)
+    assert cells("rpo", targets=targets)[-1] == "the last 5 s (undetermined)"
+    assert "no failover was forced" in notes(targets=targets)
+    assert cells("rpo", with_result("site", OUTAGE), targets=Targets())[0] == "loss unknown"
 
 
 def test_conclusion_without_targets_compares_the_design_with_the_first_column():
-    first, *_, last = overview.conclusion(*decided(targets=Targets()))
+    first, second, _ = conclusion(*decided(targets=Targets()))
     assert first.en.startswith("renewed-3node recovers from 16 of 17")
-    assert last.en.startswith("legacy-2node recovers from 9 of 17")
+    assert "legacy-2node recovers from 9 of 17" in second.en
 
 
 def test_cost_uses_a_topologys_own_prices_and_names_what_has_none():
     own = {"legacy-2node": {"prices": {"server": 1, "witness": 0}}}
-    old, _, new = cells("cost", prices=replace(PRICES, witness=None), topology=own)
-    assert (old.value.en, new.value.en) == ("¥20,213 a year", "at least ¥26,410 a year")
-    assert new.details[-1].en == "no price for: witness"
+    prices = replace(PRICES, witness=None)
+    assert cells("cost", prices=prices, topology=own)[::2] == ["at least ¥26,410", "¥20,213"]
+    assert "No price for: witness" in notes(prices=prices)
 
 
 def test_cost_names_the_source_of_its_prices(tmp_path):
     (path := tmp_path / "own.toml").write_text(f'{TARGETS_AND_PRICES}measured = "quote {{7}}"')
-    cell = cells("cost", prices=PRICES, sources=load_assumptions(path).sources)[-1]
-    assert cell.details[-1].en == "prices from: quote {7}"
+    assert "from: quote {7}" in notes(prices=PRICES, sources=load_assumptions(path).sources)
 
 
 def test_file_gives_targets_and_prices_with_their_units(tmp_path):
@@ -224,13 +281,10 @@ def test_price_is_read_in_any_usual_spelling(yen, spelling):
     assert schema.convert({"site": spelling.format(yen)}, Prices).site == yen
 
 
-def test_readme_does_not_present_one_forced_run_as_the_outcome_of_all():
+def test_table_does_not_present_one_forced_run_as_the_outcome_of_all():
     runs = with_result("site", FORCED)
-    waited = next(each for each in runs if each.name == DESIGN and each.waits)
-    waited.observations["site"] = OUTAGE
-    cell = str(markdown._one_figure_cell(summarise(PLAN, runs).systems[DESIGN], "site"))
-    assert "assumed operator time in 1 of 2 runs" in cell
-    assert "forced failover in 1 of 2 runs" in cell
+    rows = tables.consequences(summarise(PLAN, runs)).rows
+    assert "forced failover in 1 of 2 runs" in [str(row.cells[0]) for row in rows]
 
 
 def test_run_at_a_reduced_load_meets_no_target_of_time_and_does_not_shorten_a_loss():

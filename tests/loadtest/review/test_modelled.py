@@ -36,8 +36,8 @@ def test_reviewed_design_and_majority_layout_tolerate_different_double_failures(
     """A design review shows that Kessai and a plain majority quorum survive different faults."""
     plan = plan_of("renewed-3node", attribution=False)
     review = summarise(plan, completed(plan))
-    rows = tables.against_majority(review, modelled.estimates(review, load_assumptions()))
-    stops = {row.title.en: [cell.bad for cell in row.cells] for row in rows}
+    table = tables.against_majority(review, modelled.estimates(review, load_assumptions()))
+    stops = {row.title.en: [cell.bad for cell in row.cells] for row in table.rows}
     assert stops["Active site is lost"] == [False, False]
     assert stops["Leader fails during a standby outage"] == [False, True]
     assert stops["Active site is lost during a standby outage"] == [True, False]

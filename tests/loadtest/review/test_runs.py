@@ -35,7 +35,7 @@ from loadtest.review.plan import ReviewError
 from loadtest.review.scenarios import LEADER, SITE, STEADY
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Outcome, summarise
-from loadtest.review.words import describe, problems, warnings
+from loadtest.review.words import most_lost, problems, warnings
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 from tests.loadtest.review.results import FORCED, IMPACT, completed, plan_of, stored
 from tests.loadtest.sample_drill import KILLED_MS, write_sample_drill
@@ -187,7 +187,7 @@ def test_review_fails_without_a_retry_if_the_cluster_never_recovers(evidence, tm
     outcome = review.systems[plan.design].failures[LEADER.name]
     assert (len(attempts), review.missing, review.ruling) == (1, 0, Ruling.FAIL)
     assert (outcome.ended_by, outcome.tolerated) == (DowntimeEnd.NEVER, False)
-    assert ("0 lost" in describe(outcome).en) is ledgers
+    assert (most_lost(outcome).en == "0") is ledgers
 
 
 def test_timeout_that_a_busy_machine_explains_is_no_result(evidence, tmp_path):

@@ -9,19 +9,30 @@ import pytest
 from msgspec.structs import replace
 
 from deploy.topology import DEFAULT
-from loadtest.availability.assumptions import load_assumptions
-from loadtest.availability.estimate import estimate
 from loadtest.availability.measurements import SILENT
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES, Limit
-from loadtest.review import overview, tables
+from loadtest.review import tables
 from loadtest.review.observations import Capacity
 from loadtest.review.summary import Benefit, Outcome, benefit, summarise
-from loadtest.review.words import capacity_bounds, describe, headline, warnings
+from loadtest.review.words import (
+    capacity_bounds,
+    describe,
+    downtime,
+    headline,
+    joined,
+    remarks,
+    span,
+    warnings,
+)
 from loadtest.review.yearly import measurements
 from tests.loadtest.review.results import FORCED, IMPACT, OUTAGE, completed, plan_of
 
 SLOW = replace(IMPACT, downtime_ms=700)
+
+
+def shown(outcome):
+    return joined([downtime(outcome), *remarks(outcome)])
 
 
 @pytest.mark.parametrize(
@@ -52,7 +63,8 @@ def test_design_change_benefit_is_classified_from_failure_outcomes_with_and_with
 
 
 def test_downtime_text_is_a_range_for_repeated_runs_and_until_repair_for_an_outage():
-    assert describe(Outcome.of([IMPACT, SLOW])).en == "0.40 s (0.10–0.70), 0 lost"
+    outcome = Outcome.of([IMPACT, SLOW])
+    assert (downtime(outcome).en, span(outcome.downtime_ms, 1000, 2)) == ("0.40 s", "0.10–0.70")
     assert describe(OUTAGE).en == "until repair, 0 lost"
 
 
@@ -66,16 +78,16 @@ def test_downtime_text_is_a_range_for_repeated_runs_and_until_repair_for_an_outa
     ],
 )
 def test_outcome_that_only_some_runs_had_says_how_many(odd, what):
-    mixed = describe(Outcome.of([IMPACT, odd, IMPACT]))
+    mixed = shown(Outcome.of([IMPACT, odd, IMPACT]))
     assert f"{what} in 1 of 3 runs" in mixed.en
     assert "3 回中 1 回" in mixed.ja
-    assert "runs" not in describe(Outcome.of([odd] * 3)).en
+    assert "runs" not in shown(Outcome.of([odd] * 3)).en
 
 
 def test_automatic_site_failover_is_not_counted_as_forced():
     automatic = replace(IMPACT, site_failover=True)
     mixed = Outcome.of([automatic, replace(automatic, forced=True), automatic])
-    assert "forced failover in 1 of 3 runs" in describe(mixed).en
+    assert "forced failover in 1 of 3 runs" in shown(mixed).en
 
 
 def test_review_is_inconclusive_with_no_data_or_only_failed_runs():
@@ -120,7 +132,6 @@ def test_failures_that_were_not_measured_are_counted_apart_from_the_others():
     plan = plan_of("renewed-3node")
     design = summarise(plan, completed(plan)[:1]).systems[plan.design]
     assert re.findall(r" (\d+)", headline(design).en) == ["5", "5", "5", "12"]
-    assert str(overview.tolerated_cell(design)) == "5 of 5, 11 not measured"  # without the handover
 
 
 @pytest.mark.parametrize(
@@ -130,22 +141,23 @@ def test_failure_is_not_tolerated_if_one_run_is_beyond_a_limit(beyond):
     review = reviewed("renewed-3node", repeat=3, switch=replace(IMPACT, **beyond))
     design = review.systems[review.design]
     assert (design.tolerated, review.ruling) == (15, Ruling.FAIL)
-    assert "beyond the limits" in describe(design.failures["switch"]).en
+    assert "beyond the limits" in shown(design.failures["switch"]).en
 
 
 @pytest.mark.parametrize(
-    ("name", "scenario", "assumption"),
+    ("name", "assumption"),
     [
-        ("legacy-2node", "site", "10 s of it an assumed operator time"),
-        ("legacy-2node", "site", "if the operator waits: until repair, 0 lost"),
-        ("legacy-2node", "switch", "assumed: no failover for network faults"),
-        ("renewed-3node", "site", "etcd's leader in that site in 1 of 1 runs"),
-        ("postgres-two-sites", "site-during-standby-outage", "no failover was forced"),
+        ("legacy-2node", "only 10 s for the operator"),
+        ("legacy-2node", "lag by up to 5 s"),
+        ("legacy-2node", "no failover after a network fault"),
+        ("renewed-3node", "in 1 of 1 runs of renewed-3node"),
+        ("postgres-two-sites", "no failover was forced"),
     ],
 )
-def test_assumption_stands_beside_its_figure(name, scenario, assumption):
+def test_assumption_stands_once_below_a_table(name, assumption):
     hit = {"site": replace(IMPACT, etcd_leader_hit=True)} if name == "renewed-3node" else {}
-    assert assumption in str(tables.failure_cell(reviewed(name, **hit).systems[name], scenario))
+    notes = [note for table in tables.measured(reviewed(name, **hit)) for note in table.notes]
+    assert joined(notes).en.count(assumption) == 1
 
 
 def test_a_failure_after_which_no_service_works_is_not_tolerated():
@@ -174,11 +186,10 @@ def test_review_accepts_an_expected_outage_only_if_the_cluster_recovers_without_
 def test_longest_wait_is_shown_beside_downtime():
     hung = replace(IMPACT, downtime_ms=4_200, longest_wait_ms=4_900)
     assert describe(hung).en == "4.20 s, longest wait 4.90 s, 0 lost"
-    review = reviewed("renewed-3node", **{"site-hangs": hung})
-    design = review.systems[review.design]
-    estimates = {design.name: estimate(design.name, design.topology, load_assumptions(), {})}
-    cells = [str(row.cells[0]) for row in tables.summary(review, estimates)]
-    assert cells[:2] == ["4.20 s, Active site hangs", "4.90 s, Active site hangs"]
+    found = {
+        each.key: each.rows for each in tables.measured(reviewed("renewed-3node", leader=hung))
+    }
+    assert [str(found[key][0].cells[0]) for key in ("failures", "waits")] == ["4.20 s", "4.90"]
 
 
 @pytest.mark.parametrize("limit", [None, *Limit])
@@ -188,10 +199,8 @@ def test_capacity_is_a_lower_bound_with_a_remedy_if_any_run_had_another_limit(li
     last = [each for each in runs if "capacity" in each.observations][-1]
     last.observations["capacity"] = measured = Capacity(901, limit is not None, limit)
     review = summarise(plan, runs)
-    design = review.systems[review.design]
-    estimates = {design.name: estimate(design.name, design.topology, load_assumptions(), {})}
-    *_, capacity = tables.summary(review, estimates)
-    assert str(capacity.cells[0]) == ("at least 601/s" if limit else "601/s (301–901)")
+    cells = list(map(str, tables.steady_state(review).rows[0].cells[-2:]))
+    assert cells == (["at least 601/s", "–"] if limit else ["601/s", "301–901"])
     assert describe(measured).en.startswith("at least") is bool(limit)
     notes = [each.en for each in capacity_bounds(review)]
     assert [REMEDIES[limit][0] in each for each in notes] == ([True] if limit else [])

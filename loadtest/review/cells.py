@@ -1,0 +1,94 @@
+"""The form of the review's tables: one figure in a cell, and the caveats below the table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from deploy.bilingual import BilingualText, same
+from loadtest.review import words
+from loadtest.review.inheritance import with_inherited
+from loadtest.review.summary import Review, System
+from loadtest.review.targets import TargetStatus
+from loadtest.review.words import text
+from loadtest.review.yearly import anchor
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """A figure, and the id of its evidence or assumption. `bad` highlights it.
+
+    `status` says whether it meets its row's target. `mark` says that it is not a published figure.
+    """
+
+    value: BilingualText
+    source: str
+    bad: bool = False
+    status: TargetStatus | None = None
+    mark: str = ""
+
+    def __str__(self) -> str:
+        figure = self.value.en + self.mark
+        return f"{figure} ({text(f'status_{self.status}').en})" if self.status else figure
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A table row. Its `subtitle` is a target, a topology or a condition."""
+
+    title: BilingualText
+    cells: Sequence[Cell]
+    subtitle: BilingualText | None = None
+
+    @property
+    def label(self) -> str:
+        """The English title and subtitle on one line."""
+        return f"{self.title.en}; {self.subtitle.en}" if self.subtitle else self.title.en
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A table. `key` is its id on the page and its title in words.toml.
+
+    `notes` are needed to read the figures; short output leaves out the `background`.
+    """
+
+    key: str
+    corner: BilingualText
+    heads: Sequence[BilingualText]
+    rows: Sequence[Row]
+    notes: Sequence[BilingualText] = ()
+    background: Sequence[BilingualText] = ()
+
+    def select(self, *columns: int) -> Table:
+        """Return the table with only these columns."""
+        rows = [replace(row, cells=[row.cells[each] for each in columns]) for row in self.rows]
+        return replace(self, heads=[self.heads[each] for each in columns], rows=rows)
+
+
+def design_first(review: Review, names: Iterable[str]) -> list[System]:
+    """Return the systems in the order of display, so that a narrow screen shows the design."""
+    ordered = dict.fromkeys((review.design, *names))
+    return [with_inherited(review, name) for name in ordered]
+
+
+def measured_cell(
+    review: Review, system: System, scenario: str, value: BilingualText | str, *, bad: bool = False
+) -> Cell:
+    """Build the cell of a figure from one scenario, linked to the runs that measured it."""
+    measured_on = next(run.name for run in system.runs if scenario in run.observations)
+    mark = words.origin_marks(review, [system.origins[scenario]])
+    shown = same(value) if isinstance(value, str) else value
+    return Cell(shown, anchor(measured_on, scenario), bad=bad, mark=mark)
+
+
+def unmeasured_cell(system: System, scenario: str = "") -> Cell:
+    """Build the cell of a figure that a system lacks."""
+    if scenario in system.not_applicable:
+        return Cell(text("not_applicable"), anchor(system.name, "topology"))
+    return Cell(text("not_measured"), anchor(system.name, "evidence"))
+
+
+def modelled_cell(value: str) -> Cell:
+    """Build the cell of a figure from the yearly model."""
+    return Cell(same(value), "availability")

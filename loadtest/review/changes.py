@@ -1,0 +1,176 @@
+"""Prices each change of the renewal, and finds what it buys and which targets need it.
+
+Each cost and each gain belongs to one change. Automatic failover needs a synchronous standby, so
+the standby's gain is taken with manual failover.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from deploy.topology import Topology, find
+from loadtest.availability.assumptions import YEAR_S, Assumptions, Input, Targets
+from loadtest.availability.estimate import Estimate, downtime_function
+from loadtest.review.costs import Cost, count_items, price
+from loadtest.review.summary import MAX_DOWNTIME_MS, Review
+from loadtest.review.targets import TargetStatus, judge
+from loadtest.review.variants import OLD_SYSTEM
+
+THIRD_NODE: Final = "third_node"
+STANDBY: Final = "synchronous_standby"
+AUTOMATIC_FAILOVER: Final = "automatic_failover"
+_SECOND_SWITCH: Final = "second_switch"
+
+_INPUTS: Final = {
+    THIRD_NODE: "node.per_year",
+    _SECOND_SWITCH: "switch.per_year",
+    STANDBY: "operator.response_s",  # only an operator may promote a lagging standby
+    AUTOMATIC_FAILOVER: "operator.response_s",
+}
+"""For each change, the model's input for the risk that the change addresses."""
+
+_DEFAULT_PERCENT: Final = 99.999
+_DOUBLINGS: Final = 4
+_BISECTIONS: Final = 7  # to within 0.3%
+
+
+@dataclass(frozen=True, slots=True)
+class BreakEven:
+    """The `value` of one input up to which a design has at least `availability_percent`.
+
+    Unless it `is_found`, `value` is where the search ended, with the answer still as at `assumed`.
+    """
+
+    availability_percent: float
+    input: str
+    assumed: float
+    value: float
+    is_found: bool
+
+    @property
+    def is_met(self) -> bool:
+        """Whether the design has that availability at the assumed value."""
+        return self.value > self.assumed
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One change's yearly cost and gains, against the system `without` it.
+
+    `needed_for` lists the targets that the design misses only without it, and `undetermined` those
+    for which that is unknown. `break_even` is that of the system without it.
+    """
+
+    change: str
+    without: str
+    cost: Cost
+    saved_downtime_s: float
+    saved_payments: float
+    needed_for: tuple[str, ...]
+    undetermined: tuple[str, ...]
+    break_even: BreakEven | None
+
+
+def change_targets(targets: Targets) -> Targets:
+    """Return the targets that a change can be needed for: the centre's, or else usual ones."""
+    if (targets.rto_s, targets.rpo_s, targets.availability_percent) != (None, None, None):
+        return replace(targets, p99_ms=None)
+    return Targets(
+        rto_s=MAX_DOWNTIME_MS / 1000,
+        rpo_s=0,
+        availability_percent=_DEFAULT_PERCENT,
+        overlapping_failures=False,
+    )
+
+
+def systems_without(review: Review) -> dict[str, str]:
+    """Name the system that lacks each change. A third node must beat a pair that may run alone."""
+    names = {each.change: each.without for each in review.attribution}
+    if pair := names.get("third_node_one_copy"):
+        names[THIRD_NODE] = pair
+    return {change: names[change] for change in _INPUTS if change in names}
+
+
+def assess_changes(
+    review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions
+) -> Iterator[Change]:
+    """Assess each change of the design, with the design's own `assumptions`."""
+    targets = change_targets(assumptions.targets)
+    percent = targets.availability_percent or _DEFAULT_PERCENT
+    design = judge(review, review.design, estimates[review.design], targets)
+    attainable = [key for key, each in design.items() if each.status is not TargetStatus.MISSED]
+    names = systems_without(review)
+    manual = names.get(AUTOMATIC_FAILOVER, review.design)
+    for change, name in names.items():
+        before = estimates[name]
+        after = estimates[manual if change == STANDBY else review.design]
+        figures = judge(review, name, before, targets)
+        statuses = [(key, figures[key].status) for key in attainable]
+        yield Change(
+            change=change,
+            without=name,
+            cost=price(_added_items(review, change, names), assumptions),
+            saved_downtime_s=before.downtime_s - after.downtime_s,
+            saved_payments=before.lost_payments - after.lost_payments,
+            needed_for=tuple(key for key, each in statuses if each is TargetStatus.MISSED),
+            undetermined=tuple(key for key, each in statuses if each is TargetStatus.NOT_MEASURED),
+            break_even=_break_even(review.systems[name].topology, before, _INPUTS[change], percent),
+        )
+
+
+def _added_items(review: Review, change: str, without: Mapping[str, str]) -> dict[str, int]:
+    """Count what a centre must buy for a change, even if the measured variant kept it."""
+    items = count_items(review.systems[review.design].topology)
+    if change == AUTOMATIC_FAILOVER:
+        return {"witness": items["witness"]}
+    if change == STANDBY:
+        pairs = review.systems[without.get(THIRD_NODE, review.design)].topology
+        return {"server": _standby_servers(pairs) - _standby_servers(find(OLD_SYSTEM))}
+    kept = count_items(review.systems[without[change]].topology)
+    return {key: count - kept[key] for key, count in items.items()}
+
+
+def _standby_servers(topology: Topology) -> int:
+    """Count the servers outside the active site."""
+    return len(topology.nodes) - len(topology.site(topology.active_site).nodes)
+
+
+def _break_even(
+    topology: Topology, estimate: Estimate, key: str, percent: float
+) -> BreakEven | None:
+    """Vary the input `key` of an estimate. Returns None if it is 0, or the estimate is unusable."""
+    assumed = estimate.inputs[key].value
+    if not (estimate.usable and assumed):
+        return None
+    budget_s = YEAR_S * (1 - percent / 100)
+    # The model leaves out unlikely states, so build it for the highest value that may be tried.
+    highest = assumed * 2**_DOUBLINGS if estimate.downtime_s <= budget_s else assumed
+    inputs = estimate.inputs | {key: Input(highest)}
+    downtime_s = downtime_function(topology, replace(estimate, inputs=inputs))
+    value, is_found = _find_limit(lambda tried: downtime_s({key: tried}) <= budget_s, assumed)
+    return BreakEven(percent, key, assumed, value, is_found=is_found)
+
+
+def _find_limit(holds: Callable[[float], bool], start: float) -> tuple[float, bool]:
+    """Return the value up to which a condition holds and True, or the last one tried and False."""
+    at_start = holds(start)
+    near = start
+    for _ in range(_DOUBLINGS):
+        far = near * 2 if at_start else near / 2
+        if holds(far) != at_start:
+            break
+        near = far
+    else:
+        return near, False
+    for _ in range(_BISECTIONS):
+        middle = math.sqrt(near * far)
+        if holds(middle) == at_start:
+            near = middle
+        else:
+            far = middle
+    return math.sqrt(near * far), True

@@ -1,0 +1,92 @@
+"""The review's answer, in a few sentences."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from deploy.bilingual import BilingualText, same
+from loadtest.availability.estimate import Estimate
+from loadtest.availability.labels import format_duration
+from loadtest.evidence.ruling import Ruling
+from loadtest.review import words
+from loadtest.review.changes import THIRD_NODE, Change
+from loadtest.review.decision import Decision
+from loadtest.review.summary import Review
+from loadtest.review.targets import TargetStatus
+from loadtest.review.words import joined, text
+
+
+def conclusion(
+    review: Review, estimates: Mapping[str, Estimate], decision: Decision
+) -> list[BilingualText]:
+    """Return the review's answer in short paragraphs, of which the first is the most important."""
+    design = review.systems[review.design]
+    first = review.systems[review.columns[0]]
+    answer = list(_target_sentences(review, decision))
+    if not answer:
+        answer.append(words.headline(design))
+        if first is not design and first.unplanned and design.unplanned:
+            answer.append(text("compared", first.name, first.tolerated, len(first.unplanned)))
+    groups = [answer[:1], answer[1:]]
+    for each in decision.changes:
+        if each.change == THIRD_NODE:
+            groups.append(list(_third_node_sentences(review, estimates, each)))
+    limits = list(words.not_tolerated(design))
+    judged = decision.designs[review.design].targets.keys()
+    if not decision.targets.overlapping_failures and judged & {"rto", "rpo"}:
+        limits.append(text("single_failures_only"))
+    return [words.paragraph(each) for each in (*groups, limits) if each]
+
+
+def tone(review: Review, decision: Decision) -> Ruling:
+    """Return the colour of the conclusion: by the targets if there are any, else by the verdict."""
+    design, ruling = decision.designs[review.design], review.ruling
+    if design.targets and not review.check_failed:
+        rulings = {TargetStatus.MET: Ruling.PASS, TargetStatus.MISSED: Ruling.FAIL}
+        ruling = rulings.get(design.status, Ruling.INCONCLUSIVE)
+    # A pass on distorted measurements must not look like a clean one.
+    return Ruling.INCONCLUSIVE if ruling is Ruling.PASS and any(words.problems(review)) else ruling
+
+
+def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualText]:
+    """Yield which designs meet every target, which costs least, and where the others fail.
+
+    The others are the design under review, and those that would have cost less.
+    """
+    design, designs = decision.designs[review.design], decision.designs
+    if not design.targets:
+        return
+    costs = {name: e.cost for name, e in designs.items() if e.status is TargetStatus.MET}
+    cheaper: list[str] = []
+    if not costs:
+        is_certain = all(each.status is TargetStatus.MISSED for each in designs.values())
+        yield text("none_meets" if is_certain else "none_shown")
+    else:
+        yield text("meets_all", joined(map(same, costs)))
+        if not any(each.unpriced for each in costs.values()):
+            yen, name = min((each.yearly_yen or 0, name) for name, each in costs.items())
+            yield text("cheapest" if len(costs) > 1 else "costs", name, yen)
+            cheaper = [other for other, e in designs.items() if (e.cost.yearly_yen or 0) < yen]
+    for name in dict.fromkeys((review.design, *cheaper)):
+        for status in (TargetStatus.MISSED, TargetStatus.NOT_MEASURED):
+            if keys := [key for key, each in designs[name].targets.items() if each is status]:
+                names = joined(text(f"target_{key}") for key in keys)
+                yield text(f"targets_{status}", name, names)
+
+
+def _third_node_sentences(
+    review: Review, estimates: Mapping[str, Estimate], change: Change
+) -> Iterator[BilingualText]:
+    """Yield whether the third node is needed, and what it saves.
+
+    It buys little if no target needs it, and the pair has the required availability.
+    """
+    if change.needed_for:
+        yield text("third_node_needed", joined(text(f"target_{key}") for key in change.needed_for))
+    elif not change.undetermined and change.break_even and change.break_even.is_met:
+        yield text("third_node_buys_little")
+    else:
+        return
+    alone_s = estimates[change.without].single_copy_s - estimates[review.design].single_copy_s
+    times = (format_duration(max(0, each)) for each in (change.saved_downtime_s, alone_s))
+    yield text("third_node_saves", review.systems[change.without].servers, *times)

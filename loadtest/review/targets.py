@@ -1,0 +1,212 @@
+"""Finds the figure by which each of a centre's targets is judged, and judges it."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from loadtest.availability.assumptions import Targets
+from loadtest.availability.estimate import Estimate
+from loadtest.client.services import OFFERED
+from loadtest.reports.model import DowntimeEnd
+from loadtest.review.inheritance import with_inherited
+from loadtest.review.observations import Impact, Run, SteadyState
+from loadtest.review.scenarios import FAILURES, SCENARIOS, STEADY, Scenario
+from loadtest.review.summary import Origin, Review, System
+from loadtest.review.variants import needs_both_sites
+from loadtest.review.yearly import contradictions
+
+_SINGLE: Final = tuple(each for each in FAILURES if len(each.faults) == 1 and not each.planned)
+_OVERLAPPING: Final = tuple(each for each in FAILURES if len(each.faults) > 1)
+
+
+class TargetStatus(enum.StrEnum):
+    """Whether a design meets a target, from best to worst."""
+
+    MET = "met"
+    NOT_MEASURED = "not_measured"
+    MISSED = "missed"
+
+
+class Doubt(enum.StrEnum):
+    """Why a figure cannot decide a target."""
+
+    INCOMPLETE = "incomplete"
+    BUSY = "busy"
+    REDUCED_LOAD = "reduced_load"
+    SATURATED = "saturated"
+    ESTIMATED = "estimated"
+    NOT_FORCED = "not_forced"
+    UNCHECKED = "unchecked"
+    MODEL = "model"
+
+
+@dataclass(frozen=True, slots=True)
+class Figure:
+    """The worst result for one target, in the target's unit, and the scenario that gave it.
+
+    `value` is None if it is unknown or `is_unlimited`. `status` is None if no target is set.
+    """
+
+    value: float | None = None
+    is_unlimited: bool = False
+    scenario: str = ""
+    status: TargetStatus | None = None
+    doubt: Doubt | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    """One result. With a `doubt`, its true value is known only to be from `least` to `most`."""
+
+    scenario: str
+    value: float | None = None
+    doubt: Doubt | None = None
+    least: float = 0.0
+    most: float = math.inf
+
+    def judge(self, limit: float) -> TargetStatus:
+        """Return the status against a limit that must not be exceeded."""
+        if self.value is not None and not self.doubt:
+            return TargetStatus.MET if self.value <= limit else TargetStatus.MISSED
+        if self.least > limit:
+            return TargetStatus.MISSED
+        return TargetStatus.MET if self.most <= limit else TargetStatus.NOT_MEASURED
+
+
+def judge(review: Review, name: str, estimate: Estimate, targets: Targets) -> dict[str, Figure]:
+    """Return a system's figure for every kind of target, with a status for those that are set."""
+    system = with_inherited(review, name)
+    response_s = estimate.inputs["operator.response_s"].value
+    overlapping = targets if targets.overlapping_failures else Targets()
+    figures = {}
+    for suffix, group, limits in (
+        ("", _SINGLE, targets),
+        ("_overlapping", _OVERLAPPING, overlapping),
+    ):
+        measured = [each.name for each in group if each.name in system.failures]
+        gaps = [_Sample(each, doubt=Doubt.INCOMPLETE) for each in _missing(review, system, group)]
+        downtimes = [each for key in measured for each in _downtimes_s(system, key, response_s)]
+        losses = [_lost_s(system, key, review.rate) for key in measured]
+        figures["rto" + suffix] = _worst_figure(downtimes + gaps, limits.rto_s)
+        figures["rpo" + suffix] = _worst_figure(losses + gaps, limits.rpo_s)
+    figures["availability"] = _availability(review, system, estimate, targets.availability_percent)
+    figures["p99"] = _worst_figure(list(_latencies_ms(system)), targets.p99_ms)
+    return figures
+
+
+def worst(statuses: Iterable[TargetStatus]) -> TargetStatus:
+    """Return the worst of the statuses; `NOT_MEASURED` if there is none."""
+    return max(statuses, key=list(TargetStatus).index, default=TargetStatus.NOT_MEASURED)
+
+
+def is_loss_untested(system: System, name: str) -> bool:
+    """Whether a failure lost no payment only because the failed site returned with its disks."""
+    waited = system.failures[name].ended_by is DowntimeEnd.REPAIR
+    return waited and SCENARIOS[name].loses_site and not needs_both_sites(system.topology)
+
+
+def _missing(review: Review, system: System, group: Iterable[Scenario]) -> list[str]:
+    """Name the failures that apply to a system and have no result, even if left out on purpose."""
+    names = (each.name for each in group if not each.unsupported(system.topology))
+    return [each for each in names if each not in (*system.failures, *review.later_scenarios)]
+
+
+def _worst_figure(samples: Sequence[_Sample], limit: float | None) -> Figure:
+    """Judge each sample, and return the highest. If some miss the limit, it is one of those."""
+    figure = Figure()
+    if limit is not None:
+        status = worst(each.judge(limit) for each in samples)
+        deciding = [each for each in samples if each.judge(limit) is status]
+        figure = Figure(status=status)
+        if status is TargetStatus.NOT_MEASURED:
+            figure = replace(figure, doubt=deciding[0].doubt if deciding else Doubt.INCOMPLETE)
+        else:
+            samples = deciding
+    measured = [each for each in samples if each.doubt is not Doubt.INCOMPLETE]
+    if not measured:
+        return figure
+    highest = max(measured, key=lambda each: (each.value or 0, each.value is None))  # unknown > 0
+    if highest.value == math.inf:
+        return replace(figure, is_unlimited=True, scenario=highest.scenario)
+    return replace(figure, value=highest.value, scenario=highest.scenario)
+
+
+def _timing(run: Run, scenario: str, measured: float, assumed: float = 0.0) -> _Sample:
+    """Return a time from one run. Other programs can only have lengthened its measured part."""
+    value = measured + assumed
+    if run.was_reduced:
+        return _Sample(scenario, value, Doubt.REDUCED_LOAD, least=assumed)
+    if run.was_busy:
+        return _Sample(scenario, value, Doubt.BUSY, least=assumed, most=value)
+    return _Sample(scenario, value)
+
+
+def _downtimes_s(system: System, name: str, response_s: float) -> Iterator[_Sample]:
+    """Yield each run's time until every service worked, with the centre's operator response.
+
+    It is infinite if that needed a repair.
+    """
+    outcome = system.failures[name]
+    is_restored = outcome.recovered and outcome.services == len(OFFERED)
+    if outcome.ended_by is DowntimeEnd.REPAIR or not is_restored:
+        yield _Sample(name, math.inf)
+        return
+    for run in system.runs:
+        if run.waits or not isinstance(impact := run.observations.get(name), Impact):
+            continue
+        downtime_s = impact.downtime_ms / 1000
+        if impact.ended_by is DowntimeEnd.OPERATORS:
+            yield _timing(run, name, downtime_s - run.topology.operators.decide_s, response_s)
+        else:
+            yield _timing(run, name, downtime_s)
+
+
+def _latencies_ms(system: System) -> Iterator[_Sample]:
+    """Yield each run's steady-state p99 latency."""
+    for run in system.runs:
+        if not isinstance(steady := run.observations.get(STEADY.name), SteadyState):
+            continue
+        if system.origins[STEADY.name] is Origin.ESTIMATED:
+            yield _Sample(STEADY.name, steady.latency.p99_ms, Doubt.ESTIMATED)
+        elif steady.is_saturated:
+            yield _Sample(STEADY.name, steady.latency.p99_ms, Doubt.SATURATED)
+        else:
+            yield _timing(run, STEADY.name, steady.latency.p99_ms)
+
+
+def _lost_s(system: System, name: str, rate: float) -> _Sample:
+    """Return how many seconds of approved payments a failure can lose."""
+    outcome = system.failures[name]
+    if any(run.violations for run in system.runs):
+        return _Sample(name, math.inf)
+    if outcome.lost.greatest and SCENARIOS[name].outage_expected:
+        return _Sample(name, math.inf)  # the loss grows with the standby's outage
+    if outcome.lost.greatest or outcome.forced:  # a run may fall early in the standby's lag
+        lag_s = max(site.batch_every_ms for site in system.topology.sites) / 1000
+        reduced = (r.actual_rate for r in system.runs if r.was_reduced and name in r.observations)
+        return _Sample(name, max(outcome.lost.greatest / min(reduced, default=rate), lag_s))
+    if not outcome.ledgers_checked:
+        return _Sample(name, doubt=Doubt.UNCHECKED)
+    if is_loss_untested(system, name):
+        return _Sample(name, doubt=Doubt.NOT_FORCED)
+    return _Sample(name, 0.0)
+
+
+def _availability(
+    review: Review, system: System, estimate: Estimate, percent: float | None
+) -> Figure:
+    """Judge the yearly estimate. It meets a target only if its failover times were measured."""
+    value = 100 * estimate.availability
+    if percent is None:
+        return Figure(value)
+    if not estimate.usable or any(contradictions(review.systems[system.name])):
+        return Figure(value, status=TargetStatus.NOT_MEASURED, doubt=Doubt.MODEL)
+    if value < percent:
+        return Figure(value, status=TargetStatus.MISSED)
+    if _missing(review, system, _SINGLE):
+        return Figure(value, status=TargetStatus.NOT_MEASURED, doubt=Doubt.INCOMPLETE)
+    return Figure(value, status=TargetStatus.MET)

@@ -1,0 +1,147 @@
+"""The price of each change, the four-server design, and how the decision is shown."""
+
+import dataclasses
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from loadtest.availability.assumptions import Targets
+from loadtest.availability.estimate import Model, estimate
+from loadtest.availability.labels import format_interval
+from loadtest.review import chart, markdown, modelled, overview, tables, terminal
+from loadtest.review.changes import _find_limit
+from loadtest.review.conclusion import conclusion
+from loadtest.review.decision import decide
+from loadtest.review.inheritance import with_inherited
+from loadtest.review.summary import summarise
+from loadtest.review.yearly import measurements
+from tests.loadtest.review.results import FORCED, OUTAGE, completed, plan_of
+from tests.loadtest.review.test_decision import DEFAULTS, DESIGN, PRICES, TARGETS
+
+PLAN = plan_of(nodes=(2, 3), repeat=2)
+PAIR = "renewed-2node-one-copy"
+
+
+def reviewed(name=f"{DESIGN}-manual", scenario="site", impact=None):
+    runs = completed(PLAN)
+    for run in runs:
+        if run.name == name and scenario in run.observations:
+            run.observations[scenario] = impact or replace(FORCED, lost=0, services=7, forced=False)
+    return summarise(PLAN, runs)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def without_sensitivities():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Model, "sensitivity", lambda *_: [])
+        yield
+
+
+@pytest.fixture(scope="module")
+def priced():
+    review = reviewed()
+    estimates = modelled.estimates(review, DEFAULTS)
+    assumed = replace(DEFAULTS, prices=PRICES, targets=TARGETS)
+    return review, estimates, decide(review, estimates, assumed)
+
+
+@pytest.fixture
+def no_search(monkeypatch):
+    monkeypatch.setattr("loadtest.review.changes.downtime_function", lambda *_: lambda _: 0)
+
+
+def test_changes_add_up_to_the_extra_cost_and_count_no_gain_twice(priced):
+    _, estimates, decision = priced
+    items = [each.cost.items for each in decision.changes]
+    assert items == [{"server": 2}, {"switch": 2}, {"server": 1}, {"witness": 1}]
+    new, old = (decision.designs[name].cost.yearly_yen for name in (DESIGN, "legacy-2node"))
+    assert sum(each.cost.yearly_yen for each in decision.changes) == new - old + PRICES.witness
+    both_s = estimates[f"{DESIGN}-async"].downtime_s - estimates[DESIGN].downtime_s
+    assert sum(each.saved_downtime_s for each in decision.changes[2:]) == pytest.approx(both_s)
+
+
+def test_change_is_needed_for_the_targets_that_are_missed_only_without_it(priced):
+    needed = [each.needed_for for each in priced[2].changes]
+    assert needed == [(), (), ("rto", "rpo", "availability"), ("rto", "availability")]
+    assert conclusion(*priced)[-2].en.startswith("The third node buys little")
+
+
+def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_search):
+    review = reviewed("renewed-2node", "leader-hangs", OUTAGE)
+    decision = decide(review, priced[1], replace(DEFAULTS, targets=Targets(p99_ms=1)))
+    assert "third node is needed for: RTO." in conclusion(review, priced[1], decision)[-2].en
+    table = overview.changes(decision)
+    assert str(table.rows[0].cells[0]) == "2 servers"
+    assert "RTO 5 s and RPO 0 s" in table.notes[0].en
+
+
+def test_unmeasured_change_is_not_called_unnecessary(priced, no_search):
+    review = summarise(PLAN, [run for run in completed(PLAN) if run.name != "renewed-2node"])
+    decision = decide(review, priced[1], DEFAULTS)
+    assert str(overview.changes(decision).rows[0].cells[3]) == "undetermined"
+    assert not any("third node" in each.en for each in conclusion(review, priced[1], decision))
+
+
+@pytest.mark.soak(ci=True)
+def test_new_estimate_at_each_break_even_just_meets_the_target(priced):
+    decision = decide(*priced[:2], replace(DEFAULTS, targets=Targets(availability_percent=99.9993)))
+    subjects = {each.name: each for each in measurements(priced[0])}
+    for change in decision.changes:
+        found = change.break_even
+        subject = subjects[change.without]
+        table, key = found.input.split(".")
+        assumed = DEFAULTS.with_tables({table: {key: found.value}})
+        downtime_s = estimate("", subject.topology, assumed, subject.measured).downtime_s
+        assert downtime_s == pytest.approx(220.9, rel=0.01), found
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "is_found"),
+    [(5, 5, True), (0.3, 0.3, True), (99, 16, False), (0, 1 / 16, False)],
+)
+def test_break_even_is_searched_in_both_directions(limit, value, is_found):
+    assert _find_limit(lambda tried: tried <= limit, 1) == (pytest.approx(value, 0.003), is_found)
+
+
+def test_variant_inherits_only_the_scenarios_that_it_never_runs(priced):
+    review = summarise(PLAN, [run for run in completed(PLAN) if run.name != PAIR])
+    failures = with_inherited(review, PAIR).failures
+    assert failures["leader"] is review.systems["renewed-2node"].failures["leader"]
+    assert "leader-during-standby-outage" not in failures
+    table = overview.designs(*priced)
+    assert table.heads[1].en == PAIR
+    assert table.rows[1].cells[1].source == "leader.renewed-2node"
+
+
+def test_note_gives_the_rate_of_the_choice_and_that_of_the_loss(priced):
+    design = priced[1][DESIGN]
+    rates = re.findall(r"once in ([\d,]+) years", overview.designs(*priced).background[0].en)
+    assert rates == [*map(format_interval, (design.unprotected_site_losses, design.loss_events))]
+
+
+def test_no_cell_has_two_figures(priced):
+    review, estimates, decision = priced
+    shown = [overview.designs(*priced), overview.changes(decision), *tables.measured(review)]
+    shown += tables.variants(review) + tables.alternatives(review, estimates)
+    for cell in (cell for table in shown for row in table.rows for cell in row.cells):
+        assert len(re.findall(r"\d[\d,./–]*(?: of \d+)?", str(cell))) <= 1, cell
+    assert markdown.whole(*priced).count("### The price of each change") == 1
+
+
+def test_terminal_starts_with_the_conclusion_and_cuts_no_price(priced, capsys, monkeypatch):
+    review, estimates, decision = priced
+    cost = dataclasses.replace(decision.designs[DESIGN].cost, yearly_yen=56_800_000)
+    designs = {name: dataclasses.replace(e, cost=cost) for name, e in decision.designs.items()}
+    monkeypatch.setenv("COLUMNS", "80")
+    terminal.show(review, estimates, dataclasses.replace(decision, designs=designs), verbose=False)
+    output = capsys.readouterr().out
+    assert output.startswith("No design meets every target.")
+    assert output.count("¥56,800,000") == 4
+    assert max(map(len, output.partition("Measured")[0].splitlines())) <= 80
+
+
+def test_outage_until_the_repair_has_no_length_and_does_not_set_the_charts_scale():
+    bars = chart.bars(reviewed())
+    assert (bars["legacy-2node"]["switch"], bars["legacy-2node"]["site"]) == (None, 1)
+    assert bars[DESIGN]["site"] == 100 / FORCED.downtime_ms
