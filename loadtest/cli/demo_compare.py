@@ -122,7 +122,8 @@ def _print_result(console: Console, result: DemoResult, page: Path) -> None:
     for line in _table_lines(result):
         console.print(line, soft_wrap=True)
     console.print()
-    _print_paragraph(console, *demo_report.notes(result))
+    for note in demo_report.notes(result):
+        _print_paragraph(console, *note)
     console.print(tr(*filled("demo_page", page)), soft_wrap=True)
     ruling = Text(tr(*word(result.ruling)).upper(), f"bold {COLOURS[result.ruling]}")
     conclusion = " ".join(tr(*demo_report.conclusion(result)).split())

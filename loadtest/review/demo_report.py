@@ -87,13 +87,14 @@ def assumptions(topology: Topology) -> BilingualText:
     return filled("demo_assumptions", switches, replication, services, len(OFFERED), failover)
 
 
-def notes(result: DemoResult) -> Iterator[BilingualText]:
-    """Yield the sentences below the table."""
-    yield assumptions(result.old.topology)
+def notes(result: DemoResult) -> Iterator[list[BilingualText]]:
+    """Yield the paragraphs below the table, as lists of sentences."""
+    about_old = [assumptions(result.old.topology)]
     if any(site.batch_every_ms for site in result.old.topology.sites):
-        yield word("demo_mid_cycle")
+        about_old.append(word("demo_mid_cycle"))
+    yield about_old
     if result.switch_left_out:
-        yield filled("demo_switch_left_out", result.switch_left_out)
+        yield [filled("demo_switch_left_out", result.switch_left_out)]
 
 
 def conclusion(result: DemoResult) -> BilingualText:
