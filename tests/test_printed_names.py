@@ -12,6 +12,7 @@ from deploy.operations.alarms.types import ALARM_TYPES
 from deploy.topology import DEFAULT, TopologyError, find, rules
 from loadtest.availability.assumptions import load_assumptions
 from loadtest.cli.load import load
+from loadtest.cli.review import parse_scenarios
 from loadtest.cli.validate import validate
 from loadtest.drills import aliases, drill
 from loadtest.drills.faults import FAULTS, Fault
@@ -97,6 +98,7 @@ def test_a_scenario_and_the_drill_with_its_faults_take_each_others_name(name):
     found = drill.find(name)
     faults = tuple(step for step in found.steps if isinstance(step, Fault))
     assert SCENARIOS[name].faults in ((), faults)
+    assert parse_scenarios(found.name) == (name,)
 
 
 def test_every_alias_is_a_printed_name_of_something_that_exists():

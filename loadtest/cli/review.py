@@ -40,6 +40,7 @@ from loadtest.cli.drill_options import settled_option
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import is_verbose, verbose_option
 from loadtest.compare.tables import machine
+from loadtest.drills.aliases import scenario_of
 from loadtest.review import published
 from loadtest.review.combined import combine
 from loadtest.review.plan import DEFAULT_LATENCY_RATE, DEFAULT_RATE, Plan, ReviewError
@@ -66,7 +67,9 @@ def parse_counts(text: str) -> tuple[int, ...]:
 def parse_scenarios(text: str) -> tuple[str, ...]:
     """Parses scenario names such as `leader,site`, or `all`. Raises `ValueError`."""
     names = re.findall(r"[^,、]+", values.clean(text)) or [text]
-    return tuple(values.parse_choice(each.strip(), [*SCENARIOS, _ALL]) for each in names)
+    return tuple(
+        values.parse_choice(scenario_of(each.strip()), [*SCENARIOS, _ALL]) for each in names
+    )
 
 
 @click.command(cls=DrillCommand, epilog=docs_epilog("review.md"))
