@@ -14,12 +14,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from deploy.topology import Topology, find
+from deploy.topology.derived import OLD_SYSTEM
 from loadtest.availability.assumptions import YEAR_S, Assumptions, Input, Targets
 from loadtest.availability.estimate import Estimate, downtime_function
 from loadtest.review.costs import Cost, count_items, price
 from loadtest.review.summary import MAX_DOWNTIME_MS, Review
 from loadtest.review.targets import TargetStatus, judge
-from loadtest.review.variants import OLD_SYSTEM
 
 THIRD_NODE: Final = "third_node"
 STANDBY: Final = "synchronous_standby"
