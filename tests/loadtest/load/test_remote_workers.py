@@ -192,7 +192,10 @@ def test_lost_worker_ends_the_run_with_status_2_and_leaves_nothing(lan, tmp_path
     reason = (tmp_path / "stderr").read_text().strip().splitlines()[-1]
     assert re.match(r"worker \S+ was lost: no heartbeat", reason)
     assert fault == "killed" or "master was lost" in (tmp_path / "w2/stderr").read_text()
-    assert not list(tmp_path.glob("load/*/verdict.json"))
+    (verdict,) = tmp_path.glob("load/*/verdict.json")
+    sealed = json.loads(verdict.read_text())
+    assert sealed["ruling"] == "inconclusive"
+    assert "was lost" in sealed["unfinished"]
 
 
 def test_run_has_no_verdict_if_part_of_a_workers_history_is_lost(lan, tmp_path):
