@@ -23,6 +23,15 @@ MAX_LINES_OF_ONE_CLASS: Final = 700
 ONE_CLASS_SHARE: Final = 0.8
 # Counted without the signature and the docstring, and with nested functions.
 MAX_FUNCTION_LINES: Final = 70
+MAX_POSITIONAL_FIELDS: Final = 7
+# These build records for every payment, where keywords make each call measurably slower.
+PER_PAYMENT_MODULES: Final = (
+    "node.acquirers.iso8583",
+    "node.acquirers.policy",
+    "node.ledger.rules",
+    "node.ledger.tables",
+    "node.postgres.payments",
+)
 
 # Each library may be imported only by the listed modules and packages.
 IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
@@ -139,6 +148,94 @@ def function_lengths(tree: ast.Module) -> Iterator[tuple[ast.AST, int]]:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             body = node.body[1:] if ast.get_docstring(node) else node.body
             yield node, node.end_lineno - body[0].lineno + 1 if body else 0
+
+
+def last_name(node: ast.AST) -> str:
+    """Return the name of a variable or attribute without leading underscores, or else ""."""
+    return (node.id if isinstance(node, ast.Name) else getattr(node, "attr", "")).lstrip("_")
+
+
+def is_long_positional_constructor(node: ast.Call) -> bool:
+    name = last_name(node.func)
+    return len(node.args) > MAX_POSITIONAL_FIELDS and (name == "cls" or name[:1].isupper())
+
+
+def is_condition(node: ast.AST) -> bool:
+    """Whether an expression is a boolean by its form or its name."""
+    match node:
+        case ast.Compare() | ast.UnaryOp(op=ast.Not()):
+            return True
+        case ast.BoolOp():
+            return any(map(is_condition, node.values))
+        case ast.Call():
+            return is_condition(node.func)
+    return bool(re.fullmatch(r"bool|any|all|isinstance|(is|has)_\w+", last_name(node)))
+
+
+def is_multiplied_by_condition(node: ast.BinOp) -> bool:
+    """Whether a factor is a condition, or a literal with a word, which no count would repeat."""
+    factors = (node.left, node.right)
+    return isinstance(node.op, ast.Mult) and any(is_condition(f) or has_word(f) for f in factors)
+
+
+def has_word(node: ast.AST) -> bool:
+    match node:
+        case ast.Constant(value=str(text)):
+            return bool(re.search(r"[^\W\d]{2}", text))
+        case ast.List(elts=parts) | ast.Tuple(elts=parts) | ast.JoinedStr(values=parts):
+            return any(map(has_word, parts))
+    return False
+
+
+def hides_condition(loop: ast.For | ast.AsyncFor) -> bool:
+    """Whether a loop is skipped by choosing an empty iterable."""
+    choices = (loop.iter.body, loop.iter.orelse) if isinstance(loop.iter, ast.IfExp) else ()
+    return any(ast.unparse(each) in ("()", "[]", "{}", "''") for each in choices)
+
+
+def dense_forms(tree: ast.AST, *, is_per_payment: bool = False) -> Iterator[tuple[int, str]]:
+    """Yield the line of each form that saves space but is easy to misread, with its remedy."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call() if is_long_positional_constructor(node) and not is_per_payment:
+                yield node.lineno, "pass the fields by keyword"
+            case ast.BinOp() if is_multiplied_by_condition(node):
+                yield node.lineno, "use `if` instead of multiplying by a condition"
+            case ast.For() | ast.AsyncFor() if hides_condition(node):
+                yield node.lineno, "put the `if` above the loop"
+
+
+def test_source_has_no_dense_forms() -> None:
+    found = [
+        f"{location(path, line)}: {remedy}"
+        for path in sources()
+        if not within(module(path), ("tests",))
+        for line, remedy in dense_forms(
+            parsed(path), is_per_payment=module(path) in PER_PAYMENT_MODULES
+        )
+    ]
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("dense", "plain"),
+    [
+        ("Row(a, b, c, d, e, f, g, h)", "Row(a, b, c, d, e, f, g, h=h)"),
+        ("rows._Row(a, b, c, d, e, f, g, h)", "rows.add(a, b, c, d, e, f, g, h)"),
+        ("cls(a, b, c, d, e, f, g, h)", "cls(*fields)"),
+        ("'s' * (count > 1)", "' ' * (width - 1)"),
+        ("(not quiet) * text", "-sign * amount"),
+        ("[row] * bool(rows)", "[row] * len(rows)"),
+        ("text * (ready and self._is_last)", "text * (count or 1)"),
+        ("['--follow'] * follow", "[''] * count"),
+        ("f' on {host}' * remote", "f' on {host}' if remote else ''"),
+        ("for a in b if c else (): pass", "for a in b if c else d: pass"),
+        ("for a in [] if c else b: pass", "for a in b: pass"),
+    ],
+)
+def test_dense_form_is_found_and_a_similar_plain_form_is_not(dense: str, plain: str) -> None:
+    assert len(list(dense_forms(ast.parse(dense)))) == 1
+    assert list(dense_forms(ast.parse(plain))) == []
 
 
 def test_modules_stay_within_the_line_limit() -> None:
