@@ -16,7 +16,7 @@ import pytest
 from deploy.state import state_folder
 
 PROJECT = Path(__file__).resolve().parents[1]
-LEFT_OUT = (".git", ".venv", ".kessai", ".*_cache", "__pycache__", "tests", "*.png")
+LEFT_OUT = (".git", ".venv", ".kessai", ".*cache", "__pycache__", "dist", "tests", "*.png")
 
 
 def test_wheel_has_no_clashing_package_name_and_works_outside_the_checkout(tmp_path: Path) -> None:

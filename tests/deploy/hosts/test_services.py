@@ -30,7 +30,7 @@ FETCH = "python3 -c 'import sys, urllib.request as r; print(r.urlopen(sys.argv[1
 
 
 def documented_services():
-    pages = (PROJECT / f"docs/{name}.md" for name in ("monitoring", "merchants", "sales-site"))
+    pages = (PROJECT / f"docs/{name}.md" for name in ("install", "merchants", "sales-site"))
     block = re.compile(r"```toml\n(\[\[hosts\.services\]\].*?)```", re.DOTALL)
     return "\n".join(block.search(page.read_text())[1] for page in pages)
 
