@@ -108,8 +108,13 @@ class Plan(msgspec.Struct, frozen=True):
     def command(self) -> str:
         """Return the `kessai review` command line that has these topologies and options."""
         words = ["kessai", "review", *self.sources.values(), "--design", self.design]
-        words += ["--quick"] * self.quick + ["--no-attribution"] * (not self.attribution)
-        words += ["--crashes-only"] * self.crashes_only + ["--acquirers"] * bool(self.acquirers)
+        flags = {
+            "--quick": self.quick,
+            "--no-attribution": not self.attribution,
+            "--crashes-only": self.crashes_only,
+            "--acquirers": bool(self.acquirers),
+        }
+        words += [flag for flag, is_set in flags.items() if is_set]
         if self.chosen_scenarios:
             words += ["--scenario", ",".join(self.chosen_scenarios)]
         if self.settled:

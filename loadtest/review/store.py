@@ -79,8 +79,9 @@ def _read_results(path: Path) -> _Results:
                 later_scenarios=(SLOW_SITE.name, SITE_FLEET.name),
                 latency_rate=results.plan.rate,
             )
-        for run in results.runs if found < 4 else ():
-            _mark_capacity_as_lower_bound(run)
+        if found < 4:
+            for run in results.runs:
+                _mark_capacity_as_lower_bound(run)
         if results.plan.design not in results.plan.topologies:
             raise ValueError("its design is not one of its topologies")
     except FileNotFoundError:
