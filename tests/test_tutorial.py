@@ -9,10 +9,12 @@ import pytest
 
 from deploy.state import PROJECT
 from tests.deploy.runbooks import Checkout, command_blocks
+from tests.waiting import until
 
 TUTORIAL = (PROJECT / "docs/tutorial.md").read_text()
 STEPS = {int(text[0]): text for text in TUTORIAL.split("\n## ") if text[0].isdigit()}
 CLUSTER_STEPS, BUILT_IN_DRILL_STEP, OWN_DRILL_STEP = (1, 2, 3, 4), 5, 6
+DIAGNOSIS_STEP = 7
 INCONCLUSIVE = 2
 
 
@@ -46,7 +48,7 @@ def run_steps(checkout, *numbers):
 
 
 def test_every_tutorial_command_block_belongs_to_a_tested_step():
-    tested = (*CLUSTER_STEPS, BUILT_IN_DRILL_STEP, OWN_DRILL_STEP)
+    tested = (*CLUSTER_STEPS, BUILT_IN_DRILL_STEP, OWN_DRILL_STEP, DIAGNOSIS_STEP)
     blocks = [block for number in tested for block in command_blocks(STEPS[number])]
     assert blocks == command_blocks(TUTORIAL)
 
@@ -82,6 +84,26 @@ def test_tutorial_custom_drill_passes_and_fails_with_a_stricter_downtime_limit(c
     assert re.search(r"^PASS", passed, re.MULTILINE)
     assert re.search(r"^FAIL", failed, re.MULTILINE)
     assert re.search(r"downtime \(RTO\).*50 ms", failed)
+
+
+@pytest.mark.soak
+def test_status_diagnoses_the_tutorials_drill_while_it_runs(checkout):
+    checkout.shell(command_blocks(STEPS[OWN_DRILL_STEP])[0].partition("./kessai")[0])
+    start, inspect = command_blocks(STEPS[DIAGNOSIS_STEP])
+    command = ["bash", "-ec", start.replace("./kessai", "exec ./kessai")]
+    with subprocess.Popen(
+        command, cwd=checkout.root, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as drill:
+        try:
+            assert any("pause" in line for line in drill.stdout)
+            until(lambda: "it is hung" in checkout.shell(inspect, keep_going=True))
+            output = checkout.shell(inspect)
+        finally:
+            drill.terminate()
+            drill.communicate()
+    for text in ("payments are served", "it is hung", "node-lost.md", "failover"):
+        assert f"`{text}`" in STEPS[DIAGNOSIS_STEP]
+        assert text in output
 
 
 @pytest.mark.soak
