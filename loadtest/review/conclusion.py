@@ -40,12 +40,14 @@ def conclusion(
 
 def tone(review: Review, decision: Decision) -> Ruling:
     """Return the colour of the conclusion: by the targets if there are any, else by the verdict."""
-    design, ruling = decision.designs[review.design], review.ruling
+    design = decision.designs[review.design]
     if design.targets and not review.check_failed:
-        rulings = {TargetStatus.MET: Ruling.PASS, TargetStatus.MISSED: Ruling.FAIL}
-        ruling = rulings.get(design.status, Ruling.INCONCLUSIVE)
+        met = Ruling.INCONCLUSIVE if review.missing else Ruling.PASS
+        rulings = {TargetStatus.MET: met, TargetStatus.MISSED: Ruling.FAIL}
+        return rulings.get(design.status, Ruling.INCONCLUSIVE)
     # A pass on distorted measurements must not look like a clean one.
-    return Ruling.INCONCLUSIVE if ruling is Ruling.PASS and any(words.problems(review)) else ruling
+    is_qualified = review.ruling is Ruling.PASS and any(words.problems(review))
+    return Ruling.INCONCLUSIVE if is_qualified else review.ruling
 
 
 def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualText]:

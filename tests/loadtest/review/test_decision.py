@@ -201,7 +201,8 @@ def test_cells_show_the_worst_run_of_the_worst_failure():
 
 def test_conclusion_names_the_cheapest_design_that_meets_every_target():
     targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
-    review, estimates, decision = decided(targets=targets, prices=PRICES)
+    busy = [replace(run, busy_share=0.9) for run in completed(PLAN)]
+    review, estimates, decision = decided(busy, targets=targets, prices=PRICES)
     first, second, _ = conclusion(review, estimates, decision)
     assert first.en == "Every target is met by renewed-2node, renewed-3node."
     assert second.en.startswith("The cheapest of these is renewed-2node, at ¥24,411 a year.")
