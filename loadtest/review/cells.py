@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from deploy.bilingual import BilingualText, same
 from loadtest.review import words
@@ -50,7 +50,8 @@ class Row:
 class Table:
     """A table. `key` is its id on the page and its title in words.toml.
 
-    `notes` are needed to read the figures; short output leaves out the `background`.
+    `notes` are needed to read the figures; short output leaves out the `background`. The page
+    shows `captions` below the headings, by their English text.
     """
 
     key: str
@@ -59,6 +60,7 @@ class Table:
     rows: Sequence[Row]
     notes: Sequence[BilingualText] = ()
     background: Sequence[BilingualText] = ()
+    captions: Mapping[str, Sequence[BilingualText]] = field(default_factory=dict)
 
     def select(self, *columns: int) -> Table:
         """Return the table with only these columns."""

@@ -11,6 +11,8 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.review import words
 from loadtest.review.changes import THIRD_NODE, Change
 from loadtest.review.decision import Decision
+from loadtest.review.inheritance import with_inherited
+from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import Review
 from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
@@ -31,7 +33,7 @@ def conclusion(
     for each in decision.changes:
         if each.change == THIRD_NODE:
             groups.append(list(_third_node_sentences(review, estimates, each)))
-    limits = list(words.not_tolerated(design))
+    limits = list(_not_tolerated(review, decision))
     judged = decision.designs[review.design].targets.keys()
     if not decision.targets.overlapping_failures and judged & {"rto", "rpo"}:
         limits.append(text("single_failures_only"))
@@ -74,6 +76,20 @@ def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualT
             if keys := [key for key, each in designs[name].targets.items() if each is status]:
                 names = joined(text(f"target_{key}") for key in keys)
                 yield text(f"targets_{status}", name, names)
+
+
+def _not_tolerated(review: Review, decision: Decision) -> Iterator[BilingualText]:
+    """Yield the failures that the design does not tolerate, and whether no other design does."""
+    failed = {
+        name: [key for key, e in with_inherited(review, name).failures.items() if not e.tolerated]
+        for name in decision.designs
+    }
+    own = failed.pop(review.design)
+    shared = [key for key in own if failed and all(key in each for each in failed.values())]
+    if others := [key for key in own if key not in shared]:
+        yield text("not_tolerated", review.design, joined(SCENARIOS[key].title for key in others))
+    if shared:
+        yield text("none_tolerates", joined(SCENARIOS[key].title for key in shared))
 
 
 def _third_node_sentences(

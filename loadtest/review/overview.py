@@ -56,7 +56,16 @@ def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decisio
         rows,
         notes=list(_design_notes(review, systems, estimates, decision)),
         background=list(_forced_failover_note(review, estimates)),
+        captions={each.name: list(_captions(each)) for each in systems},
     )
+
+
+def _captions(system: System) -> Iterator[BilingualText]:
+    """Yield what a design's name does not say."""
+    counts = " + ".join(str(len(site.nodes)) for site in system.topology.sites)
+    yield text("many_server" if system.servers > 1 else "one_server", counts)
+    if system.topology.copies_min == 1:
+        yield text("one_disk")
 
 
 def _cells(
@@ -190,7 +199,7 @@ def changes(decision: Decision) -> Table:
         text("change"),
         [*map(text, heads), text("assumed")],
         [_change_row(each) for each in decision.changes],
-        notes=[words.paragraph(rule)],
+        notes=[words.paragraph(rule), text("not_additive")],
         background=[text("counted_once")] if is_split else [],
     )
 

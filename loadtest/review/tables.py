@@ -133,7 +133,7 @@ def _downtime_assumptions(systems: Sequence[System]) -> Iterator[BilingualText]:
             if SCENARIOS[name].loses_site and each.ended_by is DowntimeEnd.ITSELF
             for hit in each.etcd_leader_hit
         ]
-        if hits:
+        if any(hits):
             counts.append(text("runs_of", system.name, sum(hits), len(hits)))
     if counts:
         yield text("etcd_leader_about", joined(counts))

@@ -19,7 +19,7 @@ from loadtest.reports.compare import seconds
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import describe_limit
 from loadtest.review.observations import AcquirerImpact, Capacity, Impact, Observation, SteadyState
-from loadtest.review.scenarios import FAILURES, SCENARIOS
+from loadtest.review.scenarios import FAILURES
 from loadtest.review.summary import (
     MAX_ADDED_LATENCY_MS,
     MAX_DOWNTIME_MS,
@@ -170,12 +170,6 @@ def headline(system: System) -> BilingualText:
     key = "partial_headline" if system.not_measured else "headline"
     counts = system.tolerated, len(system.unplanned), len(system.not_measured)
     return text(key, system.name, *counts, MAX_DOWNTIME_MS / 1000)
-
-
-def not_tolerated(system: System) -> Iterator[BilingualText]:
-    """Yield a sentence that names the failures which a topology does not tolerate, if any."""
-    if names := [name for name, each in system.failures.items() if not each.tolerated]:
-        yield text("not_tolerated", system.name, joined(SCENARIOS[name].title for name in names))
 
 
 def provenance(review: Review) -> BilingualText:

@@ -242,6 +242,13 @@ def test_conclusion_without_targets_compares_the_design_with_the_first_column():
     assert "legacy-2node recovers from 9 of 17" in second.en
 
 
+def test_conclusion_separates_the_designs_own_weakness_from_that_of_all():
+    assert conclusion(*decided(with_result("leader", OUTAGE)))[-1].en == (
+        "renewed-3node does not tolerate: Leader fails. "
+        "None of these designs tolerates: Active site is lost during a standby outage."
+    )
+
+
 def test_cost_uses_a_topologys_own_prices_and_names_what_has_none():
     own = {"legacy-2node": {"prices": {"server": 1, "witness": 0}}}
     prices = replace(PRICES, witness=None)
