@@ -312,5 +312,5 @@ def _update_generated_files(assumed: Assumptions) -> None:
     manual.TABLES.update(manual.PAGE, manual.results())
     with tempfile.TemporaryDirectory() as folder:
         page.write(results, assumed, Path(folder))
-        save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1250")
+        save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1280")
     click.echo(f"Updated {SHIPPED}, {manual.PAGE} and {_PICTURE}", err=True)
