@@ -1,5 +1,7 @@
 """A name that one command prints is accepted by the others."""
 
+import shutil
+
 import pytest
 from click.testing import CliRunner
 from hypothesis import given, settings
@@ -81,6 +83,9 @@ def test_a_local_cluster_keeps_a_name_that_a_derived_topology_has(tmp_path, monk
     assert options.TopologyFile()("renewed-5node") == find("renewed-5node")
     (tmp_path / "renewed-5node").mkdir()
     (tmp_path / "renewed-5node" / "topology.json").write_bytes(json.encode(find("legacy-2node")))
+    assert options.TopologyFile()("renewed-5node").cluster == "legacy"
+    monkeypatch.chdir(tmp_path / "renewed-5node")
+    shutil.copy(DEFAULT, "renewed-5node.toml")  # nor does an implied `.toml` take it
     assert options.TopologyFile()("renewed-5node").cluster == "legacy"
 
 

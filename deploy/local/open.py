@@ -16,7 +16,7 @@ import msgspec
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability, NotAble
-from deploy.local import etcd
+from deploy.local import etcd, started
 from deploy.local.containers import IMAGE, DockerCluster
 from deploy.local.docker import compose, engine, image
 from deploy.local.netns import NetnsCluster
@@ -142,6 +142,7 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
         backend(moved, root, owned=True, **options) as cluster,
     ):
         cluster.clear()
+        started.remove_markers(root)
         take_over(root)
         yield cluster
 

@@ -33,6 +33,12 @@ def mark_down(root: Path) -> None:
     (root / _UP).unlink(missing_ok=True)
 
 
+def remove_markers(root: Path) -> None:
+    """Forget what commands did to an earlier cluster in `root`."""
+    for name in (_UP, _DOWN, CUT_OVER):
+        (root / name).unlink(missing_ok=True)
+
+
 def started(clusters: Path = CLUSTERS) -> list[Path]:
     """Returns the folders of the local clusters that are marked as started, sorted by name."""
     return sorted(mark.parent for mark in clusters.glob(f"*/{_UP}"))

@@ -17,6 +17,7 @@ from deploy.cli.options import topology_option, topology_or_default
 from deploy.hosts.archive import topology_toml
 from deploy.local import started
 from deploy.local.folder import Folder
+from deploy.local.open import Kind, opened
 from deploy.local.program import Program
 from deploy.local.source_file import remember_source
 from deploy.topology import Topology, with_certificates
@@ -126,3 +127,15 @@ def test_commands_warn_while_the_source_of_the_stored_topology_has_edits(cluster
     assert "`copies_min` is 2, not 1" in selected_cluster().stderr
     folder.prepare(small.topology("mine"), in_use=False)  # from another source
     assert selected_cluster().stderr == ""
+
+
+def test_a_temporary_cluster_takes_no_marker_from_the_last_one_in_its_folder(
+    clusters: Path,
+) -> None:
+    root = mark_cluster_up(clusters, "drill")
+    topology = small.topology("drill")
+    for mark in (started.mark_up, started.mark_down):  # as after a drill that was killed
+        mark(root)
+        with opened(Kind.PROCESSES, topology, root):
+            assert not started.started(clusters)
+            assert not started.is_down(root, topology)
