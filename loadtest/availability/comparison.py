@@ -12,7 +12,7 @@ from deploy.inputs.values import did_you_mean
 from deploy.topology import Topology, inherit_defaults
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.measurements import MeasuredTopology, Measurement
-from loadtest.availability.round_trip import added_downtime_ms
+from loadtest.availability.round_trip import added_downtime_ms, can_adjust
 from loadtest.availability.state import etcd_places
 
 OLD_SERVERS: Final = "-old-servers"
@@ -33,6 +33,8 @@ def with_nearest_measurements(
         if each.topology == inherit_defaults(topology, each.topology):
             return replace(each, name=name)
     nearest = min(alike, key=lambda each: abs(each.topology.rtt_ms - topology.rtt_ms))
+    if not can_adjust(topology, nearest.topology.rtt_ms):
+        return MeasuredTopology(name, topology, {}, nearest.design)
     estimated = {}
     for scenario, runs in nearest.measured.items():
         added_s = added_downtime_ms(scenario, topology, nearest.topology.rtt_ms) / 1000

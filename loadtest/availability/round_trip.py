@@ -19,6 +19,12 @@ _LEADER_CHANGES: Final = ("leader", "handover", "site")
 """The kinds of failover that change the leader. A scenario's name starts with its kind."""
 
 
+def can_adjust(topology: Topology, measured_rtt_ms: float) -> bool:
+    """Whether the adjustment is within the election timeout. Beyond it, timeouts decide instead."""
+    added_ms = added_downtime_ms("leader", topology, measured_rtt_ms)
+    return abs(added_ms) <= topology.timings.suspicion_ms
+
+
 def added_downtime_ms(scenario: str, topology: Topology, measured_rtt_ms: float) -> float:
     """Return how much longer a review's scenario pauses payments at the topology's `rtt_ms`.
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from deploy.topology import Topology
-from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms
+from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms, can_adjust
 from loadtest.review.observations import Impact, Observation, Run, SteadyState
 from loadtest.review.plan import Plan, ReviewError
 from loadtest.review.scenarios import STEADY
@@ -105,9 +105,14 @@ def _not_replaced(published: Sequence[Run], own: Sequence[Run]) -> Iterator[Run]
 
 
 def _at_round_trip(run: Run, rtt_ms: float) -> Run:
-    """Estimate a run's results at another round trip. A capacity cannot be estimated."""
+    """Estimate a run's results at another round trip, except a capacity. Raises `ReviewError`."""
     topology = replace(run.topology, rtt_ms=rtt_ms)
     measured_rtt_ms = run.topology.rtt_ms
+    if not can_adjust(topology, measured_rtt_ms):
+        raise ReviewError(
+            f"a round trip of {rtt_ms:g} ms is too far from the published {measured_rtt_ms:g} ms "
+            "for an estimate, because timeouts may expire; measure it without --published"
+        )
     estimates: dict[str, Observation] = {}
     for name, each in run.observations.items():
         if isinstance(each, Impact):

@@ -56,6 +56,11 @@ def test_another_round_trip_adjusts_the_nearest_measurement(rtt_ms, downtime_s, 
     assert found.estimated == estimated
 
 
+def test_no_time_is_adjusted_by_more_than_the_election_timeout():
+    assert leader_time(apart(130)).downtime_s == pytest.approx((1.2,))
+    assert leader_time(apart(131)) is None
+
+
 def test_measurements_carry_over_to_other_names_and_addresses(tmp_path):
     text = DEFAULT.read_text().replace("127.0.0.1", "127.0.0.2").replace('"renewed"', '"ours"')
     (file := tmp_path / "ours.toml").write_text(text.replace('"a"', '"tokyo"').replace("a1", "t1"))

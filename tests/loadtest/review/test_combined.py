@@ -109,3 +109,8 @@ def test_another_round_trip_is_estimated_unless_an_own_run_measured_it(rtt_ms):
     assert design.capacity is None
     assert figures_from(Origin.OWN, review) == {(DESIGN, "site")}
     assert not figures_from(Origin.PUBLISHED, review)
+
+
+def test_round_trip_beyond_the_timeouts_is_not_estimated():
+    with pytest.raises(ReviewError, match="1000 ms is too far from the published 8 ms"):
+        combine(PUBLISHED, rtt_ms=1000)
