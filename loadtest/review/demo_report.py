@@ -144,7 +144,7 @@ def _system_json(system: DemoSystem, evidence: Path) -> dict[str, object]:
     """Return one system's part of the JSON document."""
     failures = {
         name: {
-            "promise_kept": keeps_promise(impact),
+            "promise_kept": keeps_promise(impact) and impact.ledgers_checked,
             "downtime_ms": impact.downtime_ms,
             "ended_by": impact.ended_by,
             "lost": impact.lost if impact.ledgers_checked else None,

@@ -133,6 +133,12 @@ def test_new_system_must_resume_every_service_by_itself_without_loss(runs, chang
     assert (site["lost"] is None) == ("ledgers_checked" in change)
 
 
+def test_promise_is_not_reported_as_kept_if_the_loss_is_unknown(runs):
+    runs.new["site"] = replace(IMPACT, ledgers_checked=False)
+    result = kessai("demo", "--compare", "--json")
+    assert not json.loads(result.stdout)["new"]["failures"]["site"]["promise_kept"]
+
+
 @pytest.mark.parametrize(("ruling", "status"), [(Ruling.FAIL, 1), (Ruling.INCONCLUSIVE, 2)])
 def test_new_system_must_also_pass_its_drill(runs, ruling, status):
     """The drill's verdict covers what no failure's row shows, such as errors between faults."""
