@@ -63,7 +63,8 @@ class Change:
     """One change's yearly cost and gains, against the system `without` it.
 
     `needed_for` lists the targets that the design misses only without it, and `undetermined` those
-    for which that is unknown. `break_even` is that of the system without it.
+    for which that is unknown. The design misses the `unattainable` ones even with it. `break_even`
+    is that of the system without it.
     """
 
     change: str
@@ -73,6 +74,7 @@ class Change:
     saved_payments: float
     needed_for: tuple[str, ...]
     undetermined: tuple[str, ...]
+    unattainable: tuple[str, ...]
     break_even: BreakEven | None
 
 
@@ -103,14 +105,14 @@ def assess_changes(
     targets = change_targets(assumptions.targets)
     percent = targets.availability_percent or _DEFAULT_PERCENT
     design = judge(review, review.design, estimates[review.design], targets)
-    attainable = [key for key, each in design.items() if each.status is not TargetStatus.MISSED]
+    unattainable = tuple(key for key, each in design.items() if each.status is TargetStatus.MISSED)
     names = systems_without(review)
     manual = names.get(AUTOMATIC_FAILOVER, review.design)
     for change, name in names.items():
         before = estimates[name]
         after = estimates[manual if change == STANDBY else review.design]
         figures = judge(review, name, before, targets)
-        statuses = [(key, figures[key].status) for key in attainable]
+        statuses = [(key, each.status) for key, each in figures.items() if key not in unattainable]
         yield Change(
             change=change,
             without=name,
@@ -119,6 +121,7 @@ def assess_changes(
             saved_payments=before.lost_payments - after.lost_payments,
             needed_for=tuple(key for key, each in statuses if each is TargetStatus.MISSED),
             undetermined=tuple(key for key, each in statuses if each is TargetStatus.NOT_MEASURED),
+            unattainable=unattainable,
             break_even=_break_even(review.systems[name].topology, before, _INPUTS[change], percent),
         )
 

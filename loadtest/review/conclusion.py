@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from typing import Final
 
 from deploy.bilingual import BilingualText, same
 from loadtest.availability.estimate import Estimate
@@ -16,6 +17,8 @@ from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import Review
 from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
+
+_LITTLE_SHARE: Final = 0.25
 
 
 def conclusion(
@@ -97,14 +100,16 @@ def _third_node_sentences(
 ) -> Iterator[BilingualText]:
     """Yield whether the third node is needed, and what it saves.
 
-    It buys little if no target needs it, and the pair has the required availability.
+    It buys little if no target needs it, and it saves under a quarter of the pair's downtime.
     """
     if change.needed_for:
         yield text("third_node_needed", joined(text(f"target_{key}") for key in change.needed_for))
-    elif not change.undetermined and change.break_even and change.break_even.is_met:
+    elif change.undetermined:
+        return
+    elif change.saved_downtime_s < _LITTLE_SHARE * estimates[change.without].downtime_s:
         yield text("third_node_buys_little")
     else:
-        return
+        yield text("third_node_not_needed")
     alone_s = estimates[change.without].single_copy_s - estimates[review.design].single_copy_s
     times = (format_duration(max(0, each)) for each in (change.saved_downtime_s, alone_s))
     yield text("third_node_saves", review.systems[change.without].servers, *times)

@@ -146,6 +146,8 @@ def _design_notes(
         if bases := dict.fromkeys(run.name for run in system.runs if run.name != system.name):
             copies = system.topology.copies_min
             yield text("inherits", system.name, copies, joined(map(same, bases)))
+    if unusable := [same(name) for name in review.systems if not estimates[name].usable]:
+        yield text("unusable", joined(unusable))
     if saturated := [same(each.name) for each in systems if each.is_latency_saturated]:
         yield text("latency_saturated", joined(saturated))
     figures = [figure for each in decision.designs.values() for figure in each.figures.values()]
@@ -209,17 +211,23 @@ def _change_row(change: Change) -> Row:
     counts = change.cost.items.items()
     items = joined(text(f"many_{key}" if n > 1 else f"one_{key}", n) for key, n in counts)
     price = _format_price(change.cost)
-    needed = text("status_not_measured" if change.undetermined else "no_target")
-    if change.needed_for:
-        needed = joined(text(f"target_{key}") for key in change.needed_for)
     cells = [
         Cell(price or (items if counts else text("none")), "method"),
         modelled_cell(_signed(change.saved_downtime_s, labels.format_duration)),
         modelled_cell(_signed(round(change.saved_payments, 1), labels.format_count)),
-        Cell(needed, change.change),
+        Cell(_needed_for(change), change.change),
         *_break_even_cells(change.break_even),
     ]
     return Row(text(f"change_{change.change}"), cells, items if price else None)
+
+
+def _needed_for(change: Change) -> BilingualText:
+    """Name the targets that need a change."""
+    if change.needed_for:
+        return joined(text(f"target_{key}") for key in change.needed_for)
+    if change.undetermined:
+        return text("status_not_measured")
+    return text("no_attainable_target" if change.unattainable else "no_target")
 
 
 def _signed(value: float, format_size: Callable[[float], str]) -> str:
@@ -231,7 +239,8 @@ def _break_even_cells(found: BreakEven | None) -> list[Cell]:
     """Build the cells of a break-even and of the value that is assumed."""
     if found is None:
         return [modelled_cell("–")] * 2
-    shown = labels.format_input(found.input, float(f"{found.value:.2g}"))
+    limit = float(f"{found.value:.2g}") if found.is_found else found.value
+    shown = labels.format_input(found.input, limit)
     value = text(f"input_{found.input.partition('.')[0]}", shown)
     if not found.is_found:
         value = text("met_even_at" if found.is_met else "missed_even_at", value)

@@ -83,6 +83,36 @@ def test_unmeasured_change_is_not_called_unnecessary(priced, no_search):
     assert not any("third node" in each.en for each in conclusion(review, priced[1], decision))
 
 
+def test_third_node_that_halves_the_downtime_does_not_buy_little(priced, no_search):
+    review, estimates, _ = priced
+    worse = replace(estimates[PAIR], downtime_s=2 * estimates[DESIGN].downtime_s)
+    estimates = estimates | {PAIR: worse}
+    decision = decide(
+        review, estimates, replace(DEFAULTS, targets=Targets(availability_percent=99))
+    )
+    assert conclusion(review, estimates, decision)[-2].en.startswith("No attainable target needs")
+
+
+@pytest.mark.parametrize(
+    ("percent", "needed"), [(99, "no target"), (99.9999, "no attainable target")]
+)
+def test_target_beyond_the_design_makes_no_change_needless(priced, no_search, percent, needed):
+    decision = decide(*priced[:2], replace(DEFAULTS, targets=Targets(availability_percent=percent)))
+    assert str(overview.changes(decision).rows[-1].cells[3]) == needed
+
+
+def test_end_of_the_search_for_a_break_even_is_shown_exactly(priced, no_search):
+    row = overview.changes(decide(*priced[:2], DEFAULTS)).rows[-1]
+    assert str(row.cells[4]) == "over 8 h for the operator"
+
+
+def test_decision_warns_of_an_unusable_estimate(priced):
+    review, estimates, decision = priced
+    unusable = estimates | {PAIR: replace(estimates[PAIR], omitted_s=1e6)}
+    assert f"yearly figures of {PAIR}," in str(overview.designs(review, unusable, decision).notes)
+    assert "Do not rely" not in str(overview.designs(*priced).notes)
+
+
 @pytest.mark.soak(ci=True)
 def test_new_estimate_at_each_break_even_just_meets_the_target(priced):
     decision = decide(*priced[:2], replace(DEFAULTS, targets=Targets(availability_percent=99.9993)))
