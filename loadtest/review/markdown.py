@@ -28,11 +28,6 @@ def whole(review: Review, estimates: Mapping[str, Estimate], decision: Decision)
     return [*lines, words.conditions(review).en, ""] if review.runs else lines
 
 
-def acquirers(review: Review) -> list[str]:
-    """Format the table of charges without a sale and of declines, by failure."""
-    return _table(tables.acquirers(review))
-
-
 def conditions(review: Review) -> list[str]:
     """Format the review's provenance and warnings as paragraphs."""
     provenance = escape_markdown(f"{words.provenance(review).en}.")

@@ -15,7 +15,7 @@ from loadtest.checkers.acquirer_books import Discrepancy, Kind
 from loadtest.drills import record
 from loadtest.drills.acquirer_metrics import AcquirerMetrics
 from loadtest.evidence.ruling import Ruling
-from loadtest.review import markdown, tables
+from loadtest.review import tables
 from loadtest.review.observations import AcquirerImpact, observe
 from loadtest.review.scenarios import LEADER
 from loadtest.review.store import RESULTS, ReviewStore
@@ -100,7 +100,8 @@ def test_text_page_and_json_show_charges_without_a_sale_and_declines(tmp_path):
         "have repeats = true, remembers_reversals = true",
     ):
         assert shown in html
-    assert "| 60 | 110,000 |" in " ".join(markdown.acquirers(summarise(PLAN, LOSSY)))
+    rows = tables.acquirers(summarise(PLAN, LOSSY)).rows
+    assert ["60", "110,000"] in [list(map(str, row.cells[:2])) for row in rows]
 
 
 def test_design_fails_if_it_charges_a_customer_without_a_sale():
