@@ -1,4 +1,4 @@
-"""Runs the commands of docs/tutorial.md as written, in a copy of the project."""
+"""Runs docs/tutorial.md and the CI gate of docs/load.md as written, in a copy of the project."""
 
 import re
 import shlex
@@ -104,6 +104,17 @@ def test_status_diagnoses_the_tutorials_drill_while_it_runs(checkout):
     for text in ("payments are served", "it is hung", "node-lost.md", "failover"):
         assert f"`{text}`" in STEPS[DIAGNOSIS_STEP]
         assert text in output
+
+
+@pytest.mark.soak
+def test_documented_ci_gate_passes_with_its_scenario_and_stops_the_cluster(checkout):
+    page = (PROJECT / "docs/load.md").read_text()
+    scenario = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
+    (checkout.root / "shop.py").write_text(scenario)
+    output = run_block(checkout, command_blocks(page)[0])
+    assert "lost_approval: 0 found" in output
+    assert "<testcase" in (checkout.root / "load.xml").read_text()
+    checkout.shell("./kessai status", status=2)
 
 
 @pytest.mark.soak
