@@ -11,9 +11,28 @@ from deploy.topology import FOLDER, find
 from loadtest.availability.measurements import SHIPPED, load_measurements
 from loadtest.cli import review as command
 from loadtest.review import manual, published
+from loadtest.review.combined import combine
 from loadtest.review.scenarios import CAPACITY, SCENARIOS
+from loadtest.review.yearly import measurements
 from tests.loadtest.review.results import TARGETS_AND_PRICES, completed, plan_of, stored
 from tests.loadtest.review.test_command import review
+
+REGENERATE = "run `./kessai review --published --write`"
+
+
+def test_manual_has_the_tables_of_the_published_results():
+    text = manual.PAGE.read_text()
+    assert manual.TABLES.fill(text, manual.results()) == text, REGENERATE
+
+
+def test_availability_has_the_failover_times_of_the_published_results():
+    expected = measurements(combine(published.load()))
+    assert load_measurements(SHIPPED)[: len(expected)] == expected, REGENERATE
+
+
+def test_published_review_is_complete_and_failed_no_check():
+    results = combine(published.load())
+    assert (results.missing, results.check_failed, results.chosen_scenarios) == (0, False, ())
 
 
 def test_published_runs_are_of_the_topologies_that_ship():
