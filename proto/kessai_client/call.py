@@ -15,9 +15,11 @@ from kessai_client.hedging import HedgedAttempt
 from kessai_client.records import Intent, Reply, Result, ResultRecord
 from kessai_client.request import Request
 from kessai_client.retry import (
+    AttemptFailed,
     Begin,
     Event,
     GiveUp,
+    Responded,
     RetryPolicy,
     RetryState,
     Send,
@@ -90,6 +92,7 @@ class RecordedCall:
         self._send: Send | None = None
         self._hedged: HedgedAttempt | None = None
         self._hedges = 0
+        self._detours: dict[str, str] = {}
         self.attempt = _NOT_BEGUN
 
     def now_ms(self) -> float:
@@ -121,6 +124,30 @@ class RecordedCall:
         """The nodes that this call may be sent to."""
         return self._selector.endpoints
 
+    def share_paths(self, send: Send, budget: HedgeBudget) -> Send:
+        """Return `send` on the network path that another call of `budget` had to switch to.
+
+        Terminals that share connections thus leave a lossy path together. Alone, each would stay
+        until one of its own requests timed out. A retry keeps the path that this call chose.
+        """
+        self._detours = budget.detours
+        detour = self._detours.get(send.endpoint, send.address)
+        if send.attempt > 1 or detour == send.address:
+            return send
+        self._selector.prefer_address(send.endpoint, detour)
+        address = self._selector.address(send.endpoint)
+        self._send = replace(send, path="" if address == send.endpoint else address)
+        self._retry.adopt(self._send, self._last_sent_ms)
+        return self._send
+
+    def _update_detours(self, send: Send, event: Event) -> None:
+        """Share an address that worked after another failed, and withdraw it once it fails too."""
+        if isinstance(event, AttemptFailed) and (event.timed_out or event.disconnected):
+            if self._detours.get(send.endpoint) == send.address:
+                self._detours.pop(send.endpoint, None)
+        elif isinstance(event, Responded) and send.endpoint in self._selector.path_failures:
+            self._detours[send.endpoint] = send.address
+
     def hedge(self, send: Send, budget: HedgeBudget | None = None) -> HedgedAttempt:
         """Start an attempt that also sends the request to other nodes if its reply is late.
 
@@ -147,6 +174,8 @@ class RecordedCall:
             self.last_error = f"{attempt.code}: {attempt.detail}"
         if attempt.response_code:
             self.last_rejection = attempt
+        if self._hedged:
+            self._update_detours(self._hedged.decided_by[0], attempt.event)
         return self._step(attempt.event)
 
     def on_timer(self) -> Send | WaitUntil | None:

@@ -62,6 +62,7 @@ class HedgeBudget:
         unanswered: The endpoints that have not responded to their last hedge.
         responded_at_ms: Per endpoint, when it last returned a result to any call.
         card_latencies_ms: The latest latencies of payments that an acquirer may have decided.
+        detours: Per endpoint, the address that worked after another of its addresses had failed.
     """
 
     full_at_ms: float = -math.inf
@@ -72,6 +73,7 @@ class HedgeBudget:
     unanswered: set[str] = field(default_factory=set)
     responded_at_ms: dict[str, float] = field(default_factory=dict)
     card_latencies_ms: tuple[float, ...] = ()
+    detours: dict[str, str] = field(default_factory=dict)
 
     def record_card_latency(self, ms: float) -> None:
         """Record the latency of a payment that an acquirer may have decided."""
@@ -195,6 +197,10 @@ class EndpointSelector:
         self.suspect_until_ms.pop(endpoint, None)
         self.unreachable_until_ms.pop(endpoint, None)
         self.site_suspect_until_ms.pop(self._site(endpoint), None)
+        self.prefer_address(endpoint, address)
+
+    def prefer_address(self, endpoint: str, address: str) -> None:
+        """Reach a node at `address`, and its site over the same path. Ignore an unknown address."""
         addresses = self._addresses(endpoint)
         if len(addresses) > 1 and address in addresses:
             self.working_path[self._site(endpoint)] = addresses.index(address)

@@ -218,8 +218,8 @@ class ChannelPool(BasePool):
             if hedged.due_ms < math.inf:
                 return self._send_hedged(call, hedged, until_ms)
             method = "with_call" if self._metadata else "__call__"
-            start = partial(self._start, call.request, send, until_ms, method)
-            return self._receive(send.address, start)
+            start = partial(self._start, call.request, hedged.first, until_ms, method)
+            return self._receive(hedged.first.address, start)
         except ValueError:
             if self.closed:
                 return _CLOSED
@@ -338,7 +338,7 @@ class AsyncChannelPool(BasePool):
         """Send an attempt and any hedges until one decides the result, then cancel the rest."""
         hedged, until_ms = _begin_attempt(call, send, self._budget), monotonic_ms() + within_ms
         in_flight: dict[Any, Send] = {}
-        due: Send | None = send
+        due: Send | None = hedged.first
         try:
             while True:
                 if due is not None:
@@ -467,7 +467,8 @@ def _begin_attempt(
 
     The duplicates draw on `budget`, or else on this process's hedge budget for the cluster.
     """
-    return call.hedge(send, budget or _process_budget(frozenset(call.endpoints)))
+    budget = budget or _process_budget(frozenset(call.endpoints))
+    return call.hedge(call.share_paths(send, budget), budget)
 
 
 @lru_cache(maxsize=256)
