@@ -99,9 +99,12 @@ def test_changed_default_is_a_break_but_an_equal_one_is_not():
     }
 
 
-def test_the_projects_version_has_a_snapshot():
+def test_the_projects_version_has_a_snapshot_exactly_if_the_changelog_has_released_it():
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text("utf-8"))["project"]
-    assert project["version"] in RELEASES
+    headings = (PROJECT / "CHANGELOG.md").read_text("utf-8").splitlines()
+    is_released = f"## {project['version']}" in headings
+    assert (project["version"] in RELEASES) == is_released
+    assert is_released or "## Unreleased" in headings
 
 
 @pytest.mark.parametrize(
