@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Hashable, Mapping
+from functools import cache, partial
 from typing import Final
 
 import numpy as np
@@ -12,7 +13,7 @@ from numpy.typing import NDArray
 from loadtest.availability.assumptions import YEAR_S
 from loadtest.availability.rules import Rules
 from loadtest.availability.state import State
-from loadtest.availability.transitions import Failure, Transition, fail, failures, recoveries
+from loadtest.availability.transitions import Transition, fail, failures, recoveries
 
 Vector = NDArray[np.float64]
 Values = Mapping[str, float]
@@ -51,13 +52,14 @@ class Chain:
         """
         sources: list[int] = []
         queue = [(-1.0, 0)]
+        odds_of = cache(partial(_failure_odds, values))
         while queue:
             negated, index = heapq.heappop(queue)
             state, self._omitted[index] = self.states[index], 0.0
             found = [(each, -negated) for each in recoveries(rules, state)]
             healthy = not found  # there are several such states if the servers differ
             for failure in failures(rules.topology, state):
-                odds = _failure_odds(failure, values)
+                odds = odds_of(failure.kind, failure.weight)
                 likely = -negated * odds >= _NEGLIGIBLE and len(self.states) < _MAX_STATES
                 if odds and (healthy or likely):
                     found.append((fail(rules, state, failure), -negated * odds))
@@ -167,8 +169,8 @@ def _duration_s(key: str, values: Values) -> float:
     return values[key] + rebuilds.get(key, 0.0) * values.get("ledger.rebuild_s", 0.0)
 
 
-def _failure_odds(failure: Failure, values: Values) -> float:
+def _failure_odds(values: Values, kind: str, weight: float) -> float:
     """Return failures per year times repair time in years: roughly the share of time down."""
-    repair = "node" if failure.kind == "rack" else failure.kind
-    per_year = failure.weight * _yearly_rate(f"{failure.kind}.per_year", values)
+    repair = "node" if kind == "rack" else kind
+    per_year = weight * _yearly_rate(f"{kind}.per_year", values)
     return per_year * _duration_s(f"{repair}.duration_s", values) / YEAR_S

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
+from functools import cache
 from typing import ClassVar
 
 from coordinator import configuration as quorums
@@ -26,6 +27,9 @@ class Rules(ABC):
 
     def __init__(self, topology: Topology) -> None:
         self.topology = topology
+        # Many orders of failures and repairs lead to the same state.
+        self.react = cache(self._react)
+        self.switch = cache(self._switch_manually)
 
     def healthy(self) -> State:
         """Return the modelled cluster's state in which nothing has failed."""
@@ -41,7 +45,7 @@ class Rules(ABC):
         """Return the name of the standby site; empty if the topology has only one site."""
         return next((site.name for site in self.topology.sites if site.name != state.active), "")
 
-    def react(self, state: State) -> State:
+    def _react(self, state: State) -> State:
         """Return the modelled cluster's state after elections, evictions and automatic failover."""
         network = Connectivity(self.topology, state)
         servers = tuple(
@@ -51,7 +55,7 @@ class Rules(ABC):
         state = self._recover(state._replace(servers=servers, serving=False), network)
         return self._normalise(state, network)
 
-    def switch(self, state: State, *, force: bool = False) -> State | None:
+    def _switch_manually(self, state: State, *, force: bool = False) -> State | None:
         """Return the model state after a manual failover to the standby site; None if it fails."""
         network = Connectivity(self.topology, state)
         switched = self._switch(state, network, force) if self.standby(state) else None
