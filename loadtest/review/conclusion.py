@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from deploy.bilingual import BilingualText, same
@@ -71,14 +71,20 @@ def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualT
     else:
         yield text("meets_all", joined(map(same, costs)))
         if not any(each.unpriced for each in costs.values()):
-            yen, name = min((each.yearly_yen or 0, name) for name, each in costs.items())
-            yield text("cheapest" if len(costs) > 1 else "costs", name, yen)
+            yen = min(each.yearly_yen or 0 for each in costs.values())
+            cheapest = [same(name) for name, each in costs.items() if (each.yearly_yen or 0) == yen]
+            wording = "cheapest_tie" if len(cheapest) > 1 else "cheapest"
+            yield text(wording if len(costs) > 1 else "costs", joined(cheapest), yen)
             cheaper = [other for other, e in designs.items() if (e.cost.yearly_yen or 0) < yen]
     for name in dict.fromkeys((review.design, *cheaper)):
         for status in (TargetStatus.MISSED, TargetStatus.NOT_MEASURED):
-            if keys := [key for key, each in designs[name].targets.items() if each is status]:
-                names = joined(text(f"target_{key}") for key in keys)
-                yield text(f"targets_{status}", name, names)
+            keys = [key for key, each in designs[name].targets.items() if each is status]
+            if not keys:
+                continue
+            if status is TargetStatus.MISSED and all(key.endswith("_overlapping") for key in keys):
+                yield text("only_overlapping_missed", name)
+            else:
+                yield text(f"targets_{status}", name, joined(text(f"target_{key}") for key in keys))
 
 
 def _not_tolerated(review: Review, decision: Decision) -> Iterator[BilingualText]:
@@ -90,9 +96,15 @@ def _not_tolerated(review: Review, decision: Decision) -> Iterator[BilingualText
     own = failed.pop(review.design)
     shared = [key for key in own if failed and all(key in each for each in failed.values())]
     if others := [key for key in own if key not in shared]:
-        yield text("not_tolerated", review.design, joined(SCENARIOS[key].title for key in others))
+        yield text("not_tolerated", review.design, _name_scenarios(others))
     if shared:
-        yield text("none_tolerates", joined(SCENARIOS[key].title for key in shared))
+        yield text("none_tolerates", _name_scenarios(shared))
+
+
+def _name_scenarios(keys: Sequence[str]) -> BilingualText:
+    """Quote the titles of scenarios, for use within a sentence."""
+    titles = joined(text("quoted", SCENARIOS[key].title) for key in keys)
+    return text("many_scenario" if len(keys) > 1 else "one_scenario", titles)
 
 
 def _third_node_sentences(
@@ -112,4 +124,4 @@ def _third_node_sentences(
         yield text("third_node_not_needed")
     alone_s = estimates[change.without].single_copy_s - estimates[review.design].single_copy_s
     times = (format_duration(max(0, each)) for each in (change.saved_downtime_s, alone_s))
-    yield text("third_node_saves", review.systems[change.without].servers, *times)
+    yield text("third_node_saves", change.without, *times)

@@ -100,7 +100,7 @@ def _figure_cell(review: Review, system: System, key: str, figure: Figure) -> Ce
         return unmeasured_cell(system)
     is_loss = key.startswith("rpo")
     if figure.is_unlimited and is_loss:
-        value = text("no_limit")
+        value = text("unbounded")
     elif figure.is_unlimited:
         value = text("until_repair" if system.failures[figure.scenario].recovered else "failed")
     elif figure.value is None:

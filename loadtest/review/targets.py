@@ -15,7 +15,7 @@ from loadtest.reports.model import DowntimeEnd
 from loadtest.review.inheritance import with_inherited
 from loadtest.review.observations import Impact, Run, SteadyState
 from loadtest.review.scenarios import FAILURES, SCENARIOS, STEADY, Scenario
-from loadtest.review.summary import Origin, Review, System
+from loadtest.review.summary import Review, System
 from loadtest.review.variants import needs_both_sites
 from loadtest.review.yearly import contradictions
 
@@ -38,7 +38,6 @@ class Doubt(enum.StrEnum):
     BUSY = "busy"
     REDUCED_LOAD = "reduced_load"
     SATURATED = "saturated"
-    ESTIMATED = "estimated"
     NOT_FORCED = "not_forced"
     UNCHECKED = "unchecked"
     MODEL = "model"
@@ -170,9 +169,7 @@ def _latencies_ms(system: System) -> Iterator[_Sample]:
     for run in system.runs:
         if not isinstance(steady := run.observations.get(STEADY.name), SteadyState):
             continue
-        if system.origins[STEADY.name] is Origin.ESTIMATED:
-            yield _Sample(STEADY.name, steady.latency.p99_ms, Doubt.ESTIMATED)
-        elif steady.is_saturated:
+        if steady.is_saturated:
             yield _Sample(STEADY.name, steady.latency.p99_ms, Doubt.SATURATED)
         else:
             yield _timing(run, STEADY.name, steady.latency.p99_ms)

@@ -70,6 +70,12 @@ def test_every_figure_links_to_its_evidence_or_assumption(page):
     assert evidence.count("the operator waits") == 2 <= evidence.count("10.40 s")
 
 
+@pytest.mark.parametrize("scenario", ["steady", "site"])
+def test_evidence_has_a_cell_for_each_percentile(page, scenario):
+    row = re.search(rf'(?s)<tbody id="{scenario}.legacy-2node">.*?</tr>', page.read_text())[0]
+    assert '<td class="num">20</td><td class="num">40</td>' in row
+
+
 def test_review_page_has_no_external_resources_and_escapes_user_text(page):
     html = page.read_text()
     assert not re.search(r"<i>|<link|\bsrc=|https?://", html)

@@ -79,7 +79,7 @@ def test_forced_failover_misses_the_targets_for_overlapping_failures_only():
     missed = {key for key, status in statuses().items() if status != "met"}
     assert missed == {"rto_overlapping", "rpo_overlapping"}
     assert cells("rto_overlapping")[0] == "30 min (missed)"
-    assert cells("rpo_overlapping")[0] == "no limit (missed)"
+    assert cells("rpo_overlapping")[0] == "unbounded (missed)"
 
 
 def test_stored_review_meets_its_targets_without_a_scenario_of_a_later_release():
@@ -148,13 +148,16 @@ def test_only_a_miss_that_a_busy_machine_can_explain_is_undetermined(impact, bus
 
 
 @pytest.mark.parametrize(("p99_ms", "expected"), [(200, "met"), (1, "missed")])
-def test_latency_from_a_saturated_machine_decides_nothing(p99_ms, expected):
+def test_measured_or_estimated_latency_decides_unless_the_machine_was_saturated(p99_ms, expected):
     for share, status in ((0.5, expected), (0.51, "not_measured")):
         runs = completed(PLAN)
         for run in (each for each in runs if "steady" in each.observations):
             run.observations["steady"] = SteadyState(LATENCY, share)
         assert statuses(runs, targets=Targets(p99_ms=p99_ms)) == {"p99": status}
         assert ("--latency-rate" in notes(runs)) is (share > 0.5)
+        review, estimates, measured = decided(runs, targets=Targets(p99_ms=p99_ms))
+        review.systems[DESIGN].origins.update(steady=Origin.ESTIMATED)
+        assert decide(review, estimates, replace(DEFAULTS, targets=measured.targets)) == measured
 
 
 def test_own_and_estimated_figures_are_marked_among_published_ones():
@@ -169,7 +172,7 @@ def test_own_and_estimated_figures_are_marked_among_published_ones():
     assert "8 ms. † Uses your own runs: renewed-3node (leader)" in words.provenance(review).en
     decision = decide(review, estimates, replace(DEFAULTS, targets=TARGETS))
     shown = {str(row.cells[0]) for row in overview.designs(review, estimates, decision).rows}
-    assert {"0.1 s† (met)", "40 ms‡ (undetermined)", "30 min (missed)"} <= shown
+    assert {"0.1 s† (met)", "40 ms‡ (met)", "30 min (missed)"} <= shown
     assert ["rate = 150" in each.en for each in words.warnings(review)] == [True, False]
 
 
@@ -209,6 +212,19 @@ def test_conclusion_names_the_cheapest_design_that_meets_every_target():
     assert (tone(review, decision), tone(*decided()[::2])) == ("pass", "fail")
 
 
+def test_conclusion_names_every_design_of_the_lowest_cost():
+    targets = replace(TARGETS, overlapping_failures=False)
+    second = conclusion(*decided(targets=targets, prices=replace(PRICES, server=0)))[1]
+    assert second.en.startswith("The cheapest are renewed-2node, renewed-3node, each at ¥20,411")
+
+
+@pytest.mark.parametrize(("p99_ms", "is_named"), [(200, True), (1, False)])
+def test_conclusion_names_the_setting_if_only_overlapping_failures_miss(p99_ms, is_named):
+    second = conclusion(*decided(targets=replace(TARGETS, p99_ms=p99_ms)))[1]
+    for each in (second.en, second.ja):
+        assert ("overlapping_failures = false" in each) is is_named
+
+
 def test_conclusion_says_which_targets_a_cheaper_design_misses():
     targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
     runs = with_result("leader", OUTAGE, "renewed-2node")
@@ -244,8 +260,8 @@ def test_conclusion_without_targets_compares_the_design_with_the_first_column():
 
 def test_conclusion_separates_the_designs_own_weakness_from_that_of_all():
     assert conclusion(*decided(with_result("leader", OUTAGE)))[-1].en == (
-        "renewed-3node does not tolerate: Leader fails. "
-        "None of these designs tolerates: Active site is lost during a standby outage."
+        "renewed-3node does not tolerate the scenario “Leader fails”. "
+        "No design tolerates the scenario “Active site is lost during a standby outage”."
     )
 
 
