@@ -19,6 +19,7 @@ from coordinator.tls.connections import CertificateError
 from deploy.cli.engine_support import require_support
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import progress_printer
+from deploy.cli.language import tr
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.clusters.node_client import Control, leader_of
@@ -122,6 +123,12 @@ def _require_running_topology() -> Topology:
     """Returns the topology of the cluster that is up. Raises `NotRunningError` if none is."""
     found = _local_topology()
     if found is None:
+        for name in started.running_drills(CLUSTERS):
+            hint = tr(
+                f"A drill is running: select its cluster with -t {name}",
+                f"訓練を実行中です。そのクラスタは -t {name} で選択します",
+            )
+            click.echo(hint, err=True)
         raise NotRunningError(
             f"no cluster is up: `kessai up` starts one. For a cluster on hosts, {_SELECT_TOPOLOGY}"
         )

@@ -406,7 +406,8 @@ def etcd_versions(cluster: ClusterStatus) -> Iterator[str]:
     for version in sorted(set(cluster.etcd_versions.values())):
         members = " ".join(name for name, each in cluster.etcd_versions.items() if each == version)
         names = ", ".join(each.name for each in open_advisories(version))
-        advisories = f"; {tr('open advisories', '未修正の脆弱性')}: {names}" if names else ""
+        label = tr("etcd vulnerabilities", "etcd の脆弱性")
+        advisories = f"; {label}: {names} ({doc_path('etcd.md')})" if names else ""
         yield f"etcd {version}  {members}{advisories}"
 
 

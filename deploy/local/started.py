@@ -65,11 +65,22 @@ def current(topology: Topology, clusters: Path = CLUSTERS) -> Topology:
 
 def mark_dead_clusters_down(clusters: Path, but: str) -> None:
     """Mark each local cluster except `but` as stopped if none of its processes is running."""
+    for root in started(clusters):
+        if root.name != but and not _has_running_process(root):
+            mark_down(root)
+
+
+def running_drills(clusters: Path) -> list[str]:
+    """Name the clusters that running drills have linked into `clusters`."""
+    links = (root for root in clusters.glob("*") if root.is_symlink())
+    return sorted(root.name for root in links if _has_running_process(root))
+
+
+def _has_running_process(root: Path) -> bool:
+    """Whether any process of the local cluster in `root` is running."""
     from deploy.local.program import recorded  # psutil is slow to import
 
-    for root in started(clusters):
-        if root.name != but and not any(program.running() for program in recorded(root)):
-            mark_down(root)
+    return any(program.running() for program in recorded(root))
 
 
 def default_topology(clusters: Path = CLUSTERS) -> Topology | None:

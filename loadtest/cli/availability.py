@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
-from coordinator.runtime.installation import docs_epilog
+from coordinator.runtime.installation import doc_path, docs_epilog
 from deploy.cli import params
 from deploy.cli.errors import CannotRunError
 from deploy.cli.extras import require
@@ -52,7 +52,7 @@ from loadtest.availability.measurements import SHIPPED, MeasuredTopology, load_m
     "--results",
     type=click.Path(path_type=Path),
     default=SHIPPED,
-    help="The directory of a `kessai review`. Default: the built-in results.",
+    help="The directory of a `kessai review`. Default: the published review.",
 )
 @click.option(
     "--rtt-ms",
@@ -94,12 +94,15 @@ def availability(
         ]
     except (InputError, TopologyError) as problem:
         raise CannotRunError(str(problem)) from problem
+    source = "from the published review (see --results)" if results == SHIPPED else results
     lines = [
         *text.summary_table(estimates, [each.topology for each in chosen]),
         "",
+        'A "-" means no standby site (round trip), or no loss in the model (data loss).',
+        f"Suffixes such as -async and -3-copies: see {doc_path('topology.md')}#derived-topologies",
         *text.notes(estimates),
         f"Failure rates: {_describe_rates(file, rates)}.",
-        f"Failover times: {'built in (see --results)' if results == SHIPPED else results}.",
+        f"Failover times: {source}.",
     ]
     if details:
         for each in estimates:

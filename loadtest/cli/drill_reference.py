@@ -117,7 +117,8 @@ def steps_(as_json: bool) -> None:
             keys = ", ".join(map(_describe_field, msgspec.structs.fields(kind)))
             click.echo(f"  {do}: {keys}" if keys else f"  {do}")
             click.echo(f"{textwrap.indent(inspect.getdoc(kind) or '', ' ' * 6)}\n")
-    click.echo(f"Targets\n\n{textwrap.indent(inspect.getdoc(targets) or '', '  ')}")
+    _summary, _, listing = (inspect.getdoc(targets) or "").partition("\n\n")
+    click.echo(f"Targets\n\n{textwrap.indent(listing, '  ')}")
 
 
 def _describe_step(kind: type[msgspec.Struct]) -> dict[str, object]:

@@ -264,9 +264,10 @@ def _plan(
 
 def _announce(profile: Profile, plan: LoadPlan, log: Callable[[str], None]) -> None:
     """Print the planned load, and how to start any remote workers."""
+    rate_label = "on average" if len(profile.shape) == 1 else "peaking at about"
     log(
         f"\n{profile.name}: {profile.about}\nabout {profile.requests:,.0f} requests in "
-        f"{profile.duration_s:,.0f} s, {'on average' if plan.script else 'up to'} "
+        f"{profile.duration_s:,.0f} s, {rate_label} "
         f"{profile.rate:,.0f}/s, from {plan.describe_terminals()}, seed {plan.seed}"
     )
     if plan.scenario:

@@ -118,7 +118,7 @@ def explain(
 
 
 def load_verdict_lines(result: LoadResult) -> list[str]:
-    """Format a load test's checks, and last its verdict.
+    """Format a load test's checks, ending with those that failed, and then its verdict.
 
     An inconclusive verdict's reason has the checks without a result, so they appear only there.
     """
@@ -128,6 +128,7 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     if result.reason:
         pairs = zip(checks, result.measured_checks, strict=True)
         checks = [shown for shown, each in pairs if each.status is not Status.UNKNOWN]
+    checks.sort(key=lambda each: each.ruling is Ruling.FAIL)
     verdict = result.ruling.name + (f": {result.reason}" if result.reason else "")
     return [*(f"{_MARKS[each.ruling]:4}{each.text}" for each in checks), verdict]
 

@@ -11,7 +11,7 @@ from rich.cells import cell_len
 from deploy.bilingual import BilingualText, same
 from loadtest.client.request import JST
 from loadtest.evidence.attribution import Cause, Stage
-from loadtest.evidence.breakdown import LatencyBreakdown, SlowRequest
+from loadtest.evidence.breakdown import UNREMARKABLE_MS, LatencyBreakdown, SlowRequest
 from loadtest.evidence.usage import Usage
 from loadtest.reports.replayed_file import add_row_columns
 from loadtest.reports.words import filled, word
@@ -26,6 +26,9 @@ _REQUEST_HEADINGS: Final = ("key", "latency", "wait", "attempts", "node", "cause
 
 def findings(breakdown: LatencyBreakdown) -> Iterator[BilingualText]:
     """Yield sentences that name the likely cause of latency, or say that there is none."""
+    if breakdown.cause is None and breakdown.slow.latency_ms < UNREMARKABLE_MS:
+        yield filled("not_diagnosed", f"{UNREMARKABLE_MS:g}")
+        return
     template, (en, ja) = word("likely_cause"), breakdown.explanations
     if breakdown.cause is None:
         template = word("no_cause")
@@ -132,11 +135,12 @@ def _request_row(request: SlowRequest) -> Sequence[BilingualText]:
     clock = "–"
     if request.unix_ms is not None:
         clock = f"{datetime.datetime.fromtimestamp(request.unix_ms / 1000, JST):%H:%M:%S}"
+    attempts = str(request.attempts)
     return (
         same(request.key or "–"),
         same(f"{request.latency_ms:,.0f} ms"),
         same(f"{request.wait_ms:,.0f} ms"),
-        same(f"{request.attempts}+{request.hedges}" if request.hedges else str(request.attempts)),
+        filled("with_hedges", attempts, request.hedges) if request.hedges else same(attempts),
         same(request.node or "–"),
         word(f"cause_{request.cause}"),
         same(f"{request.at_s:,.2f} s"),

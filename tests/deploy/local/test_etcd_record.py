@@ -202,7 +202,7 @@ def test_member_is_recorded_and_status_shows_its_version(tmp_path, binary, monke
     mixed = replace(status, etcd_versions={"e1": "3.5.33", "e2": "3.5.30", "e3": "3.5.33"})
     remaining = ["GHSA-xg4h-6gfc-h4m8", "GHSA-6vch-q96h-7gc3"]
     assert list(view.etcd_versions(mixed)) == [
-        f"etcd 3.5.30  e2; open advisories: {', '.join(remaining)}",
+        f"etcd 3.5.30  e2; etcd vulnerabilities: {', '.join(remaining)} (docs/etcd.md)",
         "etcd 3.5.33  e1 e3",
     ]
     shown = json.loads(view.document(mixed))["etcd_versions"]["e2"]

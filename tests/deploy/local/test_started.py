@@ -74,6 +74,21 @@ def test_commands_fail_without_a_running_cluster_and_up_uses_the_default_topolog
     assert (down.exit_code, down.output) == (0, "no cluster is up\n")
 
 
+def test_cluster_of_a_drill_is_suggested_only_while_it_runs(clusters: Path) -> None:
+    root = mark_cluster_up(clusters / "elsewhere", "drill")
+    started.remove_markers(root)
+    (clusters / "drill").symlink_to(root)
+    program = Program("a1", root)
+    program.start(SLEEP, clusters, {})
+    try:
+        during = selected_cluster()
+    finally:
+        program.kill()
+    assert during.exit_code == 2
+    assert "-t drill" in during.stderr
+    assert "drill" not in selected_cluster().stderr
+
+
 def test_cluster_must_be_selected_by_name_when_several_are_up(clusters: Path) -> None:
     mark_cluster_up(clusters, "mine")
     mark_cluster_up(clusters, "yours")

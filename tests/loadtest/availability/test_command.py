@@ -107,6 +107,8 @@ def test_the_summary_shows_the_round_trip_and_marks_an_estimate(options, rtt_ms,
     assert (two_sites[0], two_sites[1], two_sites[-1]) == ("legacy-2node", rtt_ms, origin)
     assert (one_site[1], one_site[-1]) == ("-", "assumed")
     assert "largest contributors" not in output
+    assert "topology.md#derived-topologies" in output
+    assert "Failover times: from the published review" in output
 
 
 @pytest.mark.parametrize(

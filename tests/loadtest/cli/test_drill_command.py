@@ -57,6 +57,7 @@ def test_drill_steps_command_describes_every_step_and_fault() -> None:
     for do in (*STEPS, *FAULTS):
         assert re.search(rf"^  {do}\b.*\n      \S", output, re.MULTILINE), do
     assert "  kill: target, also = []\n" in output
+    assert "Targets\n\n  Nodes: leader" in output
 
 
 def test_drill_show_prints_a_file_that_loads_as_the_same_drill(tmp_path: Path) -> None:

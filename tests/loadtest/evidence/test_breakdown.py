@@ -69,7 +69,9 @@ def test_latency_is_not_attributed_to_terminals_when_the_node_is_saturated():
 
 def test_healthy_run_has_no_dominant_latency_cause():
     """The latency analysis names no bottleneck for a healthy run."""
-    assert explain().cause is None
+    found = explain()
+    assert found.cause is None
+    assert as_text(found).startswith("The slowest requests averaged under 50 ms.")
 
 
 def test_latency_of_the_backlog_after_a_failover_is_attributed_to_retries():
@@ -108,6 +110,8 @@ def test_slowest_requests_have_key_time_wait_attempts_and_node():
     assert first.unix_ms == 1_795_000_003_500
     assert (second.key, second.stage) == ("key-50", Stage.NETWORK)
     assert "key-250" in as_text(found)
+    assert "hedged" not in as_text(found)
+    assert "2 + 1 hedged" in as_text(replace(found, slowest=(replace(first, hedges=1),)))
 
 
 def test_latency_breakdown_excludes_requests_before_the_steady_state():

@@ -323,3 +323,9 @@ def test_earlier_evidence_keeps_the_rules_of_its_format(tmp_path):
 def test_missed_rate_fails_unless_the_generator_was_late(run, name, where, ruling):
     profile, exact = replace(STEADY, name=name), {"exact_rate": True}
     assert run(lambda at: {where: at}, profile=profile, criteria=exact).ruling is ruling
+
+
+def test_failed_check_is_printed_directly_above_the_bare_verdict(run):
+    *_, reason, verdict = load_verdict_lines(run(lambda at: None, max_p99_ms=1, strict=True))
+    assert reason.startswith("NO  p99")
+    assert verdict == "FAIL"

@@ -353,6 +353,7 @@ def test_load_fails_when_every_payment_is_refused(cli_harness):
     done = cli_harness.run("load", *FEW, "--duration", "1200ms", "--max-p99-ms", "1m", "--json")
     assert done.exit_code == 1
     assert "NO  p99 from the intended start: no payment completed" in done.stderr
+    assert " s, on average " in done.stderr
     rates = [int(each) for each in re.findall(r" s +(\d+)/s", done.stderr)]
     assert rates
     assert sum(rates) <= json.loads(done.stdout)["outcomes"]["inquiries"]
