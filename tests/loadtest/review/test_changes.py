@@ -65,7 +65,7 @@ def test_change_is_needed_for_the_targets_that_are_missed_only_without_it(priced
     needed = [each.needed_for for each in priced[2].changes]
     assert needed == [(), (), ("rto", "rpo", "availability"), ("rto", "availability")]
     assert conclusion(*priced)[-2].en.startswith("The third node buys little")
-    assert conclusion(*priced)[-2].en.endswith(f"against {PAIR}.")
+    assert f"Against {PAIR}," in conclusion(*priced)[-2].en
 
 
 def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_search):
