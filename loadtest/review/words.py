@@ -185,8 +185,10 @@ def provenance(review: Review) -> BilingualText:
     parts += [same(f"Kessai {' / '.join(versions)}")] if versions else []
     if not all(run.date and run.version for run in runs):
         parts.append(text("undated"))
-    if round_trips:
-        parts.append(text("round_trip", format_range([f"{each:g}" for each in round_trips])))
+    rtt_ms = format_range([f"{each:g}" for each in round_trips]) if round_trips else None
+    found = {each for system in review.systems.values() for each in system.origins.values()}
+    if rtt_ms and Origin.ESTIMATED not in found:
+        parts.append(text("round_trip", rtt_ms))
     if counts:
         parts.append(text("one_run" if counts[-1] == 1 else "runs", format_range(counts)))
     acquirers = (a for name in review.columns for a in review.systems[name].topology.acquirers)
@@ -195,7 +197,7 @@ def provenance(review: Review) -> BilingualText:
     if settled := max((run.settled for run in runs), default=0):
         parts.append(text("preloaded", settled))
     line = joined([*parts, text("requests_s", review.rate)])
-    for each in _origins(review):
+    for each in _origins(review, found, rtt_ms):
         line = text("two_sentences", line, each)
     return line
 
@@ -207,15 +209,16 @@ def origin_marks(review: Review, origins: Iterable[Origin]) -> str:
     return "".join(sorted({_MARKS.get(each, "") for each in origins}))
 
 
-def _origins(review: Review) -> Iterator[BilingualText]:
+def _origins(
+    review: Review, found: set[Origin], rtt_ms: BilingualText | None
+) -> Iterator[BilingualText]:
     """Yield which figures are published, estimated and the user's own, if any can be published."""
     if review.published_rtt_ms is None:
         return
-    found = {each for system in review.systems.values() for each in system.origins.values()}
     if Origin.PUBLISHED in found:
         yield text("all_published" if len(found) == 1 else "unmarked_published")
     if Origin.ESTIMATED in found:
-        yield text("estimated_from", _MARKS[Origin.ESTIMATED], review.published_rtt_ms)
+        yield text("estimated_from", _MARKS[Origin.ESTIMATED], rtt_ms, review.published_rtt_ms)
     own = [
         text("because", system.name, ", ".join(names))
         for system in review.systems.values()

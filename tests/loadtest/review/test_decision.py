@@ -170,6 +170,9 @@ def test_own_and_estimated_figures_are_marked_among_published_ones():
     assert "All measurements are the published" in words.provenance(review).en
     review.systems[DESIGN].origins.update(leader=Origin.OWN, steady=Origin.ESTIMATED)
     assert "8 ms. † Uses your own runs: renewed-3node (leader)" in words.provenance(review).en
+    measured, estimated = words.provenance(review).en.split("‡")
+    assert "round trip" not in measured
+    assert "for a round trip of 0 ms" in estimated
     decision = decide(review, estimates, replace(DEFAULTS, targets=TARGETS))
     shown = {str(row.cells[0]) for row in overview.designs(review, estimates, decision).rows}
     assert {"0.1 s† (met)", "40 ms‡ (met)", "30 min (missed)"} <= shown
