@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from functools import lru_cache
 from itertools import combinations
 from statistics import fmean
 from typing import Final
@@ -147,9 +146,8 @@ def downtime_function(topology: Topology, base: Estimate) -> Callable[[Values], 
     return lambda changes: model.downtime_s({**values, **changes})
 
 
-@lru_cache(maxsize=16)
 def _rules(topology: Topology) -> Rules:
-    """Return the rules of a topology or a majority layout, with the results that they remember."""
+    """Return the failover rules of a topology or a majority layout."""
     return MajorityRules(topology) if is_majority_layout(topology) else rules_for(topology)
 
 
