@@ -122,7 +122,7 @@ def test_events_command_lists_the_latest_events_as_text_and_json(etcd: EtcdClust
 def audited(endpoints: dict[str, Endpoint], *arguments: str) -> Result:
     patch = pytest.MonkeyPatch()
     patch.setattr("deploy.topology.Topology.control_endpoints", endpoints)
-    plain = msgspec.structs.replace(find("renewed-3node"), tls=PLAIN)
+    plain = msgspec.structs.replace(find("renewed-3node"), cluster="audit-test", tls=PLAIN)
     try:
         with known(plain) as option:
             return CliRunner().invoke(main, ["audit", *option, *arguments])
