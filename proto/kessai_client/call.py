@@ -135,8 +135,7 @@ class RecordedCall:
         if send.attempt > 1 or detour == send.address:
             return send
         self._selector.prefer_address(send.endpoint, detour)
-        address = self._selector.address(send.endpoint)
-        self._send = replace(send, path="" if address == send.endpoint else address)
+        self._send = replace(send, path=self._selector.path(send.endpoint))
         self._retry.adopt(self._send, self._last_sent_ms)
         return self._send
 

@@ -160,6 +160,11 @@ class EndpointSelector:
         index = self.working_path.get(self._site(endpoint), 0) + self.path_failures.get(endpoint, 0)
         return addresses[index % len(addresses)]
 
+    def path(self, endpoint: str) -> str:
+        """Return `address` as a `Send` carries it: empty for the node's main address."""
+        address = self.address(endpoint)
+        return "" if address == endpoint else address
+
     def is_suspect(self, endpoint: str, now_ms: float) -> bool:
         """Whether the endpoint timed out recently."""
         return now_ms < self.suspect_until_ms.get(endpoint, 0.0)

@@ -117,11 +117,8 @@ class HedgedAttempt:
         budget.unanswered.add(endpoint)
         self._open[endpoint] = now_ms
         self.due_ms = max(self.due_ms, now_ms + self._delay_ms)
-        address = selector.address(endpoint)
         timeout_ms = max(1.0, min(self.first.timeout_ms, self._deadline_ms - now_ms))
-        return Send(
-            endpoint, self.first.attempt, timeout_ms, address if address != endpoint else ""
-        )
+        return Send(endpoint, self.first.attempt, timeout_ms, selector.path(endpoint))
 
     def _card_late_at_ms(self) -> float:
         """Return when a card payment is late: its node is silent, or its peers were much faster."""

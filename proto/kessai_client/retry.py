@@ -324,8 +324,8 @@ class RetryState:
         if not self.overdue:
             left = self._began_ms + self._policy.deadline_ms - now_ms
             timeout = max(1.0, min(timeout, left))
-        self._address = self._selector.address(self._endpoint)
-        path = self._address if self._address != self._endpoint else ""
+        path = self._selector.path(self._endpoint)
+        self._address = path or self._endpoint
         self._relay = relay or self._selector.should_relay(self._endpoint, now_ms)
         return Send(self._endpoint, self._attempts, timeout, path, self._relay)
 
