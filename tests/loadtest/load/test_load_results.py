@@ -154,6 +154,7 @@ def test_load_test_applies_a_threshold_to_declined_payments():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
+        ("--web --seed 2 --max-gap-ms 5", "--seed, --max-downtime-ms cannot be used with --web"),
         (
             "--web --seed 2 --max-downtime-ms 5",
             "--seed, --max-downtime-ms cannot be used with --web",

@@ -190,7 +190,7 @@ def test_lost_worker_ends_the_run_with_status_2_and_leaves_nothing(lan, tmp_path
         workers["w1"].wait(LIMIT_S)
         assert workers["w2"].wait(LIMIT_S) != 0
     reason = (tmp_path / "stderr").read_text().strip().splitlines()[-1]
-    assert re.search(r"worker \S+ was lost: no heartbeat", reason)
+    assert re.match(r"Error: worker \S+ was lost: no heartbeat", reason)
     assert fault == "killed" or "master was lost" in (tmp_path / "w2/stderr").read_text()
     (verdict,) = tmp_path.glob("load/*/verdict.json")
     sealed = json.loads(verdict.read_text())

@@ -267,14 +267,16 @@ def test_review_page_is_accessible_and_has_no_broken_links(page):
 @pytest.mark.soak
 @pytest.mark.parametrize("nodes", [(2, 3), (2, 3, 5)])
 def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, nodes):
-    plan = plan_of(nodes=nodes, repeat=2)
+    plan = plan_of(nodes=nodes, repeat=3)
     stored(tmp_path, plan, completed(plan))
     (own := tmp_path / "own.toml").write_text(TARGETS_AND_PRICES)
     assert review(tmp_path, "--no-run", "--assumptions", str(own)).exit_code == 0
     with browser() as chromium:
         for language in ("en", "ja"):
-            tab = chromium.new_page(viewport={"width": 390, "height": 800})
+            tab = chromium.new_page()
             tab.goto(f"{(tmp_path / 'review.html').as_uri()}#lang={language}")
+            assert_accessible(tab)
+            tab.set_viewport_size({"width": 390, "height": 800})
             assert tab.evaluate("document.documentElement.scrollWidth") <= 390
             tab.emulate_media(media="print")
             tab.set_viewport_size({"width": 680, "height": 900})  # A4 without its margins
