@@ -18,7 +18,7 @@ from loadtest.review.words import text
 def whole(review: Review, estimates: Mapping[str, Estimate], decision: Decision) -> list[str]:
     """Format the review's conclusion, and each of its tables under a third-level heading."""
     first, *others = conclusion(review, estimates, decision)
-    lines = [f"**{escape_markdown(first.en)}**", "", *_paragraphs(others), *conditions(review)]
+    lines = [f"**{escape_markdown(first.en)}**", "", *_paragraphs(others), *_conditions(review)]
     for table in (overview.designs(review, estimates, decision), overview.changes(decision)):
         if table.rows:
             lines += [*_section(table), *_paragraphs(table.background)]
@@ -28,7 +28,7 @@ def whole(review: Review, estimates: Mapping[str, Estimate], decision: Decision)
     return [*lines, words.conditions(review).en, ""] if review.runs else lines
 
 
-def conditions(review: Review) -> list[str]:
+def _conditions(review: Review) -> list[str]:
     """Format the review's provenance and warnings as paragraphs."""
     provenance = escape_markdown(f"{words.provenance(review).en}.")
     return [provenance, "", *_paragraphs(words.warnings(review))]
