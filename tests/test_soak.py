@@ -83,6 +83,7 @@ def test_only_the_soak_tests_that_tolerate_a_busy_machine_run_in_parallel(test, 
 def write_tests(tmp_path, monkeypatch):
     """Make jobs run in an empty project, and return a function that adds a test file to it."""
     monkeypatch.setattr(soak, "PROJECT", tmp_path)
+    monkeypatch.setenv("CI", "true")  # pytest then prints whole messages in its summary
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -q\nmarkers = soak")
 
     def write(name, source):
@@ -133,7 +134,8 @@ def test_shard_reports_a_failure_at_once_goes_on_and_lists_it_last(write_tests, 
     progress, summary = capsys.readouterr().out.split("These did not pass:")
     assert re.search(r"(?s)missing_module.*its output.* 2/2 +\d+ s  \S+test_b.py", progress)
     assert progress.count("its output") == 1
-    assert set(re.findall(r"/(test_\w\.py\S*)", summary)) == {"test_a.py", "test_b.py::test_bad"}
+    listed = re.findall(r"(?m)^(?:FAILED|ERROR) \S+/(\S+)", summary)
+    assert set(listed) == {"test_a.py", "test_b.py::test_bad"}
 
 
 def test_fixed_and_random_soak_runs_simulate_plain_with_acquirers_and_with_retention():
