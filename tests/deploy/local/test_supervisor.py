@@ -159,7 +159,8 @@ def hold():
     thread.join()
     try:
         print("started", flush=True)
-        time.sleep(600)
+        for _ in range(6000):  # a signal that arrives just before a sleep is handled after it
+            time.sleep(0.1)
     finally:
         for program, number in zip(programs, (2, 15)):
             program.send_signal(number)
