@@ -115,7 +115,7 @@ def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventR
 def _format_event(event: EventRecord) -> str:
     """Formats a cluster event as one line for `kessai events`."""
     at = local(event.at_ms, f"%Y-%m-%d %H:%M:%S.{event.at_ms % 1000:03d} JST")
-    where = f" at {event.site}" if event.site else ""
+    where = f" in site {event.site}" if event.site else ""
     facts = [f"epoch {event.epoch}"] if event.epoch else []
     facts += [f"index {event.index}"] if event.index else []
     about = f" ({', '.join(facts)})" if facts else ""

@@ -114,7 +114,7 @@ def test_events_command_lists_the_latest_events_as_text_and_json(etcd: EtcdClust
             event = EventRecord(1000 + number, "a1", "a", "evicted", 5, 40, f"no {number}")
             with_etcd(two.topology, partial(write_event, cluster=two.topology.cluster, event=event))
         (line,) = run(two, "-n", "1", group="events").output.splitlines()
-        assert line.endswith("a1 at a  evicted (epoch 5, index 40): no 1")
+        assert line.endswith("a1 in site a  evicted (epoch 5, index 40): no 1")
         document = json.loads(run(two, "--json", "-n", "1", group="events").output)
         assert msgspec.convert(document, EventRecord).why == "no 1"
 
