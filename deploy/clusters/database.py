@@ -28,13 +28,17 @@ class WalSender(msgspec.Struct, frozen=True):
 
 
 class PatroniMember(msgspec.Struct, frozen=True):
-    """A server's state, from Patroni's `/patroni` endpoint."""
+    """A server's state, from Patroni's `/patroni` endpoint.
+
+    `sync_standby` is whether Patroni has recorded it in etcd as a standby that it may promote.
+    """
 
     state: str
     role: str = ""
     timeline: int | None = None
     replication_state: str = ""
     replication: tuple[WalSender, ...] = ()
+    sync_standby: bool = False
 
     @property
     def is_primary(self) -> bool:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 import msgspec
+from kessai_wire.control_pb2 import MoveReply
 
 from deploy.clusters import ClusterError, database
 from deploy.clusters.database import DatabaseStatus
@@ -29,7 +30,6 @@ from deploy.local.program import ProgramFailed
 from deploy.operations.database_schema import require_psycopg
 from deploy.operations.initialisation import initialise_database
 from deploy.topology.postgres import LOCAL_ROLE
-from kessai_wire.control_pb2 import MoveReply
 from node.postgres.binding import LEDGER_ID_FILE
 from node.storage.recovery import DISK
 
@@ -212,20 +212,34 @@ class PatroniCluster(PostgresCluster):
         super()._start_storage(wait_s)
 
     def _await_serving(self, wait_s: float) -> None:
-        """Waits until the nodes serve and, in a drill, the standbys are synchronous."""
+        """Waits until the nodes serve, and Patroni could fail over."""
         if any((self._folder.data(name) / DISK).exists() for name in self._nodes):
             # The import needs these servers, so this start must not fail.
             self._report("the nodes have an embedded ledger: `kessai database import` moves it")
             return
         super()._await_serving(wait_s)
-        # The user may have lowered the count with patronictl, so only a drill waits for it.
-        count = patroni.synchronous_count(self.topology) if self._owned else 0
-        self._await_servers(
-            "the synchronous standbys",
-            self._nodes,
-            wait_s,
-            lambda: len(self._database_status().synchronous) >= count,
-        )
+        count = patroni.synchronous_count(self.topology)
+
+        def is_protected() -> bool:
+            """Whether Patroni could promote as many standbys as the topology asks for."""
+            return self._count_promotable() >= count
+
+        if self._owned:
+            self._await_servers("the synchronous standbys", self._nodes, wait_s, is_protected)
+        elif not self.wait(is_protected, _REGISTRATION_S, _POLL_INTERVAL_S):
+            # Not an error, because the user may have lowered the count with patronictl.
+            found = self._count_promotable()
+            self._report(f"standbys that Patroni can promote: {found}, instead of {count}")
+
+    def _count_promotable(self) -> int:
+        """Counts the synchronous standbys that Patroni has recorded as such in etcd.
+
+        It records one about 2 s after commits start to wait for it. If the primary fails before
+        any is recorded, there is no failover.
+        """
+        standbys = self._database_status().synchronous
+        servers = [each for each in self.topology.database_servers if each.name in standbys]
+        return sum(each.sync_standby for each in database.poll_members(servers).values() if each)
 
     def _start_servers(self, names: Collection[str], wait_s: float) -> None:
         """Starts the database servers of these nodes, and waits until they are healthy."""

@@ -6,6 +6,7 @@ from unittest.mock import MagicMock
 
 import msgspec
 import pytest
+from kessai_wire.control_pb2 import DatabaseAlarm, NodeStatus
 
 from deploy.cli import view
 from deploy.clusters.cluster_status import ClusterStatus
@@ -21,7 +22,6 @@ from deploy.topology.postgres import Postgres
 from deploy.web.charts import TrafficHistory
 from deploy.web.console import page
 from deploy.web.observer import ConsoleSnapshot
-from kessai_wire.control_pb2 import DatabaseAlarm, NodeStatus
 
 TOPOLOGY = find("postgres-two-sites")
 NAMES = [node.name for node in TOPOLOGY.nodes]
@@ -132,6 +132,26 @@ def test_up_reports_once_why_it_waits_for_an_external_database(tmp_path):
     local._poll_statuses = MagicMock(side_effect=[UNSAFE.statuses] * 2 + [cluster().statuses])
     local._await_serving(60)
     assert said == ["waiting up to 60 s: unsafe setting fsync = off"]
+
+
+@pytest.mark.parametrize("owned", [False, True])
+@pytest.mark.parametrize("recorded", [False, True])
+def test_start_waits_until_patroni_could_promote_a_standby(tmp_path, monkeypatch, owned, recorded):
+    said, unrecorded = [], MEMBERS["a3"]
+    polls = [None, unrecorded, msgspec.structs.replace(unrecorded, sync_standby=recorded)]
+    monkeypatch.setattr(
+        "deploy.clusters.database.member_status", lambda *_: polls.pop(0) if polls else unrecorded
+    )
+    local = PatroniCluster(find("postgres-3node"), tmp_path, report=said.append)
+    local._owned = owned
+    local._poll_statuses = lambda _: cluster().statuses
+    local._database_status = lambda: MagicMock(synchronous=["a3"])
+    local.wait = lambda done, *_: any(done() for _ in range(5))
+    local._await_servers = lambda *args: local.wait(args[-1]) or said.append("timed out")
+    local._await_serving(60)
+    assert not polls
+    problem = "timed out" if owned else "standbys that Patroni can promote: 0, instead of 1"
+    assert said == ([] if recorded else [problem])
 
 
 def test_postgres_standby_is_not_labelled_asynchronous_while_no_node_serves():
