@@ -18,7 +18,8 @@ from deploy.operations.alarms.retention import retention_alarms
 from deploy.operations.alarms.types import Alarm
 from deploy.operations.unapplied_edits import unapplied_edits
 from deploy.topology import Topology
-from deploy.topology.changes import describe_edits
+from deploy.topology.changes import Edit, describe_edits
+from deploy.topology.model import PLAIN
 
 DISK_LOW_FRACTION: Final = 0.05
 """As in the Prometheus rule KessaiDiskAlmostFull."""
@@ -46,10 +47,17 @@ def topology_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             f"a reconfiguration by {change.by} is unfinished, at step {change.done + 1} of "
             f"{len(change.steps)}: if `kessai reconfigure` has exited, run it again",
         )
-    elif differences := describe_edits(unapplied_edits(cluster)) or "; ".join(
+    elif differences := describe_edits(_mismatched_keys(cluster)) or "; ".join(
         _settings_differences(cluster)
     ):
         yield Alarm("topology-mismatch", f"this is not the running topology: {differences}")
+
+
+def _mismatched_keys(cluster: ClusterStatus) -> Iterator[Edit]:
+    """Yield the unapplied edits, except that a caller may keep its certificate in any folder."""
+    for edit in unapplied_edits(cluster):
+        if edit.key != "tls" or PLAIN in (edit.old, edit.new):
+            yield edit
 
 
 def _settings_differences(cluster: ClusterStatus) -> Iterator[str]:

@@ -24,6 +24,7 @@ from deploy.operations.alarms.deployment import topology_alarms
 from deploy.operations.cutover import STEPS, Cutover, StepRecord
 from deploy.operations.reconfiguration.plan import Difference
 from deploy.operations.reconfiguration.safety import mismatches, unsupported
+from deploy.operations.unapplied_edits import unapplied_edits
 from deploy.state import PROJECT
 from deploy.topology import HostService, Retention, Topology
 from deploy.topology.acquirers import SiteAddresses
@@ -157,7 +158,7 @@ def test_each_topology_key_is_declared_once():
 def test_edited_key_is_in_effect_or_reported_with_its_remedy(key, tmp_path):
     rule = RULES[key]
     old = WITH_TABLE.get(key.partition(".")[0], LOCAL)
-    new = edited(old, key.split("."), KEYS[key])
+    new = replace(old, tls="off") if key == "tls" else edited(old, key.split("."), KEYS[key])
     assert {edit.key for edit in find_edits(old, new)} == {key}
     assert not mismatch(running(old, old))
     alarm = mismatch(running(old, new))
@@ -241,6 +242,12 @@ def test_files_of_other_operators_and_of_host_services_match_the_installed_topol
     bare = replace(HOSTS, hosts=tuple(replace(host, services=()) for host in HOSTS.hosts))
     assert "vault" in mismatch(running(HOSTS, bare))
     assert not mismatch(running(HOSTS, replace(bare, tls=str(CONFIG / "vault/certificates"))))
+
+
+def test_another_certificate_folder_raises_no_alarm_but_is_an_edit_for_up():
+    status = running(LOCAL, replace(LOCAL, tls="/watcher-only"))
+    assert not mismatch(status)
+    assert [edit.key for edit in unapplied_edits(status)] == ["tls"]
 
 
 @pytest.mark.parametrize("data", [b"{", b"\xff", b"[]", b'{"key_of_a_later_release": 1}'])
