@@ -16,6 +16,7 @@ class Scope(Enum):
 
     WITHIN = auto()  # only those of the cause
     OVERLAPPING = auto()  # at least one of them
+    SLOW_LINKS = auto()  # only those of the cause that report their links as slow
     LOST_SITE = auto()  # only those in sites of which no node responds
     WHILE_SERVING = auto()  # any, as long as a leader serves
     ANYWHERE = auto()
@@ -47,6 +48,7 @@ RULES: Final = (
     Rule(_SITE_LOST, _SILENT, Scope.LOST_SITE),
     Rule(("standby-down", "disk-full", "slow-site", *_LINK), _STANDBY_BEHIND, Scope.WITHIN),
     Rule(_HALTED, ("slow-node",), Scope.WITHIN),
+    Rule(("link-lossy",), ("slow-node",), Scope.SLOW_LINKS),
     Rule(("slow-site",), ("slow-node", "link-slow"), Scope.WITHIN),
     Rule(("slow-site", "slow-node"), ("overloaded", *_NODE_BEHIND), Scope.WITHIN),
     Rule((*_HALTED, *_LINK), ("cut-off-from-etcd", *_NODE_BEHIND), Scope.WITHIN),
@@ -119,6 +121,10 @@ def _is_in_scope(cluster: ClusterStatus, scope: Scope, cause: Alarm, consequence
             return affected <= _processes(cluster, cause.subjects)
         case Scope.OVERLAPPING:
             return not affected.isdisjoint(_processes(cluster, cause.subjects))
+        case Scope.SLOW_LINKS:
+            nodes = cluster.statuses.items()
+            slow = {name for name, each in nodes if each and each.slow_cause == "link"}
+            return affected <= slow & _processes(cluster, cause.subjects)
         case Scope.LOST_SITE:
             silent = frozenset(name for name, each in cluster.statuses.items() if each is None)
             lost = frozenset(site.name for site in cluster.sites() if silent.issuperset(site.nodes))

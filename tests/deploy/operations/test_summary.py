@@ -20,7 +20,7 @@ from deploy.web.charts import TrafficHistory
 from deploy.web.console import page
 from deploy.web.observer import ConsoleSnapshot
 from tests.deploy.operations.test_deployment_alarms import with_node
-from tests.deploy.operations.test_network_alarms import PARTS, linked
+from tests.deploy.operations.test_network_alarms import LOSSY, PARTS, linked
 from tests.deploy.operations.test_status import DOWN, HEALTHY, both, report, seen
 from tests.deploy.web.test_web import NOW_MS, snapshot_without
 
@@ -89,6 +89,15 @@ def test_slow_node_explains_only_its_own_eviction(slow, expected):
 def test_halted_node_explains_only_its_own_slowness(slow, others):
     halted = with_node(HEALTHY, "b2", role="halted")
     assert causes(with_node(halted, slow, slow_cause="disk")) == ["node-halted b2", *others]
+
+
+@pytest.mark.parametrize(
+    ("slow", "why", "others"),
+    [("b2", "link", []), ("b2", "disk", ["slow-node b2"]), ("b3", "link", ["slow-node b3"])],
+)
+def test_lossy_connection_explains_only_the_slow_links_of_its_node(slow, why, others):
+    evicted = with_node(linked(LOSSY, PARTS["b2"]), "a1", standby_in_sync=("b1/db1", "b3/db3"))
+    assert sorted(causes(with_node(evicted, slow, slow_cause=why))) == ["link-lossy b2", *others]
 
 
 @pytest.mark.parametrize(
