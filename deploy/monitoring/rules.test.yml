@@ -70,6 +70,7 @@ tests:
           - exp_labels: {cluster: firing, kind: etcd-full, severity: critical, runbook: etcd-full}
             exp_annotations:
               summary: "firing: etcd-full "
+              description: An alarm has lasted 1 min; the label `kind` has its code
               runbook_url: https://docs.example/operations/etcd-full.md
 
   - name: KessaiRedundancyLost

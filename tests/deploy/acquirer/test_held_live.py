@@ -100,7 +100,7 @@ def test_rejected_refunds_are_held_until_an_operator_resolves_them(checkout, top
     assert [each["action"] for each in decisions] == ["dismiss"] + ["resend"] * (REFUNDS - 1)
     assert all(each["operator"].startswith("operator/") for each in decisions)
     findings = reconcile(checkout, status=1)["findings"]
-    assert [(e["category"], e["rrn"]) for e in findings] == [("only_ledger", first["payment_rrn"])]
+    assert [(e["category"], e["rrn"]) for e in findings] == [("dismissed", first["payment_rrn"])]
     checkout.shell("./kessai audit; ./kessai down -t own.toml")
 
 

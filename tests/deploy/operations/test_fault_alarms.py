@@ -188,6 +188,11 @@ def test_lasting_fault_raises_its_alarm_and_blames_no_healthy_part(row, on, tmp_
 def check(row, record):
     settled = [poll for poll in record.polls if poll.at_s >= RAISED_BY_S]
     assert settled
+    if row.step["do"] == "limit-cpu":
+        # As the runbook says, the alarm clears if the quota is enough for a follower.
+        assert any((row.kind, record.target, row.runbook) in poll.causes for poll in record.polls)
+        assert all(poll.leader not in ("", record.target) for poll in settled)
+        settled = [poll for poll in settled if poll.alarms]
     for poll in settled:
         expected = (row.kind, row.about.format(record.target, leader=poll.leader))
         assert expected in [alarm[:2] for alarm in poll.alarms], poll

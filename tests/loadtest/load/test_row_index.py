@@ -160,9 +160,10 @@ def test_load_names_rows_in_its_outputs_and_in_a_report_without_the_file(cli_har
     assert re.search("file-clock[^>]*>12:00:00<", html)
 
 
-@pytest.mark.soak
-def test_rows_of_a_long_file_are_indexed_and_found_in_bounded_memory(tmp_path):
-    count, script = 100_000, tmp_path / "script"
+def index_and_find_last_row(tmp_path, count):
+    """Return the peak memory for a file of `count` rows, in bytes."""
+    tmp_path.mkdir()
+    script = tmp_path / "script"
     path = write_rows(tmp_path, ((n, 5, f"id{n}", "A") for n in range(count)))
     key, history = f"TTAG0000.20261123.{count:06}.0200", str(tmp_path / "history-load.ndjson")
     tracemalloc.start()
@@ -173,4 +174,12 @@ def test_rows_of_a_long_file_are_indexed_and_found_in_bounded_memory(tmp_path):
     finally:
         tracemalloc.stop()
     assert found[key].line == count + 1
-    assert peak_bytes < (tmp_path / REPLAY_ROWS).stat().st_size / 2
+    return peak_bytes
+
+
+@pytest.mark.soak
+def test_rows_of_a_long_file_are_indexed_and_found_in_bounded_memory(tmp_path):
+    count = 100_000  # enough to fill the parsers' caches
+    short_bytes = index_and_find_last_row(tmp_path / "short", count)
+    long_bytes = index_and_find_last_row(tmp_path / "long", 3 * count)
+    assert long_bytes - short_bytes < 8 * 2 * count  # less than a pointer for each further row
