@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 import msgspec
-from kessai_wire.control_pb2 import MoveReply
 
 from deploy.clusters import ClusterError, database
 from deploy.clusters.database import DatabaseStatus
@@ -30,6 +29,7 @@ from deploy.local.program import ProgramFailed
 from deploy.operations.database_schema import require_psycopg
 from deploy.operations.initialisation import initialise_database
 from deploy.topology.postgres import LOCAL_ROLE
+from kessai_wire.control_pb2 import MoveReply
 from node.postgres.binding import LEDGER_ID_FILE
 from node.storage.recovery import DISK
 

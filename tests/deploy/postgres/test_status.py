@@ -6,7 +6,6 @@ from unittest.mock import MagicMock
 
 import msgspec
 import pytest
-from kessai_wire.control_pb2 import DatabaseAlarm, NodeStatus
 
 from deploy.cli import view
 from deploy.clusters.cluster_status import ClusterStatus
@@ -22,6 +21,7 @@ from deploy.topology.postgres import Postgres
 from deploy.web.charts import TrafficHistory
 from deploy.web.console import page
 from deploy.web.observer import ConsoleSnapshot
+from kessai_wire.control_pb2 import DatabaseAlarm, NodeStatus
 
 TOPOLOGY = find("postgres-two-sites")
 NAMES = [node.name for node in TOPOLOGY.nodes]
