@@ -100,7 +100,12 @@ def locate_faults(cluster: ClusterStatus) -> Iterator[NetworkFault]:
     }
     if not unexplained:
         return
-    healthy = measured.keys() - unexplained
+    # An idle connection can lose a large share, and yet too few segments to count as lossy.
+    healthy = {
+        pair
+        for pair in measured.keys() - unexplained
+        if all(e.lost_segments <= LOSS_ALARM * e.sent_segments for e in measured[pair].values())
+    }
     parts = [part for part in _list_parts(cluster, frozenset(measured)) if part.pairs]
 
     def fit(part: NetworkPart) -> tuple[int, int]:

@@ -76,6 +76,14 @@ def test_link_that_lost_packets_before_it_failed_is_down():
     assert raised(linked(DOWN | LOSSY, crosses)) == [("link-down", "a-b")]
 
 
+@pytest.mark.parametrize(("lost", "part"), [(2, "a2"), (0, "a2-a")])
+def test_idle_connections_clear_a_part_only_if_they_lose_nothing(lost, part):
+    idle = linked({"sent_segments": 20, "lost_segments": lost}, lambda *link: "a2" in link)
+    busy = linked(LOSSY, lambda *link: "a2" in link and not {"b1", "b2"}.intersection(link))
+    status = replace(idle, statuses=idle.statuses | {"a2": busy.statuses["a2"]})
+    assert raised(status)[0] == ("link-lossy", part)
+
+
 def test_two_faults_at_once_are_both_named():
     status = linked(DOWN, lambda *link: PARTS["b2"](*link) or PARTS["a3/switch-1"](*link))
     assert raised(status) == [("link-down", "b2"), ("link-down", "a3/switch-1")]
