@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from loadtest.drills import drill
+from loadtest.drills.definition import drill
 from loadtest.drills.faults.process import Kill
 from tests.deploy.small import on_free_ports
 from tests.loadtest.sample_evidence import generate_evidence

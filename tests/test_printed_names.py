@@ -16,7 +16,7 @@ from loadtest.availability.assumptions import load_assumptions
 from loadtest.cli.load import load
 from loadtest.cli.review import parse_scenarios
 from loadtest.cli.validate import validate
-from loadtest.drills import aliases, drill
+from loadtest.drills.definition import aliases, drill
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.review.plan import Plan
 from loadtest.review.scenarios import SCENARIOS

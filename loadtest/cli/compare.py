@@ -29,7 +29,7 @@ from loadtest.compare.runner import (
     chosen,
 )
 from loadtest.compare.tables import TABLE, lines
-from loadtest.drills.drill import catalogue, find
+from loadtest.drills.definition.drill import catalogue, find
 from loadtest.drills.series import DrillNotRun
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports import page

@@ -34,12 +34,12 @@ from loadtest.cli.real_acquirers import find_real_acquirers
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.client.batch import send_batch
 from loadtest.client.request import JST, date_of
-from loadtest.drills import record
-from loadtest.drills.drill import Drill
-from loadtest.drills.drill import find as find_drill
-from loadtest.drills.operators import BACK
-from loadtest.drills.renewal.step import Renewal
-from loadtest.drills.survey import sell_and_reverse
+from loadtest.drills.control.operators import BACK
+from loadtest.drills.control.survey import sell_and_reverse
+from loadtest.drills.definition.drill import Drill
+from loadtest.drills.definition.drill import find as find_drill
+from loadtest.drills.steps.renewal.step import Renewal
+from loadtest.drills.verdict import record
 from loadtest.evidence.events import CutoverStepDone
 from loadtest.evidence.ruling import Ruling
 

@@ -27,10 +27,10 @@ from deploy.state import STATE
 from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.output import COLOURS, is_explaining, is_verbose, show
 from loadtest.client.request import JST
-from loadtest.drills import record
-from loadtest.drills.drill import Drill
-from loadtest.drills.record import DrillEvidence
+from loadtest.drills.definition.drill import Drill
 from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.record import DrillEvidence
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.words import filled, word
 from loadtest.review import demo_report

@@ -50,15 +50,15 @@ from loadtest.cli.output import (
     verbose_option,
 )
 from loadtest.cli.verdict_status import EXIT_CODES
-from loadtest.drills import record
-from loadtest.drills.aged import require_preloadable
-from loadtest.drills.drill import Drill, find
+from loadtest.drills.control.load_control import terminals_for_capacity
+from loadtest.drills.definition.aged import require_preloadable
+from loadtest.drills.definition.drill import Drill, find
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic
-from loadtest.drills.load_control import terminals_for_capacity
-from loadtest.drills.renewal.step import Renewal
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.series import DrillNotRun, run_series
+from loadtest.drills.steps.renewal.step import Renewal
+from loadtest.drills.verdict import record
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import page
 from loadtest.reports.build import build

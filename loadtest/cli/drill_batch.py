@@ -23,7 +23,7 @@ from deploy.packages import add_extra
 from deploy.state import PROJECT
 from deploy.topology import find as find_topology
 from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN, junit_option
-from loadtest.drills.drill import DrillError, catalogue, find, path_of
+from loadtest.drills.definition.drill import DrillError, catalogue, find, path_of
 from loadtest.reports.junit import junit_xml
 
 COMMAND: Final = (sys.executable, str(PROJECT / "kessai.py"), "drill", "run", "--json")

@@ -22,7 +22,7 @@ from deploy.state import STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.drill_hosts import HostDrills
 from loadtest.cli.output import is_verbose, show
-from loadtest.drills.drill import Drill
+from loadtest.drills.definition.drill import Drill
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.game_day.blind import withhold
 from loadtest.drills.runner import DrillResult, RunOptions, run_drill

@@ -14,7 +14,7 @@ from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
 from deploy.topology import TopologyError
 from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN
-from loadtest.drills.drill import DrillError
+from loadtest.drills.definition.drill import DrillError
 from loadtest.load.generator import GeneratorFailed
 
 

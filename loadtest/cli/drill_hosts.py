@@ -27,10 +27,10 @@ from loadtest.drills.attached import preflight
 from loadtest.drills.attached.guard import SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.runner import AttachedDrillRunner, stop_drill
-from loadtest.drills.drill import Drill, DrillError, catalogue, find
+from loadtest.drills.definition.drill import Drill, DrillError, catalogue, find
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.runner import DrillResult, RunOptions
-from loadtest.drills.steps import MeasureCapacity
+from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.runs.progress import ProgressReporter
 
 

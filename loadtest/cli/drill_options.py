@@ -10,7 +10,7 @@ import click
 
 from deploy.cli import params
 from loadtest.cli.load_options import warn
-from loadtest.drills.drill import Drill, find, likely_mistakes
+from loadtest.drills.definition.drill import Drill, find, likely_mistakes
 
 rate_option = click.option(
     "--rate",

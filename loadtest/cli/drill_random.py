@@ -35,7 +35,7 @@ from loadtest.cli.output import verbose_option
 from loadtest.cli.params import refuse_options
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills.attached.preflight import require_supported
-from loadtest.drills.drill import Drill, Load, load
+from loadtest.drills.definition.drill import Drill, Load, load
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import WrongClock
 from loadtest.drills.faults.network import Cut

@@ -20,7 +20,7 @@ from deploy.local.open import Kind, choose
 from loadtest.cli.drill_execution import localize_title
 from loadtest.cli.drill_options import find_drill
 from loadtest.drills import targets
-from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, path_of
+from loadtest.drills.definition.drill import FOLDER, STEPS, Drill, DrillError, catalogue, path_of
 from loadtest.drills.faults import FAULTS
 
 _KINDS: Final = {

@@ -11,7 +11,7 @@ import click
 from deploy.cli.params import Duration
 from loadtest.cli.load_options import FILE_OPTIONS, FileOptions, print_understood
 from loadtest.cli.params import option_group, refuse_options
-from loadtest.drills.drill import Drill, DrillError
+from loadtest.drills.definition.drill import Drill, DrillError
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.load.mix import Mix
 from loadtest.load.mix_file import read_mix

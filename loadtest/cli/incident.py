@@ -39,9 +39,9 @@ from deploy.inputs.values import InputError
 from deploy.state import STATE
 from deploy.topology import Topology
 from kessai_wire.values import JST
-from loadtest.drills.incident_alerts import read_alerts
 from loadtest.drills.incident_entries import read_drills
-from loadtest.drills.prometheus import PrometheusSettings
+from loadtest.drills.prometheus.client import PrometheusSettings
+from loadtest.drills.prometheus.incident_alerts import read_alerts
 from loadtest.reports.page import environment
 
 _SHOWN_RECOVERIES: Final = 5

@@ -16,7 +16,7 @@ from deploy.cli.terminal import plain_console
 from deploy.state import IS_CHECKOUT
 from loadtest.checkers import Finding, Verdict
 from loadtest.drills.runner import DrillResult
-from loadtest.drills.verdict import DrillVerdict
+from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling

@@ -19,8 +19,8 @@ from deploy.cli.terminal import plain_console
 from deploy.state import STATE
 from loadtest.cli.drill_options import PagePath
 from loadtest.cli.output import print_finding
-from loadtest.drills import record
-from loadtest.drills.verify import verify as verify_evidence
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.verify import verify as verify_evidence
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.ruling import Ruling

@@ -40,7 +40,7 @@ from loadtest.cli.drill_options import settled_option
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import is_verbose, verbose_option
 from loadtest.compare.tables import machine
-from loadtest.drills.aliases import scenario_of
+from loadtest.drills.definition.aliases import scenario_of
 from loadtest.review import published
 from loadtest.review.combined import combine
 from loadtest.review.plan import DEFAULT_LATENCY_RATE, DEFAULT_RATE, Plan, ReviewError

@@ -45,7 +45,7 @@ from loadtest.cli import first_rows
 from loadtest.cli.load_options import warn
 from loadtest.client.request import Type
 from loadtest.client.services import Service
-from loadtest.drills import drill
+from loadtest.drills.definition import drill
 from loadtest.load.mix_file import read_mix
 from loadtest.load.rate_table import RATE, load_rate_table
 from loadtest.load.replay import rows as replay_rows

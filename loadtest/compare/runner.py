@@ -12,12 +12,13 @@ from msgspec.structs import replace
 
 from deploy.local.open import Kind
 from deploy.topology import find as find_topology
-from loadtest.drills import record
-from loadtest.drills.drill import Drill, DrillError, unsupported_steps
+from loadtest.drills.definition.drill import Drill, DrillError, unsupported_steps
 from loadtest.drills.runner import RunOptions, run_drill
 from loadtest.drills.series import DrillNotRun, attempt, run_series
-from loadtest.drills.steps import Operators, Steady
-from loadtest.drills.verdict import RunSummary
+from loadtest.drills.steps.load import Steady
+from loadtest.drills.steps.repair import Operators
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.result import RunSummary
 from loadtest.evidence import bundle
 from loadtest.reports import compare
 from loadtest.reports.build import build

@@ -17,10 +17,11 @@ from msgspec.structs import replace
 from loadtest.client import history_file
 from loadtest.client.history import History, Result
 from loadtest.client.services import OFFERED
-from loadtest.drills.drill import Drill, DrillError, Thresholds
-from loadtest.drills.load_control import LoadControl
-from loadtest.drills.steps import MeasureCapacity, Rate, RollOver, describe_step
-from loadtest.drills.terminal_ids import DRILL_TAG, FILE_TAG
+from loadtest.drills.control.load_control import LoadControl
+from loadtest.drills.control.terminal_ids import DRILL_TAG, FILE_TAG
+from loadtest.drills.definition.drill import Drill, DrillError, Thresholds
+from loadtest.drills.steps.base import describe_step
+from loadtest.drills.steps.load import MeasureCapacity, Rate, RollOver
 from loadtest.evidence.events import CutoverStepDone, EventLog, Injected, now_ms
 from loadtest.evidence.metrics import SLOW_MS, measure
 from loadtest.load.generator import Generator

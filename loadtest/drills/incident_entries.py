@@ -10,7 +10,7 @@ import msgspec
 from deploy.incident.model import OPERATOR_HOST, Collected, Entry, Gap, Kind, Request
 from deploy.topology import Topology
 from loadtest.client.history import Header
-from loadtest.drills import record
+from loadtest.drills.verdict import record
 from loadtest.evidence import events
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.runs.seal import EVENTS

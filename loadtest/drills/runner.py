@@ -20,23 +20,24 @@ from deploy.clusters.interface import TERMINALS, Cluster
 from deploy.local.open import choose, opened
 from deploy.topology import Topology, find
 from loadtest.client.request import JST, date_of
-from loadtest.drills import record
-from loadtest.drills.aged import extend_timeouts, require_preloadable
-from loadtest.drills.alert_steps import start_alert_watch
-from loadtest.drills.alert_watch import AlertWatch
-from loadtest.drills.drill import Drill
+from loadtest.drills.control.load_control import LoadControl
+from loadtest.drills.control.nemesis import Nemesis
+from loadtest.drills.control.operators import CutoverRehearsal, ScriptedOperator
+from loadtest.drills.control.survey import probe_services, sell_and_reverse, service_probes
+from loadtest.drills.control.terminal_ids import DRILL_TAG
+from loadtest.drills.definition.aged import extend_timeouts, require_preloadable
+from loadtest.drills.definition.drill import Drill
+from loadtest.drills.definition.scaling import scale_thresholds
 from loadtest.drills.faults import Fault
 from loadtest.drills.file_traffic import FileTraffic, FileTrafficSender
-from loadtest.drills.load_control import LoadControl
-from loadtest.drills.nemesis import Nemesis
-from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
-from loadtest.drills.query_guard import QueryGuard
-from loadtest.drills.scaling import scale_thresholds
-from loadtest.drills.steps import Steady, Step, StepContext, describe_step
-from loadtest.drills.survey import probe_services, sell_and_reverse, service_probes
+from loadtest.drills.prometheus.alert_watch import AlertWatch
+from loadtest.drills.prometheus.query_guard import QueryGuard
+from loadtest.drills.steps.alerts import start_alert_watch
+from loadtest.drills.steps.base import Step, StepContext, describe_step
+from loadtest.drills.steps.load import Steady
 from loadtest.drills.targets import NoTarget
-from loadtest.drills.terminal_ids import DRILL_TAG
-from loadtest.drills.verdict import DrillVerdict
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import (
     ENDED,
     CheckFailed,

@@ -15,9 +15,9 @@ from deploy.local.open import Kind
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.client.history import SETTLED, History, Result
-from loadtest.drills.drill import Drill
-from loadtest.drills.record import DrillEvidence
-from loadtest.drills.verdict import DrillVerdict, Row
+from loadtest.drills.definition.drill import Drill
+from loadtest.drills.verdict.record import DrillEvidence
+from loadtest.drills.verdict.result import DrillVerdict, Row
 from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.downtime import DowntimeEnd, ended_by

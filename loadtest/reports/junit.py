@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
-from loadtest.drills.verdict import row_label
+from loadtest.drills.verdict.result import row_label
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check
 

@@ -25,11 +25,11 @@ from deploy.state import STATE
 from deploy.topology import Topology
 from deploy.web.charts import steps, top_of
 from loadtest.client.history import SETTLED, Intent, Line, Result, ResultRecord
-from loadtest.drills import record
-from loadtest.drills.drill import Drill
+from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults import Fault
-from loadtest.drills.steps import describe_step
-from loadtest.drills.verdict import DrillVerdict, Row
+from loadtest.drills.steps.base import describe_step
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.result import DrillVerdict, Row
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.downtime import longest_downtime
 from loadtest.evidence.events import (

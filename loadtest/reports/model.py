@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from deploy.bilingual import BilingualText
 from deploy.topology import Topology
 from loadtest.checkers import Finding
-from loadtest.drills.verdict import Row
+from loadtest.drills.verdict.result import Row
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.downtime import DowntimeEnd as DowntimeEnd

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from deploy.bilingual import BilingualText
 from loadtest.checkers import Verdict
-from loadtest.drills.verdict import DrillVerdict
+from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.words import describe_limit, filled

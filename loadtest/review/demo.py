@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from deploy.local.open import Kind
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED
-from loadtest.drills.drill import Drill
-from loadtest.drills.record import DrillEvidence
-from loadtest.drills.replication_cycle import AwaitMidCycle
+from loadtest.drills.definition.drill import Drill
+from loadtest.drills.steps.replication import AwaitMidCycle
+from loadtest.drills.verdict.record import DrillEvidence
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports.build import build
 from loadtest.reports.model import DrillReport

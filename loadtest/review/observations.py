@@ -11,9 +11,9 @@ import msgspec
 
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
-from loadtest.drills.etcd_leader import ETCD_LEADER_NOTE
-from loadtest.drills.record import DrillEvidence
-from loadtest.drills.verdict import summarise_events
+from loadtest.drills.steps.leadership import ETCD_LEADER_NOTE
+from loadtest.drills.verdict.record import DrillEvidence
+from loadtest.drills.verdict.result import summarise_events
 from loadtest.evidence.downtime import (
     DowntimeEnd,
     downtime_horizon,

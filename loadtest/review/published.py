@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from coordinator.runtime.atomic_files import write_atomically
-from loadtest.drills.built_in_topologies import is_unchanged_built_in
+from loadtest.drills.definition.built_in_topologies import is_unchanged_built_in
 from loadtest.review.observations import Run
 from loadtest.review.plan import Plan, ReviewError
 from loadtest.review.summary import left_out

@@ -14,10 +14,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from deploy.state import STATE
-from loadtest.drills import record
-from loadtest.drills.record import DrillEvidence
 from loadtest.drills.runner import RunOptions, run_drill
 from loadtest.drills.series import DrillNotRun, run_series
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.record import DrillEvidence
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare

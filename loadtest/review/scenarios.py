@@ -10,24 +10,19 @@ from deploy.bilingual import BilingualText
 from deploy.local.open import Kind
 from deploy.topology import Topology
 from loadtest.drills import targets
-from loadtest.drills.drill import Drill, Load, Thresholds
-from loadtest.drills.etcd_leader import NoteEtcdLeader
+from loadtest.drills.control.operators import OperatorPolicy, RecoveryPath, recovery_path
+from loadtest.drills.definition.drill import Drill, Load, Thresholds
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import SlowDisk
 from loadtest.drills.faults.network import Cut, Isolate, LossySwitch, SwitchDown
 from loadtest.drills.faults.planned import HandOver
 from loadtest.drills.faults.process import Kill, Pause, Stop
-from loadtest.drills.operators import OperatorPolicy, RecoveryPath, recovery_path
-from loadtest.drills.steps import (
-    AwaitInSync,
-    Heal,
-    Hold,
-    MeasureCapacity,
-    Operators,
-    Services,
-    Steady,
-    Step,
-)
+from loadtest.drills.steps.base import Step
+from loadtest.drills.steps.leadership import NoteEtcdLeader
+from loadtest.drills.steps.load import Hold, MeasureCapacity, Steady
+from loadtest.drills.steps.repair import Heal, Operators
+from loadtest.drills.steps.replication import AwaitInSync
+from loadtest.drills.steps.service import Services
 from loadtest.load.schedule import MAX_TERMINALS
 
 STANDBY_OUTAGE_S: Final = 10.0

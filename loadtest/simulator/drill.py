@@ -19,17 +19,17 @@ import msgspec
 from deploy.clusters import ClusterError
 from deploy.topology import find
 from loadtest.client.history import Mark, Result, ResultRecord
-from loadtest.drills.drill import Drill
-from loadtest.drills.halts import find_halts
-from loadtest.drills.load_control import LoadControl
-from loadtest.drills.nemesis import Nemesis
-from loadtest.drills.operators import ScriptedOperator
-from loadtest.drills.record import evaluate_evidence
+from loadtest.drills.control.load_control import LoadControl
+from loadtest.drills.control.nemesis import Nemesis
+from loadtest.drills.control.operators import ScriptedOperator
+from loadtest.drills.control.survey import service_probes, summarise_probes
+from loadtest.drills.definition.drill import Drill
+from loadtest.drills.definition.scaling import scale_thresholds
 from loadtest.drills.runner import run_steps
-from loadtest.drills.scaling import scale_thresholds
-from loadtest.drills.steps import StepContext
-from loadtest.drills.survey import service_probes, summarise_probes
-from loadtest.drills.verdict import DrillVerdict, summarise_events
+from loadtest.drills.steps.base import StepContext
+from loadtest.drills.verdict.halts import find_halts
+from loadtest.drills.verdict.record import evaluate_evidence
+from loadtest.drills.verdict.result import DrillVerdict, summarise_events
 from loadtest.evidence.events import EventLog, ServicesProbed, parse_process_log
 from loadtest.evidence.metrics import quantile
 from loadtest.load.plan import Progress

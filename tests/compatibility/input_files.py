@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from deploy import topology
 from deploy.state import PROJECT
 from loadtest.cli.validate import validate
-from loadtest.drills import drill
+from loadtest.drills.definition import drill
 
 RESULTS = "results.json"
 _SHIPPED = (

@@ -140,7 +140,7 @@ def key_lines(path, kind):
 def file_lines():
     from deploy.operations import service_windows
     from deploy.topology import Topology
-    from loadtest.drills.drill import STEPS, Drill, ShortForm
+    from loadtest.drills.definition.drill import STEPS, Drill, ShortForm
     from loadtest.drills.faults import FAULTS
     from loadtest.load.plan import LoadPlan
 

@@ -7,9 +7,11 @@ import msgspec
 import pytest
 
 from deploy.topology import find as find_topology
-from loadtest.drills.drill import from_plain, load
+from loadtest.drills.definition.drill import from_plain, load
 from loadtest.drills.faults.network import Lossy, LossySwitch
-from loadtest.drills.steps import Alarm, Await, AwaitInSync, Heal, Operators
+from loadtest.drills.steps.repair import Heal, Operators
+from loadtest.drills.steps.replication import Await, AwaitInSync
+from loadtest.drills.steps.service import Alarm
 from loadtest.evidence.events import sentence
 from loadtest.evidence.ruling import Ruling
 from loadtest.simulator.drill import play_drill

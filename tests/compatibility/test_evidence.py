@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from loadtest.drills import record
-from loadtest.drills.old_evidence import read_events
-from loadtest.drills.verify import verify
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.old_evidence import read_events
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.events import DateEnded, Healed, Injected, Noted, RateChanged
 from loadtest.evidence.metrics import measure

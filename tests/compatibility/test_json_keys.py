@@ -12,8 +12,8 @@ from deploy.cli import view
 from loadtest.bench.output import as_json
 from loadtest.bench.rounds import Results
 from loadtest.cli.drill_execution import runs_as_json
-from loadtest.drills import record
 from loadtest.drills.runner import DrillResult
+from loadtest.drills.verdict import record
 from tests.compatibility.command_line import kessai
 from tests.compatibility.releases import RELEASES, lines, unpack
 from tests.deploy.cli.test_site_cli import audited

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.drills import record
-from loadtest.drills.drill import Drill, catalogue
+from loadtest.drills.definition.drill import Drill, catalogue
+from loadtest.drills.verdict import record
 from loadtest.reports.build import build
 from loadtest.reports.model import DrillReport
 from tests.loadtest.fake_api import CliHarness, FakeSettlementApi

@@ -18,10 +18,11 @@ from deploy import topology
 from loadtest.client import history_file
 from loadtest.client.history import Header, Intent, Line, Mark, Result, ResultRecord
 from loadtest.client.history_file import Recorder
-from loadtest.drills import record
-from loadtest.drills.drill import Drill, Thresholds
+from loadtest.drills.definition.drill import Drill, Thresholds
 from loadtest.drills.faults.process import Kill
-from loadtest.drills.steps import Heal, Steady
+from loadtest.drills.steps.load import Steady
+from loadtest.drills.steps.repair import Heal
+from loadtest.drills.verdict import record
 from loadtest.evidence import events
 from loadtest.evidence.events import AnyEvent
 from loadtest.runs.seal import EVENTS

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from loadtest.drills.old_evidence import Event
+from loadtest.drills.verdict.old_evidence import Event
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import (
     FORMAT,

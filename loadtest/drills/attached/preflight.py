@@ -15,18 +15,20 @@ from deploy.operations.alarms import alarms
 from deploy.topology import Topology
 from deploy.topology import find as find_topology
 from loadtest.drills import targets
-from loadtest.drills.alert_steps import start_alert_watch
-from loadtest.drills.drill import Drill
+from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.cpu import LimitCpu
 from loadtest.drills.faults.machine import SlowDisk, WrongClock
 from loadtest.drills.faults.network import Cut
 from loadtest.drills.faults.patroni import KillPatroni
-from loadtest.drills.memory import PeakMemory
-from loadtest.drills.overload import Overload
-from loadtest.drills.query_guard import find_breach
-from loadtest.drills.renewal.step import Renewal
-from loadtest.drills.steps import Await, ExpectNoCommits, MeasureCapacity, Step, describe_step
+from loadtest.drills.prometheus.query_guard import find_breach
+from loadtest.drills.steps.alerts import start_alert_watch
+from loadtest.drills.steps.base import Step, describe_step
+from loadtest.drills.steps.leadership import ExpectNoCommits
+from loadtest.drills.steps.load import MeasureCapacity, Overload
+from loadtest.drills.steps.renewal.step import Renewal
+from loadtest.drills.steps.replication import Await
+from loadtest.drills.steps.resources import PeakMemory
 from loadtest.runs.watch import DrillFailed
 
 _SELF_REPAIRING: Final = frozenset(

@@ -12,12 +12,12 @@ from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls.connections import CertificateError
 from deploy.clusters import ClusterError
 from deploy.hosts.cluster import SshCluster
-from loadtest.drills import record
 from loadtest.drills.attached.guard import AbortGuard, SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.preflight import require_ready
-from loadtest.drills.drill import Drill
+from loadtest.drills.definition.drill import Drill
 from loadtest.drills.runner import DrillResult, DrillRunner, RunOptions
+from loadtest.drills.verdict import record
 from loadtest.evidence.events import Stopped
 from loadtest.load.plan import Progress, new_tag
 from loadtest.runs import collect

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import tomlkit
 
-from loadtest.drills.drill import Drill, DrillError
-from loadtest.drills.steps import Steady
+from loadtest.drills.definition.drill import Drill, DrillError
+from loadtest.drills.steps.load import Steady
 
 
 def format_drill(drill: Drill) -> str:

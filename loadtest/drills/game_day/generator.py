@@ -13,13 +13,16 @@ from typing import Final
 
 from deploy.clusters.interface import Ability
 from deploy.topology import Topology
-from loadtest.drills.drill import Drill, DrillError, Thresholds, unsupported_steps
+from loadtest.drills.definition.drill import Drill, DrillError, Thresholds, unsupported_steps
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.planned import HandOver
 from loadtest.drills.game_day.budget import Loss, is_tolerated
 from loadtest.drills.game_day.menu import WEIGHTS, draw_candidates
-from loadtest.drills.recovery import AwaitRecovery
-from loadtest.drills.steps import Await, AwaitInSync, Heal, Hold, Services, Steady, Step
+from loadtest.drills.steps.base import Step
+from loadtest.drills.steps.load import Hold, Steady
+from loadtest.drills.steps.repair import AwaitRecovery, Heal
+from loadtest.drills.steps.replication import Await, AwaitInSync
+from loadtest.drills.steps.service import Services
 
 _FAULTS_PER_ROUND: Final = (2, 2, 3, 3, 4)
 _GAPS_S: Final = (0.0, 0.1, 0.3, 1.0, 3.0)  # the short ones hit the reaction to the last fault

@@ -10,7 +10,7 @@ import re
 import pytest
 
 from deploy.state import PROJECT
-from loadtest.drills.drill import path_of
+from loadtest.drills.definition.drill import path_of
 from tests.deploy.hosts.lab import RELAXED_TIMINGS, Lab
 from tests.waiting import TIMED
 

@@ -18,7 +18,7 @@ from deploy.incident.model import Collected, Incident, Request
 from deploy.incident.redaction import Redactor
 from deploy.topology import Host
 from loadtest.cli import incident as command
-from loadtest.drills.prometheus import PrometheusClient, Series
+from loadtest.drills.prometheus.client import PrometheusClient, Series
 from node.payment_counts import PaymentCounts
 from tests.compatibility.command_line import kessai
 from tests.deploy import small

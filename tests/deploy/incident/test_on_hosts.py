@@ -12,7 +12,7 @@ import tomlkit
 from deploy.backup import keys
 from deploy.local.tools import faketime
 from deploy.merchants.notices.signing import merchant_secret
-from loadtest.drills.drill import path_of
+from loadtest.drills.definition.drill import path_of
 from tests.deploy.hosts.lab import RELAXED_TIMINGS, STAGING, STAGING_HOSTS, Lab
 from tests.deploy.hosts.payer import paying
 from tests.deploy.incident.archives import (

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from deploy.merchants.leader import LeaderConnection
 from deploy.topology import Site
-from loadtest.drills.renewal.receiver import LocalReceiver
+from loadtest.drills.steps.renewal.receiver import LocalReceiver
 from node.api import control
 from node.api.server import build_server, listen
 from tests.deploy import small

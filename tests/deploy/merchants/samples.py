@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from deploy.merchants import EXAMPLE, registry_file
 from deploy.operations import service_windows
-from loadtest.drills.renewal.receiver import LocalReceiver
+from loadtest.drills.steps.renewal.receiver import LocalReceiver
 
 EXAMPLE_REGISTRY = registry_file.read(EXAMPLE / "merchants.csv")
 SCHEDULE = service_windows.read(EXAMPLE / "windows.toml", 1)

@@ -28,7 +28,7 @@ from deploy.merchants.notices.outbox import State, open_outbox
 from deploy.merchants.notices.sender import Dispatcher
 from deploy.merchants.notices.settings import Retry, Settings, Smtp, Webhooks
 from deploy.merchants.notices.signing import signature
-from loadtest.drills.renewal.expectations import missing_notices
+from loadtest.drills.steps.renewal.expectations import missing_notices
 from node.ledger.registry import Channel, Contact, Contract, Merchant
 from tests.compatibility.command_line import kessai
 from tests.deploy.merchants.samples import (

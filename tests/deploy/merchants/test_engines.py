@@ -21,8 +21,8 @@ from deploy.merchants.notices.outbox import open_outbox
 from deploy.merchants.registry import Registry
 from deploy.merchants.status.monitor import Monitor
 from deploy.operations import service_windows
-from loadtest.drills.renewal.expectations import compress, missing_notices
-from loadtest.drills.renewal.probes import TerminalProbe
+from loadtest.drills.steps.renewal.expectations import compress, missing_notices
+from loadtest.drills.steps.renewal.probes import TerminalProbe
 from node.ledger.commands import Service, Type
 from node.ledger.registry import decode_part
 from node.ledger.windows import Windows

@@ -28,7 +28,7 @@ from deploy.topology import find
 from kessai import Client
 from kessai_client.exceptions import RejectedError
 from loadtest.bench.merchants import generate
-from loadtest.drills.renewal.expectations import compress, missing_notices
+from loadtest.drills.steps.renewal.expectations import compress, missing_notices
 from node.ledger.registry import Channel, Contact, Contract, Merchant, read_head
 from tests.deploy import small
 from tests.deploy.merchants.samples import FIRST, FaultyReceiver

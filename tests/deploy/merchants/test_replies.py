@@ -25,7 +25,7 @@ from deploy.merchants.notices.replies import (
     parse_retry_after,
 )
 from deploy.merchants.notices.settings import Retry, Webhooks
-from loadtest.drills.renewal.receiver import LocalReceiver
+from loadtest.drills.steps.renewal.receiver import LocalReceiver
 from node.ledger.registry import Channel, Contact
 from tests.deploy.merchants.test_delivery import EVENTS, MAIL, dispatching, merchant, notices
 from tests.waiting import LIMIT_S, until_async

@@ -13,7 +13,7 @@ from deploy.merchants.status.app import serving
 from deploy.merchants.status.monitor import Monitor, Snapshot
 from deploy.merchants.status.report import build_report
 from deploy.tls import authority
-from loadtest.drills.renewal.probes import check_sales_site, check_status_page
+from loadtest.drills.steps.renewal.probes import check_sales_site, check_status_page
 from node.ledger.commands import Service
 from node.ledger.windows import encode_windows
 from tests.deploy import small

@@ -25,10 +25,10 @@ from deploy.operations.redundancy import lost_redundancy
 from deploy.topology import find
 from kessai_wire import control_pb2
 from loadtest.client.request import JST, date_of
+from loadtest.drills.control.nemesis import Nemesis
+from loadtest.drills.control.terminal_ids import DRILL_TAG
 from loadtest.drills.faults import FAULTS
-from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.targets import within
-from loadtest.drills.terminal_ids import DRILL_TAG
 from loadtest.evidence.events import EventLog
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan

@@ -13,7 +13,7 @@ from deploy.operations.alarms import alarms
 from deploy.operations.alarms.types import ALARM_TYPES
 from deploy.state import PROJECT
 from deploy.topology import find
-from loadtest.drills.drill import catalogue
+from loadtest.drills.definition.drill import catalogue
 from loadtest.drills.faults import FAULTS, Fault
 from tests.deploy.operations.lasting_faults import (
     MeteredCluster,

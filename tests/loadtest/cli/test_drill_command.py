@@ -25,13 +25,13 @@ from loadtest.checkers import Finding, Verdict
 from loadtest.cli import drill_batch, drill_execution
 from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.output import show_markdown
-from loadtest.drills import record
-from loadtest.drills.drill import STEPS, find, load
+from loadtest.drills.definition.drill import STEPS, find, load
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.runner import DrillResult, RunOptions
-from loadtest.drills.steps import MeasureCapacity
-from loadtest.drills.verdict import DrillVerdict, Row, RunSummary
+from loadtest.drills.steps.load import MeasureCapacity
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.result import DrillVerdict, Row, RunSummary
 from loadtest.evidence.events import CutoverStepDone, EventLog
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Usage
@@ -449,7 +449,7 @@ def test_cutover_rehearsal_uses_a_replay_file_and_writes_its_verdict_as_junit(
     """`kessai cutover rehearse` replays a sales file, and reports pass or fail in a JUnit file."""
     monkeypatch.setattr("loadtest.cli.cutover.REHEARSED", tmp_path / "rehearsed.json")
     steps = [CutoverStepDone("back", 1), CutoverStepDone("verify", 1)]
-    monkeypatch.setattr("loadtest.drills.record.read_events", lambda folder: steps)
+    monkeypatch.setattr("loadtest.drills.verdict.record.read_events", lambda folder: steps)
     fake_runner.rulings, junit = [ruling], tmp_path / "cutover.xml"
     options = ["--replay", str(EXAMPLES / "sales.csv"), "--junit", str(junit)]
     result = CliRunner().invoke(main, ["cutover", "rehearse", *options])

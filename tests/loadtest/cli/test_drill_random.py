@@ -13,12 +13,13 @@ from click.testing import CliRunner
 from deploy.state import PROJECT
 from loadtest.cli import drill_execution, drill_random
 from loadtest.cli.drill import drill as group
-from loadtest.drills import record
-from loadtest.drills.drill import load
+from loadtest.drills.definition.drill import load
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.network import CutOff
 from loadtest.drills.runner import DrillResult
-from loadtest.drills.steps import Services, describe_step
+from loadtest.drills.steps.base import describe_step
+from loadtest.drills.steps.service import Services
+from loadtest.drills.verdict import record
 from loadtest.mutants import catalogue
 from loadtest.reports.live import RecordingFinder
 from loadtest.runs.progress import CurrentStep, ProgressReporter

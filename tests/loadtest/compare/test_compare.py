@@ -24,12 +24,13 @@ from loadtest.compare.runner import (
     chosen,
     comparable,
 )
-from loadtest.drills.drill import Drill, DrillError, catalogue
+from loadtest.drills.definition.drill import Drill, DrillError, catalogue
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.network import SwitchDown
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.series import DrillNotRun
-from loadtest.drills.steps import Operators, Steady
+from loadtest.drills.steps.load import Steady
+from loadtest.drills.steps.repair import Operators
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports import page
 from loadtest.reports.model import DowntimeEnd, DrillReport

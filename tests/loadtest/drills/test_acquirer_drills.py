@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from deploy.topology import find as find_topology
 from loadtest.checkers import Verdict
 from loadtest.checkers.acquirer_books import Kind
-from loadtest.drills.drill import FOLDER, find
+from loadtest.drills.definition.drill import FOLDER, find
 from loadtest.drills.runner import RunOptions, run_drill
 from loadtest.runs.progress import ProgressReporter
 

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from kessai_client.records import Reply
 from loadtest.client.history import Header, History, Intent, Mark, Result, ResultRecord, Stall
 from loadtest.client.request import Request
-from loadtest.drills.acquirer_metrics import measure_acquirers
-from loadtest.drills.drill import Thresholds
-from loadtest.drills.record import evaluate_evidence
-from loadtest.drills.verdict import RunSummary, compute_verdict
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.acquirer_metrics import measure_acquirers
+from loadtest.drills.verdict.record import evaluate_evidence
+from loadtest.drills.verdict.result import RunSummary, compute_verdict
 from loadtest.evidence.books import AcquirerBooks, BookEntry
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.ledger import Evidence

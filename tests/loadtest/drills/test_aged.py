@@ -11,15 +11,15 @@ from deploy.clusters.interface import NotAble
 from deploy.topology import find as find_topology
 from kessai import main
 from loadtest.checkers import Verdict
-from loadtest.drills import record
-from loadtest.drills.aged import extend_timeouts
 from loadtest.drills.attached.preflight import require_supported
-from loadtest.drills.drill import Load, find
+from loadtest.drills.definition.aged import extend_timeouts
+from loadtest.drills.definition.drill import Load, find
 from loadtest.drills.faults.process import Kill
-from loadtest.drills.redundancy import AwaitRedundancy
 from loadtest.drills.runner import RunOptions, run_drill
-from loadtest.drills.steps import Heal
-from loadtest.drills.verify import verify
+from loadtest.drills.steps.repair import Heal
+from loadtest.drills.steps.replication import AwaitRedundancy
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare

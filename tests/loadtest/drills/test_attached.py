@@ -16,11 +16,12 @@ from deploy.clusters.interface import Ability, Cluster, NotAble
 from deploy.topology import PLAIN, EtcdMember
 from deploy.topology import find as find_topology
 from loadtest.cli.drill import run
-from loadtest.drills import drill, record
 from loadtest.drills.attached.guard import AbortGuard, SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.preflight import require_host_support, require_supported
-from loadtest.drills.survey import service_probes
+from loadtest.drills.control.survey import service_probes
+from loadtest.drills.definition import drill
+from loadtest.drills.verdict import record
 from loadtest.evidence.events import EventLog, Healed, Injected, OperatorCommand
 from loadtest.load.mix_file import read_mix
 from loadtest.load.plan import Progress

@@ -8,11 +8,11 @@ import pytest
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Corruption
 from deploy.local.bit_flip import flip_random_bit
-from loadtest.drills import drill
-from loadtest.drills.drill import Thresholds
+from loadtest.drills.definition import drill
+from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.faults.corruption import CorruptDisk
-from loadtest.drills.steps import Heal
-from loadtest.drills.verdict import compute_verdict
+from loadtest.drills.steps.repair import Heal
+from loadtest.drills.verdict.result import compute_verdict
 from loadtest.evidence.events import Noted
 from loadtest.evidence.ruling import Ruling
 from node.storage import set_aside

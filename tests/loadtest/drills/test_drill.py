@@ -17,7 +17,7 @@ from deploy.local.open import choose
 from deploy.state import PROJECT
 from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import find as find_topology
-from loadtest.drills.drill import (
+from loadtest.drills.definition.drill import (
     STEPS,
     Drill,
     DrillError,
@@ -29,7 +29,8 @@ from loadtest.drills.drill import (
     load,
 )
 from loadtest.drills.faults import FAULTS, Fault
-from loadtest.drills.steps import Steady, describe_step
+from loadtest.drills.steps.base import describe_step
+from loadtest.drills.steps.load import Steady
 from loadtest.drills.targets import RoleSnapshot
 from loadtest.drills.targets import find as find_targets
 

@@ -16,23 +16,18 @@ import pytest
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from deploy.topology import Topology
-from loadtest.drills import record, runner
-from loadtest.drills.drill import Drill, Load, Thresholds
+from loadtest.drills import runner
+from loadtest.drills.definition.drill import Drill, Load, Thresholds
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.process import Kill, Pause
 from loadtest.drills.runner import DrillResult, RunOptions
-from loadtest.drills.steps import (
-    AwaitInSync,
-    Heal,
-    Hold,
-    Operators,
-    Rate,
-    RollOver,
-    Services,
-    Steady,
-    Step,
-)
-from loadtest.drills.verify import verify
+from loadtest.drills.steps.base import Step
+from loadtest.drills.steps.load import Hold, Rate, RollOver, Steady
+from loadtest.drills.steps.repair import Heal, Operators
+from loadtest.drills.steps.replication import AwaitInSync
+from loadtest.drills.steps.service import Services
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.build import build
 from loadtest.reports.model import FailoverStage

@@ -15,7 +15,7 @@ from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
 from loadtest.client.services import Service
-from loadtest.drills.survey import (
+from loadtest.drills.control.survey import (
     min_services_available,
     probe_services,
     sell_and_reverse,

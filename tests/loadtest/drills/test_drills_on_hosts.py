@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 import tomlkit
 
-from loadtest.drills.drill import path_of
+from loadtest.drills.definition.drill import path_of
 from tests.deploy.hosts.lab import RELAXED_TIMINGS, STAGING, STAGING_HOSTS, Lab
 from tests.deploy.hosts.payer import paying
 from tests.loadtest.load.test_load_results import running

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 import tomlkit
 
-from loadtest.drills.drill import path_of
+from loadtest.drills.definition.drill import path_of
 from tests.deploy.hosts.lab import RELAXED_TIMINGS, STAGING, Lab
 from tests.deploy.hosts.test_commands import control
 from tests.deploy.monitoring import tools

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from loadtest.client import history_file
 from loadtest.client.history_file import Recorder
-from loadtest.drills import record
+from loadtest.drills.verdict import record
 from loadtest.evidence.events import CheckFailed, Overloaded, Stopped
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit

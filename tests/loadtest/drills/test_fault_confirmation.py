@@ -5,12 +5,14 @@ import pytest
 from deploy.clusters import ClusterError
 from deploy.local import observe
 from kessai_wire.control_pb2 import MoveReply
-from loadtest.drills import drill
-from loadtest.drills.drill import DrillError, Thresholds
+from loadtest.drills.definition import drill
+from loadtest.drills.definition.drill import DrillError, Thresholds
 from loadtest.drills.faults import FAULTS, Fault, machine, network, planned
 from loadtest.drills.faults.process import Kill, LoseDisk, Pause, Stop
-from loadtest.drills.steps import Await, AwaitInSync, Heal, StarveCpu
-from loadtest.drills.verdict import compute_verdict
+from loadtest.drills.steps.repair import Heal
+from loadtest.drills.steps.replication import Await, AwaitInSync
+from loadtest.drills.steps.resources import StarveCpu
+from loadtest.drills.verdict.result import compute_verdict
 from loadtest.evidence.ruling import Ruling
 from node.storage.faults import DiskFaults
 from tests.loadtest.drills.test_steps import StepHarness

@@ -8,15 +8,18 @@ from msgspec.structs import replace
 from loadtest.client import history_file
 from loadtest.client.history import Result, ResultRecord, gathered
 from loadtest.client.request import Type
-from loadtest.drills import operators, record
-from loadtest.drills.drill import Drill, Load, Thresholds
+from loadtest.drills.control import operators
+from loadtest.drills.control.terminal_ids import FILE_TAG
+from loadtest.drills.definition.drill import Drill, Load, Thresholds
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic, check_traffic
-from loadtest.drills.renewal.expectations import compress
 from loadtest.drills.runner import RunOptions, run_drill
-from loadtest.drills.steps import AwaitInSync, Heal, Steady
-from loadtest.drills.terminal_ids import FILE_TAG
-from loadtest.drills.verify import verify
+from loadtest.drills.steps.load import Steady
+from loadtest.drills.steps.renewal.expectations import compress
+from loadtest.drills.steps.repair import Heal
+from loadtest.drills.steps.replication import AwaitInSync
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.events import Injected
 from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling

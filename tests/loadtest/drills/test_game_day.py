@@ -13,19 +13,21 @@ from deploy.clusters.interface import NETWORK, Ability
 from deploy.local.open import Kind
 from deploy.topology import Host, Topology, find
 from loadtest.cli.drill_random import supported_by
-from loadtest.drills import recovery, targets
 from loadtest.drills.attached.preflight import require_supported
-from loadtest.drills.drill import Drill, DrillError, Thresholds, likely_mistakes, load
+from loadtest.drills.control.nemesis import Nemesis
+from loadtest.drills.definition.drill import Drill, DrillError, Thresholds, likely_mistakes, load
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.game_day.budget import Loss, is_tolerated
 from loadtest.drills.game_day.drill_file import save_drill
 from loadtest.drills.game_day.generator import GameDaySettings, generate
-from loadtest.drills.nemesis import Nemesis
-from loadtest.drills.recovery import AwaitRecovery
 from loadtest.drills.runner import run_steps
-from loadtest.drills.steps import AwaitInSync, Heal, Hold, Steady, StepContext
-from loadtest.drills.verdict import compute_verdict, summarise_events
+from loadtest.drills.steps import repair, targets
+from loadtest.drills.steps.base import StepContext
+from loadtest.drills.steps.load import Hold, Steady
+from loadtest.drills.steps.repair import AwaitRecovery, Heal
+from loadtest.drills.steps.replication import AwaitInSync
+from loadtest.drills.verdict.result import compute_verdict, summarise_events
 from loadtest.evidence.events import EventLog
 from loadtest.evidence.ruling import Ruling
 from loadtest.runs.watch import ClusterObserver
@@ -263,7 +265,7 @@ def test_game_day_without_data_never_passes_and_fails_if_a_process_stays_down(
     """A drill with no payment data cannot pass, and fails if a process stays down after repair."""
     cluster, log = FakeCluster(topology=RENEWED), EventLog()
     everyone = {name for place in RENEWED.places() for name in RENEWED.at(place)}
-    monkeypatch.setattr(recovery, "ready", lambda status: everyone - {missing})
+    monkeypatch.setattr(repair, "ready", lambda status: everyone - {missing})
     observer = ClusterObserver(cluster, log)
     nemesis = Nemesis(cluster, observer, log)
     context = StepContext(cluster, observer, nemesis, Mock(), Mock(), log, Mock())

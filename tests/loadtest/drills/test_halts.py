@@ -5,10 +5,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from loadtest.drills import drill as drills
-from loadtest.drills import record
+from loadtest.drills.definition import drill as drills
 from loadtest.drills.faults import FAULTS
-from loadtest.drills.verify import verify
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.events import Healed, Injected, OperatorCommand
 from loadtest.evidence.ruling import Ruling
 from loadtest.simulator.drill import SimLoadGenerator, play_drill

@@ -8,9 +8,13 @@ from unittest.mock import Mock
 import pytest
 
 from deploy.topology import find
-from loadtest.drills import drill
-from loadtest.drills.load_control import DEFAULT_MIN_RATE, LoadControl, terminals_for_capacity
-from loadtest.drills.verdict import compute_verdict, summarise_events
+from loadtest.drills.control.load_control import (
+    DEFAULT_MIN_RATE,
+    LoadControl,
+    terminals_for_capacity,
+)
+from loadtest.drills.definition import drill
+from loadtest.drills.verdict.result import compute_verdict, summarise_events
 from loadtest.evidence.events import CapacityMeasured, EventLog, sentence
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit

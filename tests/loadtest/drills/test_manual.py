@@ -8,7 +8,7 @@ import pytest
 
 from deploy.state import PROJECT
 from deploy.topology import find
-from loadtest.drills.drill import catalogue, load
+from loadtest.drills.definition.drill import catalogue, load
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.targets import TargetKind, kind_of
 from loadtest.reports.markdown import Markers, markdown

@@ -10,9 +10,9 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cut, Impairment, SwitchDown, SwitchLoss
 from deploy.local.program import ProgramFailed
 from deploy.topology import find as topology
+from loadtest.drills.control.nemesis import Nemesis
 from loadtest.drills.faults import Fault, machine, network, planned, process
 from loadtest.drills.faults.process import Kill, Pause
-from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.targets import NoTarget, RoleSnapshot, find, missing
 from loadtest.evidence.events import EventLog
 from loadtest.runs.watch import ClusterObserver, DrillFailed, StepCheckFailed

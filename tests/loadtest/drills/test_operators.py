@@ -13,17 +13,17 @@ from coordinator.configuration import SwitchRefused
 from coordinator.monitor.settings import Mode, Switching
 from deploy.clusters.node_client import NodeStatus
 from deploy.topology import Operators, Topology, find
-from loadtest.drills import operators
-from loadtest.drills.faults import Fault
-from loadtest.drills.faults.network import Lossy, SwitchDown
-from loadtest.drills.faults.process import Kill
-from loadtest.drills.operators import (
+from loadtest.drills.control import operators
+from loadtest.drills.control.operators import (
     NOTE_PREFIX,
     OperatorPolicy,
     RecoveryPath,
     ScriptedOperator,
     recovery_path,
 )
+from loadtest.drills.faults import Fault
+from loadtest.drills.faults.network import Lossy, SwitchDown
+from loadtest.drills.faults.process import Kill
 from loadtest.evidence.events import EventLog, sentence
 from loadtest.runs.watch import ClusterObserver
 from tests.loadtest.fake_cluster import FakeCluster, leader

@@ -7,8 +7,8 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from loadtest.drills.drill import Thresholds, find, from_plain
-from loadtest.drills.verdict import compute_verdict, summarise_events
+from loadtest.drills.definition.drill import Thresholds, find, from_plain
+from loadtest.drills.verdict.result import compute_verdict, summarise_events
 from loadtest.evidence.events import AnyEvent, Overloaded
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.ruling import Ruling

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from loadtest.drills.drill import Overrides, Thresholds, find
-from loadtest.drills.verdict import Ruling, RunSummary, compute_verdict
+from loadtest.drills.definition.drill import Overrides, Thresholds, find
+from loadtest.drills.verdict.result import Ruling, RunSummary, compute_verdict
 from loadtest.simulator.drill import play_drill
 from tests.loadtest.drills.test_verdict import PASSED, figures
 

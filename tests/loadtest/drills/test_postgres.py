@@ -14,7 +14,7 @@ from loadtest.bench import database_ledger
 from loadtest.checkers import Verdict, divergence
 from loadtest.cli.drill_batch import runnable_drills
 from loadtest.compare.runner import ComparisonPlan
-from loadtest.drills.drill import FOLDER, Load, find
+from loadtest.drills.definition.drill import FOLDER, Load, find
 from loadtest.drills.runner import RunOptions, run_drill
 from loadtest.evidence.ledger import Audit, Evidence, InsufficientEvidence, Ledger, Meta
 from loadtest.runs import preload

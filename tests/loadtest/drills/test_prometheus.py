@@ -15,12 +15,18 @@ from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, Gauge, start_http_server
 
 from deploy.clusters.interface import Cluster
-from loadtest.drills import drill, record
-from loadtest.drills.alert_steps import AlertClears, AlertFires, start_alert_watch
-from loadtest.drills.alert_watch import AlertWatch
-from loadtest.drills.drill import DrillError
-from loadtest.drills.prometheus import AbortCondition, NoData, PrometheusClient, PrometheusSettings
-from loadtest.drills.query_guard import QueryGuard, find_breach
+from loadtest.drills.definition import drill
+from loadtest.drills.definition.drill import DrillError
+from loadtest.drills.prometheus.alert_watch import AlertWatch
+from loadtest.drills.prometheus.client import (
+    AbortCondition,
+    NoData,
+    PrometheusClient,
+    PrometheusSettings,
+)
+from loadtest.drills.prometheus.query_guard import QueryGuard, find_breach
+from loadtest.drills.steps.alerts import AlertClears, AlertFires, start_alert_watch
+from loadtest.drills.verdict import record
 from loadtest.evidence.events import EventLog, Injected
 from loadtest.runs.watch import DrillFailed, StepCheckFailed
 from tests.deploy.monitoring import tools
@@ -157,7 +163,7 @@ def test_query_guard_aborts_while_prometheus_hangs(monkeypatch):
         guard = QueryGuard(PrometheusSettings(url, (AbortCondition("up", 1),)), cluster, EventLog())
         stack = ExitStack()
         with monkeypatch.context() as first_query:
-            first_query.setattr("loadtest.drills.query_guard.find_breach", lambda _: "")
+            first_query.setattr("loadtest.drills.prometheus.query_guard.find_breach", lambda _: "")
             stack.enter_context(guard.armed())
         with silent.accept()[0]:
             cluster.sleep(16)

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from deploy.topology import find
-from loadtest.drills.replication_cycle import AwaitMidCycle
+from loadtest.drills.steps.replication import AwaitMidCycle
 from loadtest.runs.watch import DrillFailed
 
 

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from loadtest.drills.same_leader import ExpectSameLeader
+from loadtest.drills.steps.leadership import ExpectSameLeader
 from loadtest.runs.watch import StepCheckFailed
 
 

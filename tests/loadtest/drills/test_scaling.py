@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from deploy.topology import FOLDER
 from deploy.topology import find as find_topology
-from loadtest.drills import built_in_topologies
-from loadtest.drills.drill import Thresholds, find
-from loadtest.drills.scaling import scale_thresholds
+from loadtest.drills.definition import built_in_topologies
+from loadtest.drills.definition.drill import Thresholds, find
+from loadtest.drills.definition.scaling import scale_thresholds
 from node.settings import Timings
 
 DEFAULT = find_topology("renewed-3node")

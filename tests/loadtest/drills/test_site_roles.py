@@ -8,12 +8,12 @@ import pytest
 from deploy.clusters import ClusterError
 from deploy.topology import FOLDER
 from deploy.topology import find as find_topology
-from loadtest.drills import drill
 from loadtest.drills.attached import preflight
-from loadtest.drills.drill import Drill, DrillError
+from loadtest.drills.definition import drill
+from loadtest.drills.definition.drill import Drill, DrillError
 from loadtest.drills.faults.network import Cut
 from loadtest.drills.faults.planned import Switch
-from loadtest.drills.steps import Await
+from loadtest.drills.steps.replication import Await
 from tests.loadtest.drills.test_steps import StepHarness
 from tests.loadtest.fake_cluster import HEALTHY, FakeCluster
 

@@ -18,30 +18,21 @@ from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms.types import Alarm as RaisedAlarm
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED
+from loadtest.drills.control.nemesis import Nemesis
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.planned import HandOver, Switch
 from loadtest.drills.faults.process import Kill
-from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.runner import DrillTimeout, describe_abort, run_steps, time_limit
-from loadtest.drills.steps import (
-    Alarm,
-    Await,
-    AwaitInSync,
-    Cutover,
-    ExpectNoCommits,
-    Heal,
-    Hold,
-    Operators,
-    Rate,
-    RollOver,
-    Services,
-    StarveCpu,
-    Steady,
-    Step,
-    StepContext,
-)
+from loadtest.drills.steps.base import Step, StepContext
+from loadtest.drills.steps.cutover import Cutover
+from loadtest.drills.steps.leadership import ExpectNoCommits
+from loadtest.drills.steps.load import Hold, Rate, RollOver, Steady
+from loadtest.drills.steps.repair import Heal, Operators
+from loadtest.drills.steps.replication import Await, AwaitInSync
+from loadtest.drills.steps.resources import StarveCpu
+from loadtest.drills.steps.service import Alarm, Services
 from loadtest.drills.targets import NoTarget
-from loadtest.drills.verdict import RunSummary, summarise_events
+from loadtest.drills.verdict.result import RunSummary, summarise_events
 from loadtest.evidence.events import Admitted, CheckFailed, EventLog, ServicesProbed, sentence
 from loadtest.load.generator import GeneratorFailed
 from loadtest.runs.progress import CurrentStep
@@ -389,5 +380,5 @@ def test_abort_names_an_unexpected_exception_but_not_an_interrupt():
 def test_alarm_step_matches_a_code_or_a_text(harness, monkeypatch, contains, is_found):
     raised = [RaisedAlarm("disk-full", "a1 has no space")]
     monkeypatch.setattr(harness.cluster, "view", lambda: None, raising=False)
-    monkeypatch.setattr("loadtest.drills.steps.alarms", lambda view: raised)
+    monkeypatch.setattr("loadtest.drills.steps.service.alarms", lambda view: raised)
     assert bool(harness.run(Alarm(contains, within_s=0)).broken) != is_found

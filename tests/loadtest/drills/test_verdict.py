@@ -21,9 +21,14 @@ from loadtest.client.history import (
     gathered,
 )
 from loadtest.client.request import Request, Type
-from loadtest.drills.drill import Thresholds
-from loadtest.drills.request_rows import describe_responses
-from loadtest.drills.verdict import DrillVerdict, RunSummary, compute_verdict, summarise_events
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.request_rows import describe_responses
+from loadtest.drills.verdict.result import (
+    DrillVerdict,
+    RunSummary,
+    compute_verdict,
+    summarise_events,
+)
 from loadtest.evidence import bundle
 from loadtest.evidence.events import AnyEvent, CapacityMeasured, Healed, Injected, Steady
 from loadtest.evidence.metrics import Figures, measure

@@ -16,8 +16,8 @@ from click.testing import CliRunner
 from loadtest.cli.report import verify as command
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.history_file import Recorder
-from loadtest.drills.survey import min_services_available, service_probes
-from loadtest.drills.verify import verify
+from loadtest.drills.control.survey import min_services_available, service_probes
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import read_manifest
 from loadtest.evidence.events import Admitted, AnyEvent, CheckFailed, OperatorCommand, Stopped

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from loadtest.client.history import Mark, Result, gathered
 from loadtest.client.history_file import Recorder
-from loadtest.drills.drill import Thresholds
-from loadtest.drills.verdict import RunSummary, compute_verdict
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.result import RunSummary, compute_verdict
 from loadtest.evidence import format2
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.metrics import measure

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool
-from loadtest.drills.drill import DrillError, load
+from loadtest.drills.definition.drill import DrillError, load
 from loadtest.evidence.metrics import measure
 from loadtest.load.connections import Connections
 from loadtest.load.generator import Generator

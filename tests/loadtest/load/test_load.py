@@ -25,7 +25,7 @@ from loadtest.client import history_file
 from loadtest.client.history import History, Intent, Mark, Result, ResultRecord, gathered
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Call, Request, following
-from loadtest.drills.survey import service_probes
+from loadtest.drills.control.survey import service_probes
 from loadtest.evidence.attribution import Stage, attribute
 from loadtest.evidence.interference import LIMITING_SHARE
 from loadtest.evidence.metrics import measure

@@ -12,8 +12,8 @@ from click.testing import CliRunner, Result
 from deploy.local.open import Kind, choose
 from loadtest.checkers import Finding, Verdict
 from loadtest.cli import mutants
-from loadtest.drills import drill as drills
-from loadtest.drills.verdict import DrillVerdict, RunSummary
+from loadtest.drills.definition import drill as drills
+from loadtest.drills.verdict.result import DrillVerdict, RunSummary
 from loadtest.evidence.ruling import Ruling
 from loadtest.mutants import catalogue, seeds, trials
 from loadtest.mutants.mutant import Mutant, applied

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from loadtest.cli.report import report as report_command
 from loadtest.client.history import Result, gathered
-from loadtest.drills import record
+from loadtest.drills.verdict import record
 from loadtest.evidence.breakdown import break_down
 from loadtest.reports import page
 from loadtest.reports.build import build

@@ -13,8 +13,8 @@ from deploy import topology
 from deploy.bilingual import BilingualText
 from loadtest.checkers import checkers
 from loadtest.client.history import History
-from loadtest.drills import record
-from loadtest.drills.drill import Thresholds
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict import record
 from loadtest.evidence.events import (
     AnyEvent,
     DateEnded,

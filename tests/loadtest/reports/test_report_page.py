@@ -16,7 +16,7 @@ from playwright.sync_api import Browser, expect
 
 from deploy.topology import find
 from loadtest.cli.report import report
-from loadtest.drills import record
+from loadtest.drills.verdict import record
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import before_after, compare

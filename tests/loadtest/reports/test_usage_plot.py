@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace as changed
 
 from loadtest.client.history import GeneratorSample, MachineSample, gathered
-from loadtest.drills import record
+from loadtest.drills.verdict import record
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare

@@ -12,9 +12,9 @@ import pytest
 
 from loadtest.checkers import Verdict
 from loadtest.client.history import GeneratorSample
-from loadtest.drills import record
-from loadtest.drills.drill import Thresholds
-from loadtest.drills.verdict import compute_verdict
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.result import compute_verdict
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling

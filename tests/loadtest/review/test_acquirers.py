@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from deploy.topology import Acquirer, find
 from loadtest.checkers.acquirer_books import Discrepancy, Kind
-from loadtest.drills import record
-from loadtest.drills.acquirer_metrics import AcquirerMetrics
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
 from loadtest.evidence.ruling import Ruling
 from loadtest.review import tables
 from loadtest.review.observations import AcquirerImpact, observe

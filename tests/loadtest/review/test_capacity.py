@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from deploy.topology import find
-from loadtest.drills.load_control import LoadControl
+from loadtest.drills.control.load_control import LoadControl
 from loadtest.evidence.events import EventLog
 from loadtest.evidence.usage import Limit
 from loadtest.load.plan import Progress

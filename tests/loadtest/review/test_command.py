@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from deploy.state import PROJECT
 from deploy.topology import FOLDER
 from loadtest.cli import review as command
-from loadtest.drills.operators import OperatorPolicy
-from loadtest.drills.verify import verify
+from loadtest.drills.control.operators import OperatorPolicy
+from loadtest.drills.verdict.verify import verify
 from loadtest.review.scenarios import LEADER, STEADY
 from loadtest.review.store import RESULTS, ReviewStore
 from loadtest.review.summary import summarise

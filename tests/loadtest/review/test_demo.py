@@ -17,9 +17,9 @@ from deploy.topology import find
 from loadtest.cli import demo_compare
 from loadtest.client.history import Result
 from loadtest.client.services import OFFERED
-from loadtest.drills import record
-from loadtest.drills.replication_cycle import AwaitMidCycle
 from loadtest.drills.runner import DrillResult
+from loadtest.drills.steps.replication import AwaitMidCycle
+from loadtest.drills.verdict import record
 from loadtest.evidence.downtime import DowntimeEnd
 from loadtest.evidence.events import ServicesProbed
 from loadtest.evidence.ruling import Ruling

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from deploy.topology import find
 from loadtest.cli.review import _apply_options_to_plan
 from loadtest.client.history import GeneratorSample, MachineSample
-from loadtest.drills import record
+from loadtest.drills.verdict import record
 from loadtest.review.observations import observe
 from loadtest.review.plan import Plan
 from loadtest.review.scenarios import SITE, SITE_FLEET, STEADY, drill_of

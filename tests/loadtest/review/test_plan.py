@@ -13,8 +13,8 @@ from deploy.local.network.network import site_delays, translated
 from deploy.local.open import Kind
 from deploy.topology import DEFAULT, FOLDER, TopologyError, find
 from loadtest.cli.review import MAX_NODES, parse_counts
-from loadtest.drills import drill
-from loadtest.drills.steps import Hold
+from loadtest.drills.definition import drill
+from loadtest.drills.steps.load import Hold
 from loadtest.review.plan import Plan, ReviewError
 from loadtest.review.scenarios import SCENARIOS, SITE, SWITCH, batches, drill_of
 from tests.loadtest.review.results import completed, plan_of

@@ -12,8 +12,8 @@ import pytest
 
 from loadtest.checkers import Verdict
 from loadtest.client.history import Result
-from loadtest.drills import record
-from loadtest.drills.etcd_leader import ETCD_LEADER_NOTE
+from loadtest.drills.steps.leadership import ETCD_LEADER_NOTE
+from loadtest.drills.verdict import record
 from loadtest.evidence.events import (
     LAG_MAX,
     Admitted,

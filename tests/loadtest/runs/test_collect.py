@@ -6,8 +6,8 @@ from deploy.operations.audit import ClusterAudit
 from kessai_client.endpoints import Directory
 from loadtest.client.history import Result
 from loadtest.client.history_file import Recorder
-from loadtest.drills.drill import Thresholds
-from loadtest.drills.verdict import compute_verdict, summarise_events
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.result import compute_verdict, summarise_events
 from loadtest.evidence.events import EventLog
 from loadtest.evidence.ruling import Ruling
 from loadtest.runs import collect

@@ -11,7 +11,7 @@ from coordinator.monitor import failover_policy
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NotAble
 from deploy.topology import find as topology
-from loadtest.drills.drill import Overrides, find
+from loadtest.drills.definition.drill import Overrides, find
 from loadtest.evidence.events import sentence
 from loadtest.evidence.ruling import Ruling
 from loadtest.simulator.cluster import SimulatedCluster

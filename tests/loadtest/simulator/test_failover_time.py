@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from deploy.topology import find
-from loadtest.drills.drill import from_plain
+from loadtest.drills.definition.drill import from_plain
 from loadtest.simulator.cluster import SimulatedCluster
 from loadtest.simulator.drill import play_drill
 

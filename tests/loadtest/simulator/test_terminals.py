@@ -17,7 +17,7 @@ from loadtest.checkers import Verdict, run_checkers
 from loadtest.client.history import Intent, Line, Result, ResultRecord, Unsent, gathered
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
-from loadtest.drills.survey import service_probes
+from loadtest.drills.control.survey import service_probes
 from loadtest.load.traffic import TrafficGenerator
 from loadtest.simulator import final_checks
 from loadtest.simulator.events import EventKind

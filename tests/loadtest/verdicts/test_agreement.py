@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from loadtest.checkers import Verdict
 from loadtest.client.services import Service
-from loadtest.drills.acquirer_metrics import count_expected_undecided
-from loadtest.drills.capacity import CapacitySearch
-from loadtest.drills.drill import Thresholds
-from loadtest.drills.verdict import RunSummary, compute_verdict
+from loadtest.drills.control.capacity import CapacitySearch
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.acquirer_metrics import count_expected_undecided
+from loadtest.drills.verdict.result import RunSummary, compute_verdict
 from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.ruling import Ruling

@@ -18,10 +18,10 @@ from loadtest.client.history import (
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
-from loadtest.drills import record
-from loadtest.drills.capacity import CapacitySearch
-from loadtest.drills.drill import Thresholds
-from loadtest.drills.verdict import summarise_events
+from loadtest.drills.control.capacity import CapacitySearch
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.result import summarise_events
 from loadtest.evidence import bundle
 from loadtest.evidence.events import Steady, Stopped
 from loadtest.evidence.ruling import Ruling

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.drills.verify import verify
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.gate.result import is_load_test, recheck
 from loadtest.verdicts.text import LABELS

@@ -1,0 +1,1 @@
+"""What acts during a drill: the fault injector, the load's controls and the operator."""

@@ -1,0 +1,1 @@
+"""Reads drill files, and adapts a drill to its topology."""

@@ -1,0 +1,466 @@
+"""Drill files: the faults to inject under load, and the thresholds to meet (docs/drill-files.md).
+
+```toml
+title = "The leader's disk is slow"
+method = [{ do = "slow-disk", target = "leader", delay_ms = 300 }]
+thresholds = { max_downtime_ms = 1000, failed = 0 }
+```
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from deploy.clusters import ClusterError
+from deploy.clusters.interface import NETWORK, Ability
+from deploy.inputs import files, schema
+from deploy.inputs.tables.mapping import read_mapping
+from deploy.inputs.values import InputError, did_you_mean
+from deploy.local.open import Kind
+from deploy.operations.cutover import STEPS as CUTOVER_STEPS
+from deploy.operations.cutover import old_system_within
+from deploy.topology import FOLDER as TOPOLOGIES
+from deploy.topology import WITH_ACQUIRERS, Topology, TopologyError, fit_defaults, rules
+from deploy.topology import find as find_topology
+from loadtest.client.services import OFFERED
+from loadtest.drills.control.load_control import DEFAULT_MIN_RATE, HEADROOM
+from loadtest.drills.control.operators import BACK
+from loadtest.drills.definition import aliases
+from loadtest.drills.faults import FAULTS, Fault
+from loadtest.drills.old_drill_files import migrate
+from loadtest.drills.prometheus.client import PrometheusSettings
+from loadtest.drills.steps import leadership, resources  # noqa: F401 (they register their steps)
+from loadtest.drills.steps.alerts import check_alert_steps
+from loadtest.drills.steps.base import Step, describe_step
+from loadtest.drills.steps.cutover import Cutover
+from loadtest.drills.steps.load import Hold, Rate, Steady
+from loadtest.drills.steps.renewal.step import Renewal
+from loadtest.drills.steps.repair import Heal, Operators
+from loadtest.drills.steps.replication import Await, AwaitInSync
+from loadtest.drills.steps.service import Services
+from loadtest.drills.steps.support import explain_unsupported
+from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
+from loadtest.load.mix import Mix
+from loadtest.load.mix_file import parse_mix, read_mix
+from node.settings import Limits as NodeLimits
+from node.settings import Rebuild, Timings
+
+FOLDER: Final = Path(__file__).parents[1] / "catalogue"
+
+STEPS: Final[Mapping[str, type[Step]]] = {
+    str(kind.__struct_config__.tag): kind for kind in Step.__subclasses__()
+}
+"""Every step other than a fault, by its name in drill files."""
+
+NETNS_RATE: Final = 150.0
+"""Default requests/s in network namespaces, where capacity is about half that on loopback."""
+
+_MODES: Final = ("in sync", "degraded", "batches", "one site")
+_NON_NEGATIVE: Final = ("for_s", "within_s", "delay_ms", "longest_ms", "in_sync", "standby_in_sync")
+_EXAMPLE_STEP: Final = '{ do = "kill", target = "leader" }'
+
+
+class DrillError(ValueError):
+    """An invalid or missing drill file; the message names the file and the problem."""
+
+
+class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The `load` table of a drill file: total requests/s, terminals and their connections.
+
+    Without `--rate`, the rate is reduced until the machine's measured capacity is `headroom` times
+    the rate, but never below `min_rate`. `mix` is the parsed table, or the content of its file.
+    The terminals hedge late requests unless `hedge` is false. `constant`: evenly spaced arrivals.
+    """
+
+    rate: float = 300.0
+    terminals: int = 100
+    headroom: Annotated[float, msgspec.Meta(ge=HEADROOM, le=100)] = HEADROOM
+    min_rate: Annotated[float, msgspec.Meta(gt=0)] = DEFAULT_MIN_RATE
+    mix: Mix | msgspec.UnsetType = msgspec.UNSET
+    hedge: bool | msgspec.UnsetType = msgspec.UNSET
+    constant: bool | msgspec.UnsetType = msgspec.UNSET
+    connections: Annotated[int, msgspec.Meta(ge=1)] | msgspec.UnsetType = msgspec.UNSET
+
+
+class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Pass criteria in addition to the checkers. `DEFAULT_LIMITS` apply where none is given.
+
+    `longest_gap_ms`: downtime. `p99_ms`: payment latency. `longest_wait_ms`: maximum latency from
+    the first fault to the last steady state. `failed`: requests that timed out. `unserved`:
+    requests without a response. `new_leader`: whether there must, or must not, be a new epoch.
+    `resumed_ms`: from the first repair to the next completed payment. `services`: the minimum
+    number of services on offer. `refused_percent`: refused requests; if `services` allows some
+    services to stop, refusals for a stopped service are expected and not counted.
+
+    `steady_p50_ms`: the median latency before the first fault. `p50_ratio`: the median from
+    `p50_after_ms` after that fault until its repair, as a multiple of the steady one.
+
+    For each `overload` step: `goodput_percent` is the minimum goodput relative to the peak, and
+    `recovery_ms` and `leader_changes` are maximums.
+
+    With acquirers: `out_at_acquirers` is the minimum of payments in flight at the first fault, and
+    `failover_declines` a maximum. `acquirer_p99_ms` limits each acquirer's latency.
+    `healthy_p99_ratio`: the p99 of each acquirer without a fault, during faults against before.
+    `approval_gap_ms`: any acquirer's longest time without an approval while the faults last.
+    `undecided_percent`: declines with code 68 or 91 that the drill did not provoke.
+
+    `strict`: a miss fails even if measured delay explains it.
+
+    `scale`: the time limits are meant for the default timings, and grow with a slower topology.
+    `built_in_gap_ms` and `built_in_p50_ms` tighten `longest_gap_ms` and `steady_p50_ms` on an
+    unchanged built-in topology. `scale_thresholds` resolves both before a run.
+
+    `max_downtime_ms` is another name of `longest_gap_ms`, and is moved there.
+    """
+
+    longest_gap_ms: float | None = None
+    longest_wait_ms: float | None = None
+    p99_ms: float | None = None
+    failed: int | None = None
+    unserved: int | None = None
+    new_leader: bool | None = None
+    resumed_ms: float | None = None
+    services: int | None = None
+    refused_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] = MAX_REFUSED_PERCENT
+    goodput_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
+    recovery_ms: float | None = None
+    leader_changes: int | None = None
+    p50_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    p50_after_ms: Annotated[float, msgspec.Meta(ge=0)] = 3000.0
+    out_at_acquirers: int | None = None
+    failover_declines: int | None = None
+    acquirer_p99_ms: float | None = None
+    healthy_p99_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    approval_gap_ms: float | None = None
+    steady_p50_ms: float | None = None
+    scale: bool = False
+    undecided_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
+    strict: bool = False
+    built_in_gap_ms: float | None = None
+    built_in_p50_ms: float | None = None
+    max_downtime_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
+
+    def __post_init__(self) -> None:
+        schema.move_alias(self, "max_downtime_ms", "longest_gap_ms")
+
+    @property
+    def about_acquirers(self) -> tuple[str, ...]:
+        """The keys that are set, of those that need a topology with acquirers."""
+        keys = ("out_at_acquirers", "failover_declines", "acquirer_p99_ms", "healthy_p99_ratio")
+        return tuple(key for key in (*keys, "approval_gap_ms") if getattr(self, key) is not None)
+
+
+class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A drill's overrides for the topology's [limits], [timings] and [rebuild]."""
+
+    limits: dict[str, int | float] = {}
+    timings: dict[str, int] = {}
+    rebuild: dict[str, bool | int | float] = {}
+
+
+class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The short form of a drill file: a `method` that is wrapped in the standard steps.
+
+    `steady_s` and `hold_s` are the durations of the first steady state and of the fault. With
+    `whole` false, not all nodes have to rejoin.
+    """
+
+    method: list[Any]
+    steady_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
+    hold_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
+    whole: bool = True
+
+    def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
+        """Return the steps in `method`, with standard warm-up before and recovery checks after."""
+        return (
+            Steady(self.steady_s),
+            *method,
+            Operators(),
+            Hold(self.hold_s),
+            Services(required=False),
+            Heal(),
+            Operators(),
+            AwaitInSync(required=self.whole),
+            Steady(3.0),
+        )
+
+
+class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A failure test: its topology, load, steps and thresholds.
+
+    `copies_min` and `overrides` replace the topology's settings. A file needs only one of `title`
+    and `title_ja`. `begins_as`: the old topology from which a cutover starts. `on`: the kind of
+    cluster, by default the first that supports all steps. `longest_s`: a timeout, after which the
+    drill is healed and inconclusive. `prometheus`: the server for alert steps and abort queries.
+    `settled`: the number of payments that are in the ledger before the drill begins.
+    """
+
+    title: str
+    title_ja: str
+    steps: tuple[Step | Fault, ...]
+    thresholds: Thresholds = Thresholds()
+    about: str = ""
+    load: Load = Load()
+    topology: str = "renewed-3node"
+    begins_as: str = ""
+    on: Kind | None = None
+    copies_min: int | None = None
+    overrides: Overrides = Overrides()
+    longest_s: float = 300.0
+    name: str = ""
+    prometheus: PrometheusSettings | None = None
+    settled: Annotated[int, msgspec.Meta(ge=0)] = 0
+
+    @property
+    def needs(self) -> frozenset[Ability]:
+        """Return the capabilities that the drill's steps require of the cluster."""
+        return frozenset().union(*(step.needs for step in self.steps))
+
+    @property
+    def max_rate_multiple(self) -> float:
+        """Return the highest multiple of the base request rate that any drill step sets."""
+        return max((step.times for step in self.steps if isinstance(step, Rate)), default=1.0)
+
+    def changed(self, topology: Topology) -> Topology:
+        """Return a copy of the cluster topology with this drill's setting overrides applied."""
+        copies = topology.copies_min if self.copies_min is None else self.copies_min
+        timings = msgspec.structs.replace(topology.timings, **self.overrides.timings)
+        return msgspec.structs.replace(
+            topology,
+            copies_min=copies,
+            limits=msgspec.structs.replace(topology.limits, **self.overrides.limits),
+            timings=fit_defaults(timings, self.overrides.timings),
+            rebuild=msgspec.structs.replace(topology.rebuild, **self.overrides.rebuild),
+        )
+
+
+def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda text: None) -> Drill:
+    """Reads and validates a drill file; `topology` replaces its own. Raises `DrillError`.
+
+    `warn` gets the warnings about the tables that the drill takes its mix and merchants from.
+    """
+    try:
+        raw = files.read_toml(path)
+        with files.naming(path):
+            _include_mix(raw.get("load"), path.parent, warn)
+            drill = from_plain(raw | {"name": path.stem})
+            drill = msgspec.structs.replace(
+                drill,
+                topology=topology or _locate_topology(drill.topology, path.parent),
+                begins_as=_locate_topology(drill.begins_as, path.parent),
+                overrides=_convert_overrides(drill.overrides),
+            )
+            _check_values(drill)
+            for step in drill.steps:
+                if isinstance(step, Renewal) and step.merchants:
+                    step.read_files(warn)
+            _check_against_topology(drill)
+            if drill.on is None and find_topology(drill.topology).rtt_ms:
+                drill = msgspec.structs.replace(drill, on=Kind.NETNS)
+    except InputError as problem:
+        raise DrillError(str(problem)) from problem
+    return drill
+
+
+def _include_mix(table: object, folder: Path, warn: Callable[[str], None]) -> None:
+    """Replace the file name or the table in `load.mix` with the traffic mix that it holds.
+
+    `load.map` has the mapping rules for that file, and is removed.
+    """
+    if isinstance(table, dict) and isinstance(table.get("mix"), dict):
+        table["mix"] = msgspec.to_builtins(parse_mix(table["mix"], "load.mix"))
+    elif isinstance(table, dict) and "mix" in table:
+        name = schema.convert(table["mix"], str, "load.mix")
+        rules = schema.convert(table.pop("map", []), list[str], "load.map")
+        with files.naming("load.map"):
+            mapping = read_mapping(rules, folder)
+        table["mix"] = msgspec.to_builtins(
+            read_mix(files.resolve(name, folder), warn, mapping=mapping)
+        )
+
+
+def from_plain(raw: dict[str, Any]) -> Drill:
+    """Build a `Drill` from a parsed drill file or `drill.json`. Raises `ValueError`.
+
+    Value checks belong in `load`: sealed evidence must stay readable when they get stricter.
+    """
+    raw = dict(migrate(raw))
+    if "limits" in raw:
+        raise ValueError("unknown key 'limits' (did you mean 'thresholds'?)")
+    known = (*Drill.__struct_fields__, *ShortForm.__struct_fields__)
+    for key in raw:
+        if key not in known and (hint := did_you_mean(key, known)):
+            raise ValueError(f"unknown key {key!r}{hint}")
+    for title, other in (("title", "title_ja"), ("title_ja", "title")):
+        if other in raw:  # one language is enough
+            raw.setdefault(title, raw[other])
+    if "method" in raw:
+        if "steps" in raw:
+            raise ValueError("expected either `method` or all `steps`")
+        usual = {name: raw.pop(name) for name in ShortForm.__struct_fields__ if name in raw}
+        around = schema.convert(usual, ShortForm)
+        steps = around.around(_read_steps("method", around.method))
+    else:
+        steps = _read_steps("steps", raw.pop("steps", None))
+    if any(step.needs & NETWORK for step in steps):
+        raw.setdefault("load", {"rate": NETNS_RATE})
+    drill = schema.convert({**raw, "steps": ()}, Drill)
+    return msgspec.structs.replace(drill, steps=steps)
+
+
+def _read_steps(key: str, raw: object) -> tuple[Step | Fault, ...]:
+    """Parse a drill file's list of steps. Errors name the step's number."""
+    if not isinstance(raw, list) or not raw:
+        raise ValueError(f"expected e.g. method = [{_EXAMPLE_STEP}], or all `steps`")
+    steps = []
+    for number, each in enumerate(raw, start=1):
+        with files.naming(f"{key}, number {number}"):
+            steps.append(_read_step({"do": each} if isinstance(each, str) else each))
+    return tuple(steps)
+
+
+def _read_step(raw: object) -> Step | Fault:
+    """Convert one TOML table, such as `{do = "kill", ...}`, to a drill step or fault object."""
+    kinds: Mapping[str, type[Step | Fault]] = {**STEPS, **FAULTS}
+    if not isinstance(raw, dict) or not isinstance(raw.get("do"), str):
+        raise ValueError(f"expected a step, such as {_EXAMPLE_STEP}")
+    with files.naming("do"):
+        name = aliases.parse_step_name(raw["do"], kinds)
+    return schema.convert(raw | {"do": name}, kinds[name])
+
+
+def _locate_topology(topology: str, folder: Path) -> str:
+    """Return the topology's name or path, trying the drill file's `folder` last."""
+    base = topology.removesuffix(WITH_ACQUIRERS)
+    found = os.path.exists(TOPOLOGIES / f"{base}.toml") or os.path.exists(base)
+    return str(folder / topology) if not found and os.path.isfile(folder / base) else topology
+
+
+def _convert_overrides(overrides: Overrides) -> Overrides:
+    """Validate a drill's setting overrides, and convert each value to its setting's type."""
+    limits = schema.convert(overrides.limits, NodeLimits, "overrides.limits")
+    timings = schema.convert(overrides.timings, Timings, "overrides.timings")
+    rebuild = schema.convert(overrides.rebuild, Rebuild, "overrides.rebuild")
+    return Overrides(
+        {name: getattr(limits, name) for name in overrides.limits},
+        {name: getattr(timings, name) for name in overrides.timings},
+        {name: getattr(rebuild, name) for name in overrides.rebuild},
+    )
+
+
+def _check_values(drill: Drill) -> None:
+    """Raise `ValueError` if a drill's settings are out of range or inconsistent."""
+    if not any(isinstance(step, Steady) for step in drill.steps):
+        raise ValueError('steps: expected a steady state, such as { do = "steady", for_s = 4 }')
+    for key, value in (
+        ("load.rate", drill.load.rate),
+        ("load.terminals", drill.load.terminals),
+        ("longest_s", drill.longest_s),
+    ):
+        if value <= 0:
+            raise ValueError(f"{key}: expected more than 0, not {value:g}")
+    if (drill.load.connections or 1) > drill.load.terminals:
+        raise ValueError(f"load.connections: expected at most {drill.load.terminals} (terminals)")
+    if drill.prometheus:
+        with files.naming("prometheus"):
+            drill.prometheus.check()
+    check_alert_steps(drill.steps, drill.prometheus)
+    with files.naming("thresholds"):
+        _check_non_negative(drill.thresholds, Thresholds.__struct_fields__)
+        if (services := drill.thresholds.services or 0) > len(OFFERED):
+            raise ValueError(f"services: expected at most {len(OFFERED)}, not {services}")
+    for step in drill.steps:
+        with files.naming(describe_step(step)):
+            _check_non_negative(step, _NON_NEGATIVE)
+            match step:
+                case Await(mode=mode) if mode:
+                    _check_choice("mode", mode, _MODES)
+                case Renewal():
+                    step.read_files()
+                case Cutover(to=to):
+                    _check_choice("to", to, [*map(str, CUTOVER_STEPS), BACK])
+                    if not drill.begins_as:
+                        raise ValueError('needs the old system, such as begins_as = "legacy-2node"')
+
+
+def likely_mistakes(drill: Drill) -> Iterator[str]:
+    """Yield a warning if the drill's fixed waits add up to its timeout or more."""
+    waits_s = sum(getattr(step, "for_s", 0) for step in drill.steps if not isinstance(step, Fault))
+    if waits_s >= drill.longest_s:
+        yield (
+            f"its steps take at least {waits_s:g} s, but it times out after {drill.longest_s:g} s; "
+            "raise longest_s"
+        )
+
+
+def _check_non_negative(table: msgspec.Struct, keys: Sequence[str]) -> None:
+    """Raise `ValueError` if one of the drill settings named in `keys` is negative."""
+    for key in keys:
+        value = getattr(table, key, None)
+        if isinstance(value, int | float) and value < 0:
+            raise ValueError(f"{key}: expected at least 0, not {value:g}")
+
+
+def _check_choice(key: str, value: str, choices: Sequence[str]) -> None:
+    """Raise `ValueError` if a drill setting's value is not one of `choices`."""
+    if value not in choices:
+        raise ValueError(
+            f"{key}: expected one of {', '.join(choices)}{did_you_mean(value, choices)}"
+        )
+
+
+def _check_against_topology(drill: Drill) -> None:
+    """Raise `ValueError` if the drill's topology is invalid or cannot run one of its steps."""
+    try:
+        topology = find_topology(drill.topology)
+        if drill.begins_as:
+            old_system_within(topology, find_topology(drill.begins_as))
+    except (ClusterError, TopologyError) as problem:
+        raise ValueError(f"topology: {problem}") from problem
+    for rule in rules.broken(drill.changed(topology)):
+        raise ValueError(f"{rule} (in {drill.topology}, with this drill's overrides)")
+    if drill.thresholds.about_acquirers and not topology.acquirers:
+        key = drill.thresholds.about_acquirers[0]
+        raise ValueError(f"thresholds: {key}: the cluster has no acquirer (in {drill.topology})")
+    for step, absent in unsupported_steps(drill, topology):
+        raise ValueError(f"{describe_step(step)}: {absent} (in {drill.topology})")
+
+
+def unsupported_steps(drill: Drill, topology: Topology) -> Iterator[tuple[Step | Fault, str]]:
+    """Yield each step that cannot run on this topology, with the reason."""
+    for step in drill.steps:
+        if absent := explain_unsupported(step, topology):
+            yield step, absent
+
+
+def find(name: str, topology: str = "", warn: Callable[[str], None] = lambda text: None) -> Drill:
+    """Load a drill by name or path, optionally for another topology. Raises `DrillError`."""
+    return load(path_of(name), topology, warn)
+
+
+def path_of(name: str) -> Path:
+    """Return the path of a drill's file. Raises `DrillError` with the nearest name."""
+    path = FOLDER / f"{aliases.DRILL_ALIASES.get(name, name)}.toml"
+    if os.path.exists(path):
+        return path
+    if Path(name).suffix.lower() == ".toml":
+        return Path(name)
+    if name in aliases.SCENARIOS_WITHOUT_DRILL:
+        raise DrillError(f"{name} has no drill; run it with `kessai review --scenario {name}`")
+    known = [*(each.stem for each in _catalogue_files()), *aliases.DRILL_ALIASES]
+    raise DrillError(f"unknown drill {name!r}{did_you_mean(name, known)}; see `kessai drill list`")
+
+
+def catalogue() -> tuple[Drill, ...]:
+    """Load all built-in drills, keyed by name."""
+    return tuple(load(path) for path in _catalogue_files())
+
+
+def _catalogue_files() -> list[Path]:
+    """Return the paths of the built-in drills' files, sorted."""
+    return sorted(FOLDER.glob("*.toml"))

@@ -1,0 +1,1 @@
+"""Asks a Prometheus server about alerts and abort conditions."""

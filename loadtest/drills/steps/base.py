@@ -1,0 +1,96 @@
+"""What every drill step has: its base class, its context and its description."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import msgspec
+
+from deploy.clusters.interface import Ability, Cluster
+from loadtest.drills.control.load_control import LoadControl
+from loadtest.drills.control.nemesis import Nemesis
+from loadtest.drills.control.operators import CutoverRehearsal, ScriptedOperator
+from loadtest.drills.prometheus.alert_watch import AlertWatch
+from loadtest.drills.targets import resolve_site
+from loadtest.evidence.events import (
+    EventLog,
+    ServicesProbed,
+)
+from loadtest.runs.watch import (
+    ClusterObserver,
+    WaitTimeout,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class StepContext:
+    """The cluster, load and helpers that steps act on.
+
+    `survey` sends one payment per service, with a timeout in seconds. `initial_site` is the site
+    that was active when the drill began; by default, the topology's.
+    """
+
+    cluster: Cluster
+    observer: ClusterObserver
+    nemesis: Nemesis
+    load: LoadControl
+    operators: ScriptedOperator
+    log: EventLog
+    survey: Callable[[float], ServicesProbed]
+    rehearsal: CutoverRehearsal | None = None
+    initial_site: str = ""
+    alerts: AlertWatch | None = None
+
+    def resolve_site(self, site: str) -> str:
+        """Resolve a site's name or initial role to its name. Raises `NoTarget`."""
+        topology = self.cluster.topology
+        return resolve_site(site, topology, self.initial_site or topology.active_site)
+
+
+class Step(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
+    """Base class of drill steps.
+
+    Calling one raises `StepCheckFailed` if the cluster fails its check, and `DrillFailed` if the
+    step cannot run.
+    """
+
+    needs: ClassVar[frozenset[Ability]] = frozenset()
+    """Capabilities required of the cluster."""
+
+    def __call__(self, context: StepContext) -> None:
+        """Run this drill step. Every subclass implements it."""
+        raise NotImplementedError
+
+
+def wait_if_required(required: bool, context: StepContext, wait: Callable[[], None]) -> None:
+    """Call `wait`; re-raise its `WaitTimeout` if `required`, or else log it and continue."""
+    try:
+        wait()
+    except WaitTimeout as problem:
+        if required:
+            raise
+        context.log.note("continuing after a timeout", str(problem))
+
+
+def describe_step(step: msgspec.Struct) -> str:
+    """Describe a step with the keys of a drill file, omitting defaults."""
+    keys: dict[str, Any] = msgspec.to_builtins(step)
+    usual = {each.name: each.default for each in msgspec.structs.fields(step)}
+    settings = [
+        str(value) if name == "target" else f"{name} {_format_value(value)}"
+        for name, value in keys.items()
+        if name != "do" and value not in (usual[name], {})
+    ]
+    return " ".join([keys["do"], ", ".join(settings)]).strip()
+
+
+def _format_value(value: object) -> str:
+    """Format the value of a step's key compactly."""
+    match value:
+        case float():
+            return f"{value:g}"
+        case tuple():
+            return " ".join(map(str, value))
+    return str(value)

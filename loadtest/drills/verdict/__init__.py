@@ -1,0 +1,1 @@
+"""Answers why a drill passed or failed: evidence, measurements, checks, ruling and table."""

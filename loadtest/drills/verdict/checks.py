@@ -1,0 +1,213 @@
+"""Turns a drill's thresholds, measurements and events into checks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from loadtest.checkers import Finding
+from loadtest.client.services import OFFERED
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
+from loadtest.drills.verdict.halts import Halts
+from loadtest.drills.verdict.summary import NOBODY, RunSummary
+from loadtest.evidence.metrics import Figures
+from loadtest.evidence.thresholds import bounded_downtime_ms
+from loadtest.verdicts.checks import (
+    MeasuredCheck,
+    Metric,
+    Status,
+    check_finding,
+    compare,
+    compare_limited,
+    limit_or_default,
+    without_result,
+)
+from loadtest.verdicts.formats import Rules
+
+_HOLD_IN_ANY_RUN: Final = frozenset(
+    {Metric.DOWNTIME, Metric.MAX_LATENCY, Metric.TIMEOUTS, Metric.UNKNOWN, Metric.UNSENT}
+    | {Metric.UNSERVED, Metric.P99, Metric.APPROVED, Metric.REFUSED_PERCENT}
+    | {Metric.UNDECIDED_PERCENT, Metric.SUSTAINED_RATE, Metric.CHARGES_WITHOUT_SALE}
+    | {Metric.FAILOVER_DECLINES, Metric.ACQUIRER_P99, Metric.STEADY_P50, Metric.APPROVAL_GAP}
+)
+"""What terminals suffered counts even if the drill did not run as written."""
+
+_PROVEN: Final = frozenset({Metric.VIOLATIONS, Metric.FAILED_STEPS, Metric.HALTS})
+
+
+@dataclass(frozen=True, slots=True)
+class Measurements:
+    """What a drill's checks are about. None means that it was not measured."""
+
+    figures: Figures | None
+    summary: RunSummary
+    findings: tuple[Finding, ...]
+    acquirers: AcquirerMetrics | None = None
+    halts: Halts | None = None
+
+
+def list_checks(
+    thresholds: Thresholds, measured: Measurements, rules: Rules
+) -> list[MeasuredCheck]:
+    """Return all checks of a drill, before any allowance for delay."""
+    checks = list(_check_course(measured))
+    if measured.figures:
+        checks += _check_requests(thresholds, measured.figures, measured.summary, rules)
+        checks += _check_steps(thresholds, measured.summary, rules)
+        checks += _check_acquirers(thresholds, measured.acquirers)
+    void = _find_void_metrics(checks, measured.summary, rules)
+    checks = [
+        replace(e, status=Status.VOID) if e.status is Status.MISSED and e.metric in void else e
+        for e in checks
+    ]
+    if halts := measured.halts:
+        if halts.incomplete and not halts.reasons:
+            why = f"cannot tell whether a node halted: {halts.describe_gaps()}"
+            checks.append(without_result(Metric.HALTS, why))
+        else:
+            checks.append(compare(Metric.HALTS, len(halts.reasons), 0))
+    return checks
+
+
+def _find_void_metrics(
+    checks: Sequence[MeasuredCheck], summary: RunSummary, rules: Rules
+) -> set[Metric]:
+    """Return the metrics whose misses say nothing, because the drill did not run as written."""
+    # A cluster cannot be blamed for not reacting to a fault that had no effect.
+    is_ineffective = any(each.took_effect is False for each in summary.observed)
+    proven = _PROVEN - {Metric.FAILED_STEPS} if is_ineffective else _PROVEN
+    if not rules.is_unified:
+        if any(each.status is Status.MISSED and each.metric in proven for each in checks):
+            return set()
+        has_gaps = any(each.status is Status.UNKNOWN for each in checks)
+        return set(Metric) - proven if has_gaps else set()
+    if not (summary.unplayed or summary.broken):
+        return set()
+    # Until it has begun, a drill overloads the cluster on purpose, to fit its rate.
+    has_begun = summary.steady_ms is not None or summary.disturbed_from_ms is not None
+    measured = {each.metric for each in checks if each.value is not None} | {Metric.DOWNTIME}
+    return set(Metric) - proven - (_HOLD_IN_ANY_RUN & measured if has_begun else set())
+
+
+def _check_course(measured: Measurements) -> Iterator[MeasuredCheck]:
+    """Check that the drill ran to its end, its steps, and what the checkers found."""
+    summary = measured.summary
+    if summary.unplayed:
+        yield without_result(Metric.COMPLETED, summary.unplayed)
+    yield compare(Metric.FAILED_STEPS, int(bool(summary.broken)), 0, detail=summary.broken)
+    for each in measured.findings:
+        checked = check_finding(each)
+        why = "; ".join([f"the check {each.checker} reached no result", *each.notes[:1]])
+        yield replace(checked, detail=why) if checked.status is Status.UNKNOWN else checked
+    if measured.figures is None or not measured.findings:
+        yield without_result(Metric.EVIDENCE, "no load was measured")
+
+
+def count_expected_refusals(thresholds: Thresholds, figures: Figures) -> int:
+    """Count the refusals for services that the thresholds allow to stop."""
+    is_limited = thresholds.services is not None and thresholds.services < len(OFFERED)
+    return figures.restricted if is_limited else 0
+
+
+def has_data(metric: Metric, figures: Figures, rules: Rules) -> bool:
+    """Whether a figure for downtime or latency rests on any payment."""
+    amounts = {
+        Metric.DOWNTIME: figures.payments or figures.longest_gap_ms,
+        Metric.P99: figures.payments,
+        Metric.MAX_LATENCY: figures.longest_wait_ms,
+    }
+    return amounts[metric] > 0 or not rules.needs_payments
+
+
+def _check_requests(
+    thresholds: Thresholds, figures: Figures, summary: RunSummary, rules: Rules
+) -> Iterator[MeasuredCheck]:
+    """Check the downtime, latency and errors that terminals saw."""
+    for metric, value, limit in (
+        (Metric.DOWNTIME, bounded_downtime_ms(figures), thresholds.longest_gap_ms),
+        (Metric.P99, figures.p99_ms, thresholds.p99_ms),
+        (Metric.MAX_LATENCY, figures.longest_wait_ms, thresholds.longest_wait_ms),
+    ):
+        yield from compare_limited(
+            (metric, value if has_data(metric, figures, rules) else None, limit)
+        )
+    yield from compare_limited(
+        (Metric.TIMEOUTS, figures.failed, thresholds.failed),
+        (Metric.UNKNOWN, figures.unknown_at_end, limit_or_default(Metric.UNKNOWN)),
+        (Metric.UNSERVED, figures.unserved, thresholds.unserved),
+    )
+    slots = max(1, figures.slots)
+    if rules.needs_payments:
+        yield compare(Metric.APPROVED, figures.payments_approved, limit_or_default(Metric.APPROVED))
+        refused = figures.refused - count_expected_refusals(thresholds, figures)
+        yield compare(Metric.REFUSED_PERCENT, 100.0 * refused / slots, thresholds.refused_percent)
+    if rules.is_unified and thresholds.unserved is None:
+        yield compare(Metric.UNSERVED, figures.unserved, limit_or_default(Metric.UNSENT))
+    if rules.is_unified and figures.undecided:
+        percent = 100.0 * (figures.undecided - summary.expected_undecided) / slots
+        limit = limit_or_default(Metric.UNDECIDED_PERCENT, thresholds.undecided_percent)
+        yield compare(Metric.UNDECIDED_PERCENT, percent, limit)
+
+
+def _check_steps(
+    thresholds: Thresholds, summary: RunSummary, rules: Rules
+) -> Iterator[MeasuredCheck]:
+    """Check what the steps measured. The subject of a repeated step is its number, from 1."""
+    if thresholds.new_leader is not None:
+        has_leader = summary.leader_after != NOBODY or not rules.needs_payments
+        has_changed = summary.epoch_before != summary.epoch_after
+        is_expected = has_leader and has_changed is thresholds.new_leader
+        yield compare(Metric.UNEXPECTED_LEADER, int(not is_expected), 0)
+    yield from compare_limited(
+        (Metric.RESUMPTION, summary.resumed_ms, thresholds.resumed_ms),
+        (Metric.STEADY_P50, summary.steady_p50_ms, thresholds.steady_p50_ms),
+        (Metric.SERVICES, summary.services or 0, thresholds.services),
+    )
+    if thresholds.p50_ratio is not None:
+        ratio = None
+        if summary.steady_p50_ms and summary.fault_p50_ms is not None:
+            ratio = summary.fault_p50_ms / summary.steady_p50_ms
+        yield compare(Metric.P50_RATIO, ratio, thresholds.p50_ratio)
+    for number, capacity in enumerate(summary.carried, 1):
+        checked = compare(Metric.SUSTAINED_RATE, capacity.rate, capacity.peak, str(number))
+        is_delayed = capacity.inconclusive and not thresholds.strict
+        yield replace(checked, status=Status.DELAYED) if is_delayed else checked
+    if {thresholds.goodput_percent, thresholds.recovery_ms, thresholds.leader_changes} != {None}:
+        yield compare(Metric.OVERLOADS, len(summary.overloads), 1)
+    for number, each in enumerate(summary.overloads, 1):
+        recovery_ms = None if each.recovery_s is None else 1000 * each.recovery_s
+        yield from compare_limited(
+            (Metric.GOODPUT, 100 * each.goodput / each.peak, thresholds.goodput_percent),
+            (Metric.LEADER_CHANGES, each.leader_changes, thresholds.leader_changes),
+            (Metric.RECOVERY, recovery_ms, thresholds.recovery_ms),
+            subject=str(number),
+        )
+
+
+def _check_acquirers(
+    thresholds: Thresholds, metrics: AcquirerMetrics | None
+) -> Iterator[MeasuredCheck]:
+    """Check the metrics about acquirers. Without any, a threshold on them is missed."""
+    if metrics is None:
+        if thresholds.about_acquirers:
+            yield compare(Metric.ACQUIRERS, 0, 1)
+        return
+    if metrics.without_sale is not None:
+        yield compare(Metric.CHARGES_WITHOUT_SALE, len(metrics.without_sale), 0)
+    yield from compare_limited(
+        (Metric.OUT_AT_ACQUIRERS, metrics.out_at_fault, thresholds.out_at_acquirers),
+        (Metric.FAILOVER_DECLINES, metrics.failover_declines, thresholds.failover_declines),
+        (Metric.APPROVAL_GAP, metrics.approval_gap_ms, thresholds.approval_gap_ms),
+    )
+    for each in metrics.latencies:
+        p99_ms = each.overall.p99_ms if each.overall else None
+        max_ratio = None if each.has_fault else thresholds.healthy_p99_ratio
+        yield from compare_limited(
+            (Metric.ACQUIRER_P99, p99_ms, thresholds.acquirer_p99_ms),
+            (Metric.ACQUIRER_P99_RATIO, each.p99_ratio, max_ratio),
+            subject=each.name,
+        )
+    if thresholds.healthy_p99_ratio and all(each.has_fault for each in metrics.latencies):
+        yield compare(Metric.ACQUIRERS, 0, 1)

@@ -1,0 +1,72 @@
+"""Measures a drill from its evidence."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from loadtest.checkers import run_checkers
+from loadtest.client.history import History
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.acquirer_metrics import (
+    AcquirerMetrics,
+    count_expected_undecided,
+    measure_acquirers,
+)
+from loadtest.drills.verdict.checks import Measurements
+from loadtest.drills.verdict.summary import RunSummary, with_fault_medians
+from loadtest.evidence.events import AnyEvent
+from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.metrics import Figures, payments_of
+from loadtest.verdicts.formats import Rules
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedDrill:
+    """A drill's evidence and rules. Its parts can also be measured on a history without delay."""
+
+    thresholds: Thresholds
+    summary: RunSummary
+    evidence: Evidence
+    events: Sequence[AnyEvent]
+    rules: Rules
+
+    def measure(self) -> Measurements:
+        """Measure the recorded history, and run the checkers. Raises `NothingMeasured`."""
+        history = self.evidence.history
+        figures = self.measure_figures(history)
+        summary = replace(
+            self.with_medians(self.summary, history, figures),
+            resumed_ms=self.rules.measure_resumption(history, self.summary.healed_ms),
+        )
+        if figures.undecided and self.rules.is_unified:
+            counts_failover = self.thresholds.failover_declines is not None
+            expected = count_expected_undecided(self.evidence, self.events, counts_failover)
+            summary = replace(summary, expected_undecided=expected)
+        evidence = replace(self.evidence, before_format_3=self.rules.has_early_checkers)
+        return Measurements(
+            figures, summary, run_checkers(evidence), self.measure_acquirers(history)
+        )
+
+    def measure_figures(self, history: History) -> Figures:
+        """Compute the figures from the first steady state. Raises `NothingMeasured`."""
+        disturbed = self.summary.disturbed
+        if self.summary.disturbed_from_ms is None and self.rules.needs_payments:
+            disturbed = (
+                -math.inf,
+                math.inf,
+            )  # without a fault, the longest wait is that of the run
+        return self.rules.measure(history, self.summary.steady_ms, disturbed)
+
+    def measure_acquirers(self, history: History) -> AcquirerMetrics | None:
+        """Compute the metrics about acquirers, if the topology has any."""
+        evidence = replace(self.evidence, history=history)
+        return measure_acquirers(evidence, self.events, self.summary.steady_ms)
+
+    def with_medians(self, summary: RunSummary, history: History, figures: Figures) -> RunSummary:
+        """Add the median latencies before and during the faults, if a threshold needs them."""
+        if self.thresholds.p50_ratio is None and self.thresholds.steady_p50_ms is None:
+            return summary
+        after_ms = self.thresholds.p50_after_ms
+        return with_fault_medians(summary, payments_of(history), after_ms, figures.stopped_ms)

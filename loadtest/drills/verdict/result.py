@@ -1,0 +1,97 @@
+"""Computes a drill's verdict from its measurements and thresholds (docs/verdicts.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+
+from loadtest.checkers import Finding
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
+from loadtest.drills.verdict.checks import Measurements, list_checks
+from loadtest.drills.verdict.halts import Halts
+from loadtest.drills.verdict.rows import Row as Row
+from loadtest.drills.verdict.rows import RowMaker
+from loadtest.drills.verdict.rows import row_label as row_label
+from loadtest.drills.verdict.summary import RunSummary as RunSummary
+from loadtest.drills.verdict.summary import summarise_events as summarise_events
+from loadtest.drills.verdict.table import list_rows
+from loadtest.evidence.breakdown import LatencyBreakdown
+from loadtest.evidence.bundle import FORMAT
+from loadtest.evidence.latency import FaultLatency
+from loadtest.evidence.metrics import Figures
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import Limit, Usage
+from loadtest.verdicts.checks import MeasuredCheck, Status
+from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
+from loadtest.verdicts.formats import rules_of
+from loadtest.verdicts.text import describe_source
+
+
+@dataclass(frozen=True, slots=True)
+class DrillVerdict:
+    """A drill's result with its metrics and findings, as stored in `verdict.json`.
+
+    `figures` is None if no load was measured, and `acquirers` also if the topology has none.
+    `reason` says why the drill is inconclusive, and `limited_by` names it if it is such a limit.
+    `rows` displays `measured_checks`, which evidence before format 6 lacks.
+    """
+
+    ruling: Ruling
+    rows: tuple[Row, ...]
+    findings: tuple[Finding, ...]
+    figures: Figures | None = None
+    course: RunSummary = field(default_factory=RunSummary)
+    latencies: tuple[FaultLatency, ...] = ()
+    latency_breakdown: LatencyBreakdown | None = None
+    acquirers: AcquirerMetrics | None = None
+    reason: str = ""
+    limited_by: Limit | None = None
+    usage: Usage | None = None
+    measured_checks: tuple[MeasuredCheck, ...] = ()
+
+
+def compute_verdict(
+    thresholds: Thresholds,
+    figures: Figures | None,
+    summary: RunSummary,
+    findings: tuple[Finding, ...],
+    evidence_format: int = FORMAT,
+    acquirers: AcquirerMetrics | None = None,
+    *,
+    halts: Halts | None = None,
+    estimates: Iterable[WithoutDelay] = (),
+    usage: Usage | None = None,
+) -> DrillVerdict:
+    """Decide a drill's checks, allowing for the delay in `estimates`, and lay out the result."""
+    rules = rules_of(evidence_format)
+    measured = Measurements(figures, summary, findings, acquirers, halts)
+    checks = list_checks(thresholds, measured, rules)
+    checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
+    hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
+    maker = RowMaker(checks, shows_void=not hides_void)
+    verdict = DrillVerdict(
+        ruling=rule(checks),
+        rows=tuple(list_rows(maker, thresholds, measured, rules)),
+        findings=findings,
+        figures=figures,
+        course=_with_halts(summary, halts) if halts else summary,
+        acquirers=acquirers,
+        usage=usage,
+        measured_checks=tuple(checks),
+    )
+    if verdict.ruling is not Ruling.INCONCLUSIVE:
+        return verdict
+    reasons = [each.detail for each in checks if each.status is Status.UNKNOWN][:1]
+    if source:
+        missed = [f"{row.label}: {row.value} (threshold {row.limit})" for row in maker.delayed]
+        missed += [each.detail for each in checks if each.status is Status.DELAYED and each.detail]
+        remedy = describe_source(source, usage)
+        reasons.append(f"{remedy}. That delay explains what was missed: {'; '.join(missed)}")
+    return replace(verdict, reason="; ".join(reasons), limited_by=source or summary.stopped_by)
+
+
+def _with_halts(summary: RunSummary, halts: Halts) -> RunSummary:
+    """Add the unexplained halts to the summary's text about what failed."""
+    problems = [f"{n} halted without an injected cause: {why}" for n, why in halts.reasons.items()]
+    return replace(summary, broken="; ".join(filter(None, [summary.broken, *problems])))

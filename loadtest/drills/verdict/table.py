@@ -1,0 +1,162 @@
+"""Lays out a drill's measurements and decided checks as the table of its verdict."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+from loadtest.checkers import Finding, Verdict, combine_verdicts
+from loadtest.client.services import OFFERED
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.acquirer_rows import acquirer_rows
+from loadtest.drills.verdict.checks import Measurements
+from loadtest.drills.verdict.halts import Halts
+from loadtest.drills.verdict.ledger_rows import ledger_rows
+from loadtest.drills.verdict.request_rows import (
+    describe_responses,
+    payment_rows,
+    timed_row,
+    unanswered_rows,
+)
+from loadtest.drills.verdict.rows import Row, RowMaker
+from loadtest.drills.verdict.summary import RunSummary, describe_bound
+from loadtest.evidence.events import Observed, sentence
+from loadtest.evidence.overload import OverloadResult
+from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.formats import Rules
+
+
+def list_rows(
+    rows: RowMaker, thresholds: Thresholds, measured: Measurements, rules: Rules
+) -> Iterator[Row]:
+    """Yield the rows of a drill's verdict, in their released order."""
+    summary = measured.summary
+    if figures := measured.figures:
+        found = {finding.checker: finding for finding in measured.findings}
+        yield timed_row(rows, Metric.DOWNTIME, figures, rules)
+        yield _finding_row("approvals lost", "失われた承認", found.get("lost_approval"))
+        yield _finding_row("double effects", "二重計上", found.get("double_effect"))
+        yield from unanswered_rows(rows, figures)
+        yield from ledger_rows(summary.settled, summary.rebuilds)
+        yield from _capacity_rows(rows, summary)
+        yield from _overload_rows(rows, summary.overloads)
+        yield Row("answered", "応答件数", describe_responses(figures))
+        if rules.needs_payments:
+            yield from payment_rows(rows, thresholds, figures, summary.expected_undecided)
+        yield from _fault_rows(summary.observed)
+        yield timed_row(rows, Metric.P99, figures, rules)
+        wait = timed_row(rows, Metric.MAX_LATENCY, figures, rules)
+        if wait.good is False or not (
+            rules.names_limits and _stopped_before_faults(rows, measured)
+        ):
+            yield wait
+        stall = f"{figures.generator_stall_ms:,.0f} ms"
+        yield Row("longest stall of the load generator", "負荷生成側の最長停止", stall)
+        yield _leader_row(rows, thresholds, summary)
+        yield from _recovery_rows(rows, thresholds, summary)
+        yield Row("operator steps", "運用者の操作", f"{summary.operator_steps}")
+        yield from acquirer_rows(rows, measured.acquirers)
+    if measured.halts:
+        yield _halts_row(rows, measured.halts)
+
+
+def _stopped_before_faults(rows: RowMaker, measured: Measurements) -> bool:
+    """Whether a drill was given up before its first fault, with nothing found wrong."""
+    summary = measured.summary
+    steps = rows.checks[Metric.FAILED_STEPS, ""].status
+    has_failed = steps in (Status.MISSED, Status.DELAYED)
+    has_failed |= combine_verdicts(measured.findings) is Verdict.FAIL
+    return bool(summary.unplayed) and summary.disturbed_from_ms is None and not has_failed
+
+
+def _leader_row(rows: RowMaker, thresholds: Thresholds, summary: RunSummary) -> Row:
+    """Build the row that says who leads after the drill."""
+    value = f"{summary.leader_after}, epoch {summary.epoch_after}"
+    if summary.epoch_before != summary.epoch_after:
+        value += f" (before: {summary.leader_before}, epoch {summary.epoch_before})"
+    limit = "new" if thresholds.new_leader else "the same"
+    return rows.make(
+        Metric.UNEXPECTED_LEADER, "leader and epoch", "リーダーとエポック", value, limit
+    )
+
+
+def _recovery_rows(rows: RowMaker, thresholds: Thresholds, summary: RunSummary) -> Iterator[Row]:
+    """Yield the rows for the time to resume, the medians and the services, where they apply."""
+    if thresholds.resumed_ms is not None:
+        names = "from the repair to the next settlement", "復旧から決済再開まで"
+        resumed_ms = math.inf if summary.resumed_ms is None else summary.resumed_ms
+        yield rows.make(Metric.RESUMPTION, *names, f"{resumed_ms:,.0f} ms")
+    steady_ms, fault_ms = summary.steady_p50_ms, summary.fault_p50_ms
+    if thresholds.steady_p50_ms is not None:
+        value = "no data" if steady_ms is None else f"{steady_ms:,.1f} ms"
+        yield rows.make(Metric.STEADY_P50, "steady-state p50", "定常時の応答時間 p50", value)
+    if thresholds.p50_ratio is not None:
+        value = "no data"
+        if steady_ms is not None and fault_ms is not None:
+            value = f"{fault_ms:,.1f} ms (steady: {steady_ms:,.1f} ms)"
+        limit = f"<= {thresholds.p50_ratio:g} x after {thresholds.p50_after_ms / 1000:g} s"
+        yield rows.make(
+            Metric.P50_RATIO, "p50 during the fault", "障害中の応答時間 p50", value, limit
+        )
+    if summary.services is not None or thresholds.services is not None:
+        value = "not asked" if summary.services is None else f"{summary.services} of {len(OFFERED)}"
+        yield rows.make(Metric.SERVICES, "services still offered", "サービス提供", value)
+
+
+def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
+    """Yield the drill verdict's row that counts the faults whose effect was observed."""
+    if observed:
+        others = [each for each in observed if not each.took_effect]
+        count = f"{len(observed) - len(others)} of {len(observed)}"
+        yield Row("faults confirmed", "障害の発生確認", "; ".join([count, *map(sentence, others)]))
+
+
+def _overload_rows(rows: RowMaker, overloads: Sequence[OverloadResult]) -> Iterator[Row]:
+    """Yield the goodput, leader change and recovery rows of each overload."""
+    if not overloads and (Metric.OVERLOADS, "") in rows.checks:
+        yield rows.make(Metric.OVERLOADS, "overload", "過負荷", "no data", "an overload step")
+    for number, each in enumerate(overloads, 1):
+        yield Row(
+            "overload",
+            "過負荷",
+            f"{each.offered:,.0f} requests/s in {each.calls:,.0f} calls/s; "
+            f"{each.shed:,} calls shed, {each.timed_out:,} timed out",
+        )
+        subject = str(number)
+        names = "goodput under overload", "過負荷時の有効スループット"
+        value = f"{each.goodput:,.0f}/s, {each.goodput_ratio:.1%} of the peak of {each.peak:,.0f}/s"
+        yield rows.make(Metric.GOODPUT, *names, value, subject=subject)
+        names = "leader changes under overload", "過負荷時のリーダー交代"
+        yield rows.make(Metric.LEADER_CHANGES, *names, str(each.leader_changes), subject=subject)
+        names = "recovery after overload", "過負荷からの回復時間"
+        value = (
+            "did not recover" if each.recovery_s is None else f"{1000 * each.recovery_s:,.0f} ms"
+        )
+        yield rows.make(Metric.RECOVERY, *names, value, subject=subject)
+
+
+def _capacity_rows(rows: RowMaker, summary: RunSummary) -> Iterator[Row]:
+    """Yield the rows for the request rate used and each maximum throughput measured."""
+    if summary.fit:
+        yield Row("load", "負荷", sentence(summary.fit).removeprefix("load: "))
+    for number, each in enumerate(summary.carried, 1):
+        names = f"carries, {each.state}", f"処理能力、{each.state_ja}"
+        value = f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak"
+        if each.lower_bound:
+            value = f"at least {value}; {describe_bound(each)}"
+        yield rows.make(Metric.SUSTAINED_RATE, *names, value, subject=str(number))
+
+
+def _halts_row(rows: RowMaker, halts: Halts) -> Row:
+    """Build the row that counts and names the nodes that halted without an injected cause."""
+    value = f"unknown; {halts.describe_gaps()}" if halts.incomplete else "0"
+    if halts.reasons:
+        value = f"{len(halts.reasons)} ({', '.join(halts.reasons)})"
+    return rows.make(Metric.HALTS, "unexplained halts", "原因不明のノード停止", value)
+
+
+def _finding_row(what: str, what_ja: str, finding: Finding | None) -> Row:
+    """Build the verdict row for an invariant checker's violation count, which must be 0."""
+    if finding is None or finding.verdict is Verdict.UNKNOWN:
+        return Row(what, what_ja, "unknown", "0")
+    return Row(what, what_ja, str(finding.affected), "0", finding.affected == 0)
