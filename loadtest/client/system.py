@@ -1,0 +1,97 @@
+"""What you write to load-test and drill a payment system of your own (docs/own-system.md)."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import ClassVar, Literal
+
+__all__ = ["Commands", "Outcome", "Payment", "System"]
+
+
+class Outcome(enum.Enum):
+    """The reply to one request. DECLINED promises that nothing was, or will be, charged."""
+
+    APPROVED = "approved"
+    DECLINED = "declined"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class Payment:
+    """One sale."""
+
+    id: str
+    """Twelve capitals and digits, as in ISO 8583 field 37. A retry or reversal has the same."""
+
+    amount: int
+    """In the currency's smallest unit, and above zero."""
+
+    terminal: int
+    """The number of the terminal that sends it, from 0."""
+
+    is_repeat: bool = False
+    """Whether the system may have received this request before."""
+
+
+@dataclass(frozen=True, slots=True)
+class Commands:
+    """The shell commands of one fault. They run in the folder of the system's file."""
+
+    inject: str
+    """Causes the fault, and exits."""
+
+    repair: str
+    """Undoes the fault, and exits. It also runs if `inject` has failed."""
+
+    healthy: str
+    """Exits with 0 only if the system is whole again, with every replica following one primary."""
+
+
+class System:
+    """One connection to your system. Its file defines exactly one subclass.
+
+    An instance stays on one thread, makes one call at a time, and is dropped after an unknown
+    outcome. An exception in `__init__` means that nothing was sent. An exception in `pay` or
+    `reverse`, or no reply within `timeout_s`, means `Outcome.UNKNOWN`.
+    """
+
+    on_unknown: ClassVar[Literal["retry", "reverse", "give up"]]
+    """What your real terminals do after an unknown outcome. It has no default."""
+
+    name: ClassVar[str] = ""
+    """The name for reports and for `--confirm`. By default, the file's name without `.py`."""
+
+    timeout_s: ClassVar[float] = 2.0
+    """How long a terminal waits for a reply."""
+
+    settle_s: ClassVar[float] = 1.0
+    """How long a booking can take to appear in `charges`."""
+
+    recover_s: ClassVar[float] = 60.0
+    """How long a fault's command can take, and then the system to become healthy."""
+
+    faults: ClassVar[Mapping[str, Commands]] = {}
+    """The faults that a drill can name."""
+
+    def pay(self, payment: Payment) -> Outcome:
+        """Send one sale, once. Do not retry here."""
+        raise NotImplementedError
+
+    def reverse(self, payment: Payment) -> Outcome:
+        """Send one reversal, once. Only terminals that "reverse" need this.
+
+        APPROVED promises that the sale is not charged and never will be, even if it arrives later.
+        """
+        raise NotImplementedError
+
+    def charges(self, prefix: str) -> Iterable[tuple[str, int]]:
+        """List the id and amount of every booking whose id starts with `prefix`.
+
+        List a duplicate twice, and a reversal with a negative amount. Other ids are ignored.
+        """
+        raise NotImplementedError
+
+    def close(self) -> None:
+        """Release the connection. Optional."""
