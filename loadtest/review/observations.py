@@ -13,7 +13,7 @@ from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.drills.steps.leadership import ETCD_LEADER_NOTE
 from loadtest.drills.verdict.record import DrillEvidence
-from loadtest.drills.verdict.result import summarise_events
+from loadtest.drills.verdict.summary import list_failed_steps
 from loadtest.evidence.downtime import (
     DowntimeEnd,
     downtime_horizon,
@@ -219,9 +219,9 @@ def failed_checks(evidence: DrillEvidence) -> str:
     ]
     first_ms = min(ineffective, default=None)
     if first_ms is None:
-        return summarise_events(evidence.events).broken
+        return "; ".join(list_failed_steps(evidence.events))
     until_ms = max((at_ms for at_ms in starts if at_ms <= first_ms), default=first_ms)
-    return summarise_events([each for each in evidence.events if each.at_ms < until_ms]).broken
+    return "; ".join(list_failed_steps([each for each in evidence.events if each.at_ms < until_ms]))
 
 
 def _are_checks_excused(evidence: DrillEvidence) -> bool:
@@ -248,7 +248,7 @@ def _measure_impacts(
         following = first + len(scenario.faults)
         end_ms = starts[following] if following < len(starts) else math.inf
         events = [each for each in evidence.events if starts[first] <= each.at_ms < end_ms]
-        is_excused = _are_checks_excused(evidence) and summarise_events(events).broken
+        is_excused = _are_checks_excused(evidence) and list_failed_steps(events)
         if _has_result(events) and not is_excused:
             yield scenario.name, _measure_impact(evidence, events, end_ms)
         first = following
@@ -258,7 +258,7 @@ def _has_result(events: Sequence[AnyEvent]) -> bool:
     """Whether the events show effective faults followed by a recovery or a failed check."""
     if any(each.took_effect is False for each in _events_of_type(Observed, events)):
         return False
-    if summarise_events(events).broken:
+    if list_failed_steps(events):
         return True
     probes = _events_of_type(ServicesProbed, events)
     return bool(probes) and any(
@@ -272,7 +272,7 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
     stopped_ms, everything = measure(history).stopped_ms, payments_of(history)
     # A probe that an earlier outage left unanswered would turn idle time into downtime.
     payments = [each for each in everything if each.due_ms >= events[0].at_ms - _ORDINARY_MS]
-    failed_check = summarise_events(events).broken
+    failed_check = list_failed_steps(events)
     unrecovered = failed_check and end_ms == math.inf and ends_in_outage(payments, stopped_ms)
     if end_ms == math.inf:
         end_ms = downtime_horizon(history, payments, stopped_ms)

@@ -83,7 +83,7 @@ def _find_void_metrics(
             return set()
         has_gaps = any(each.status is Status.UNKNOWN for each in checks)
         return set(Metric) - proven if has_gaps else set()
-    if not (summary.unplayed or summary.broken):
+    if not (summary.unplayed or summary.failed_steps):
         return set()
     # Until it has begun, a drill overloads the cluster on purpose, to fit its rate.
     has_begun = summary.steady_ms is not None or summary.disturbed_from_ms is not None
@@ -96,7 +96,9 @@ def _check_course(measured: Measurements) -> Iterator[MeasuredCheck]:
     summary = measured.summary
     if summary.unplayed:
         yield without_result(Metric.COMPLETED, summary.unplayed)
-    yield compare(Metric.FAILED_STEPS, int(bool(summary.broken)), 0, detail=summary.broken)
+    failed = summary.failed_steps
+    # Evidence seals this value as 0 or 1.
+    yield compare(Metric.FAILED_STEPS, min(1, len(failed)), 0, detail="; ".join(failed))
     for each in measured.findings:
         checked = check_finding(each)
         why = "; ".join([f"the check {each.checker} reached no result", *each.notes[:1]])

@@ -8,7 +8,7 @@ from dataclasses import replace
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics, find_approval_gaps
 from loadtest.drills.verdict.checks import Measurements, list_checks
 from loadtest.drills.verdict.measurement import RecordedDrill
-from loadtest.drills.verdict.summary import RunSummary, summarise_events
+from loadtest.drills.verdict.summary import RunSummary, list_failed_steps
 from loadtest.evidence.delay import MeasuredDelay
 from loadtest.evidence.events import (
     AnyEvent,
@@ -69,7 +69,7 @@ def _shorten_steps(
             overloaded_ms = each.at_ms if isinstance(each, Injected) else overloaded_ms
         remaining.append(each)
     if len(remaining) < len(events):
-        summary = replace(summary, broken=summarise_events(remaining).broken)
+        summary = replace(summary, failed_steps=list_failed_steps(remaining))
     if summary.healed_ms is not None and summary.resumed_ms is not None:
         until_ms = summary.healed_ms + summary.resumed_ms
         summary = replace(

@@ -9,7 +9,7 @@ from typing import Final
 
 from loadtest.drills.verdict.checks import Measurements, list_checks
 from loadtest.drills.verdict.measurement import RecordedDrill
-from loadtest.drills.verdict.summary import summarise_events
+from loadtest.drills.verdict.summary import list_failed_steps
 from loadtest.evidence.events import AnyEvent, CheckFailed, Steady
 from loadtest.evidence.interference import Interference
 from loadtest.verdicts.checks import Metric, Status
@@ -33,7 +33,7 @@ def estimate(drill: RecordedDrill, measured: Measurements) -> Iterator[WithoutDe
     if interference.is_limiting:
         others = [e for e in drill.events if not (isinstance(e, CheckFailed) and e.timed_out)]
         excused = _TIMED_BY_STEPS
-        if not summarise_events(others).broken:
+        if not list_failed_steps(others):
             excused |= {Metric.FAILED_STEPS}
         checks = [replace(e, status=Status.MET) if e.metric in excused else e for e in checks]
     yield WithoutDelay(interference.source, checks, set(Metric))

@@ -120,6 +120,7 @@ def merge_summary(sealed: RunSummary, from_events: RunSummary) -> RunSummary:
     return replace(
         sealed,
         broken=sealed.broken or from_events.broken,
+        failed_steps=(sealed.broken,) if sealed.broken else from_events.failed_steps,
         unplayed=sealed.unplayed or from_events.unplayed,
         operator_steps=from_events.operator_steps,
     )

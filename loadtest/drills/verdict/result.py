@@ -94,4 +94,4 @@ def compute_verdict(
 def _with_halts(summary: RunSummary, halts: Halts) -> RunSummary:
     """Add the unexplained halts to the summary's text about what failed."""
     problems = [f"{n} halted without an injected cause: {why}" for n, why in halts.reasons.items()]
-    return replace(summary, broken="; ".join(filter(None, [summary.broken, *problems])))
+    return replace(summary, broken="; ".join([*summary.failed_steps, *problems]))

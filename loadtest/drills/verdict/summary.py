@@ -39,7 +39,8 @@ _ON_THE_WAY_MS: Final = 200.0  # payments scheduled this long before a fault may
 class RunSummary:
     """What happened during a drill, summarised from its event log.
 
-    `unplayed`: why it could not be completed. `broken`: the step checks that failed.
+    `unplayed`: why it could not be completed. `failed_steps`: the step checks that failed, which
+    `broken` joins for display. Verdicts before format 7 store only that text.
     `disturbed_from_ms`, `disturbed_to_ms`: the first fault and the last steady state, if any.
     `healed_ms`: the first repair. `services`: the minimum number available at any probe.
     `steady_p50_ms`, `fault_p50_ms`: the medians that the threshold `p50_ratio` compares.
@@ -71,6 +72,7 @@ class RunSummary:
     rebuilds: tuple[RedundancyRestored, ...] = ()
     expected_undecided: int = 0
     stopped_by: Limit | None = None
+    failed_steps: tuple[str, ...] = ()
 
     @property
     def disturbed(self) -> tuple[float, float]:
@@ -80,6 +82,17 @@ class RunSummary:
             math.inf if first_ms is None else first_ms,
             math.inf if last_ms is None else last_ms,
         )
+
+
+def list_failed_steps(events: Sequence[AnyEvent]) -> tuple[str, ...]:
+    """Return why each step check failed, and each replica that was admitted too early."""
+    failed = [event.why for event in events if isinstance(event, CheckFailed)]
+    failed += [
+        f"{event.replica} joined the in-sync set while {event.lag} entries behind"
+        for event in events
+        if isinstance(event, Admitted) and event.lag > LAG_MAX
+    ]
+    return tuple(failed)
 
 
 def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
@@ -94,12 +107,7 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
         LeaderObserved("", 0)
     ]
     stopped = [event for event in events if isinstance(event, Stopped)]
-    broken = [event.why for event in events if isinstance(event, CheckFailed)]
-    broken += [
-        f"{event.replica} joined the in-sync set while {event.lag} entries behind"
-        for event in events
-        if isinstance(event, Admitted) and event.lag > LAG_MAX
-    ]
+    failed_steps = list_failed_steps(events)
     observed = tuple(event for event in events if isinstance(event, Observed))
     ineffective = [event for event in observed if event.took_effect is False]
     overloads = tuple(event.result for event in events if isinstance(event, Overloaded))
@@ -122,7 +130,8 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
         disturbed_from_ms=first_ms - _ON_THE_WAY_MS if faults else None,
         disturbed_to_ms=next((at_ms for at_ms in reversed(steady) if at_ms > last_ms), None),
         unplayed="; ".join([*map(sentence, ineffective), *(event.why for event in stopped)]),
-        broken="; ".join(broken),
+        broken="; ".join(failed_steps),
+        failed_steps=failed_steps,
         operator_steps=sum(isinstance(event, OperatorCommand) for event in events),
         fit=next((event for event in events if isinstance(event, LoadFitted)), None),
         carried=capacities,
