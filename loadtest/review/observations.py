@@ -272,8 +272,8 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
     stopped_ms, everything = measure(history).stopped_ms, payments_of(history)
     # A probe that an earlier outage left unanswered would turn idle time into downtime.
     payments = [each for each in everything if each.due_ms >= events[0].at_ms - _ORDINARY_MS]
-    failed_check = list_failed_steps(events)
-    unrecovered = failed_check and end_ms == math.inf and ends_in_outage(payments, stopped_ms)
+    failed_steps = list_failed_steps(events)
+    unrecovered = failed_steps and end_ms == math.inf and ends_in_outage(payments, stopped_ms)
     if end_ms == math.inf:
         end_ms = downtime_horizon(history, payments, stopped_ms)
     probe = next(
@@ -299,7 +299,7 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
         site_failover=_site_at(evidence, fault.at_ms) != _site_at(evidence, probe.at_ms),
         latency=latencies[fault.id],
         longest_wait_ms=longest_wait(history, fault.at_ms - _IN_FLIGHT_MS, end_ms - _IN_FLIGHT_MS),
-        failed_check=failed_check,
+        failed_check="; ".join(failed_steps),
         ledgers_checked=_ledgers_checked(evidence),
         acquirers=_measure_acquirers(evidence),
         forced=_was_forced(events),
