@@ -2,7 +2,7 @@
 
 Each module defines `QUESTION` and `HOW` (both in English and Japanese), and `check(evidence)`,
 which returns a `CheckResult`. One that does not concern every run also defines
-`applies_to(evidence)`.
+`applies_to(evidence)`. One whose count is a run's headline figure sets `COUNTS` to that `Harm`.
 
 A checker that crashes or lacks evidence reports UNKNOWN, which is not a pass. No checker passes
 while the ledger of an in-sync replica is missing.
@@ -28,6 +28,13 @@ class Verdict(enum.StrEnum):
     PASS = "pass"
     FAIL = "fail"
     UNKNOWN = "unknown"
+
+
+class Harm(enum.StrEnum):
+    """What a checker's count of affected payments means to customers."""
+
+    LOST = "lost"
+    DUPLICATE = "duplicate"
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +73,7 @@ class Checker:
     how: tuple[str, str]
     check: Callable[[Evidence], CheckResult]
     applies_to: Callable[[Evidence], bool] | None = None  # None: to every run
+    counts: Harm | None = None
 
 
 def checkers() -> dict[str, Checker]:
@@ -73,9 +81,29 @@ def checkers() -> dict[str, Checker]:
     found = {}
     for each in pkgutil.iter_modules(__path__):
         module = importlib.import_module(f"{__name__}.{each.name}")
-        applies_to = getattr(module, "applies_to", None)
-        found[each.name] = Checker(each.name, module.QUESTION, module.HOW, module.check, applies_to)
+        found[each.name] = Checker(
+            each.name,
+            module.QUESTION,
+            module.HOW,
+            module.check,
+            applies_to=getattr(module, "applies_to", None),
+            counts=getattr(module, "COUNTS", None),
+        )
     return found
+
+
+def harm_of(checker: str) -> Harm | None:
+    """Return what the checker of this name counts. Evidence may name one that does not exist."""
+    found = checkers().get(checker)
+    return found.counts if found else None
+
+
+def count_harm(findings: Iterable[Finding], harm: Harm) -> int | None:
+    """Return how many payments suffered a harm; None if its checker has no verdict."""
+    for finding in findings:
+        if harm_of(finding.checker) is harm and finding.verdict is not Verdict.UNKNOWN:
+            return finding.affected
+    return None
 
 
 def run_checker(checker: Checker, evidence: Evidence) -> Finding:

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Final, TypeVar
 
-from loadtest.checkers import CheckResult
+from loadtest.checkers import CheckResult, Harm
 from loadtest.client.history import History, Result
 from loadtest.client.request import Type
 from loadtest.client.scratch import Scratch
@@ -35,6 +35,7 @@ from loadtest.evidence.ledger import (
     Record,
 )
 
+COUNTS: Final = Harm.DUPLICATE
 QUESTION: Final = (
     "Was every transaction applied at most once, and only if a terminal sent it?",
     "どの取引キーも、端末の依頼に対して高々 1 回だけ計上されたか",

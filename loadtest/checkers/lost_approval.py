@@ -15,7 +15,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Final
 
-from loadtest.checkers import CheckResult
+from loadtest.checkers import CheckResult, Harm
 from loadtest.client.history import SETTLED, History, Reply, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 from loadtest.evidence.ledger import (
@@ -29,6 +29,7 @@ from loadtest.evidence.ledger import (
     Record,
 )
 
+COUNTS: Final = Harm.LOST
 QUESTION: Final = (
     "Is every acknowledged transaction on every in-sync replica?",
     "端末が受け取った応答は、同期中のすべての元帳にあるか",

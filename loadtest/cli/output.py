@@ -28,6 +28,7 @@ from loadtest.reports.compare import seconds
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
 from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.text import describe_check, label_check
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
@@ -124,13 +125,14 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     """
     if result.interrupted:
         return ["interrupted: the results cover the run so far, and no threshold was checked"]
-    checks = list(result.checks)
-    if result.reason:
-        pairs = zip(checks, result.measured_checks, strict=True)
-        checks = [shown for shown, each in pairs if each.status is not Status.UNKNOWN]
-    checks.sort(key=lambda each: each.ruling is Ruling.FAIL)
-    verdict = result.ruling.name + (f": {result.reason}" if result.reason else "")
-    return [*(f"{_MARKS[each.ruling]:4}{each.text}" for each in checks), verdict]
+    checks = [
+        each
+        for each in result.measured_checks
+        if not (result.reason and each.status is Status.UNKNOWN)
+    ]
+    checks.sort(key=lambda each: each.status is Status.MISSED)
+    lines = [f"{_MARKS[e.status.ruling]:4}{describe_check(e, label_check(e))}" for e in checks]
+    return [*lines, result.ruling.name + (f": {result.reason}" if result.reason else "")]
 
 
 def show(console: Console, result: DrillResult) -> None:

@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from kessai_client.call import describe_resolution
-from loadtest.client.history import History, Result, ResultRecord
+from loadtest.client.history import History, ResultRecord
 from loadtest.evidence.metrics import SLOW_MS, Figures
 from loadtest.evidence.outcomes import is_served
 from loadtest.evidence.outcomes import is_undecided as is_undecided
@@ -21,10 +20,12 @@ from loadtest.verdicts.checks import (
     Metric,
     Status,
     compare,
-    compare_limited,
     limit_or_default,
 )
 from loadtest.verdicts.formats import Rules, rules_of
+from loadtest.verdicts.requests import check_requests
+from loadtest.verdicts.requests import declined_percent as declined_percent
+from loadtest.verdicts.requests import error_percent as error_percent
 from loadtest.verdicts.text import LABELS, describe_check, describe_comparison
 
 RATE_CHECK: Final = LABELS[Metric.SERVED_SHARE]
@@ -65,22 +66,6 @@ class Check:
     def name(self) -> str:
         """Return the check's label, such as "p99", without the measured value."""
         return self.text.partition(": ")[0]
-
-
-def error_percent(figures: Figures) -> float:
-    """Return the percentage of requests that were refused, timed out or never sent.
-
-    A timeout counts however it was resolved later.
-    """
-    refusal = describe_resolution(Result.REFUSED, None)
-    both = sum(count for how, count in figures.unknown_resolved.items() if how.endswith(refusal))
-    errors = figures.refused + figures.failed - both + figures.unsent
-    return 100.0 * errors / max(1, figures.slots)
-
-
-def declined_percent(figures: Figures) -> float:
-    """Declined payments as a percentage of the completed ones."""
-    return 100.0 * (figures.payments - figures.payments_approved) / max(1, figures.payments)
 
 
 def served_share(
@@ -165,33 +150,33 @@ def list_threshold_checks(
     defaults: bool = True,
 ) -> Iterator[MeasuredCheck]:
     """Yield a check for each threshold that is set. One for the error rate replaces `defaults`."""
-    for metric, value, limit in (
-        (Metric.P50, figures.p50_ms, limits.max_p50_ms),
-        (Metric.P95, figures.p95_ms, limits.max_p95_ms),
-        (Metric.P99, figures.p99_ms, limits.max_p99_ms),
-        (Metric.MAX_LATENCY, figures.longest_wait_ms, limits.max_wait_ms),
-    ):
-        yield from compare_limited((metric, value if figures.payments else None, limit))
+    latencies = {
+        Metric.P50: limits.max_p50_ms,
+        Metric.P95: limits.max_p95_ms,
+        Metric.P99: limits.max_p99_ms,
+        Metric.MAX_LATENCY: limits.max_wait_ms,
+    }
+    yield from check_requests(
+        figures, latencies, without_data=() if figures.payments else latencies
+    )
     if limits.max_gap_ms is not None:
         yield check_downtime(figures, limits.max_gap_ms)
     defaults = defaults and limits.max_error_percent is None
     max_refused_percent = limits.max_refused_percent
     if defaults and limits.max_refused is None:
         max_refused_percent = limit_or_default(Metric.REFUSED_PERCENT, max_refused_percent)
-    yield from compare_limited(
-        (Metric.DECLINED_PERCENT, declined_percent(figures), limits.max_declined_percent),
-        (Metric.ERROR_PERCENT, error_percent(figures), limits.max_error_percent),
-        (Metric.REFUSED, figures.refused, limits.max_refused),
-        (Metric.REFUSED_PERCENT, figures.refused_percent, max_refused_percent),
-    )
-    for metric, value, limit in (
-        (Metric.UNKNOWN, figures.unknown_at_end, limits.max_unknown),
-        (Metric.UNSENT, figures.unsent, limits.max_unsent),
-    ):
+    errors = {
+        Metric.DECLINED_PERCENT: limits.max_declined_percent,
+        Metric.ERROR_PERCENT: limits.max_error_percent,
+        Metric.REFUSED: limits.max_refused,
+        Metric.REFUSED_PERCENT: max_refused_percent,
+    }
+    yield from check_requests(figures, errors)
+    for metric, limit in ((Metric.UNKNOWN, limits.max_unknown), (Metric.UNSENT, limits.max_unsent)):
         if limit is not None:
-            yield compare(metric, value, limit)
+            yield from check_requests(figures, {metric: limit})
         elif defaults:
-            checked = compare(metric, value, limit_or_default(metric))
+            (checked,) = check_requests(figures, {metric: limit_or_default(metric)})
             yield checked if checked.status is Status.MET else replace(checked, status=on_backlog)
 
 
@@ -211,8 +196,7 @@ def list_undecided_checks(figures: Figures, limits: LoadThresholds) -> Iterator[
     """
     if figures.undecided and limits.max_declined_percent is None:
         limit = limit_or_default(Metric.UNDECIDED_PERCENT, limits.max_error_percent)
-        percent = 100.0 * figures.undecided / max(1, figures.slots)
-        yield compare(Metric.UNDECIDED_PERCENT, percent, limit)
+        yield from check_requests(figures, {Metric.UNDECIDED_PERCENT: limit})
 
 
 def display(measured: MeasuredCheck) -> Check:

@@ -13,7 +13,7 @@ from deploy.bilingual import BilingualText, same
 from deploy.clusters.interface import SITE
 from deploy.local.open import Kind
 from deploy.topology import Topology
-from loadtest.checkers import Verdict
+from loadtest.checkers import Harm, count_harm
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.verdict.record import DrillEvidence
@@ -232,18 +232,10 @@ def _before_shutdown(log_entries: Sequence[Entry], figures: Figures | None) -> t
 def _build_outcome(evidence: DrillEvidence) -> Outcome:
     """Extract a drill's headline metrics, such as downtime and lost payments."""
     figures, summary = evidence.verdict.figures, evidence.verdict.course
-    found = {finding.checker: finding for finding in evidence.verdict.findings}
-
-    def count_affected(checker: str) -> int | None:
-        """Return how many payments a checker found affected; None if it has no verdict."""
-        finding = found.get(checker)
-        known = finding is not None and finding.verdict is not Verdict.UNKNOWN
-        return finding.affected if finding is not None and known else None
-
     return Outcome(
         gap_ms=figures.longest_gap_ms if figures else None,
-        lost=count_affected("lost_approval"),
-        doubled=count_affected("double_effect"),
+        lost=count_harm(evidence.verdict.findings, Harm.LOST),
+        doubled=count_harm(evidence.verdict.findings, Harm.DUPLICATE),
         unknown=figures.unknown_at_end if figures else None,
         p99_ms=figures.p99_ms if figures else None,
         services=summary.services,

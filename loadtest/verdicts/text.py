@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from loadtest.checkers import Harm, harm_of
 from loadtest.evidence.usage import REMEDIES, Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 
@@ -12,12 +13,12 @@ BASELINE: Final = "baseline"
 
 LABELS: Final = {
     Metric.APPROVED: "payments approved",
-    Metric.DOWNTIME: "downtime",
+    Metric.DOWNTIME: "downtime (RTO)",
     Metric.P50: "p50",
     Metric.P95: "p95",
     Metric.P99: "p99 from the intended start",
     Metric.MAX_LATENCY: "max latency",
-    Metric.UNKNOWN: "results unknown at the end",
+    Metric.UNKNOWN: "unknown outcomes at the end",
     Metric.UNSENT: "requests never sent",
     Metric.REFUSED: "refused",
     Metric.REFUSED_PERCENT: "refused",
@@ -36,9 +37,14 @@ LABELS: Final = {
     Metric.LEDGER_CHECK: "ledger check",
     Metric.OUTSIDE_LIMIT: "limit of the run",
 }
-"""The names of a load test's checks, which are also its JUnit test cases."""
+"""What drills and load tests call each metric when they print it."""
 
-_SHORT_LABELS: Final = LABELS | {Metric.P99: "p99", Metric.SUSTAINED_RATE: "sustained rate"}
+HARM_LABELS: Final = {Harm.LOST: "lost payments (RPO)", Harm.DUPLICATE: "duplicate charges"}
+
+_NAMES: Final = LABELS | {Metric.DOWNTIME: "downtime", Metric.UNKNOWN: "results unknown at the end"}
+"""The released names of a load test's checks in JSON and JUnit, which must not be reworded."""
+
+_SHORT_NAMES: Final = _NAMES | {Metric.P99: "p99", Metric.SUSTAINED_RATE: "sustained rate"}
 _THROTTLED_SHARE: Final = 0.01
 _UNITS: Final = {"_ms": " ms", "_percent": "%", "_per_s": "/s", "_ratio": " x"}
 
@@ -53,12 +59,23 @@ def describe_comparison(value: float, limit: float, unit: str) -> str:
     return f"{round(value, 2):,.10g}{unit}, limit {limit:,.10g}{unit}"
 
 
-def describe_check(check: MeasuredCheck) -> str:
-    """Format a load test's check as its label, a colon and its result."""
-    label = LABELS[check.metric].format(check.subject)
+def name_check(check: MeasuredCheck) -> str:
+    """Return the name of a load test's check in JSON and JUnit."""
     if check.subject == BASELINE:
-        label = f"{_SHORT_LABELS[check.metric]} against the baseline"
-    text = f"{label}: {_describe_result(check)}"
+        return f"{_SHORT_NAMES[check.metric]} against the baseline"
+    return _NAMES[check.metric].format(check.subject)
+
+
+def label_check(check: MeasuredCheck) -> str:
+    """Return the label with which a load test's check is printed."""
+    if check.metric is Metric.VIOLATIONS and (harm := harm_of(check.subject)):
+        return HARM_LABELS[harm]
+    return name_check(check) if check.subject else LABELS[check.metric]
+
+
+def describe_check(check: MeasuredCheck, label: str = "") -> str:
+    """Format a load test's check as its name or `label`, a colon and its result."""
+    text = f"{label or name_check(check)}: {_describe_result(check)}"
     if check.status is Status.DELAYED:
         text += "; measured delay can explain this"
     return text

@@ -13,7 +13,6 @@ from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.summary import NOBODY, RunSummary
 from loadtest.evidence.metrics import Figures
-from loadtest.evidence.thresholds import bounded_downtime_ms
 from loadtest.verdicts.checks import (
     MeasuredCheck,
     Metric,
@@ -25,6 +24,7 @@ from loadtest.verdicts.checks import (
     without_result,
 )
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.requests import check_requests
 
 _HOLD_IN_ANY_RUN: Final = frozenset(
     {Metric.DOWNTIME, Metric.MAX_LATENCY, Metric.TIMEOUTS, Metric.UNKNOWN, Metric.UNSENT}
@@ -125,32 +125,34 @@ def has_data(metric: Metric, figures: Figures, rules: Rules) -> bool:
 
 def _check_requests(
     thresholds: Thresholds, figures: Figures, summary: RunSummary, rules: Rules
-) -> Iterator[MeasuredCheck]:
+) -> list[MeasuredCheck]:
     """Check the downtime, latency and errors that terminals saw."""
-    for metric, value, limit in (
-        (Metric.DOWNTIME, bounded_downtime_ms(figures), thresholds.longest_gap_ms),
-        (Metric.P99, figures.p99_ms, thresholds.p99_ms),
-        (Metric.MAX_LATENCY, figures.longest_wait_ms, thresholds.longest_wait_ms),
-    ):
-        yield from compare_limited(
-            (metric, value if has_data(metric, figures, rules) else None, limit)
-        )
-    yield from compare_limited(
-        (Metric.TIMEOUTS, figures.failed, thresholds.failed),
-        (Metric.UNKNOWN, figures.unknown_at_end, limit_or_default(Metric.UNKNOWN)),
-        (Metric.UNSERVED, figures.unserved, thresholds.unserved),
-    )
-    slots = max(1, figures.slots)
+    times = {
+        Metric.DOWNTIME: thresholds.longest_gap_ms,
+        Metric.P99: thresholds.p99_ms,
+        Metric.MAX_LATENCY: thresholds.longest_wait_ms,
+    }
+    limits = times | {
+        Metric.TIMEOUTS: thresholds.failed,
+        Metric.UNKNOWN: limit_or_default(Metric.UNKNOWN),
+        Metric.UNSERVED: thresholds.unserved,
+    }
     if rules.needs_payments:
-        yield compare(Metric.APPROVED, figures.payments_approved, limit_or_default(Metric.APPROVED))
-        refused = figures.refused - count_expected_refusals(thresholds, figures)
-        yield compare(Metric.REFUSED_PERCENT, 100.0 * refused / slots, thresholds.refused_percent)
-    if rules.is_unified and thresholds.unserved is None:
-        yield compare(Metric.UNSERVED, figures.unserved, limit_or_default(Metric.UNSENT))
+        limits[Metric.APPROVED] = limit_or_default(Metric.APPROVED)
+        limits[Metric.REFUSED_PERCENT] = thresholds.refused_percent
+    if rules.is_unified:
+        limits[Metric.UNSERVED] = limit_or_default(Metric.UNSENT, thresholds.unserved)
     if rules.is_unified and figures.undecided:
-        percent = 100.0 * (figures.undecided - summary.expected_undecided) / slots
-        limit = limit_or_default(Metric.UNDECIDED_PERCENT, thresholds.undecided_percent)
-        yield compare(Metric.UNDECIDED_PERCENT, percent, limit)
+        limits[Metric.UNDECIDED_PERCENT] = limit_or_default(
+            Metric.UNDECIDED_PERCENT, thresholds.undecided_percent
+        )
+    return check_requests(
+        figures,
+        limits,
+        without_data=[metric for metric in times if not has_data(metric, figures, rules)],
+        expected_refusals=count_expected_refusals(thresholds, figures),
+        expected_undecided=summary.expected_undecided,
+    )
 
 
 def _check_steps(

@@ -6,15 +6,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from loadtest.checkers import Harm
 from loadtest.verdicts.checks import MINIMUMS, MeasuredCheck, Metric, Status
-from loadtest.verdicts.text import unit_of
+from loadtest.verdicts.text import HARM_LABELS, LABELS, unit_of
 
 _LABELS: Final = {
-    "time terminals could not settle": "downtime (RTO)",
-    "approvals lost": "lost payments (RPO)",
-    "double effects": "duplicate charges",
+    "time terminals could not settle": LABELS[Metric.DOWNTIME],
+    "approvals lost": HARM_LABELS[Harm.LOST],
+    "double effects": HARM_LABELS[Harm.DUPLICATE],
     "results unknown at the deadline": "timeouts",
-    "results unknown at the end": "unknown outcomes at the end",
+    "results unknown at the end": LABELS[Metric.UNKNOWN],
     "payments not served": "requests without a response",
     "answered": "responses",
     "p50 / p99 from the intended start": "latency p50 / p99",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-from loadtest.checkers import Finding, Verdict, combine_verdicts
+from loadtest.checkers import Harm, Verdict, combine_verdicts, count_harm
 from loadtest.client.services import OFFERED
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_rows import acquirer_rows
@@ -32,10 +32,9 @@ def list_rows(
     """Yield the rows of a drill's verdict, in their released order."""
     summary = measured.summary
     if figures := measured.figures:
-        found = {finding.checker: finding for finding in measured.findings}
         yield timed_row(rows, Metric.DOWNTIME, figures, rules)
-        yield _finding_row("approvals lost", "失われた承認", found.get("lost_approval"))
-        yield _finding_row("double effects", "二重計上", found.get("double_effect"))
+        yield _harm_row("approvals lost", "失われた承認", count_harm(measured.findings, Harm.LOST))
+        yield _harm_row("double effects", "二重計上", count_harm(measured.findings, Harm.DUPLICATE))
         yield from unanswered_rows(rows, figures)
         yield from ledger_rows(summary.settled, summary.rebuilds)
         yield from _capacity_rows(rows, summary)
@@ -155,8 +154,8 @@ def _halts_row(rows: RowMaker, halts: Halts) -> Row:
     return rows.make(Metric.HALTS, "unexplained halts", "原因不明のノード停止", value)
 
 
-def _finding_row(what: str, what_ja: str, finding: Finding | None) -> Row:
-    """Build the verdict row for an invariant checker's violation count, which must be 0."""
-    if finding is None or finding.verdict is Verdict.UNKNOWN:
+def _harm_row(what: str, what_ja: str, count: int | None) -> Row:
+    """Build the row for a count of lost or duplicate payments, which must be 0."""
+    if count is None:
         return Row(what, what_ja, "unknown", "0")
-    return Row(what, what_ja, str(finding.affected), "0", finding.affected == 0)
+    return Row(what, what_ja, str(count), "0", count == 0)

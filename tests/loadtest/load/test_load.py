@@ -427,7 +427,7 @@ def test_load_command_fails_if_scheduled_requests_were_never_sent(cli_harness: C
     done = cli_harness.run("load", *SMALL, "--profile", "burst", "--max-unknown", "999999")
     assert done.exit_code == 1
     assert "NO  requests never sent" in done.output
-    assert "ok  results unknown at the end" in done.output
+    assert "ok  unknown outcomes at the end" in done.output
 
 
 @pytest.mark.soak

@@ -1,0 +1,64 @@
+"""The checks on what terminals saw, for drills and load tests alike."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from kessai_client.call import describe_resolution
+from loadtest.client.history import Result
+from loadtest.evidence.metrics import Figures
+from loadtest.evidence.thresholds import bounded_downtime_ms
+from loadtest.verdicts.checks import MeasuredCheck, Metric, compare
+
+
+def error_percent(figures: Figures) -> float:
+    """Return the percentage of requests that were refused, timed out or never sent.
+
+    A timeout counts however it was resolved later.
+    """
+    refusal = describe_resolution(Result.REFUSED, None)
+    both = sum(count for how, count in figures.unknown_resolved.items() if how.endswith(refusal))
+    errors = figures.refused + figures.failed - both + figures.unsent
+    return 100.0 * errors / max(1, figures.slots)
+
+
+def declined_percent(figures: Figures) -> float:
+    """Declined payments as a percentage of the completed ones."""
+    return 100.0 * (figures.payments - figures.payments_approved) / max(1, figures.payments)
+
+
+def check_requests(
+    figures: Figures,
+    limits: Mapping[Metric, float | None],
+    *,
+    without_data: Collection[Metric] = (),
+    expected_refusals: int = 0,
+    expected_undecided: int = 0,
+) -> list[MeasuredCheck]:
+    """Check each metric that has a limit, in the order of `limits`.
+
+    A metric `without_data` misses its limit. What a drill provokes on purpose is `expected`.
+    """
+    requests = max(1, figures.slots)
+    values = {
+        Metric.DOWNTIME: bounded_downtime_ms(figures),
+        Metric.P50: figures.p50_ms,
+        Metric.P95: figures.p95_ms,
+        Metric.P99: figures.p99_ms,
+        Metric.MAX_LATENCY: figures.longest_wait_ms,
+        Metric.APPROVED: figures.payments_approved,
+        Metric.TIMEOUTS: figures.failed,
+        Metric.UNKNOWN: figures.unknown_at_end,
+        Metric.UNSENT: figures.unsent,
+        Metric.UNSERVED: figures.unserved,
+        Metric.REFUSED: figures.refused,
+        Metric.REFUSED_PERCENT: 100.0 * (figures.refused - expected_refusals) / requests,
+        Metric.UNDECIDED_PERCENT: 100.0 * (figures.undecided - expected_undecided) / requests,
+        Metric.DECLINED_PERCENT: declined_percent(figures),
+        Metric.ERROR_PERCENT: error_percent(figures),
+    }
+    return [
+        compare(metric, None if metric in without_data else values[metric], limit)
+        for metric, limit in limits.items()
+        if limit is not None
+    ]
