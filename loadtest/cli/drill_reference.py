@@ -19,6 +19,7 @@ from deploy.inputs.values import InputError
 from deploy.local.open import Kind, choose
 from loadtest.cli.drill_execution import localize_title
 from loadtest.cli.drill_options import find_drill
+from loadtest.cli.examples import EXAMPLES, copy_example, write_new_file, write_system_template
 from loadtest.drills import targets
 from loadtest.drills.definition.drill import FOLDER, STEPS, Drill, DrillError, catalogue, path_of
 from loadtest.drills.faults import FAULTS
@@ -59,20 +60,37 @@ def _describe(drill: Drill) -> dict[str, object]:
 
 
 @click.command()
-@click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
-def new(file: Path | None) -> None:
-    """Write an example drill to FILE or standard output."""
+@click.argument("file", required=False, type=click.Path(path_type=Path))
+@click.option(
+    "--example",
+    type=click.Choice(EXAMPLES),
+    help="Copy a runnable old and new system to the new folder FILE.",
+)
+def new(file: Path | None, example: str | None) -> None:
+    """Write a drill, a system file or an example to start from.
+
+    NAME.toml gets a drill, which is printed if there is no FILE. NAME.py gets a commented file
+    that connects Kessai to your own system, with a drill beside it. Nothing is overwritten.
+    """
+    if example is not None:
+        if file is None:
+            raise click.UsageError(f"name a folder: kessai drill new FOLDER --example {example}")
+        copy_example(example, file)
+        return
     template = FOLDER.with_name("template.toml").read_bytes()
     if file is None:
         click.echo(template, nl=False)
         return
+    if file.is_dir():
+        raise click.UsageError(f"{file} is a directory: name a file, or add --example")
+    if file.suffix == ".py":
+        write_system_template(file)
+        return
     if file.suffix != ".toml":
-        raise click.ClickException(f"{file}: expected a name that ends in .toml")
-    try:
-        with file.open("xb") as output:
-            output.write(template)
-    except OSError as problem:
-        raise click.ClickException(f"{file}: {problem.strerror}") from problem
+        raise click.ClickException(
+            f"{file}: expected a name that ends in .toml or .py, or a folder and --example"
+        )
+    write_new_file(file, template)
     click.echo(f"Wrote {file}. Run it with: kessai drill run {shlex.quote(str(file))}")
 
 

@@ -1,0 +1,18 @@
+"""The old system: its API books a retry again, and approves payments without its replica."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import ClassVar
+
+from loadtest.client.system import Commands
+from loadtest.examples.http.new import New
+
+
+class Old(New):
+    """The same terminal, connected to the old server."""
+
+    port_file = Path("state/old.port")
+    faults: ClassVar[Mapping[str, Commands]] = {
+        "freeze": Commands("./ctl freeze old", "./ctl thaw old", healthy="./ctl healthy old"),
+        "partition": Commands("./ctl cut old", "./ctl reconnect old", healthy="./ctl healthy old"),
+    }

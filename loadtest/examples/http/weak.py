@@ -1,0 +1,23 @@
+"""A mistake to avoid: the old system, with a health check that hides its lost payments.
+
+`./ctl linked` succeeds as soon as the link to the replica is back. Kessai then lists the charges
+while the old primary still has the payments that it is about to discard, and the drill passes.
+With old.py, Kessai waits until the primary has rejoined, and the same drill fails.
+
+Run both with `./ctl demo weak`.
+"""
+
+from collections.abc import Mapping
+from typing import ClassVar
+
+from loadtest.client.system import Commands
+from loadtest.examples.http.old import Old
+
+
+class Weak(Old):
+    """Differs from `Old` only in the `healthy` command of the partition."""
+
+    faults: ClassVar[Mapping[str, Commands]] = {
+        **Old.faults,
+        "partition": Commands("./ctl cut old", "./ctl reconnect old", healthy="./ctl linked old"),
+    }

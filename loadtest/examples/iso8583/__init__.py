@@ -1,0 +1,1 @@
+"""An ISO 8583 host, with terminals that retry and terminals that reverse."""

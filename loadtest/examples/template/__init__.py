@@ -1,0 +1,1 @@
+"""The files that `kessai drill new NAME.py` writes."""
