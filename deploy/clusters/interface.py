@@ -8,15 +8,16 @@ features in `abilities` and raises `NotAble` for the others.
 from __future__ import annotations
 
 import random
-import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, Self
 
 from deploy.clusters import ClusterError
+from deploy.clusters.clock import Clock
+from deploy.clusters.clock import T as T
 
 if TYPE_CHECKING:
     from deploy.clusters.cluster_status import ClusterStatus
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
     from deploy.topology import Topology
     from kessai_wire.control_pb2 import MoveReply
     from node.storage.faults import DiskFault
-
-T = TypeVar("T")
 
 SITE: Final = "site:"
 """Prefix that selects every process in a failure domain, as in "site:a"."""
@@ -126,7 +125,7 @@ Impairment = Cut | Loss | Delay | SwitchDown | SwitchLoss
 """A network fault."""
 
 
-class Cluster(ABC):
+class Cluster(Clock, ABC):
     """Starts, stops and inspects a cluster, and injects faults into it.
 
     Leaving the `with` block stops the cluster. Not thread-safe. Every method raises `ClusterError`
@@ -138,9 +137,6 @@ class Cluster(ABC):
 
     abilities: frozenset[Ability]
 
-    before_sleep: Callable[[], None] | None = None
-    """Called by `sleep`. It can raise to cancel any wait."""
-
     def __enter__(self) -> Self:
         return self
 
@@ -151,7 +147,7 @@ class Cluster(ABC):
         finally:
             self.take_away()
 
-    def take_away(self) -> None:  # noqa: B027 - optional hook
+    def take_away(self) -> None:
         """Cleans up what the stopped cluster leaves behind, such as containers and networks."""
 
     # Required operations  -----------------------------------------------------------------------
@@ -206,23 +202,6 @@ class Cluster(ABC):
     def command_on(self, host: str, command: Sequence[str]) -> list[str]:
         """Wraps `command` so that it runs on `host`, without an intermediate process."""
         return list(command)
-
-    def now_ms(self) -> float:
-        """The monotonic clock used for timestamps in request histories."""
-        return time.monotonic() * 1000.0
-
-    def sleep(self, seconds: float) -> None:
-        """Sleeps on the cluster's clock."""
-        if self.before_sleep:
-            self.before_sleep()
-        time.sleep(seconds)
-
-    def wait(self, look: Callable[[], T], within_s: float, every_s: float) -> T:
-        """Polls a condition until it is truthy or the timeout passes; returns its last result."""
-        until_ms = self.now_ms() + within_s * 1000
-        while not (seen := look()) and self.now_ms() < until_ms:
-            self.sleep(every_s)
-        return seen
 
     # Optional: see `abilities` -------------------------------------------------------------------
 

@@ -27,8 +27,9 @@ from deploy.state import STATE
 from loadtest.cli.drill_execution import progress_display
 from loadtest.cli.output import COLOURS, is_explaining, is_verbose, show
 from loadtest.client.request import JST
+from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import Drill
-from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.runner import RunOptions
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.record import DrillEvidence
 from loadtest.evidence.ruling import Ruling

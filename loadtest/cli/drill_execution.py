@@ -22,10 +22,11 @@ from deploy.state import STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.drill_hosts import HostDrills
 from loadtest.cli.output import is_verbose, show
+from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.game_day.blind import withhold
-from loadtest.drills.runner import DrillResult, RunOptions, run_drill
+from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
 from loadtest.runs.folders import link_cluster, reserve_cluster_folder

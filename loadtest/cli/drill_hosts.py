@@ -24,9 +24,9 @@ from deploy.topology import find as find_topology
 from loadtest.cli.params import option_group, refuse_options
 from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
 from loadtest.drills.attached import preflight
-from loadtest.drills.attached.guard import SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.runner import AttachedDrillRunner, stop_drill
+from loadtest.drills.control.guard import SafetyLimits
 from loadtest.drills.definition.drill import Drill, DrillError, catalogue, find
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.runner import DrillResult, RunOptions

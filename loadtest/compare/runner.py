@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from deploy.local.open import Kind
 from deploy.topology import find as find_topology
+from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import Drill, DrillError, unsupported_steps
-from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.runner import RunOptions
 from loadtest.drills.series import DrillNotRun, attempt, run_series
 from loadtest.drills.steps.load import Steady
 from loadtest.drills.steps.repair import Operators

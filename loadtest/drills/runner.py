@@ -1,39 +1,29 @@
-"""Runs one drill: starts the cluster and load, runs the steps, and seals the evidence."""
+"""Runs one drill: starts the load, runs the steps, and seals the evidence."""
 
 from __future__ import annotations
 
 import datetime
-import itertools
 import signal
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 from deploy.clusters import ClusterError
-from deploy.clusters.directory import directory
-from deploy.clusters.interface import TERMINALS, Cluster
-from deploy.local.open import choose, opened
-from deploy.topology import Topology, find
+from deploy.clusters.clock import Clock
+from deploy.clusters.interface import Cluster
+from deploy.topology import Topology
 from loadtest.client.request import JST, date_of
+from loadtest.drills.control.guard import AbortGuard
 from loadtest.drills.control.load_control import LoadControl
-from loadtest.drills.control.nemesis import Nemesis
-from loadtest.drills.control.operators import CutoverRehearsal, ScriptedOperator
-from loadtest.drills.control.survey import probe_services, sell_and_reverse, service_probes
-from loadtest.drills.control.terminal_ids import DRILL_TAG
-from loadtest.drills.definition.aged import extend_timeouts, require_preloadable
+from loadtest.drills.control.nemesis import FaultInjector
 from loadtest.drills.definition.drill import Drill
-from loadtest.drills.definition.scaling import scale_thresholds
 from loadtest.drills.faults import Fault
 from loadtest.drills.file_traffic import FileTraffic, FileTrafficSender
-from loadtest.drills.prometheus.alert_watch import AlertWatch
-from loadtest.drills.prometheus.query_guard import QueryGuard
-from loadtest.drills.steps.alerts import start_alert_watch
-from loadtest.drills.steps.base import Step, StepContext, describe_step
+from loadtest.drills.steps.base import LoadContext, Step, describe_step
 from loadtest.drills.steps.load import Steady
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import record
@@ -43,24 +33,17 @@ from loadtest.evidence.events import (
     CheckFailed,
     EventLog,
     Injected,
-    LeaderObserved,
-    Preloaded,
     RateChanged,
-    ServicesProbed,
     Stopped,
 )
 from loadtest.evidence.usage import Limit
 from loadtest.load.generator import Generator
-from loadtest.load.plan import LoadPlan, Progress
-from loadtest.runs.aged_ledger import AgedLedger, prepare
-from loadtest.runs.collect import gather
+from loadtest.load.plan import NO_NODES, LoadPlan, Progress
 from loadtest.runs.folders import create_evidence_folder
 from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 from loadtest.runs.seal import EVENTS
 from loadtest.runs.watch import (
-    POLL_INTERVAL_S,
-    ClusterObserver,
     DrillFailed,
     MachineTooSlow,
     StepCheckFailed,
@@ -68,7 +51,6 @@ from loadtest.runs.watch import (
     WaitTimeout,
 )
 
-_LEADER_WITHIN_S: Final = 10.0
 _ALARM_REPEAT_S: Final = 5.0  # a library may have swallowed the first one
 
 
@@ -98,7 +80,7 @@ def time_limit(within_s: float) -> Iterator[None]:
 
 def run_steps(
     steps: Sequence[Step | Fault],
-    context: StepContext,
+    context: LoadContext,
     within_s: float,
     on_step: Callable[[CurrentStep], None],
     guard: Callable[[], AbstractContextManager[None]] = nullcontext,
@@ -115,12 +97,12 @@ def run_steps(
     finally:
         on_step(CurrentStep("heal", len(steps) + 1, len(steps)))
         context.nemesis.heal_all_ignoring_errors()
-    _log_leader(context)
+    context.observe()
 
 
 def _run_steps(
     steps: Sequence[Step | Fault],
-    context: StepContext,
+    context: LoadContext,
     within_s: float,
     on_step: Callable[[CurrentStep], None],
     guard: Callable[[], AbstractContextManager[None]],
@@ -129,14 +111,14 @@ def _run_steps(
     try:
         with time_limit(within_s), guard():
             context.load.fit()
-            context = replace(context, initial_site=_log_leader(context))
+            context = context.observe()
             for number, step in enumerate(steps, start=1):
                 context.load.generator.check()
-                if context.cluster.before_sleep:  # consecutive faults have no wait between them
-                    context.cluster.before_sleep()
+                if context.clock.before_sleep:  # consecutive faults have no wait between them
+                    context.clock.before_sleep()
                 on_step(CurrentStep(describe_step(step), number, len(steps)))
                 if isinstance(step, Step):
-                    step(context)
+                    context.run(step)
                 else:
                     context.nemesis.inject(step)
     except StepCheckFailed as broken:
@@ -157,14 +139,6 @@ def describe_abort(problem: BaseException) -> str:
     if isinstance(problem, KeyboardInterrupt):
         return "interrupted by Ctrl-C or SIGTERM"
     return f"{type(problem).__name__}: {problem}"
-
-
-def _log_leader(context: StepContext) -> str:
-    """Record the current leader and epoch in the event log; return the active site, or ""."""
-    leader = context.cluster.wait(context.observer.leader, _LEADER_WITHIN_S, POLL_INTERVAL_S)
-    epoch = leader.epoch if leader else context.observer.epoch()
-    context.log.add(LeaderObserved(leader.node if leader else "", epoch))
-    return leader.active_site if leader else ""
 
 
 _TO_HEAL_S: Final = 120.0  # the load continues while a timed-out drill is healed
@@ -195,29 +169,25 @@ class RunOptions:
     traffic: FileTraffic | None = None
 
 
-class DrillRunner:
-    """Runs one drill on a cluster that has not been started yet."""
+class DrillRunner(ABC):
+    """Runs one drill on any target. A subclass prepares its target, and collects its records."""
 
-    _allow_data_loss = True
+    _nemesis: FaultInjector
+    _guard: AbortGuard | None = None
+    _sampled: Cluster | None = None
+    """The cluster whose processes are told apart in the samples of the machine."""
 
     def __init__(
-        self,
-        drill: Drill,
-        cluster: Cluster,
-        run_options: RunOptions,
-        reporter: ProgressReporter,
-        aged: AgedLedger | None = None,
+        self, drill: Drill, clock: Clock, run_options: RunOptions, reporter: ProgressReporter
     ) -> None:
-        self._aged = aged
-        self._drill = scale_thresholds(drill, cluster.topology)
-        self._cluster = cluster
+        self._drill = drill
         self._run_options = run_options
         self._reporter = reporter
         self._started = datetime.datetime.now(JST)
         self.folder = create_evidence_folder(run_options.evidence, self._started, drill.name)
         self._log = EventLog(self.folder / EVENTS, reporter.log, say_detail=reporter.detail)
         self._load = LoadControl(
-            cluster,
+            clock,
             drill.load.rate,
             drill.load.terminals,
             date_of(self._started),
@@ -226,94 +196,81 @@ class DrillRunner:
             fitted=run_options.fitted,
             exact=run_options.exact,
             min_rate=drill.load.min_rate,
+            counts_refusals=self._refuses_by_design,
         )
-        self._nodes = directory(cluster.topology)
-        self._tag = ""  # only a ledger with earlier runs needs one
-        self._start_index: int | None = None
         self._file_sender: FileTrafficSender | None = None
-        self._alerts: AlertWatch | None = None
-        self._rounds = itertools.count(1)
-        self._rehearsal: CutoverRehearsal | None = None
-        if drill.begins_as:
-            old = find(drill.begins_as)
-            self._rehearsal = CutoverRehearsal(cluster, old, self._send_test_payments, self._log)
 
     def run(self) -> DrillResult:
-        """Run the drill. On an error, heal the faults and stop the cluster before re-raising."""
-        cluster = self._cluster
-        record.begin(self.folder, self._drill, cluster.topology)
+        """Run the drill. On an error, heal the faults and release the target before re-raising."""
+        record.begin(self.folder, self._drill, self._target)
         self._marker = record.RunLock(self.folder)
-        observer = ClusterObserver(cluster, self._log)
-        nemesis = Nemesis(cluster, observer, self._log, self._run_options.seed)
         try:
-            self._set_up()
-            self._start_alert_watch()
-            self._run_under_load(cluster, observer, nemesis)
+            self._prepare()
+            self._run_under_load()
             self._collect_evidence()
         except BaseException as problem:
             self._log.add(Stopped(describe_abort(problem)))
-            nemesis.heal_all_ignoring_errors()  # in case a second Ctrl-C interrupted the healing
+            # In case a second Ctrl-C interrupted the healing.
+            self._nemesis.heal_all_ignoring_errors()
             raise
         finally:
             self._tear_down()
             self._marker.remove()
         return self._evaluate_and_seal()
 
-    def _set_up(self) -> None:
-        """Start the cluster, and preload its ledger if the drill asks for that."""
-        self._cluster.start()
-        if aged := self._aged:
-            self._reporter.log("copying the ledger to the nodes")
-            aged.install()
-            self._log.add(Preloaded(aged.payments, aged.size_bytes))
+    # --- what depends on the target --------------------------------------------------------------
 
-    def _abort_guard(self) -> AbstractContextManager[None]:
-        """Return a no-op context manager; a subclass overrides it to enforce safety limits."""
-        return nullcontext()
+    @property
+    @abstractmethod
+    def _target(self) -> Topology:
+        """What the evidence records about the target."""
 
-    def _start_alert_watch(self) -> None:
-        """Check that the expected alerts exist and are inactive. Raises `ClusterError`."""
-        if settings := self._drill.prometheus:
-            try:
-                name = self._cluster.topology.cluster
-                self._alerts = start_alert_watch(self._drill.steps, settings, name)
-            except DrillFailed as problem:
-                raise ClusterError(str(problem)) from problem
+    @abstractmethod
+    def _refuses_by_design(self) -> bool:
+        """Whether refused requests count towards a steady state."""
 
-    @contextmanager
-    def _all_guards(self) -> Iterator[None]:
-        """Within the block, abort the drill if a safety limit or Prometheus condition is hit."""
-        with ExitStack() as stack:
-            stack.enter_context(self._abort_guard())
-            if (settings := self._drill.prometheus) and settings.abort:
-                stack.enter_context(QueryGuard(settings, self._cluster, self._log).armed())
-            yield
+    @abstractmethod
+    def _prepare(self) -> None:
+        """Make the target ready for the load."""
 
+    @abstractmethod
+    def _address(self, plan: LoadPlan) -> LoadPlan:
+        """Return the plan with its destination and tag."""
+
+    @abstractmethod
+    def _create_context(self) -> LoadContext:
+        """Return what the steps act on."""
+
+    @abstractmethod
+    def _collect_evidence(self) -> None:
+        """Write the target's own records to the evidence folder."""
+
+    @abstractmethod
     def _tear_down(self) -> None:
-        """Stop the cluster, and copy its logs into the evidence."""
-        self._cluster.stop(grace_s=3.0)
-        names = record.logged_processes(self._cluster.topology)
-        old = record.logged_processes(find(self._drill.begins_as)) if self._rehearsal else names
-        for name in names:
-            # A cutover may end before it has started every new node. Such a log is empty, not lost.
-            record.copy_log(self.folder, self._cluster, name, None if name in old else 0)
+        """Release the target, however the drill has ended."""
+
+    def _on_host(self, command: list[str]) -> list[str]:
+        """Wrap a command to run on the terminals' host."""
+        return command
+
+    def _all_guards(self) -> AbstractContextManager[None]:
+        """Within the block, abort the drill if a safety limit is hit."""
+        return self._guard.armed() if self._guard else nullcontext()
 
     # --- under load ------------------------------------------------------------------------------
 
-    def _run_under_load(
-        self, cluster: Cluster, observer: ClusterObserver, nemesis: Nemesis
-    ) -> None:
+    def _run_under_load(self) -> None:
         """Start the load generator, run the drill's steps, and drain the load."""
         drill, log = self._drill, self._log
         plan = LoadPlan(
             run=self.folder.name,
-            nodes=self._nodes,
+            nodes=NO_NODES,
             history=str(self.folder / "history-load.ndjson"),
             rate=drill.load.rate,
             terminals=drill.load.terminals,
             connections=drill.load.connections or 1,
             seed=self._run_options.seed,
-            tag=self._tag or DRILL_TAG,
+            tag="",
             mix=drill.load.mix or None,
             no_hedge=drill.load.hedge is False,
             constant=drill.load.constant is True,
@@ -321,6 +278,7 @@ class DrillRunner:
             duration_s=drill.longest_s + _TO_HEAL_S,
             tempo=((0.0, self._load.first / drill.load.rate),),
         )
+        plan = self._address(plan)
         self._reporter.log(
             f"load: {plan.rate:.0f} requests/s from {plan.describe_terminals()}, seed {plan.seed}"
         )
@@ -334,22 +292,10 @@ class DrillRunner:
             self._generator = self._load.generator = stack.enter_context(generator)
             stack.enter_context(
                 sampling_machine(
-                    self.folder, cluster, self._generator_pids, self._load.record_machine
+                    self.folder, self._sampled, self._generator_pids, self._load.record_machine
                 )
             )
-            context = StepContext(
-                cluster=cluster,
-                observer=observer,
-                nemesis=nemesis,
-                load=self._load,
-                operators=ScriptedOperator(
-                    cluster, observer, log, self.folder, allow_data_loss=self._allow_data_loss
-                ),
-                log=log,
-                survey=self._probe_services,
-                rehearsal=self._rehearsal,
-                alerts=self._alerts,
-            )
+            context = self._create_context()
             run_steps(drill.steps, context, drill.longest_s, self._begin_step, self._all_guards)
             if self._file_sender:
                 self._finish_file_traffic(self._file_sender)
@@ -382,37 +328,18 @@ class DrillRunner:
         step = self._drill.steps[current.number - 1] if current.number <= current.of else None
         if self._file_sender and step and not isinstance(step, Steady):
             self._file_sender.start()
-        record.begin(self.folder, self._drill, self._cluster.topology)  # a cutover changes it
+        record.begin(self.folder, self._drill, self._target)  # a cutover changes it
         self._marker.at(current.number)
         self._reporter.on_step(current)
 
-    def _probe_services(self, within_s: float) -> ServicesProbed:
-        """Send one payment per service, and return which services approved it."""
-        number = next(self._rounds)
-        requests = service_probes(number, self._load.business_date, self._tag)
-        history = self.folder / f"history-services-{number}.ndjson"
-        return probe_services(requests, history, self._generator.ask, within_s)
-
-    def _send_test_payments(self, at_ms: int) -> Sequence[str]:
-        """Pay and reverse once per service for a cutover's check, and return the failures."""
-        date = self._load.business_date
-        return sell_and_reverse(next(self._rounds), date, self.folder, self._generator.ask)
-
-    def _on_host(self, command: list[str]) -> list[str]:
-        """Wrap a command to run on the terminals' host."""
-        return self._cluster.command_on(TERMINALS, command)
-
     def _record_progress(self, progress: Progress) -> None:
-        """Pass one second of load statistics to the load control and the reporter."""
+        """Pass one second of load statistics to the guard, the load control and the reporter."""
+        if self._guard:
+            self._guard.observe(progress)
         self._load.record_progress(progress)
         self._reporter.progress(progress)
 
     # --- after the load --------------------------------------------------------------------------
-
-    def _collect_evidence(self) -> None:
-        """Resolve unknown outcomes and export the ledgers into the evidence folder."""
-        seed = self._run_options.seed
-        gather(self.folder, self._cluster, self._log, seed, self._start_index, self._aged)
 
     def _evaluate_and_seal(self) -> DrillResult:
         """Compute the drill's verdict, and seal its evidence with a manifest."""
@@ -421,32 +348,10 @@ class DrillRunner:
         record.seal(
             self.folder,
             self._drill,
-            self._cluster.topology,
+            self._target,
             verdict,
             command=self._run_options.command,
             started_at=self._started.isoformat(timespec="seconds"),
             seed=self._run_options.seed,
         )
         return DrillResult(verdict, self.folder)
-
-
-def run_drill(
-    drill: Drill,
-    topology: Topology,
-    root: Path,
-    run_options: RunOptions,
-    reporter: ProgressReporter,
-    **options: Any,
-) -> DrillResult:
-    """Run a drill on a new cluster below `root`.
-
-    `options` are passed on when the cluster is opened. Raises `ClusterError`, `GeneratorFailed`.
-    """
-    kind = choose(drill.name, drill.needs, drill.on)
-    drill = msgspec.structs.replace(drill, on=kind)
-    require_preloadable(drill, topology)
-    with opened(kind, topology, root, needs=drill.needs, report=reporter.log, **options) as cluster:
-        aged = prepare(cluster, drill.settled, reporter.log) if drill.settled else None
-        if aged:
-            drill = extend_timeouts(drill, topology, aged.size_bytes)
-        return DrillRunner(drill, cluster, run_options, reporter, aged).run()

@@ -6,7 +6,7 @@ import secrets
 import string
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
@@ -14,6 +14,9 @@ from deploy.inputs.tables.summary import count_of
 from kessai_client.endpoints import Directory
 from loadtest.client.request import Request
 from loadtest.load.mix import Mix
+
+NO_NODES: Final = Directory(())
+"""The nodes of a plan that is not addressed to a Kessai cluster."""
 
 
 def new_tag() -> str:

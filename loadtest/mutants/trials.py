@@ -26,9 +26,10 @@ from typing import Final
 from deploy.local.processes import node_command
 from deploy.topology import Topology, find
 from loadtest.checkers import Verdict
+from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition import drill as drills
 from loadtest.drills.definition.drill import Drill
-from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.runner import RunOptions
 from loadtest.drills.series import DrillNotRun, attempt
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.ruling import Ruling

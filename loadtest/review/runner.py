@@ -14,7 +14,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from deploy.state import STATE
-from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.cluster_runner import run_drill
+from loadtest.drills.runner import RunOptions
 from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.record import DrillEvidence

@@ -22,7 +22,7 @@ from loadtest.client.history import Mark, Result, ResultRecord
 from loadtest.drills.control.load_control import LoadControl
 from loadtest.drills.control.nemesis import Nemesis
 from loadtest.drills.control.operators import ScriptedOperator
-from loadtest.drills.control.survey import service_probes, summarise_probes
+from loadtest.drills.control.survey import has_limited_site, service_probes, summarise_probes
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.definition.scaling import scale_thresholds
 from loadtest.drills.runner import run_steps
@@ -54,7 +54,15 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
             terminal.policy = terminal.policy.with_hedging(drill.load.hedge is not False)
         cluster.start()
         log = EventLog(clock=cluster.now_ms)
-        load = LoadControl(cluster, _RATE, _TERMINALS, BUSINESS_DATE, log, fitted=True)
+        load = LoadControl(
+            cluster,
+            _RATE,
+            _TERMINALS,
+            BUSINESS_DATE,
+            log,
+            fitted=True,
+            counts_refusals=lambda: has_limited_site(cluster.topology),
+        )
         generator = load.generator = SimLoadGenerator(cluster, load)
         observer = ClusterObserver(cluster, log)
         nemesis = Nemesis(cluster, observer, log)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -12,14 +12,15 @@ from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls.connections import CertificateError
 from deploy.clusters import ClusterError
 from deploy.hosts.cluster import SshCluster
-from loadtest.drills.attached.guard import AbortGuard, SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.preflight import require_ready
+from loadtest.drills.cluster_runner import KessaiDrillRunner
+from loadtest.drills.control.guard import AbortGuard, SafetyLimits
 from loadtest.drills.definition.drill import Drill
-from loadtest.drills.runner import DrillResult, DrillRunner, RunOptions
+from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.verdict import record
 from loadtest.evidence.events import Stopped
-from loadtest.load.plan import Progress, new_tag
+from loadtest.load.plan import new_tag
 from loadtest.runs import collect
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 
@@ -27,10 +28,11 @@ _LEASE_MARGIN_S: Final = 120.0  # for the checks before the first step
 _ETCD_RETURNS_WITHIN_S: Final = 30.0
 
 
-class AttachedDrillRunner(DrillRunner):
+class AttachedDrillRunner(KessaiDrillRunner):
     """Holds the cluster's drill lock for `operator`, and uses terminals that no other run has."""
 
     _allow_data_loss = False
+    _guard: AbortGuard
 
     def __init__(
         self,
@@ -75,20 +77,11 @@ class AttachedDrillRunner(DrillRunner):
         self._start_index = collect.attach(hosts)
         self._unrepaired = True
 
-    def _abort_guard(self) -> AbstractContextManager[None]:
-        """Return a context manager that aborts the drill if an outage or fault lasts too long."""
-        return self._guard.armed()
-
     def _begin_step(self, current: CurrentStep) -> None:
         """Check the abort conditions and the drill lock, then report the step."""
         if current.number <= current.of:  # not before the final healing
             self._guard.check(poll_lock=True)
         super()._begin_step(current)
-
-    def _record_progress(self, progress: Progress) -> None:
-        """Record one second of load statistics, and pass them to the abort guard."""
-        self._guard.observe(progress)
-        super()._record_progress(progress)
 
     def _collect_evidence(self) -> None:
         """Repair the hosts, then collect the ledgers."""

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from deploy.clusters.interface import Cluster
+from deploy.clusters.clock import Clock
 from loadtest.client.history import MachineSample
 from loadtest.client.request import following
 from loadtest.drills.control.capacity import CapacitySearch
@@ -75,6 +75,7 @@ class LoadControl:
     `rate`: the target in requests/s. `greatest`: the drill's highest multiple of it. `fitted`: skip
     the capacity measurement. `exact`: never reduce the rate. `min_rate`: never reduce it below
     this. The attribute `first` is the starting rate. `added` describes a second generator's load.
+    `counts_refusals`: whether the target now refuses some requests by design.
     `limited_by`: what ended the last capacity measurement, unless it was the cluster.
     """
 
@@ -84,7 +85,7 @@ class LoadControl:
 
     def __init__(
         self,
-        cluster: Cluster,
+        clock: Clock,
         rate: float,
         terminals: int,
         business_date: int,
@@ -94,8 +95,10 @@ class LoadControl:
         fitted: bool = False,
         exact: bool = False,
         min_rate: float = DEFAULT_MIN_RATE,
+        counts_refusals: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._cluster = cluster
+        self._clock = clock
+        self._counts_refusals = counts_refusals
         self.business_date = business_date
         self.requested_rate = rate
         self.first = rate if fitted else min(DEFAULT_MIN_RATE, rate)
@@ -126,7 +129,7 @@ class LoadControl:
 
         The load does not count as steady while they are.
         """
-        self._lagged_ms = self._cluster.now_ms()
+        self._lagged_ms = self._clock.now_ms()
 
     # Orders -------------------------------------------------------------------------------------
 
@@ -245,10 +248,10 @@ class LoadControl:
 
     def hold(self, for_s: float) -> None:
         """Keep the load running for a time. Raises `GeneratorFailed` if the generator exits."""
-        until_ms = self._cluster.now_ms() + for_s * 1000
-        while (left_ms := until_ms - self._cluster.now_ms()) > 0:
+        until_ms = self._clock.now_ms() + for_s * 1000
+        while (left_ms := until_ms - self._clock.now_ms()) > 0:
             self.generator.check()
-            self._cluster.sleep(min(_POLL_INTERVAL_S, left_ms / 1000))
+            self._clock.sleep(min(_POLL_INTERVAL_S, left_ms / 1000))
 
     def await_steady(self, within_s: float) -> None:
         """Wait until throughput is steady at the target rate. Raises `WaitTimeout`."""
@@ -263,12 +266,12 @@ class LoadControl:
         """Wait for two consecutive seconds of steady load; return False after `within_s`."""
         with self._lock:
             self._recent.clear()
-        until_ms = self._cluster.now_ms() + within_s * 1000
-        while self._cluster.now_ms() < until_ms:
+        until_ms = self._clock.now_ms() + within_s * 1000
+        while self._clock.now_ms() < until_ms:
             self.hold(_POLL_INTERVAL_S)
             with self._lock:
                 last = list(self._recent)[-2:]
-            caught_up = self._cluster.now_ms() > self._lagged_ms + _CAUGHT_UP_MS
+            caught_up = self._clock.now_ms() > self._lagged_ms + _CAUGHT_UP_MS
             served = caught_up and any(each.rate or each.undecided for each in last)
             if len(last) == 2 and served and all(map(is_steady or self._is_steady, last)):
                 return True
@@ -285,10 +288,9 @@ class LoadControl:
         """Whether one second's throughput reached `share` of the target rate without a backlog."""
         # With most terminals waiting the cluster is not keeping up, whatever it answers.
         # Arrivals are Poisson, so allow one standard deviation below the rate.
-        # A site with limited services refuses the others by design. The verdict counts those,
-        # and the declines that no acquirer decided.
-        limited = any(site.services for site in self._cluster.topology.sites)
-        handled = progress.rate + progress.undecided + (progress.refused if limited else 0)
+        # The verdict judges refusals by design, and the declines that no acquirer decided.
+        refused = progress.refused if self._counts_refusals() else 0
+        handled = progress.rate + progress.undecided + refused
         enough = handled >= share * self._rate - math.sqrt(self._rate)
         return enough and progress.waiting < self._terminals / 2
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, Protocol
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability, Cluster
@@ -17,6 +17,22 @@ from loadtest.runs.watch import POLL_INTERVAL_S, ClusterObserver, DrillFailed, S
 
 _LEADER_WITHIN_MS: Final = 5_000.0  # a busy machine may not answer at the first look
 _CONFIRM_WITHIN_S: Final = 5.0
+
+
+class FaultInjector(Protocol):
+    """What a drill's runner and its `heal` step need, whatever the target."""
+
+    def inject(self, fault: Fault) -> None:
+        """Apply a fault. Raises `DrillFailed`."""
+
+    def heal(self, target: str = "", *, everything: bool = False) -> None:
+        """Heal the latest fault, all faults, or those on `target`. Raises `DrillFailed`."""
+
+    def confirm_all(self) -> None:
+        """Log what is still unknown about the faults, after the last step."""
+
+    def heal_all_ignoring_errors(self) -> None:
+        """Heal every fault as cleanup, logging errors instead of raising them."""
 
 
 @dataclass(frozen=True, slots=True)

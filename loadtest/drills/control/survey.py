@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from deploy.operations.cutover import VERIFY_TERMINALS
+from deploy.topology import Topology
 from loadtest.client import history_file
 from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Dcc, Request, Type
@@ -119,3 +120,8 @@ def _describe_result(last: ResultRecord | None) -> str:
         return "no response"
     reason = last.reply.reason if last.reply is not None else last.detail
     return f"{last.result}" + (f" ({reason})" if reason else "")
+
+
+def has_limited_site(topology: Topology) -> bool:
+    """Whether a site offers only some services, and so refuses the others by design."""
+    return any(site.services for site in topology.sites)

@@ -3,30 +3,61 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, ClassVar
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Final, Protocol, Self
 
 import msgspec
 
+from deploy.clusters.clock import Clock
 from deploy.clusters.interface import Ability, Cluster
 from loadtest.drills.control.load_control import LoadControl
-from loadtest.drills.control.nemesis import Nemesis
+from loadtest.drills.control.nemesis import FaultInjector, Nemesis
 from loadtest.drills.control.operators import CutoverRehearsal, ScriptedOperator
 from loadtest.drills.prometheus.alert_watch import AlertWatch
 from loadtest.drills.targets import resolve_site
 from loadtest.evidence.events import (
     EventLog,
+    LeaderObserved,
     ServicesProbed,
 )
 from loadtest.runs.watch import (
+    POLL_INTERVAL_S,
     ClusterObserver,
     WaitTimeout,
 )
 
+_LEADER_WITHIN_S: Final = 10.0
+
+
+class LoadContext(Protocol):
+    """What a drill has on any target. The steps that take only this need no Kessai cluster."""
+
+    @property
+    def clock(self) -> Clock:
+        """The drill's time."""
+
+    @property
+    def load(self) -> LoadControl:
+        """The controls of the load."""
+
+    @property
+    def nemesis(self) -> FaultInjector:
+        """What injects and heals faults."""
+
+    @property
+    def log(self) -> EventLog:
+        """The drill's event log."""
+
+    def observe(self) -> Self:
+        """Log the target's state, and return the context for steps that begin in that state."""
+
+    def run(self, step: Step) -> None:
+        """Run a step other than a fault."""
+
 
 @dataclass(frozen=True, slots=True)
 class StepContext:
-    """The cluster, load and helpers that steps act on.
+    """The `LoadContext` of a Kessai cluster, with the helpers that its own steps act on.
 
     `survey` sends one payment per service, with a timeout in seconds. `initial_site` is the site
     that was active when the drill began; by default, the topology's.
@@ -42,6 +73,22 @@ class StepContext:
     rehearsal: CutoverRehearsal | None = None
     initial_site: str = ""
     alerts: AlertWatch | None = None
+
+    @property
+    def clock(self) -> Clock:
+        """The cluster's time, which is virtual in the simulator."""
+        return self.cluster
+
+    def observe(self) -> Self:
+        """Log the current leader and epoch, and return a context that knows the active site."""
+        leader = self.cluster.wait(self.observer.leader, _LEADER_WITHIN_S, POLL_INTERVAL_S)
+        epoch = leader.epoch if leader else self.observer.epoch()
+        self.log.add(LeaderObserved(leader.node if leader else "", epoch))
+        return replace(self, initial_site=leader.active_site if leader else "")
+
+    def run(self, step: Step) -> None:
+        """Run a step on the cluster."""
+        step(self)
 
     def resolve_site(self, site: str) -> str:
         """Resolve a site's name or initial role to its name. Raises `NoTarget`."""
@@ -64,7 +111,7 @@ class Step(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=Tr
         raise NotImplementedError
 
 
-def wait_if_required(required: bool, context: StepContext, wait: Callable[[], None]) -> None:
+def wait_if_required(required: bool, context: LoadContext, wait: Callable[[], None]) -> None:
     """Call `wait`; re-raise its `WaitTimeout` if `required`, or else log it and continue."""
     try:
         wait()

@@ -8,7 +8,7 @@ import msgspec
 
 from deploy.clusters.interface import Ability
 from loadtest.drills.faults.process import Kill
-from loadtest.drills.steps.base import Step, StepContext, wait_if_required
+from loadtest.drills.steps.base import LoadContext, Step, StepContext, wait_if_required
 from loadtest.evidence.events import (
     CapacityMeasured,
     DateEnded,
@@ -30,7 +30,7 @@ class Steady(Step, frozen=True, tag="steady"):
     within_s: float = 30.0
     required: bool = True
 
-    def __call__(self, context: StepContext) -> None:
+    def __call__(self, context: LoadContext) -> None:
         """Wait for the load to reach a steady state, then keep it for `for_s`."""
         wait_if_required(self.required, context, lambda: context.load.await_steady(self.within_s))
         context.load.hold(self.for_s)
@@ -41,7 +41,7 @@ class Hold(Step, frozen=True, tag="hold"):
 
     for_s: float
 
-    def __call__(self, context: StepContext) -> None:
+    def __call__(self, context: LoadContext) -> None:
         """Wait for `for_s` while the load keeps running."""
         context.load.hold(self.for_s)
 
@@ -51,7 +51,7 @@ class Rate(Step, frozen=True, tag="rate"):
 
     times: float
 
-    def __call__(self, context: StepContext) -> None:
+    def __call__(self, context: LoadContext) -> None:
         """Set the request rate to `times` the drill's base rate, and log the new rate."""
         context.log.add(RateChanged(context.load.change_rate(self.times)))
 

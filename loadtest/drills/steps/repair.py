@@ -6,7 +6,7 @@ from typing import Final
 
 from deploy.operations.reconfiguration.safety import ready
 from loadtest.drills.control.operators import OperatorPolicy
-from loadtest.drills.steps.base import Step, StepContext
+from loadtest.drills.steps.base import LoadContext, Step, StepContext
 from loadtest.runs.watch import (
     WaitTimeout,
 )
@@ -18,7 +18,7 @@ class Heal(Step, frozen=True, tag="heal"):
     latest: bool = False
     target: str = ""
 
-    def __call__(self, context: StepContext) -> None:
+    def __call__(self, context: LoadContext) -> None:
         """Heal all faults, only the latest one, or those on `target`."""
         context.nemesis.heal(self.target, everything=not self.latest)
 

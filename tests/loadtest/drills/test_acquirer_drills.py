@@ -6,8 +6,9 @@ from msgspec.structs import replace
 from deploy.topology import find as find_topology
 from loadtest.checkers import Verdict
 from loadtest.checkers.acquirer_books import Kind
+from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import FOLDER, find
-from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.runner import RunOptions
 from loadtest.runs.progress import ProgressReporter
 
 pytestmark = pytest.mark.soak

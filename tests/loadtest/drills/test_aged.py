@@ -12,10 +12,11 @@ from deploy.topology import find as find_topology
 from kessai import main
 from loadtest.checkers import Verdict
 from loadtest.drills.attached.preflight import require_supported
+from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.aged import extend_timeouts
 from loadtest.drills.definition.drill import Load, find
 from loadtest.drills.faults.process import Kill
-from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.runner import RunOptions
 from loadtest.drills.steps.repair import Heal
 from loadtest.drills.steps.replication import AwaitRedundancy
 from loadtest.drills.verdict import record

@@ -16,9 +16,9 @@ from deploy.clusters.interface import Ability, Cluster, NotAble
 from deploy.topology import PLAIN, EtcdMember
 from deploy.topology import find as find_topology
 from loadtest.cli.drill import run
-from loadtest.drills.attached.guard import AbortGuard, SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.preflight import require_host_support, require_supported
+from loadtest.drills.control.guard import AbortGuard, SafetyLimits
 from loadtest.drills.control.survey import service_probes
 from loadtest.drills.definition import drill
 from loadtest.drills.verdict import record

@@ -16,7 +16,7 @@ import pytest
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from deploy.topology import Topology
-from loadtest.drills import runner
+from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import Drill, Load, Thresholds
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.process import Kill, Pause
@@ -52,7 +52,7 @@ def run_short_drill(
     )
     options = RunOptions(5, folder / "evidence", "test")
     reporter = ProgressReporter(log, lambda second: log(f"second {second.at_s:.0f}"))
-    return runner.run_drill(drill, layout, folder / "cluster", options, reporter)
+    return run_drill(drill, layout, folder / "cluster", options, reporter)
 
 
 @pytest.fixture(scope="module")

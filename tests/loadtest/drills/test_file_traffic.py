@@ -8,12 +8,13 @@ from msgspec.structs import replace
 from loadtest.client import history_file
 from loadtest.client.history import Result, ResultRecord, gathered
 from loadtest.client.request import Type
+from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.control import operators
 from loadtest.drills.control.terminal_ids import FILE_TAG
 from loadtest.drills.definition.drill import Drill, Load, Thresholds
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic, check_traffic
-from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.runner import RunOptions
 from loadtest.drills.steps.load import Steady
 from loadtest.drills.steps.renewal.expectations import compress
 from loadtest.drills.steps.repair import Heal

@@ -13,6 +13,7 @@ from deploy.clusters.interface import NETWORK, Ability
 from deploy.local.open import Kind
 from deploy.topology import Host, Topology, find
 from loadtest.cli.drill_random import supported_by
+from loadtest.drills import targets
 from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.control.nemesis import Nemesis
 from loadtest.drills.definition.drill import Drill, DrillError, Thresholds, likely_mistakes, load
@@ -22,7 +23,7 @@ from loadtest.drills.game_day.budget import Loss, is_tolerated
 from loadtest.drills.game_day.drill_file import save_drill
 from loadtest.drills.game_day.generator import GameDaySettings, generate
 from loadtest.drills.runner import run_steps
-from loadtest.drills.steps import repair, targets
+from loadtest.drills.steps import repair
 from loadtest.drills.steps.base import StepContext
 from loadtest.drills.steps.load import Hold, Steady
 from loadtest.drills.steps.repair import AwaitRecovery, Heal

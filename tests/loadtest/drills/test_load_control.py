@@ -13,6 +13,7 @@ from loadtest.drills.control.load_control import (
     LoadControl,
     terminals_for_capacity,
 )
+from loadtest.drills.control.survey import has_limited_site
 from loadtest.drills.definition import drill
 from loadtest.drills.verdict.result import compute_verdict, summarise_events
 from loadtest.evidence.events import CapacityMeasured, EventLog, sentence
@@ -33,6 +34,7 @@ class LimitedCluster(FakeCluster):
     def __init__(self, capacity: float, rate=300.0, refusing=0.0, **given: Any) -> None:
         super().__init__()
         self.log = EventLog()
+        given["counts_refusals"] = lambda: has_limited_site(self.topology)
         self.control = LoadControl(self, rate, TERMINALS, 20261123, self.log, **given)
         self.due = [self.control.first]
         self.control.generator = Mock()

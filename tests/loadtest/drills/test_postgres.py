@@ -14,8 +14,9 @@ from loadtest.bench import database_ledger
 from loadtest.checkers import Verdict, divergence
 from loadtest.cli.drill_batch import runnable_drills
 from loadtest.compare.runner import ComparisonPlan
+from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import FOLDER, Load, find
-from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.runner import RunOptions
 from loadtest.evidence.ledger import Audit, Evidence, InsufficientEvidence, Ledger, Meta
 from loadtest.runs import preload
 from loadtest.runs.progress import ProgressReporter

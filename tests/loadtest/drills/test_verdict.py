@@ -198,7 +198,7 @@ def test_missed_threshold_fails_only_its_own_verdict_row(
         # An incomplete drill ignores its thresholds, but a checker failure still counts.
         (PASSED, {"unplayed": "nobody leads", "epoch_after": 5}, Ruling.INCONCLUSIVE),
         (LOST, {"unplayed": "nobody leads"}, Ruling.FAIL),
-        (PASSED, {"broken": "no alarm says 'degraded'"}, Ruling.FAIL),
+        (PASSED, {"failed_steps": ("no alarm says degraded",)}, Ruling.FAIL),
     ],
 )
 def test_drill_does_not_pass_unless_it_completed_and_all_checkers_passed(

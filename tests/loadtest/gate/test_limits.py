@@ -23,7 +23,8 @@ from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.gate.baseline import Baseline, read_baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.verdict import LoadThresholds
-from loadtest.verdicts.text import describe_source
+from loadtest.verdicts.checks import Status
+from loadtest.verdicts.text import describe_check, describe_source, label_check
 from tests.loadtest.gate.test_gate import MANIFEST, RAMP, STEADY, WORKLOAD
 from tests.loadtest.timed_history import BUSY, CONTENDED, HEALTHY, IDLE, STARVED, sample_at
 
@@ -68,8 +69,10 @@ def assert_printed_once(result):
     *rows, last = load_verdict_lines(result)
     assert last.partition(":")[0] == result.ruling.name
     remedy = describe_source(result.limited_by, result.usage) if result.limited_by else ""
-    for check in result.checks:
-        text = remedy if check.name == "limit of the run" else check.text
+    for check, measured in zip(result.checks, result.measured_checks, strict=True):
+        text = describe_check(measured, label_check(measured))
+        if result.reason and measured.status is Status.UNKNOWN:
+            text = remedy if check.name == "limit of the run" else check.text
         assert sum(text in line for line in (*rows, last)) == 1
     if result.ruling is Ruling.INCONCLUSIVE:
         assert remedy in last

@@ -1,4 +1,4 @@
-"""The conditions that abort a drill on a running cluster."""
+"""The conditions that abort a drill on a system that it did not start."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from deploy.clusters.interface import Cluster
+from deploy.clusters.clock import Clock
 from loadtest.evidence.events import EventLog, Healed, Injected
 from loadtest.load.plan import Progress
 from loadtest.runs.watch import DrillFailed, StepCheckFailed
@@ -17,7 +17,7 @@ _LOCK_POLL_MS: Final = 2000.0
 
 @dataclass(frozen=True, slots=True)
 class SafetyLimits:
-    """The longest outage before a drill aborts, and the longest fault before a host repairs it."""
+    """The longest outage before a drill aborts, and the longest fault before it is repaired."""
 
     abort_after_s: float = 30.0
     repair_after_s: float = 120.0
@@ -27,9 +27,13 @@ class AbortGuard:
     """Raises `DrillFailed` from the steps' waits, so it never interrupts an injection."""
 
     def __init__(
-        self, cluster: Cluster, log: EventLog, limits: SafetyLimits, lock_lost: Callable[[], bool]
+        self,
+        clock: Clock,
+        log: EventLog,
+        limits: SafetyLimits,
+        lock_lost: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._cluster = cluster
+        self._clock = clock
         self._log = log
         self._limits = limits
         self._lock_lost = lock_lost
@@ -48,13 +52,13 @@ class AbortGuard:
 
     @contextmanager
     def armed(self) -> Iterator[None]:
-        """Within the block, run `check` before each cluster sleep, and once more at the end."""
-        self._cluster.before_sleep = self.check
+        """Within the block, run `check` before each sleep, and once more at the end."""
+        self._clock.before_sleep = self.check
         try:
             yield
             self.check(poll_lock=True)
         finally:
-            self._cluster.before_sleep = None
+            self._clock.before_sleep = None
 
     def check(self, *, poll_lock: bool = False) -> None:
         """Raise if an outage or a fault has lasted too long, or the drill's lock was lost.
@@ -70,10 +74,10 @@ class AbortGuard:
                 f"a fault reached its limit of {self._limits.repair_after_s:g} s before the drill "
                 "healed it: raise --repair-after"
             )
-        if poll_lock or self._cluster.now_ms() >= self._next_poll_ms:
+        if poll_lock or self._clock.now_ms() >= self._next_poll_ms:
             if self._lock_lost():
                 raise DrillFailed("stopped by `kessai drill stop`, or the drill's lock expired")
-            self._next_poll_ms = self._cluster.now_ms() + _LOCK_POLL_MS
+            self._next_poll_ms = self._clock.now_ms() + _LOCK_POLL_MS
 
     def _oldest_fault_s(self) -> float:
         """Return the seconds since the oldest still-active fault was injected; 0 if none is."""
@@ -83,5 +87,5 @@ class AbortGuard:
                 since_ms |= {(event.id, name): event.at_ms for name in event.targets}
             elif isinstance(event, Healed):
                 since_ms.pop((event.id, event.target), None)
-        now_ms = self._cluster.now_ms()
+        now_ms = self._clock.now_ms()
         return (now_ms - min(since_ms.values(), default=now_ms)) / 1000
