@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -87,6 +88,7 @@ def _option(
     default_help: str,
     *,
     must_run: Callable[[Topology], bool] = lambda _: False,
+    cls: type[click.Option] = click.Option,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Build the `--topology` option. It rejects a stopped cluster if `must_run` is true for it."""
 
@@ -111,6 +113,7 @@ def _option(
     return click.option(
         "--topology",
         "-t",
+        cls=cls,
         type=TopologyFile(),
         callback=callback,
         envvar=TOPOLOGY_VARIABLE,
@@ -179,9 +182,10 @@ def _local_or_announced_default() -> Topology:
 no_hedge_option = click.option(
     "--no-hedge", is_flag=True, help="Do not also send a late request to other nodes."
 )
-topology_option = _option(
-    _require_running_topology, "the cluster that is up", must_run=lambda _: True
+running_topology_option = partial(
+    _option, _require_running_topology, "the cluster that is up", must_run=lambda _: True
 )
+topology_option = running_topology_option()
 topology_or_database = _option(
     _require_running_topology,
     "the cluster that is up",

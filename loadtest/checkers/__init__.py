@@ -1,7 +1,7 @@
 """Correctness checkers for a drill's evidence, one per module.
 
 Each module defines `QUESTION` and `HOW` (both in English and Japanese), and `check(evidence)`,
-which returns a `CheckResult`. One that does not concern every run also defines
+which returns a `CheckResult`. It checks every run on a Kessai cluster, unless it defines
 `applies_to(evidence)`. One whose count is a run's headline figure sets `COUNTS` to that `Harm`.
 
 A checker that crashes or lacks evidence reports UNKNOWN, which is not a pass. No checker passes
@@ -19,7 +19,7 @@ import pkgutil
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.ledger import ChargesNotListed, Evidence
 
 
 class Verdict(enum.StrEnum):
@@ -72,7 +72,7 @@ class Checker:
     question: tuple[str, str]
     how: tuple[str, str]
     check: Callable[[Evidence], CheckResult]
-    applies_to: Callable[[Evidence], bool] | None = None  # None: to every run
+    applies_to: Callable[[Evidence], bool] | None = None  # None: to every Kessai cluster
     counts: Harm | None = None
 
 
@@ -111,6 +111,8 @@ def run_checker(checker: Checker, evidence: Evidence) -> Finding:
     name, question = checker.name, checker.question[0]
     try:
         result = checker.check(evidence)
+    except ChargesNotListed as problem:
+        return Finding(name, question, Verdict.UNKNOWN, 0, notes=(str(problem),))
     except Exception as problem:  # a crashed checker must not pass
         words = f"{type(problem).__name__}: {problem}"
         return Finding(name, question, Verdict.UNKNOWN, 0, (words,))
@@ -133,7 +135,7 @@ def run_checkers(evidence: Evidence) -> tuple[Finding, ...]:
     return tuple(
         run_checker(checker, evidence)
         for checker in checkers().values()
-        if checker.applies_to is None or checker.applies_to(evidence)
+        if (checker.applies_to(evidence) if checker.applies_to else evidence.charges is None)
     )
 
 

@@ -28,7 +28,8 @@ from loadtest.cli.drill_execution import (
     with_load,
 )
 from loadtest.cli.drill_exit import DrillCommand
-from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
+from loadtest.cli.drill_hosts import HostDrills, stop
+from loadtest.cli.drill_live import LiveDrills, SafetyOptions, safety_options
 from loadtest.cli.drill_options import (
     PagePath,
     find_drill,
@@ -39,6 +40,7 @@ from loadtest.cli.drill_options import (
 )
 from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
+from loadtest.cli.drill_system import SystemDrills
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.load_options import check_connections, connections_option, strict_option
 from loadtest.cli.machine_check import warn_if_busy
@@ -49,6 +51,7 @@ from loadtest.cli.output import (
     print_summary,
     verbose_option,
 )
+from loadtest.cli.system_option import system_option
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills.control.load_control import terminals_for_capacity
 from loadtest.drills.definition.aged import require_preloadable
@@ -202,7 +205,8 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
     type=params.Choice([str(kind) for kind in Kind]),
     help="Cluster backend. Default: the first local one that supports the drill's faults.",
 )
-@host_options
+@system_option
+@safety_options
 @strict_option
 @json_option
 @verbose_option
@@ -222,16 +226,17 @@ def run(
     settled: int | None,
     topology: str,
     on: str | None,
-    on_hosts: HostOptions,
+    system: Path | None,
+    safety: SafetyOptions,
     strict: bool,
     as_json: bool,
     watch: bool,
 ) -> None:
-    """Run drills on temporary clusters, or on your hosts.
+    """Run drills on temporary clusters, your hosts or your own system.
 
     NAME is a built-in drill or a .toml file. A failure does not stop the remaining drills.
-    With --on ssh, faults are injected into the running cluster of --topology, and the first run
-    that does not pass is the last.
+    With --on ssh, faults are injected into the running cluster of --topology. With --system, your
+    file's commands inject them. In both cases, the first run that does not pass is the last.
 
     \b
     Exit status (of several drills: the first of 1, 3, 2, 0 that applies):
@@ -241,21 +246,23 @@ def run(
       3    not run: usage error, unknown drill, or unsupported on this machine
       130  interrupted; faults are removed and a temporary cluster is stopped
     """
-    hosts = HostDrills(topology, on_hosts) if on == Kind.SSH else None
-    if hosts:
-        topology = hosts.source
-    else:
-        on_hosts.refuse()
+    live = _choose_target(system, on, topology, safety)
+    if live:
+        topology = live.source
     named = drills
-    if run_all and hosts:
-        drills = (*hosts.built_in(progress_printer(as_json)), *drills)
+    if run_all and live:
+        drills = (*live.built_in(progress_printer(as_json)), *drills)
     elif run_all:
         drills = (*runnable_drills(topology), *drills)
     if not drills:
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     mix, traffic = files.for_drill(rate, fault_at)
     found = {
-        each: with_load(find_drill(each, topology), mix=mix, connections=connections)
+        each: with_load(
+            live.find(each) if live else find_drill(each, topology),
+            mix=mix,
+            connections=connections,
+        )
         for each in drills
     }
     terminals = min(each.load.terminals for each in found.values())
@@ -266,8 +273,8 @@ def run(
         found = {name: msgspec.structs.replace(it, settled=settled) for name, it in found.items()}
     if traffic:
         found = adapt_drills(found, traffic, named)
-    if hosts:
-        hosts.approve(list(found.values()), rate, traffic, as_json=as_json)
+    if live:
+        live.approve(list(found.values()), rate, traffic, as_json=as_json)
     if len(drills) > 1 or junit:
         names = {argument: each.name for argument, each in found.items()}
         values = {
@@ -275,22 +282,22 @@ def run(
             "rate": rate,
             "connections": connections,
             "seed": seed,
-            "topology": topology,
+            "topology": topology or None,
             "on": on,
             "fault-at": fault_at,
             "settled": settled,
             **files.child_options,
-            **(hosts.child_options if hosts else {}),
+            **(live.child_options if live else {}),
         }
         options = [f"--{key}={value}" for key, value in values.items() if value is not None]
         options += [f"--map={each}" for each in files.map_rules]
         options += ["--strict"] if strict else []
         options += ["--verbose"] if is_verbose() else []
         options += ["--explain"] if is_explaining() else []
-        options += hosts.child_flags if hosts else []
+        options += live.child_flags if live else []
         if watch:
             start_live_page()
-        status = run_batch(names, options, junit, as_json=as_json, fail_fast=bool(hosts))
+        status = run_batch(names, options, junit, as_json=as_json, fail_fast=bool(live))
         if watch:
             keep_open()
         sys.exit(status)
@@ -298,16 +305,28 @@ def run(
     if on is not None:
         wanted = msgspec.structs.replace(wanted, on=Kind(on))
     ruling = _run_in_this_process(
-        wanted, hosts, traffic, repeat=repeat, rate=rate, seed=seed, as_json=as_json, watch=watch
+        wanted, live, traffic, repeat=repeat, rate=rate, seed=seed, as_json=as_json, watch=watch
     )
     if watch:
         keep_open()
     sys.exit(EXIT_CODES[ruling])
 
 
+def _choose_target(
+    system: Path | None, on: str | None, topology: str, safety: SafetyOptions
+) -> LiveDrills | None:
+    """Return the running target that the options select; None for temporary clusters."""
+    if system:
+        return SystemDrills(system, safety)
+    if on == Kind.SSH:
+        return HostDrills(topology, safety)
+    safety.refuse()
+    return None
+
+
 def _run_in_this_process(
     wanted: Drill,
-    hosts: HostDrills | None,
+    live: LiveDrills | None,
     traffic: FileTraffic | None,
     *,
     repeat: int,
@@ -318,10 +337,10 @@ def _run_in_this_process(
 ) -> Ruling:
     """Run one drill `repeat` times, print its results, and return the worst ruling."""
     console = plain_console(stderr=as_json)
-    kind = Kind.SSH if hosts else choose(wanted.name, wanted.needs, wanted.on)
     if watch:
         start_live_page()
-    if not hosts:
+    if not live:
+        kind = choose(wanted.name, wanted.needs, wanted.on)
         topology = find_topology(wanted.topology)
         require_preloadable(wanted, topology)
         if any(isinstance(step, Renewal) for step in wanted.steps):
@@ -336,7 +355,7 @@ def _run_in_this_process(
             console,
             rate=rate,
             seed=seed + number,
-            hosts=hosts,
+            live=live,
             traffic=traffic,
             inspectable=True,
         )
@@ -346,7 +365,7 @@ def _run_in_this_process(
         if isinstance(result, DrillNotRun):  # the next repetition would fail in the same way
             raise result.error
         results.append(result)
-        if hosts and result.verdict.ruling is not Ruling.PASS:
+        if live and result.verdict.ruling is not Ruling.PASS:
             break
     if repeat > 1:
         print_summary(console, results)

@@ -108,7 +108,16 @@ def run_batch(
 def _run_child(arguments: Sequence[str]) -> dict[str, Any]:
     """Run one drill in a child process, and return its JSON result with the elapsed time."""
     started = time.monotonic()
-    command = [*COMMAND, f"--lang={tr('en', 'ja')}", *arguments]
+    # If this process is killed, its child must heal and stop too, and not go on injecting faults.
+    command = [
+        "setpriv",
+        "--pdeathsig",
+        "TERM",
+        "--",
+        *COMMAND,
+        f"--lang={tr('en', 'ja')}",
+        *arguments,
+    ]
     # In its own session: a second signal, from the terminal, would interrupt its cleanup.
     with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as child:
         try:

@@ -20,7 +20,7 @@ from deploy.local.open import Kind, choose
 from deploy.local.started import CLUSTERS
 from deploy.state import STATE
 from deploy.topology import find as find_topology
-from loadtest.cli.drill_hosts import HostDrills
+from loadtest.cli.drill_live import LiveDrills
 from loadtest.cli.output import is_verbose, show
 from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import Drill
@@ -107,12 +107,12 @@ def run_and_print(
     rate: float | None,
     seed: int,
     root: Path = _ROOT,
-    hosts: HostDrills | None = None,
+    live: LiveDrills | None = None,
     traffic: FileTraffic | None = None,
     blind: bool = False,
     inspectable: bool = False,
 ) -> DrillResult:
-    """Runs a drill on `hosts` or on a temporary cluster under `root`, and prints its verdict.
+    """Run a drill on the `live` target or a temporary cluster in `root`, and print its verdict.
 
     If `blind`, its steps and messages are shown only when it has ended. If `inspectable`, other
     commands can select a temporary cluster by its folder's name.
@@ -131,8 +131,8 @@ def run_and_print(
     with progress_display(console) as reporter, ExitStack() as stack:
         if blind:
             wanted, reporter = stack.enter_context(withhold(wanted, reporter))
-        if hosts:
-            result = hosts.run(drill, wanted, reporter)
+        if live:
+            result = live.run(drill, wanted, reporter)
         else:
             topology = drill.changed(find_topology(drill.topology))
             root = stack.enter_context(reserve_cluster_folder(root))

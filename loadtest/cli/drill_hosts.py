@@ -4,74 +4,31 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, fields
-from typing import Final
+from dataclasses import asdict
 
 import click
 
 from coordinator.runtime.installation import doc_path
-from deploy.cli.actions import is_interactive, operator, record_action
+from deploy.cli.actions import operator, record_action
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import TOPOLOGY_VARIABLE, cli_errors, cluster_of, topology_option
-from deploy.cli.params import Duration
 from deploy.clusters.interface import NotAble
-from deploy.hosts.agent.fault import MAX_FAULT_S
 from deploy.hosts.cluster import SshCluster
 from deploy.local.line_record import ALLOW_FLAG
 from deploy.local.started import CLUSTERS
 from deploy.topology import Topology, with_certificates
 from deploy.topology import find as find_topology
-from loadtest.cli.params import option_group, refuse_options
-from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
+from loadtest.cli.drill_live import SafetyOptions
+from loadtest.cli.drill_options import find_drill
+from loadtest.cli.real_acquirers import refuse_real_acquirers
 from loadtest.drills.attached import preflight
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.runner import AttachedDrillRunner, stop_drill
-from loadtest.drills.control.guard import SafetyLimits
 from loadtest.drills.definition.drill import Drill, DrillError, catalogue, find
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.runs.progress import ProgressReporter
-
-
-@dataclass(frozen=True, slots=True)
-class HostOptions:
-    """The options that apply only with `--on ssh`."""
-
-    dry_run: bool
-    confirm: str | None
-    abort_after: float
-    repair_after: float
-    allow_real_acquirers: bool
-
-    def refuse(self) -> None:
-        """Raise a usage error if any option that needs `--on ssh` was given."""
-        refuse_options({each.name for each in fields(self)}, "needs --on ssh")
-
-
-host_options: Final = option_group(
-    "on_hosts",
-    HostOptions,
-    click.option("--dry-run", is_flag=True, help="ssh: check the hosts and print the plan only."),
-    click.option(
-        "--confirm", metavar="CLUSTER", help="ssh: the cluster's name, to skip the prompt."
-    ),
-    click.option(
-        "--abort-after",
-        type=Duration(min=1),
-        default=SafetyLimits().abort_after_s,
-        show_default=True,
-        help="ssh: repair and fail when no request is served for this long.",
-    ),
-    click.option(
-        "--repair-after",
-        type=Duration(min=1, max=MAX_FAULT_S),
-        default=SafetyLimits().repair_after_s,
-        show_default=True,
-        help="ssh: hosts undo a fault after this long, even if this command dies.",
-    ),
-    allow_option,
-)
 
 
 class HostDrills:
@@ -80,7 +37,7 @@ class HostDrills:
     Without one, `KESSAI_TOPOLOGY` names it. Local drills start their own cluster, and ignore that.
     """
 
-    def __init__(self, source: str, options: HostOptions) -> None:
+    def __init__(self, source: str, options: SafetyOptions) -> None:
         source = source or os.environ.get(TOPOLOGY_VARIABLE, "")
         if not source:
             raise click.UsageError(
@@ -90,21 +47,21 @@ class HostDrills:
         self.source = source
         self._topology = with_certificates(topology, CLUSTERS / topology.cluster)
         self._options = options
-        self._limits = SafetyLimits(options.abort_after, options.repair_after)
+        self._limits = options.limits
 
     @property
     def child_options(self) -> dict[str, object]:
         """Return the `--confirm`, `--abort-after` and `--repair-after` values for a subprocess."""
-        return {
-            "confirm": self._topology.cluster,
-            "abort-after": self._limits.abort_after_s,
-            "repair-after": self._limits.repair_after_s,
-        }
+        return self._options.for_child(self._topology.cluster)
 
     @property
     def child_flags(self) -> list[str]:
         """Return the options without a value for a subprocess."""
         return [ALLOW_FLAG] if self._options.allow_real_acquirers else []
+
+    def find(self, name: str) -> Drill:
+        """Load a drill for these hosts. Raises `DrillError`."""
+        return find_drill(name, self.source)
 
     def built_in(self, log: Callable[[str], None]) -> list[str]:
         """Return the names of the built-in drills that these hosts support; log those left out."""
@@ -142,7 +99,7 @@ class HostDrills:
         if not self._options.allow_real_acquirers:  # whatever its mix, a drill probes all services
             refuse_real_acquirers(self._topology)
         if self._options.confirm is not None:
-            self._confirm()
+            self._options.require_confirmation("cluster", name)
         with _hosts_of(self._topology) as cluster:
             cluster.require_drills_allowed()
             unsupported = cluster.unsupported_faults()
@@ -168,7 +125,7 @@ class HostDrills:
                     {"changed": False, "cluster": name, "steps": plans, **asdict(self._limits)}
                 )
             click.get_current_context().exit()
-        self._confirm()
+        self._options.require_confirmation("cluster", name)
 
     def run(self, drill: Drill, options: RunOptions, reporter: ProgressReporter) -> DrillResult:
         """Run one drill on the live SSH cluster, after the user has approved it."""
@@ -178,17 +135,6 @@ class HostDrills:
             return AttachedDrillRunner(
                 drill, hosts, options, reporter, self._limits, operator()
             ).run()
-
-    def _confirm(self) -> None:
-        """Require the cluster's name, from `--confirm` or a prompt, before injecting faults."""
-        name, answer = self._topology.cluster, self._options.confirm
-        if answer is None and is_interactive():
-            try:
-                answer = click.prompt(f"Type the cluster's name ({name}) to start", err=True)
-            except click.Abort:  # its exit status 1 would mean a failed drill
-                answer = None
-        if (answer or "").strip() != name:
-            raise click.ClickException(f"not confirmed: to inject faults, pass --confirm {name}")
 
 
 def _describe_load(drill: Drill, rate: float | None, traffic: FileTraffic | None) -> str:

@@ -28,7 +28,8 @@ from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.drill_execution import localize_title, make_strict, run_and_print, runs_as_json
 from loadtest.cli.drill_exit import DrillCommand
-from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options
+from loadtest.cli.drill_hosts import HostDrills
+from loadtest.cli.drill_live import SafetyOptions, safety_options
 from loadtest.cli.drill_options import rate_option
 from loadtest.cli.load_options import strict_option
 from loadtest.cli.output import verbose_option
@@ -83,7 +84,7 @@ _REPAIR_MARGIN_S: Final = 45.0  # for the gaps, the service check and the repair
     type=params.Choice([str(kind) for kind in (Kind.PROCESSES, Kind.NETNS, Kind.SSH)]),
     help="Cluster backend. Default: processes, or netns if the topology sets rtt_ms.",
 )
-@host_options
+@safety_options
 @strict_option
 @json_option
 @verbose_option
@@ -97,7 +98,7 @@ def random_(
     rate: float | None,
     topology: str,
     on: str | None,
-    on_hosts: HostOptions,
+    safety: SafetyOptions,
     strict: bool,
     as_json: bool,
     watch: bool,
@@ -112,19 +113,19 @@ def random_(
         raise click.UsageError("--watch would show the faults of a --blind game day")
     if out and out.suffix != ".toml":
         raise click.UsageError(f"--out {out}: expected a name that ends in .toml")
-    hosts = HostDrills(topology, on_hosts) if on == Kind.SSH else None
+    hosts = HostDrills(topology, safety) if on == Kind.SSH else None
     source = _locate_topology(hosts.source if hosts else topology or _DEFAULT_TOPOLOGY)
     cluster = find_topology(source)
     kind = Kind(on) if on else Kind.NETNS if cluster.rtt_ms else Kind.PROCESSES
     console = plain_console(stderr=as_json)
     if hosts:
-        _require_hold_within_repair_time(hold, on_hosts.repair_after)
+        _require_hold_within_repair_time(hold, safety.repair_after)
     else:
-        only_on_hosts = {"confirm", "abort_after", "repair_after", "allow_real_acquirers"}
-        refuse_options(only_on_hosts, "needs --on ssh")
-    if watch and not on_hosts.dry_run:
+        only_safety = {"confirm", "abort_after", "repair_after", "allow_real_acquirers"}
+        refuse_options(only_safety, "needs --on ssh")
+    if watch and not safety.dry_run:
         start_live_page()
-    if not hosts and not on_hosts.dry_run:  # this may restart the command, so draw the seed later
+    if not hosts and not safety.dry_run:  # this may restart the command, so draw the seed later
         enter(kind, _local_abilities(kind, cluster), console.print, [cluster])
     seed = secrets.randbelow(_SEEDS) if seed is None else seed
     generated = replace(
@@ -140,7 +141,7 @@ def random_(
     console.print(f"{localize_title(drill)}\nSaved. To replay it: {replay}", soft_wrap=True)
     if hosts:
         hosts.approve([drill], rate, None, as_json=as_json, hide_steps=blind)
-    elif on_hosts.dry_run:
+    elif safety.dry_run:
         if as_json:
             print_json({"changed": False, "seed": seed, "file": str(path.resolve())})
         return
@@ -174,7 +175,7 @@ def _run(
             rate=rate,
             seed=seed,
             root=root,
-            hosts=hosts,
+            live=hosts,
             blind=blind,
             inspectable=True,
         )

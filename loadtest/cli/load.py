@@ -1,4 +1,4 @@
-"""`kessai load`: runs a load test against a running cluster and checks its thresholds."""
+"""`kessai load`: runs a load test against a running system and checks its thresholds."""
 
 from __future__ import annotations
 
@@ -22,22 +22,15 @@ from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.cli.options import (
     cli_errors,
-    cluster_of,
     no_hedge_option,
-    require_reachable,
-    topology_option,
+    running_topology_option,
 )
 from deploy.cli.params import Integer
-from deploy.clusters.directory import directory
 from deploy.inputs.values import InputError
-from deploy.local import started
 from deploy.signals import hang_up_on_error
 from deploy.state import IS_CHECKOUT, PROJECT, STATE
 from deploy.topology import Topology
-from kessai_client.discovery import detect_proxy
 from kessai_client.endpoints import Directory
-from kessai_client.retry import RetryPolicy
-from kessai_client.transport import ChannelPool
 from loadtest.cli.load_options import (
     Traffic,
     TrafficOptions,
@@ -48,17 +41,17 @@ from loadtest.cli.load_options import (
     traffic_options,
     worker_options,
 )
-from loadtest.cli.machine_check import warn_if_busy
+from loadtest.cli.load_targets import Target, choose_target, reachable_nodes
 from loadtest.cli.output import explain, explain_option, load_verdict_lines, progress_line
 from loadtest.cli.params import OutputFile, refuse_options
 from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
+from loadtest.cli.system_option import UnlessSystem, system_option
 from loadtest.cli.verdict_status import EXIT_CODES, junit_option
 from loadtest.client.request import JST, date_of
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.baseline import read_baseline
-from loadtest.gate.disk_space import check_disk_space
 from loadtest.gate.result import HISTORY, Criteria, LoadResult
 from loadtest.gate.run import run_load_test
 from loadtest.load.generator import (
@@ -68,14 +61,13 @@ from loadtest.load.generator import (
     web_page,
     worker_command,
 )
-from loadtest.load.plan import LoadPlan, Workers, new_tag
-from loadtest.load.preflight import certificate_problem
+from loadtest.load.plan import NO_NODES, LoadPlan, Workers, new_tag
 from loadtest.load.replay.row_index import save_index
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import load_junit_xml
-from loadtest.runs.acquirer_evidence import save_acquirers
 from loadtest.runs.progress import ProgressReporter
+from loadtest.verdicts.text import describe_listing
 
 _INTERRUPTED: Final = 130
 _WEB_OPTIONS: Final = frozenset(
@@ -96,12 +88,13 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 
 
 @click.command()
-@topology_option
+@running_topology_option(cls=UnlessSystem)
+@system_option
 @traffic_options
 @connections_option
 @no_hedge_option
 @allow_option
-@click.option("--verify", is_flag=True, help="Check the ledgers for lost and duplicate payments.")
+@click.option("--verify", is_flag=True, help="Check for lost payments and duplicate charges.")
 @threshold_options
 @click.option(
     "--baseline",
@@ -123,7 +116,8 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
     help="Port of the web UI.",
 )
 def load(
-    topology: Topology,
+    topology: Topology | None,
+    system: Path | None,
     sending: TrafficOptions,
     connections: int | None,
     no_hedge: bool,
@@ -139,24 +133,25 @@ def load(
     web: bool,
     web_port: int,
 ) -> None:
-    """Run a load test against a running cluster (see `kessai up`).
+    """Run a load test against a running cluster, or your own system.
 
     Exit status 0: passed, 1: failed, 2: inconclusive or could not run, 130: interrupted.
     """
+    target = choose_target(topology, system, allow_real_acquirers)
     _refuse_unused_options(sending, web=web, baseline=baseline is not None)
     options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
-    if web:
+    if web and topology:
         options += [f"--max-p99-ms={limits.max_p99_ms or 0}"]
         options += ["--no-hedge"] if no_hedge else []
         options += [f"--run-time={math.ceil(sending.duration)}"] if sending.duration else []
         with _errors_as_exit_2(None):
             if not allow_real_acquirers:
                 refuse_real_acquirers(topology)
-            _exec_web_ui(_reachable_nodes(topology), sending.schedule(), options, web_port)
+            _exec_web_ui(reachable_nodes(topology), sending.schedule(), options, web_port)
     log = _printer(as_json)
     with _errors_as_exit_2(junit), tempfile.TemporaryDirectory(prefix="kessai-load-") as scratch:
         script = Path(scratch, "replay.sqlite")
-        traffic = sending.read(script)
+        traffic = target.accept(sending.read(script), sending)
         workload = replace(traffic.workload, connections=connections or 1)
         criteria = Criteria(
             workload,
@@ -167,47 +162,41 @@ def load(
             totals=traffic.replay.totals if traffic.replay else None,
             baseline=read_baseline(baseline, workload) if baseline else None,
         )
-        if not allow_real_acquirers:
-            refuse_real_acquirers(topology, traffic.services)
         workers = distribution.resolve(traffic.profile.terminals)
         check_connections(connections, traffic.profile.terminals, workers.count if workers else 1)
-        plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
+        plan = _plan(traffic, sending.seed, script, workers)
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge, connections=connections or 1)
-        if sending.profile == "ramp":
-            warn_if_busy(cluster_of(started.current(topology)))
-        ledgers = len(topology.nodes) if verify else 0
-        check_disk_space(STATE / "load", traffic.profile, ledgers, log, _local_replicas(topology))
-        save_index(plan)
-        _announce(traffic.profile, plan, log)
-        _record_acquirers(Path(plan.history).parent, topology, log)
-        reporter = ProgressReporter(log, lambda second: log(progress_line(second)))
-        result = run_load_test(
-            plan, criteria, lambda: cluster_of(started.current(topology)), reporter, options
-        )
+        plan = target.prepare(plan, criteria, log)
+        result = _run(target, plan, criteria, options, log)
         _report(result, traffic, plan, junit, as_json=as_json)
     if result.unfinished:
         raise CannotRunError(result.unfinished)
     sys.exit(_INTERRUPTED if result.interrupted else EXIT_CODES[result.ruling])
 
 
-def _local_replicas(topology: Topology) -> int:
-    """Count the copies of the ledger that `kessai up` keeps in the state directory."""
-    if topology.hosts or started.CLUSTERS / topology.cluster not in started.started():
-        return 0
-    return len(topology.database_servers if topology.postgres else topology.nodes)
+def _run(
+    target: Target,
+    plan: LoadPlan,
+    criteria: Criteria,
+    options: list[str],
+    log: Callable[[str], None],
+) -> LoadResult:
+    """Announce the test, create its evidence folder, and run it."""
+    folder = Path(plan.history).parent
+    save_index(plan)
+    _announce(criteria.profile, plan, log)
+    folder.mkdir(parents=True, exist_ok=True)
+    target.describe(folder, log)
+    reporter = ProgressReporter(log, lambda second: log(progress_line(second)))
+    try:
+        return run_load_test(plan, criteria, target, reporter, options)
+    finally:
+        target.release(folder, log)
 
 
 def _printer(as_json: bool) -> Callable[[str], None]:
     """Return the function that prints progress. If its output closes, it interrupts the load."""
     return hang_up_on_error(progress_printer(as_json), descriptor=2 if as_json else 1)
-
-
-def _record_acquirers(folder: Path, topology: Topology, log: Callable[[str], None]) -> None:
-    """List the cluster's acquirers in the evidence, and warn about each real one."""
-    folder.mkdir(parents=True, exist_ok=True)
-    save_acquirers(folder, topology)
-    for name in (each.name for each in topology.acquirers if not each.simulated):
-        log(f"warning: {name} is a real acquirer, and will receive this test's card payments")
 
 
 def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool) -> None:
@@ -225,27 +214,14 @@ def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool
         refuse_options({"max_regression_percent"}, "needs --baseline")
 
 
-def _reachable_nodes(topology: Topology) -> Directory:
-    """Return the nodes' addresses, after checking that the cluster and client certificate work."""
-    require_reachable(topology)
-    nodes = directory(topology)
-    tls = os.environ.get("KESSAI_TLS", nodes.tls)
-    if problem := certificate_problem(tls, nodes.endpoints):
-        raise click.ClickException(problem)
-    with ChannelPool(tls) as channels:
-        return detect_proxy(nodes, channels, RetryPolicy())
-
-
-def _plan(
-    nodes: Directory, traffic: Traffic, seed: int, script: Path, workers: Workers | None
-) -> LoadPlan:
+def _plan(traffic: Traffic, seed: int, script: Path, workers: Workers | None) -> LoadPlan:
     """Build the load plan for a new run, with its own tag and evidence folder."""
     now, profile = datetime.datetime.now(JST), traffic.profile
     tag = new_tag()  # no two runs share terminals or a directory
     folder = (STATE / "load" / f"{now:%Y%m%d-%H%M%S}-{tag}").resolve()
     return LoadPlan(
         run=folder.name,
-        nodes=nodes,
+        nodes=NO_NODES,
         history=str(folder / HISTORY),
         rate=profile.rate,
         terminals=profile.terminals,
@@ -302,6 +278,8 @@ def _report(
     summary = f"{_summary(figures)}\nsent by {plan.describe_terminals()}"
     if explanation := explain(result):
         summary += f"\n\n{explanation}\n"
+    if result.listing:
+        summary += f"\ncharges: {describe_listing(result.listing).en}"
     summary += f"\nhistory: {history}\nevidence: {history.parent}"
     log(f"\n{summary}\n")
     for line in load_verdict_lines(result):

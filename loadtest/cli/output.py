@@ -28,7 +28,7 @@ from loadtest.reports.compare import seconds
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
 from loadtest.verdicts.checks import Metric, Status
-from loadtest.verdicts.text import describe_check, label_check
+from loadtest.verdicts.text import describe_check, describe_listing, label_check
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
@@ -132,7 +132,10 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     ]
     checks.sort(key=lambda each: each.status is Status.MISSED)
     lines = [f"{_MARKS[e.status.ruling]:4}{describe_check(e, label_check(e))}" for e in checks]
-    return [*lines, result.ruling.name + (f": {result.reason}" if result.reason else "")]
+    reason = result.reason
+    if result.listing and not reason:
+        reason = f"charges are {describe_listing(result.listing).en}"
+    return [*lines, result.ruling.name + (f": {reason}" if reason else "")]
 
 
 def show(console: Console, result: DrillResult) -> None:
@@ -224,8 +227,10 @@ def _print_finding_with_problems(console: Console, finding: Finding) -> None:
         console.print(f"           {note}", style="dim", soft_wrap=True)
     for problem in finding.problems[:_SHOWN]:
         console.print(f"           {problem}", style="red", soft_wrap=True)
-    if len(finding.problems) > _SHOWN:
-        console.print(f"           and {len(finding.problems) - _SHOWN} more")
+    if len(finding.problems) > _SHOWN:  # a checker may describe only the first that it found
+        console.print(
+            f"           and {max(len(finding.problems), finding.affected) - _SHOWN} more"
+        )
 
 
 def _latency_table(latencies: Sequence[FaultLatency]) -> Table:

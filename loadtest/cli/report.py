@@ -29,6 +29,7 @@ from loadtest.gate.unfinished import is_abandoned
 from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
+from loadtest.reports.cutover import compare_systems
 from loadtest.reports.model import DrillReport
 from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult
 
@@ -79,7 +80,7 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
     """Write an HTML and a JSON report from the evidence of drills or of one load test.
 
     EVIDENCE is a path, a name in the state directory's `evidence`, or `latest`. Runs of one drill
-    are grouped.
+    are grouped. Two systems of your own are shown side by side, the old one first.
 
     Exit status 0: written; 2: the evidence cannot be read.
     """
@@ -97,7 +98,8 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
         except EvidenceError as problem:
             raise CannotRunError(f"cannot be read: {problem}") from problem
     columns = tuple(dict.fromkeys(each.system for each in reports)) if by_topology else ()
-    page.write(compare(reports, columns), out)
+    is_own = any(each.own_system for each in reports)
+    page.write(compare_systems(reports) if is_own else compare(reports, columns), out)
     content = f"1 drill ({reports[0].folder})" if len(reports) == 1 else f"{len(reports)} drills"
     _announce(out, content, as_json)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
+import msgspec
 
 from deploy import topology
 from deploy.cli import params
@@ -46,12 +47,14 @@ from loadtest.cli.load_options import warn
 from loadtest.client.request import Type
 from loadtest.client.services import Service
 from loadtest.drills.definition import drill
+from loadtest.drills.own_system import definition as own_system
 from loadtest.load.mix_file import read_mix
 from loadtest.load.rate_table import RATE, load_rate_table
 from loadtest.load.replay import rows as replay_rows
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.summary import Total, report_warnings
 from loadtest.load.times import TIME_COLUMNS
+from loadtest.runs.system.handle import OwnSystem
 from node.ledger.services import BEGINS
 
 _IDENTIFYING_KEYS: Final = {
@@ -101,7 +104,7 @@ class _Result:
 )
 @click.option(
     "--kind",
-    type=params.Choice([*{**_IDENTIFYING_KEYS, **_TABLE_COLUMNS}, "daily"]),
+    type=params.Choice([*{**_IDENTIFYING_KEYS, **_TABLE_COLUMNS}, "daily", "system"]),
     help="Default: detected from the keys or columns.",
 )
 @map_option
@@ -119,7 +122,7 @@ def validate(
     write_map: Path | None,
     as_json: bool,
 ) -> None:
-    """Check topology, drill, window, merchant and other files without starting anything.
+    """Check topology, drill, system, merchant and other files without starting anything.
 
     It prints what it understood of each, such as the rows read and skipped, the time span, the
     peak, the totals and the first rows. Exit status 0: all are valid; 1: at least one is not.
@@ -179,6 +182,8 @@ def _validate(file: Path, kind: str | None, mapping: TableMapping) -> tuple[_Res
 
 def _detect_kind(file: Path, mapping: TableMapping) -> str:
     """Detect the kind of an input file from its columns or TOML keys."""
+    if file.suffix.lower() == ".py":
+        return "system"
     if is_table(file):
         return _detect_table(file, mapping)
     if _is_topology_name(file):
@@ -401,12 +406,27 @@ def _read_windows(file: Path, _: _Warn) -> _Understood:
 
 def _read_drill(file: Path, warn: _Warn) -> _Understood:
     """Validate a drill file, warn of likely mistakes, and count its steps."""
-    loaded = drill.load(file, warn=warn)
+    is_own = own_system.is_for_system(file)
+    loaded = own_system.load(file, "--system") if is_own else drill.load(file, warn=warn)
     choose(loaded.name, loaded.needs, loaded.on)
     for warning in drill.likely_mistakes(loaded):
         warn(f"{file}: {warning}")
     counts, lines = _counts(step=len(loaded.steps))
     return {**counts, "topology": loaded.topology}, [f"{lines[0]} on {loaded.topology}"]
+
+
+def _read_system(file: Path, warn: _Warn) -> _Understood:
+    """Run the file of `--system` without connecting, and list what it declares."""
+    system = OwnSystem.load(file)
+    declared = system.file
+    if not declared.can_list:
+        warn(f"{file}: without a method charges, no drill and no load test with --verify can pass")
+    return {**msgspec.structs.asdict(declared), "faults": list(system.faults)}, [
+        f"{declared.name}: after {declared.timeout_s:g} s without a reply, terminals "
+        f"{declared.on_unknown}",
+        f"a booking is listed within {declared.settle_s:g} s",
+        f"faults: {', '.join(system.faults) or 'none'}",
+    ]
 
 
 def _counts(**counts: int) -> _Understood:
@@ -420,6 +440,7 @@ _READERS: Final[Mapping[str, Callable[[Path, _Warn], _Understood]]] = {
     "drill": _read_drill,
     "mapping": _read_mapping,
     "notices": _read_notices,
+    "system": _read_system,
     "topology": _read_topology,
     "windows": _read_windows,
 }

@@ -11,7 +11,7 @@ from deploy.incident.model import OPERATOR_HOST, Collected, Entry, Gap, Kind, Re
 from deploy.topology import Topology
 from loadtest.client.history import Header
 from loadtest.drills.verdict import record
-from loadtest.evidence import events
+from loadtest.evidence import bundle, events
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.runs.seal import EVENTS
 
@@ -25,6 +25,8 @@ def read_drills(evidence: Path, topology: Topology, request: Request, collected:
         if path.stat().st_mtime * 1000 < request.since_ms:
             continue
         try:
+            if bundle.read_system(path.parent):
+                continue
             drilled = record.read_topology(path.parent)
             if drilled.hosts and drilled.cluster == topology.cluster:
                 collected.entries += _read_entries(path.parent)

@@ -28,6 +28,7 @@ from loadtest.drills.steps.load import Steady
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.result import DrillVerdict
+from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.events import (
     ENDED,
     CheckFailed,
@@ -222,7 +223,7 @@ class DrillRunner(ABC):
 
     @property
     @abstractmethod
-    def _target(self) -> Topology:
+    def _target(self) -> Topology | SystemFile:
         """What the evidence records about the target."""
 
     @abstractmethod

@@ -6,6 +6,7 @@
 | `ledger-NODE.ndjson` | one replica's log and ledger as of one index (node/storage/export.py) |
 | `replicas.json` | each replica's status and audit at the end, and which were in sync |
 | `acquirers.json`, `acquirer-NAME.csv` | the acquirers, and each test acquirer's books |
+| `system.json`, `listing.json`, `charges.ndjson` | a user's own system, and its bookings |
 | `events.ndjson` | what the runner did and saw, and when |
 | `drill.json`, `load-plan.json` | what was run |
 | `replay-rows.ndjson` | the row of each replayed request (loadtest/evidence/replay_rows.py) |
@@ -32,6 +33,16 @@ from loadtest.client.history import History
 from loadtest.client.scratch import Scratch
 from loadtest.client.scratch.rows import FileRows, SharedFile
 from loadtest.evidence.books import AcquirerBooks, BookEntry
+from loadtest.evidence.charges import (
+    CHARGES,
+    LISTING,
+    NOT_LISTED,
+    SYSTEM,
+    Booking,
+    Charges,
+    Listing,
+    SystemFile,
+)
 from loadtest.evidence.ledger import (
     Audit,
     Balance,
@@ -53,7 +64,7 @@ from loadtest.evidence.ledger import (
 MANIFEST: Final = "manifest.json"
 ACQUIRERS: Final = "acquirers.json"
 REPLICAS: Final = "replicas.json"
-FORMAT: Final = 6
+FORMAT: Final = 7
 """The evidence format that this release writes; docs/evidence.md lists the differences."""
 _LEDGER_FORMAT: Final = 1
 _BLOCK_BYTES: Final = 65_536
@@ -112,6 +123,10 @@ def _read_evidence(
 ) -> Evidence:
     """Add a folder's ledgers, audits and books to its history. Raises `EvidenceError`."""
     try:
+        if listing := read_listing(folder):
+            bookings = () if listing.problem else read_bookings(folder / CHARGES)
+            charges = Charges(listing, history.scratch.store(bookings, Booking))
+            return Evidence(history, (), (), charges=charges)
         replicas = _read_replicas(folder / REPLICAS)
         ledgers = tuple(
             open_ledger(path, replicas.counted) for path in sorted(folder.glob("ledger-*.ndjson"))
@@ -123,6 +138,26 @@ def _read_evidence(
     missing = tuple(replica for replica in replicas.counted if replica not in there)
     given_up = frozenset(replicas.given_up)
     return Evidence(history, ledgers, replicas.audits, missing, given_up, acquirers=acquirers)
+
+
+def read_system(folder: Path) -> SystemFile | None:
+    """Read the user's own system of a run; None for a Kessai cluster. Raises `EvidenceError`."""
+    path = folder / SYSTEM
+    return read_json(path, SystemFile) if path.exists() else None
+
+
+def read_listing(folder: Path) -> Listing | None:
+    """Read how a run's charges were listed; None for a Kessai cluster. Raises `EvidenceError`."""
+    if read_system(folder) is None:
+        return None
+    path = folder / LISTING
+    return read_json(path, Listing) if path.exists() else NOT_LISTED
+
+
+def read_bookings(path: Path) -> Iterator[Booking]:
+    """Yield the rows of a list of charges. Raises `OSError` and `msgspec.MsgspecError`."""
+    with path.open("rb") as lines:
+        yield from map(msgspec.json.Decoder(Booking).decode, lines)
 
 
 def books_path(folder: Path, acquirer: str) -> Path:

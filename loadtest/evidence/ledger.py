@@ -14,6 +14,7 @@ import msgspec
 
 from loadtest.client.history import History
 from loadtest.evidence.books import AcquirerBooks
+from loadtest.evidence.charges import Booking, Charges
 
 APPROVED: Final = 1
 DECLINED: Final = 2
@@ -320,6 +321,7 @@ class Evidence:
     failover, which may hold transactions that the others lack. `before_format_3`: it was sealed
     without the checks that evidence format 3 added. `acquirers`: those of the topology.
     `archive` is None if it is unknown, as in the evidence of drills and load tests.
+    `charges` is set for a user's own system, which has no ledgers.
     """
 
     history: History
@@ -330,6 +332,15 @@ class Evidence:
     before_format_3: bool = False
     acquirers: tuple[AcquirerBooks, ...] = ()
     archive: Archive | None = None
+    charges: Charges | None = None
+
+    def listed_bookings(self) -> Sequence[Booking]:
+        """The bookings of a user's own system. Raises `ChargesNotListed`."""
+        if self.charges is None:
+            raise ChargesNotListed("a Kessai cluster lists no charges")
+        if self.charges.listing.problem:
+            raise ChargesNotListed(self.charges.listing.problem)
+        return self.charges.bookings
 
     def in_sync_ledgers(self) -> tuple[Ledger, ...]:
         """The ledgers of in-sync replicas. Raises `InsufficientEvidence` when there is none."""
@@ -348,6 +359,10 @@ class Evidence:
 
 class InsufficientEvidence(ValueError):
     """The evidence is insufficient for a checker, whose verdict is then UNKNOWN."""
+
+
+class ChargesNotListed(InsufficientEvidence):
+    """A user's own system gave no usable list; the message says why."""
 
 
 # Names from earlier releases.

@@ -15,6 +15,7 @@ from loadtest.client.history import History
 from loadtest.evidence import bundle, events
 from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
+from loadtest.evidence.charges import Listing
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.ruling import Ruling
@@ -58,7 +59,8 @@ class LoadResult:
 
     `reason` says why the test is inconclusive. `limited_by` is what limited it instead of the
     cluster; a ramp's `sustained_rate` is then a lower bound. `checks` displays `measured_checks`.
-    `unfinished` is what ended the run early, unless it was `interrupted`.
+    `unfinished` is what ended the run early, unless it was `interrupted`. `listing` is set for a
+    user's own system.
     """
 
     ruling: Ruling
@@ -80,6 +82,7 @@ class LoadResult:
     measured_checks: tuple[MeasuredCheck, ...] = ()
     latency_ranges: Ranges = field(default_factory=dict)
     unfinished: str = ""
+    listing: Listing | None = None
 
 
 def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
@@ -142,6 +145,7 @@ def _evaluate_history(
         totals=measured.totals,
         interrupted=criteria.interrupted,
         unfinished=criteria.unfinished,
+        listing=bundle.read_listing(folder),
         latency_breakdown=name_rows(break_down(history, figures.began_ms, None, acquirers), folder),
         reason=_explain(checks, limit, usage) if is_inconclusive else "",
         limited_by=limit,

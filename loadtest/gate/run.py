@@ -1,42 +1,50 @@
-"""Runs a load test against a running cluster and seals its evidence."""
+"""Runs a load test against a running target and seals its evidence."""
 
 from __future__ import annotations
 
 import datetime
 import shlex
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Protocol
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
 from deploy.signals import outlive_terminal
 from loadtest.client.request import JST
 from loadtest.evidence.bundle import EvidenceError, Manifest
-from loadtest.evidence.events import EventLog
 from loadtest.gate.ramp import SaturationDetector
 from loadtest.gate.result import Criteria, LoadResult, evaluate, seal
 from loadtest.gate.unfinished import Started, reserving_space, running
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
-from loadtest.runs import collect
 from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import ProgressReporter
-from loadtest.runs.seal import EVENTS, VERDICT, versions
+from loadtest.runs.seal import VERDICT, versions
+
+
+class LoadTarget(Protocol):
+    """What a load test needs of its target before and after the load."""
+
+    def attach(self, criteria: Criteria) -> Cluster | None:
+        """Get ready for the load, and return the cluster whose processes are sampled."""
+
+    def collect(self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter) -> None:
+        """Add to the evidence what the criteria need of the target's own records."""
 
 
 def run_load_test(
     plan: LoadPlan,
     criteria: Criteria,
-    open_cluster: Callable[[], Cluster],
+    target: LoadTarget,
     reporter: ProgressReporter,
     locust_options: Sequence[str] = (),
 ) -> LoadResult:
     """Run the load, then evaluate and seal its evidence.
 
-    The cluster is only read. It is opened again after the load, as nodes may have moved.
     A run that ends early gets a result that cannot pass. One that has measured nothing raises
     `ClusterError`, `EvidenceError`, `OSError` or `KeyboardInterrupt`. Main thread only.
     """
@@ -44,19 +52,13 @@ def run_load_test(
     started = datetime.datetime.now(JST).isoformat(timespec="seconds")
     command = shlex.join(["kessai", *sys.argv[1:]])
     manifest = Manifest("load", command, started, plan.seed, versions())
-    cluster = open_cluster()
-    start_index = collect.attach(cluster) if criteria.verify else None
+    cluster = target.attach(criteria)
     with running(folder, Started(manifest, criteria)):
         try:
             with reserving_space(folder):
                 scenario_error = _generate(plan, criteria, cluster, reporter, locust_options)
                 criteria = replace(criteria, scenario_error=scenario_error)
-                if criteria.verify:
-                    log = EventLog(folder / EVENTS, reporter.log)
-                    log.note("exporting and auditing the ledgers")
-                    collect.gather(folder, open_cluster(), log, plan.seed, start_index)
-                elif criteria.is_ramp:  # a living cluster can tell what saturation left open
-                    collect.resolve(folder, open_cluster().topology, plan.seed)
+                target.collect(plan, criteria, reporter)
         except KeyboardInterrupt:
             criteria = replace(criteria, interrupted=True)
         except (ClusterError, GeneratorFailed, OSError) as problem:
@@ -85,7 +87,7 @@ def _conclude(folder: Path, criteria: Criteria, manifest: Manifest) -> LoadResul
 def _generate(
     plan: LoadPlan,
     criteria: Criteria,
-    cluster: Cluster,
+    cluster: Cluster | None,
     reporter: ProgressReporter,
     options: Sequence[str],
 ) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kessai_client.call import RecordedCall
-from kessai_client.transport import AsyncChannelPool, run_call_async
+from kessai_client.transport import AsyncSender, run_call_async
 
 MAX_RETRYING: Final = 100
 
@@ -29,7 +29,7 @@ class RetryTurns:
     async def run(
         self,
         call: RecordedCall,
-        channels: AsyncChannelPool,
+        channels: AsyncSender,
         on_result: Callable[[RecordedCall], None],
         *,
         in_background: bool,

@@ -29,7 +29,7 @@ class Connections:
     """
 
     def __init__(self, plan: LoadPlan, shared: AsyncChannelPool) -> None:
-        self._nodes = plan.nodes
+        self.nodes = plan.nodes
         self._shared = shared
         self._is_gateway = plan.connections == 1
         self.clients = [shared]
@@ -45,17 +45,17 @@ class Connections:
 
         Return the leader, which alone answers `inquiry`; "" if it is unknown or behind a proxy.
         """
-        self._shared.connect(self._nodes.endpoints)
-        selector = self._nodes.selector()
+        self._shared.connect(self.nodes.endpoints)
+        selector = self.nodes.selector()
         call = new_call(inquiry, selector, policy)
         await run_call_async(call, self._shared, _CONNECT_MS)
         if not self._is_gateway:
             await self._shared.close()
         if call.attempt.result is None:
             return ""
-        leader = "" if self._nodes.proxied else selector.preferred
+        leader = "" if self.nodes.proxied else selector.preferred
         if not self._is_gateway:
-            await self._connect_clients(Directory((leader,)) if leader else self._nodes, inquiry)
+            await self._connect_clients(Directory((leader,)) if leader else self.nodes, inquiry)
         return leader
 
     def allow_for_lag(self, policy: RetryPolicy, lag_ms: Callable[[float], float]) -> RetryPolicy:

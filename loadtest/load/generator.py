@@ -31,6 +31,7 @@ from loadtest.load.plan import (
     Stop,
     Workers,
 )
+from loadtest.load.system.environment import wrap_environment
 
 _PROJECT: Final = Path(__file__).resolve().parents[2]
 
@@ -133,8 +134,9 @@ class Generator:
         self._log = folder / f"{prefix}locust.log"
         self._day_s = plan.duration_s
         self._evening_s = plan.drain_s + _SPARE_S + _COUNT_UNSENT_S * plan.rate * plan.duration_s
+        self._evening_s += plan.finish_s
         self._has_scenario = plan.scenario is not None
-        if plan.scenario or plan.connections > 1:
+        if plan.scenario or plan.system or plan.connections > 1:
             self._day_s += _PREPARE_S
         users = str(plan.terminals)
         if plan.workers:
@@ -151,7 +153,7 @@ class Generator:
             self._process = subprocess.Popen(
                 on_host(command),
                 cwd=folder,
-                env=environment(folder),
+                env=environment(folder) | (wrap_environment() if plan.system else {}),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,

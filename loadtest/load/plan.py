@@ -13,7 +13,10 @@ import msgspec
 from deploy.inputs.tables.summary import count_of
 from kessai_client.endpoints import Directory
 from loadtest.client.request import Request
+from loadtest.evidence.charges import SystemFile
 from loadtest.load.mix import Mix
+
+_BACKOFF_S: Final = 5.0
 
 NO_NODES: Final = Directory(())
 """The nodes of a plan that is not addressed to a Kessai cluster."""
@@ -49,6 +52,18 @@ class ScenarioFile(msgspec.Struct, frozen=True):
     directory: str
 
 
+class SystemPlan(msgspec.Struct, frozen=True):
+    """How the load is sent to a user's own system."""
+
+    file: SystemFile
+
+    log: str
+    """Where the user's code prints. It is outside the evidence."""
+
+    repeated_share: float = 0.0
+    """The part of the approved sales that is sent again on purpose."""
+
+
 class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration of one load generator run.
 
@@ -60,7 +75,8 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `mix` replaces the built-in traffic mix. `script`, a compiled replay, replaces both mix and
     schedule. `constant`: evenly spaced arrivals. `worker_index` selects one worker's terminals.
     `no_hedge` turns off the terminals' hedged requests. With more than one of `connections`, each
-    is an independent client that starts with a connection to the leader only.
+    is an independent client that starts with a connection to the leader only. `system` replaces
+    the nodes and the mix.
     """
 
     run: str
@@ -82,6 +98,16 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     no_hedge: bool = False
     connections: int = 1
     scenario: ScenarioFile | None = None
+    system: SystemPlan | None = None
+
+    @property
+    def finish_s(self) -> float:
+        """How long open calls may continue after `drain_s`, while no new request starts.
+
+        Kessai's unknown outcomes are resolved after the load. Those of another system cannot be,
+        so a payment and its retry or reversal each get their time.
+        """
+        return _BACKOFF_S + 2 * self.system.file.timeout_s if self.system else 0.0
 
     @property
     def connection_count(self) -> int:
@@ -95,12 +121,22 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def describe_terminals(self) -> str:
         """Say how many terminals there are, and over how many connections they send."""
+        if self.system:  # it opens connections as it needs them
+            return count_of(self.terminals, "terminal")
         connections = count_of(self.connection_count, "connection")
         return f"{count_of(self.terminals, 'terminal')} over {connections}"
 
     def to_json(self) -> bytes:
         """The content of `load-plan.json`, without the optional features that are not in use."""
-        optional = ("mix", "script", "constant", "workers", "worker_index", "no_hedge", "scenario")
+        optional: tuple[str, ...] = (
+            "mix",
+            "script",
+            "constant",
+            "workers",
+            "worker_index",
+            "no_hedge",
+        )
+        optional += ("scenario", "system")
         fields = msgspec.structs.asdict(self)
         used = {name: value for name, value in fields.items() if value or name not in optional}
         return msgspec.json.format(msgspec.json.encode(used), indent=2)

@@ -24,7 +24,7 @@ from typing import Any
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.endpoints import EndpointSelector
 from kessai_client.retry import RetryPolicy
-from kessai_client.transport import AsyncChannelPool, monotonic_ms
+from kessai_client.transport import AsyncChannelPool, AsyncSender, monotonic_ms
 from loadtest.client.batch import send_batch
 from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Unsent
 from loadtest.client.request import Request
@@ -36,6 +36,7 @@ from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, 
 from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.scenario import Scenario, ScenarioError, ScriptedTerminal
 from loadtest.load.schedule import ScheduleClock, arrivals
+from loadtest.load.system.terminals import SystemConnections, SystemTraffic
 from loadtest.load.traffic import TrafficGenerator
 
 Report = Callable[[Request, ResultRecord], None]
@@ -45,6 +46,8 @@ def reversal_after(call: RecordedCall, traffic: TrafficGenerator) -> Request | N
     """Tell a terminal's traffic about a call's result, and return the reversal that it requires."""
     if call.last is not None and call.last.result is Result.DECLINED:
         traffic.record_decline(call.request)
+    elif call.last is not None and call.last.result is Result.OK:
+        traffic.record_approval(call.request)
     return traffic.take_back(call.request) if call.needs_reversal else None
 
 
@@ -53,7 +56,7 @@ class _Terminal:
     """One terminal. `slot_ms` is the place of its next request in `schedule`, or infinite."""
 
     traffic: TrafficGenerator
-    channels: AsyncChannelPool
+    channels: AsyncSender
     selector: EndpointSelector
     context: CallContext
     schedule: Iterator[float]
@@ -79,7 +82,9 @@ class TerminalLoop:
         report: Report,
     ) -> None:
         self._plan = plan
-        self._connections = Connections(plan, channels)
+        self._connections = (
+            SystemConnections(plan.system) if plan.system else Connections(plan, channels)
+        )
         self._write = write
         self._report = report
         self._meter = Meter(plan.worker_index, write)
@@ -90,7 +95,7 @@ class TerminalLoop:
         self._clock = ScheduleClock()
         for at_s, times in plan.tempo:
             self._clock.change(at_s * 1000.0, times)
-        clients = itertools.cycle(self._connections.clients)
+        clients: Iterator[AsyncSender] = itertools.cycle(self._connections.clients)
         self._terminals = list(map(self._create_terminal, plan.own_terminals, clients))
         self._idle: list[tuple[float, int]] = []  # a heap of next slots, with the terminal's index
         self._calls: set[RecordedCall] = set()
@@ -99,6 +104,7 @@ class TerminalLoop:
         self._timer: asyncio.Handle | None = None
         self._begin_ms: float | None = None
         self._stop_ms = math.inf
+        self._is_finishing = False
         self._dates_closed = 0
         self._stopping = asyncio.Event()
         self._drained = asyncio.Event()
@@ -140,6 +146,9 @@ class TerminalLoop:
         self._write(Mark("arrivals stopped", self._stop_ms))
         self._reschedule()
         await _wait_for(self._drained, plan.drain_s)
+        if plan.finish_s:
+            self._is_finishing = True
+            await _wait_for(self._drained, plan.finish_s)
         self._abandon_calls()
         self._meter.stop()
         if self._failure is not None:
@@ -255,7 +264,7 @@ class TerminalLoop:
     def _next_due_ms(self) -> float:
         """Return when the next request of a free terminal is due; infinite if after the load."""
         due_ms = self._due_ms(self._idle[0][0]) if self._idle else math.inf
-        return due_ms if due_ms <= self._stop_ms else math.inf
+        return due_ms if due_ms <= self._stop_ms and not self._is_finishing else math.inf
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a call in the background."""
@@ -274,7 +283,7 @@ class TerminalLoop:
 
     # --- one terminal ----------------------------------------------------------------------------
 
-    def _create_terminal(self, number: int, channels: AsyncChannelPool) -> _Terminal:
+    def _create_terminal(self, number: int, channels: AsyncSender) -> _Terminal:
         """Create a terminal with its own traffic, schedule and view of the cluster."""
         jitter = random.Random(f"terminal/{self._plan.seed}/{number}")
         schedule = self._create_schedule(number)
@@ -282,7 +291,7 @@ class TerminalLoop:
         return _Terminal(
             traffic,
             channels,
-            self._plan.nodes.selector(number),
+            self._connections.nodes.selector(number),
             CallContext(monotonic_ms, jitter.random, self._write, self._meter.lag.peak_ms),
             schedule,
             slot_ms=next(schedule, math.inf),
@@ -290,10 +299,12 @@ class TerminalLoop:
         )
 
     def _create_traffic(self, number: int) -> TrafficGenerator:
-        """Create a terminal's traffic generator: a replay, a user's mix or the default mix."""
+        """Create a terminal's traffic generator: sales only, a replay, or a mix."""
         plan = self._plan
         create: Callable[..., TrafficGenerator] = TrafficGenerator
-        if self._script:
+        if plan.system:
+            create = partial(SystemTraffic, plan.system.repeated_share)
+        elif self._script:
             create = partial(ReplayedTraffic, self._script)
         elif plan.mix:
             create = partial(MixedTraffic, plan.mix)

@@ -23,6 +23,7 @@ from typing import Final
 import msgspec
 import uvloop
 
+from deploy.inputs.values import InputError
 from kessai_client.transport import AsyncChannelPool
 from loadtest.client.history import Line, ResultRecord
 from loadtest.client.history_file import Recorder
@@ -130,7 +131,11 @@ async def _run() -> None:
     setup = msgspec.json.decode(await commands.readline(), type=Setup)
     try:
         await _Child(setup, output).run(commands)
-    except* (OSError, ScenarioError) as problems:  # the log may be on the disk that is full
+    except* (
+        InputError,
+        OSError,
+        ScenarioError,
+    ) as problems:  # the log may be on the disk that is full
         output.write(
             msgspec.json.encode(Batch(failure=Failure(str(problems.exceptions[0])))) + b"\n"
         )

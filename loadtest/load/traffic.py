@@ -363,6 +363,9 @@ class TrafficGenerator(RequestBuilder):
         self._credit_balance(payment.request, amount)
         return self.follow(payment.request, kind, amount)
 
+    def record_approval(self, request: Request) -> None:
+        """Take note of an approved request. This traffic assumes approvals, and so ignores it."""
+
     def record_decline(self, request: Request) -> None:
         """Forget a card payment that was declined, so that it is not captured or refunded later.
 

@@ -158,6 +158,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     done = faults(evidence.events)
     found = recoveries(done, log_entries, evidence.history)
     outcome = _build_outcome(evidence)
+    topology = evidence.target if isinstance(evidence.target, Topology) else None
     breakdown = plot = usage = None
     if figures:  # from the history, because earlier verdicts have no breakdown
         acquirers = bundle.list_acquirers(evidence.folder)
@@ -183,8 +184,8 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         figures=figures,
         findings=verdict.findings,
         system=drill.topology,
-        topology=evidence.topology,
-        on=drill.on or Kind.PROCESSES,
+        topology=topology,
+        on=(drill.on or Kind.PROCESSES) if topology else "own",
         rate=_actual_rate(evidence),
         terminals=sum(header.terminals for header in evidence.history.headers),
         connections=sum(header.connections for header in evidence.history.headers),
@@ -197,6 +198,8 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         latency_plot=plot,
         usage_plot=usage,
         settled=drill.settled,
+        own_system=None if isinstance(evidence.target, Topology) else evidence.target,
+        listing=verdict.listing,
     )
 
 
@@ -275,11 +278,15 @@ def _build_timeline(
         ended = span.until_s is not None and span.until_s <= 0.0
         return not ended and span.from_s < length_s
 
-    reigns = [
-        replace(each, from_s=clamp_to_load(each.from_s) or 0.0, until_s=clamp_to_load(each.until_s))
-        for each in leader_terms(log_entries, done, evidence.topology)
-    ]
-    modes = [clamp_span(span) for span in modes_in(log_entries, evidence.topology)]
+    reigns, modes = [], []
+    if isinstance(topology := evidence.target, Topology):
+        reigns = [
+            replace(
+                term, from_s=clamp_to_load(term.from_s) or 0.0, until_s=clamp_to_load(term.until_s)
+            )
+            for term in leader_terms(log_entries, done, topology)
+        ]
+        modes = [clamp_span(span) for span in modes_in(log_entries, topology)]
     fit = evidence.verdict.course.fit
     return Timeline(
         calibrated_s=clamp_to_load(fit.at_ms if fit else None) or 0.0,

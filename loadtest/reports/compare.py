@@ -112,24 +112,29 @@ def before_after(
     `decide_s` is the assumed operator response time of the old system.
     """
     found = compare(reports, columns, lacking)
-    before, after = ([line.cells[number] for line in found.lines] for number in (0, 1))
     notes = [word("same_timings" if _same_timings(reports) else "other_timings")]
-    if postgres := next((r.topology.postgres for r in reports if r.topology.postgres), None):
+    topologies = (report.topology for report in reports if report.topology)
+    if postgres := next((each.postgres for each in topologies if each.postgres), None):
         each = postgres.patroni
         notes = [filled("patroni_timings", each.ttl_s, each.loop_wait_s, each.retry_timeout_s)]
     if decide_s is not None:
         notes.append(filled("people_decide", f"{decide_s:g}"))
-    worse = tuple(filter(None, map(_describe_regressions, found.lines)))
-    renewal = UpgradeSummary(
-        _summary_sentence(before, after), command, worse, tuple(notes), tuple(unplayed)
-    )
+    renewal = replace(summarise_upgrade(found, notes), command=command, unplayed=tuple(unplayed))
     return replace(found, renewal=renewal)
+
+
+def summarise_upgrade(comparison: Comparison, notes: Sequence[BilingualText]) -> UpgradeSummary:
+    """Conclude a comparison of an old and a new system, and list what has become worse."""
+    before, after = ([line.cells[number] for line in comparison.lines] for number in (0, 1))
+    worse = tuple(filter(None, map(_describe_regressions, comparison.lines)))
+    return UpgradeSummary(_summary_sentence(before, after), "", worse, tuple(notes))
 
 
 def _same_timings(reports: Sequence[DrillReport]) -> bool:
     """Whether each drill ran with the same timings on every topology."""
     return all(
-        len({each.topology.timings for each in repeats}) < 2 for repeats in _group_by_drill(reports)
+        len({each.topology.timings for each in repeats if each.topology}) < 2
+        for repeats in _group_by_drill(reports)
     )
 
 

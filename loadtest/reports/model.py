@@ -14,6 +14,7 @@ from loadtest.checkers import Finding
 from loadtest.drills.verdict.result import Row
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import Manifest
+from loadtest.evidence.charges import Listing, SystemFile
 from loadtest.evidence.downtime import DowntimeEnd as DowntimeEnd
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures, Spread
@@ -134,7 +135,8 @@ class DrillReport:
 
     `timeline` and `figures` are None if no load was measured. `system`: the topology's name. `on`:
     the kind of cluster. `seal`: the manifest's SHA-256. `altered`: files that do not match it.
-    `settled`: the payments with which the ledger was preloaded.
+    `settled`: the payments with which the ledger was preloaded. A user's `own_system` has a
+    `listing` instead of a `topology`.
     """
 
     name: str
@@ -151,7 +153,7 @@ class DrillReport:
     figures: Figures | None
     findings: tuple[Finding, ...]
     system: str
-    topology: Topology
+    topology: Topology | None
     on: str
     rate: float
     terminals: int
@@ -165,6 +167,8 @@ class DrillReport:
     latency_plot: LatencyPlot | None = None
     usage_plot: UsagePlot | None = None
     settled: int = 0
+    own_system: SystemFile | None = None
+    listing: Listing | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,6 +225,11 @@ class Comparison:
     columns: tuple[str, ...]
     lines: tuple[ComparisonRow, ...]
     renewal: UpgradeSummary | None = None
+
+    @property
+    def is_cutover(self) -> bool:
+        """Whether it shows several systems, of which at least one is a user's own."""
+        return len(self.columns) > 1 and any(report.own_system for report in self.reports)
 
     @property
     def reports(self) -> tuple[DrillReport, ...]:

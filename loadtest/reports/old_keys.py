@@ -66,7 +66,7 @@ def _extend_report(report: _Json, absent: str) -> None:
     report["outcome"].update(wait_ms=figures and figures["longest_wait_ms"], absent=absent)
     report["heard"] = figures and _old_response_counts(figures)
     report["invariants"] = [_old_finding(finding) for finding in report["findings"]]
-    report["grounds"] = _old_topology(report["system"], report["topology"])
+    report["grounds"] = report["topology"] and _old_topology(report["system"], report["topology"])
     report["judged"] = [
         {
             "what": _bilingual(row["what"], row["what_ja"]),

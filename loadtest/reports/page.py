@@ -15,17 +15,18 @@ from deploy.bilingual import BilingualText, same
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
 from loadtest.evidence.ruling import Ruling, worst
-from loadtest.reports import charts, compare, latency_text
+from loadtest.reports import charts, compare, cutover, latency_text
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
 from loadtest.reports.usage_panels import build_panels
 from loadtest.reports.words import fault_label, filled, word
+from loadtest.verdicts.text import describe_listing
 
 FORMAT: Final = 1
 _TEMPLATES: Final = Path(__file__).parent / "templates"
 _STYLES: Final = (PROJECT / "deploy/web/static/shared.css", _TEMPLATES / "style.css")
 _SHOWN: Final = 10
-"""Maximum problems shown per checker; verdict.json has them all."""
+"""Maximum problems shown per checker; verdict.json has more."""
 
 
 def html(comparison: Comparison) -> str:
@@ -79,7 +80,8 @@ def _new_system_verdicts(comparison: Comparison) -> Counter[Ruling]:
     The old topology is expected to fail some drills.
     """
     column = [line.cells[-1] for line in comparison.lines]
-    return Counter(cell.ruling for cell in column if cell.reports)
+    # A user's system that missed one of the drills has not passed it.
+    return Counter(cell.ruling for cell in column if cell.reports or comparison.is_cutover)
 
 
 def _first_report_per_topology(comparison: Comparison) -> list[DrillReport]:
@@ -114,6 +116,8 @@ def environment(*folders: Path) -> jinja2.Environment:
         filled=filled,
         gap_ended=compare.gap_ended,
         shown=_SHOWN,
+        timelines_of=cutover.list_timelines,
+        listed=describe_listing,
         asked=_checker_description,
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),
         script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),

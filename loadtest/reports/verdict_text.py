@@ -10,6 +10,7 @@ from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.words import describe_limit, filled
+from loadtest.verdicts.text import describe_listing
 
 
 def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> BilingualText:
@@ -17,6 +18,15 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
 
     `is_sampled` is false for old evidence, which has no samples of the load generator.
     """
+    text = _describe_result(verdict, is_sampled=is_sampled)
+    if verdict.listing is None or verdict.ruling is Ruling.INCONCLUSIVE:
+        return text
+    listed = filled("charges_are", describe_listing(verdict.listing))
+    return BilingualText(f"{text.en} {listed.en}", text.ja + listed.ja)
+
+
+def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:
+    """State a drill's verdict and its reasons."""
     ruling, summary = verdict.ruling, verdict.course
     if ruling is Ruling.INCONCLUSIVE:
         return filled("no_verdict", _inconclusive_reason(verdict))

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from deploy.bilingual import BilingualText
 from loadtest.checkers import Harm, harm_of
+from loadtest.evidence.charges import Listing
 from loadtest.evidence.usage import REMEDIES, Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 
@@ -86,6 +88,17 @@ def _describe_result(check: MeasuredCheck) -> str:
     if check.detail or check.value is None or check.limit is None:
         return check.detail or "no payment completed"
     return describe_comparison(check.value, check.limit, unit_of(check.metric))
+
+
+def describe_listing(listing: Listing) -> BilingualText:
+    """Say when a user's own system listed its charges. A verdict holds only for that moment."""
+    if listing.problem:
+        return BilingualText(f"not checked: {listing.problem}", f"未検査：{listing.problem}")
+    since_ja = "復旧" if listing.since == "repair" else "負荷終了"
+    return BilingualText(
+        f"as listed {listing.after_s:.1f} s after the {listing.since}",
+        f"{since_ja}の {listing.after_s:.1f} 秒後の一覧による",
+    )
 
 
 def describe_source(source: Limit, usage: Usage | None) -> str:

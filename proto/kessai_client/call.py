@@ -114,6 +114,11 @@ class RecordedCall:
         """Whether a failed or abandoned attempt may have taken effect."""
         return self._retry.in_doubt
 
+    @property
+    def is_repeat(self) -> bool:
+        """Whether the next attempt may duplicate an earlier one, or does so on purpose."""
+        return self._again or self.in_doubt
+
     def begin(self) -> Send | WaitUntil | None:
         """Record the request before it is sent, and return the call's first send or wait."""
         self._write_intent()

@@ -104,7 +104,9 @@ class TimerFired:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """Event: stop retrying and leave the outcome unknown."""
+    """Event: stop retrying and leave the outcome unknown. With `reverse`, it must be reversed."""
+
+    reverse: bool = False
 
 
 Event = Begin | Responded | Refused | AttemptFailed | TimerFired | GiveUp
@@ -148,7 +150,7 @@ class RetryState:
         done: There are no more actions.
         overdue: The deadline has passed without a result.
         in_doubt: A failed or abandoned attempt may have taken effect.
-        needs_reversal: The request was refused temporarily while in doubt, so it must be reversed.
+        needs_reversal: It was refused temporarily while in doubt, or given up to be reversed.
     """
 
     done = False
@@ -191,6 +193,8 @@ class RetryState:
                 self._record_response(now_ms)
             case Refused(temporary):
                 self.needs_reversal = temporary and self.in_doubt
+            case GiveUp(reverse):
+                self.needs_reversal = reverse
             case TimerFired():
                 self._check_deadline(now_ms)
                 return self._send(now_ms)

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 from types import ModuleType
-from typing import Any, Final, Self
+from typing import Any, Final, Protocol, Self
 
 import grpc
 import grpc.aio
@@ -410,9 +410,16 @@ def run_call(
             on_result(call)
 
 
+class AsyncSender(Protocol):
+    """What sends the attempts of a call, such as an `AsyncChannelPool`."""
+
+    async def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
+        """Make one attempt, and return its result."""
+
+
 async def run_call_async(
     call: RecordedCall,
-    channels: AsyncChannelPool,
+    channels: AsyncSender,
     within_ms: float,
     on_result: Callable[[RecordedCall], None] = lambda call: None,
     *,

@@ -81,6 +81,7 @@ class LoadControl:
 
     generator: Load
     added = ""
+    rate_remedy = "lower --rate, or omit it to fit the load to this machine"
     limited_by: Limit | None = None
 
     def __init__(
@@ -184,8 +185,7 @@ class LoadControl:
         if not self._steady_within(_TO_BEGIN_S, is_rate_reached):
             raise DrillFailed(
                 f"the requested {self.requested_rate:g} requests/s were not reached "
-                f"({self._describe_last_second()}); "
-                "lower --rate, or omit it to fit the load to this machine"
+                f"({self._describe_last_second()}); {self.rate_remedy}"
             )
         self._log.add(LoadFitted(self.requested_rate, self.requested_rate, self.requested_rate))
 

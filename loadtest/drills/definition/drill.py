@@ -175,8 +175,12 @@ class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     hold_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
     whole: bool = True
 
-    def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
+    def around(
+        self, method: Sequence[Step | Fault], *, has_cluster: bool = True
+    ) -> tuple[Step | Fault, ...]:
         """Return the steps in `method`, with standard warm-up before and recovery checks after."""
+        if not has_cluster:
+            return Steady(self.steady_s), *method, Hold(self.hold_s), Heal(), Steady(3.0)
         return (
             Steady(self.steady_s),
             *method,
@@ -255,7 +259,7 @@ def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda te
                 begins_as=_locate_topology(drill.begins_as, path.parent),
                 overrides=_convert_overrides(drill.overrides),
             )
-            _check_values(drill)
+            check_values(drill)
             for step in drill.steps:
                 if isinstance(step, Renewal) and step.merchants:
                     step.read_files(warn)
@@ -284,7 +288,7 @@ def _include_mix(table: object, folder: Path, warn: Callable[[str], None]) -> No
         )
 
 
-def from_plain(raw: dict[str, Any]) -> Drill:
+def from_plain(raw: dict[str, Any], *, has_cluster: bool = True) -> Drill:
     """Build a `Drill` from a parsed drill file or `drill.json`. Raises `ValueError`.
 
     Value checks belong in `load`: sealed evidence must stay readable when they get stricter.
@@ -304,7 +308,7 @@ def from_plain(raw: dict[str, Any]) -> Drill:
             raise ValueError("expected either `method` or all `steps`")
         usual = {name: raw.pop(name) for name in ShortForm.__struct_fields__ if name in raw}
         around = schema.convert(usual, ShortForm)
-        steps = around.around(_read_steps("method", around.method))
+        steps = around.around(_read_steps("method", around.method), has_cluster=has_cluster)
     else:
         steps = _read_steps("steps", raw.pop("steps", None))
     if any(step.needs & NETWORK for step in steps):
@@ -353,7 +357,7 @@ def _convert_overrides(overrides: Overrides) -> Overrides:
     )
 
 
-def _check_values(drill: Drill) -> None:
+def check_values(drill: Drill) -> None:
     """Raise `ValueError` if a drill's settings are out of range or inconsistent."""
     if not any(isinstance(step, Steady) for step in drill.steps):
         raise ValueError('steps: expected a steady state, such as { do = "steady", for_s = 4 }')

@@ -12,6 +12,7 @@ from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.summary import NOBODY, RunSummary
+from loadtest.evidence.charges import Listing
 from loadtest.evidence.metrics import Figures
 from loadtest.verdicts.checks import (
     MeasuredCheck,
@@ -46,6 +47,7 @@ class Measurements:
     findings: tuple[Finding, ...]
     acquirers: AcquirerMetrics | None = None
     halts: Halts | None = None
+    listing: Listing | None = None
 
 
 def list_checks(

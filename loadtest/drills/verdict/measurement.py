@@ -46,7 +46,11 @@ class RecordedDrill:
             summary = replace(summary, expected_undecided=expected)
         evidence = replace(self.evidence, before_format_3=self.rules.has_early_checkers)
         return Measurements(
-            figures, summary, run_checkers(evidence), self.measure_acquirers(history)
+            figures,
+            summary,
+            run_checkers(evidence),
+            self.measure_acquirers(history),
+            listing=evidence.charges.listing if evidence.charges else None,
         )
 
     def measure_figures(self, history: History) -> Figures:

@@ -30,6 +30,7 @@ from loadtest.drills.verdict.result import DrillVerdict, RunSummary, summarise_e
 from loadtest.evidence import bundle, events, latency, metrics
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
+from loadtest.evidence.charges import SYSTEM, SystemFile
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import NothingMeasured
@@ -71,7 +72,14 @@ class DrillEvidence:
     events: tuple[AnyEvent, ...]
     process_logs: tuple[Entry, ...]
     history: History
-    topology: Topology
+    target: Topology | SystemFile
+
+    @property
+    def topology(self) -> Topology:
+        """The cluster that the drill ran on. Raises `EvidenceError` for a user's own system."""
+        if isinstance(self.target, SystemFile):
+            raise EvidenceError(f"{self.folder}: this drill did not run on a Kessai cluster")
+        return self.target
 
 
 def read(folder: Path) -> DrillEvidence:
@@ -86,7 +94,7 @@ def read(folder: Path) -> DrillEvidence:
         events=read_events(folder),
         process_logs=_read_process_logs(folder, history),
         history=history,
-        topology=read_topology(folder),
+        target=bundle.read_system(folder) or read_topology(folder),
     )
 
 
@@ -190,7 +198,7 @@ def evaluate_folder(
         summary = replace(summary, services=survey.min_services_available(folder))
         evidence = bundle.read(folder)
         halts = None
-        if rules.checks_halts:
+        if rules.checks_halts and evidence.charges is None:
             nodes = bundle.read_json(folder / bundle.REPLICAS, bundle.Replicas).states
             unlogged = [name for name in nodes if not _log_path(folder, name).exists()]
             halts = find_halts(logged, _read_process_logs(folder, evidence.history), unlogged)
@@ -262,15 +270,16 @@ def evaluate_evidence(
         evidence_format,
         measured.acquirers,
         halts=halts,
+        listing=measured.listing,
         estimates=estimates,
         usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
     )
 
 
-def begin(folder: Path, drill: Drill, topology: Topology) -> None:
-    """Write the drill definition and topology to the evidence folder."""
-    for name, content in ((DRILL, drill), (TOPOLOGY, topology)):
-        write_json(folder / name, content)
+def begin(folder: Path, drill: Drill, target: Topology | SystemFile) -> None:
+    """Write the drill definition and its target to the evidence folder."""
+    write_json(folder / DRILL, drill)
+    write_json(folder / (SYSTEM if isinstance(target, SystemFile) else TOPOLOGY), target)
 
 
 class RunLock:
@@ -309,14 +318,14 @@ def run_status(folder: Path) -> RunStatus | None:
 def seal(
     folder: Path,
     drill: Drill,
-    topology: Topology,
+    target: Topology | SystemFile,
     evaluated: DrillVerdict,
     *,
     command: str,
     started_at: str,
     seed: int,
 ) -> None:
-    """Write a drill's verdict, definition and topology, then a manifest of its files' hashes."""
-    begin(folder, drill, topology)
+    """Write a drill's verdict, definition and target, then a manifest of its files' hashes."""
+    begin(folder, drill, target)
     write_json(folder / VERDICT, evaluated)
     bundle.seal(folder, Manifest(drill.name, command, started_at, seed, versions()))

@@ -18,6 +18,7 @@ from loadtest.drills.verdict.summary import summarise_events as summarise_events
 from loadtest.drills.verdict.table import list_rows
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import FORMAT
+from loadtest.evidence.charges import Listing
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
@@ -34,7 +35,8 @@ class DrillVerdict:
 
     `figures` is None if no load was measured, and `acquirers` also if the topology has none.
     `reason` says why the drill is inconclusive, and `limited_by` names it if it is such a limit.
-    `rows` displays `measured_checks`, which evidence before format 6 lacks.
+    `rows` displays `measured_checks`, which evidence before format 6 lacks. `listing` is set for a
+    user's own system.
     """
 
     ruling: Ruling
@@ -49,6 +51,7 @@ class DrillVerdict:
     limited_by: Limit | None = None
     usage: Usage | None = None
     measured_checks: tuple[MeasuredCheck, ...] = ()
+    listing: Listing | None = None
 
 
 def compute_verdict(
@@ -60,12 +63,13 @@ def compute_verdict(
     acquirers: AcquirerMetrics | None = None,
     *,
     halts: Halts | None = None,
+    listing: Listing | None = None,
     estimates: Iterable[WithoutDelay] = (),
     usage: Usage | None = None,
 ) -> DrillVerdict:
     """Decide a drill's checks, allowing for the delay in `estimates`, and lay out the result."""
     rules = rules_of(evidence_format)
-    measured = Measurements(figures, summary, findings, acquirers, halts)
+    measured = Measurements(figures, summary, findings, acquirers, halts, listing)
     checks = list_checks(thresholds, measured, rules)
     checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
     hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
@@ -78,6 +82,7 @@ def compute_verdict(
         course=_with_halts(summary, halts) if halts else summary,
         acquirers=acquirers,
         usage=usage,
+        listing=listing,
         measured_checks=tuple(checks),
     )
     if verdict.ruling is not Ruling.INCONCLUSIVE:

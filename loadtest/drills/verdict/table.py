@@ -24,6 +24,7 @@ from loadtest.evidence.events import Observed, sentence
 from loadtest.evidence.overload import OverloadResult
 from loadtest.verdicts.checks import Metric, Status
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.text import describe_listing
 
 
 def list_rows(
@@ -51,9 +52,13 @@ def list_rows(
             yield wait
         stall = f"{figures.generator_stall_ms:,.0f} ms"
         yield Row("longest stall of the load generator", "負荷生成側の最長停止", stall)
-        yield _leader_row(rows, thresholds, summary)
-        yield from _recovery_rows(rows, thresholds, summary)
-        yield Row("operator steps", "運用者の操作", f"{summary.operator_steps}")
+        if measured.listing:
+            yield Row("charges", "計上一覧", describe_listing(measured.listing).en)
+            yield from _recovery_rows(rows, thresholds, summary)
+        else:
+            yield _leader_row(rows, thresholds, summary)
+            yield from _recovery_rows(rows, thresholds, summary)
+            yield Row("operator steps", "運用者の操作", f"{summary.operator_steps}")
         yield from acquirer_rows(rows, measured.acquirers)
     if measured.halts:
         yield _halts_row(rows, measured.halts)

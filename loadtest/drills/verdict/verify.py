@@ -63,6 +63,7 @@ def _list_facts(verdict: DrillVerdict, rules: Rules) -> dict[str, object]:
         "the verdict": verdict.ruling,
         **list_facts(verdict.figures, verdict.findings, verdict.measured_checks, rules),
         "acquirers": verdict.acquirers,
+        "listing": verdict.listing,
         "fault latency": verdict.latencies,
     }
     for row in verdict.rows:

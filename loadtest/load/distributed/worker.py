@@ -100,7 +100,9 @@ class Worker:
         plan = msgspec.json.decode(self._request(messages.PLAN), type=LoadPlan)
         tls = os.environ.get("KESSAI_TLS", plan.nodes.tls)
         endpoints = plan.nodes.endpoints
-        if problem := network_problem(endpoints) or certificate_problem(tls, endpoints):
+        if endpoints and (
+            problem := network_problem(endpoints) or certificate_problem(tls, endpoints)
+        ):
             raise ValueError(problem)
         _, offset_ms = min(self._sample_clock() for _ in range(_CLOCK_SAMPLES))
         history = _RemoteHistory(self._runner, offset_ms)

@@ -1,0 +1,216 @@
+"""What `kessai load` does differently for a Kessai cluster and for a user's own system."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Final, Protocol
+
+import click
+import msgspec
+
+from deploy.cli.options import (
+    cluster_of,
+    require_reachable,
+)
+from deploy.clusters.directory import directory
+from deploy.clusters.interface import Cluster
+from deploy.local import started
+from deploy.topology import Topology
+from kessai_client.discovery import detect_proxy
+from kessai_client.endpoints import Directory
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import ChannelPool
+from loadtest.cli.load_options import (
+    Traffic,
+    TrafficOptions,
+)
+from loadtest.cli.machine_check import warn_if_busy
+from loadtest.cli.params import refuse_options
+from loadtest.cli.real_acquirers import refuse_real_acquirers
+from loadtest.cli.system_option import NEEDS_CLUSTER
+from loadtest.client.request import Type
+from loadtest.client.services import Service
+from loadtest.evidence.charges import LISTING, SYSTEM, Listing
+from loadtest.evidence.events import EventLog
+from loadtest.gate.disk_space import check_disk_space
+from loadtest.gate.result import Criteria
+from loadtest.gate.run import LoadTarget
+from loadtest.load.mix import Mix, Share
+from loadtest.load.plan import LoadPlan
+from loadtest.load.preflight import certificate_problem
+from loadtest.load.schedule import MAX_TERMINALS
+from loadtest.runs import collect
+from loadtest.runs.acquirer_evidence import save_acquirers
+from loadtest.runs.progress import ProgressReporter
+from loadtest.runs.seal import EVENTS, write_json
+from loadtest.runs.system.handle import OwnSystem, close_log, log_path
+from loadtest.runs.system.listing import save_charges
+
+_Log = Callable[[str], None]
+_CLUSTER_OPTIONS: Final = {
+    *("topology", "mix", "replay", "scenario", "connections", "no_hedge", "web"),
+    *("allow_real_acquirers", "remote_workers"),
+}
+_REPEATED_SHARE: Final = 0.02
+_SALES: Final = Mix((Share(Service.CREDIT, Type.SALE, 1.0, *Service.CREDIT.facts.amounts),))
+
+
+class Target(LoadTarget, Protocol):
+    """A `LoadTarget` that can also check and plan a run. Methods raise `InputError`."""
+
+    def accept(self, traffic: Traffic, sending: TrafficOptions) -> Traffic:
+        """Refuse traffic that must not be sent, and fill in the target's own defaults."""
+
+    def prepare(self, plan: LoadPlan, criteria: Criteria, log: _Log) -> LoadPlan:
+        """Check that the test can run, and return the plan with its destination."""
+
+    def describe(self, folder: Path, log: _Log) -> None:
+        """Record the target in a new evidence folder."""
+
+    def release(self, folder: Path, log: _Log) -> None:
+        """Clean up, however the test has ended."""
+
+
+def choose_target(
+    topology: Topology | None, system: Path | None, allow_real_acquirers: bool
+) -> Target:
+    """Return the target that the options select, after refusing those that do not apply to it."""
+    if system is None:
+        assert topology is not None
+        return ClusterTarget(topology, allow_real_acquirers)
+    refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
+    remedy = "a decline counts as a refusal, so use --max-refused-percent"
+    refuse_options({"max_declined_percent"}, f"cannot be used with --system: {remedy}")
+    return SystemTarget(system)
+
+
+class ClusterTarget:
+    """A running Kessai cluster, which is only read."""
+
+    def __init__(self, topology: Topology, allow_real_acquirers: bool) -> None:
+        self._topology = topology
+        self._allow_real_acquirers = allow_real_acquirers
+        self._start_index: int | None = None
+
+    def accept(self, traffic: Traffic, sending: TrafficOptions) -> Traffic:
+        """Refuse card payments that would reach a real acquirer."""
+        if not self._allow_real_acquirers:
+            refuse_real_acquirers(self._topology, traffic.services)
+        return traffic
+
+    def prepare(self, plan: LoadPlan, criteria: Criteria, log: _Log) -> LoadPlan:
+        """Check the nodes, the machine and the disk space."""
+        topology = self._topology
+        plan = msgspec.structs.replace(plan, nodes=reachable_nodes(topology))
+        if criteria.is_ramp:
+            warn_if_busy(self._open())
+        ledgers = len(topology.nodes) if criteria.verify else 0
+        folder = Path(plan.history).parent
+        check_disk_space(folder, criteria.profile, ledgers, log, _local_replicas(topology))
+        return plan
+
+    def describe(self, folder: Path, log: _Log) -> None:
+        """List the cluster's acquirers in the evidence, and warn about each real one."""
+        save_acquirers(folder, self._topology)
+        for name in (each.name for each in self._topology.acquirers if not each.simulated):
+            log(f"warning: {name} is a real acquirer, and will receive this test's card payments")
+
+    def attach(self, criteria: Criteria) -> Cluster:
+        """Note where the ledger ends, if it will be checked."""
+        cluster = self._open()
+        self._start_index = collect.attach(cluster) if criteria.verify else None
+        return cluster
+
+    def collect(self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter) -> None:
+        """Resolve unknown outcomes, and export the ledgers."""
+        folder = Path(plan.history).parent
+        if criteria.verify:
+            log = EventLog(folder / EVENTS, reporter.log)
+            log.note("exporting and auditing the ledgers")
+            collect.gather(folder, self._open(), log, plan.seed, self._start_index)
+        elif criteria.is_ramp:  # a living cluster can tell what saturation left open
+            collect.resolve(folder, self._open().topology, plan.seed)
+
+    def release(self, folder: Path, log: _Log) -> None:
+        """Do nothing: the cluster keeps running."""
+
+    def _open(self) -> Cluster:
+        """Open the cluster anew each time, as nodes may have moved during the load."""
+        return cluster_of(started.current(self._topology))
+
+
+class SystemTarget:
+    """A user's own system."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    @cached_property
+    def _system(self) -> OwnSystem:
+        """The user's file, which is run at its first use."""
+        return OwnSystem.load(self._path)
+
+    def accept(self, traffic: Traffic, sending: TrafficOptions) -> Traffic:
+        """Use at least one terminal for each payment per second, unless the user chose a number.
+
+        The profiles' numbers suit Kessai's latency. With a slower system, customers would queue at
+        the terminals, and that wait would count as the system's.
+        """
+        profile = traffic.profile
+        if not sending.terminals:
+            needed = min(MAX_TERMINALS, math.ceil(profile.rate))
+            profile = replace(profile, terminals=max(profile.terminals, needed))
+        return replace(traffic, profile=profile, mix=_SALES)
+
+    def prepare(self, plan: LoadPlan, criteria: Criteria, log: _Log) -> LoadPlan:
+        """Check the disk space, and send the trial payment."""
+        folder, system = Path(plan.history).parent, self._system
+        check_disk_space(folder, criteria.profile, 0, log)
+        # Terminals that retry rely on idempotency, and a run without faults would never test it.
+        repeated_share = _REPEATED_SHARE if system.file.on_unknown == "retry" else 0.0
+        requests = criteria.profile.requests / plan.terminals
+        planned = system.plan(log_path(folder), requests, repeated_share)
+        system.try_out(log, lists=criteria.verify)
+        return msgspec.structs.replace(plan, system=planned)
+
+    def describe(self, folder: Path, log: _Log) -> None:
+        """Record what the file declares."""
+        write_json(folder / SYSTEM, self._system.file)
+
+    def attach(self, criteria: Criteria) -> None:
+        """Do nothing: the system's processes are unknown."""
+
+    def collect(self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter) -> None:
+        """List the charges, if they are to be checked."""
+        folder = Path(plan.history).parent
+        if criteria.verify:
+            save_charges(self._system, folder, plan.tag, EventLog(folder / EVENTS, reporter.log))
+        else:
+            write_json(folder / LISTING, Listing(problem="add --verify"))
+
+    def release(self, folder: Path, log: _Log) -> None:
+        """Name the log of the user's code, if it has printed anything."""
+        close_log(log_path(folder), log)
+
+
+def _local_replicas(topology: Topology) -> int:
+    """Count the copies of the ledger that `kessai up` keeps in the state directory."""
+    if topology.hosts or started.CLUSTERS / topology.cluster not in started.started():
+        return 0
+    return len(topology.database_servers if topology.postgres else topology.nodes)
+
+
+def reachable_nodes(topology: Topology) -> Directory:
+    """Return the nodes' addresses, after checking that the cluster and client certificate work."""
+    require_reachable(topology)
+    nodes = directory(topology)
+    tls = os.environ.get("KESSAI_TLS", nodes.tls)
+    if problem := certificate_problem(tls, nodes.endpoints):
+        raise click.ClickException(problem)
+    with ChannelPool(tls) as channels:
+        return detect_proxy(nodes, channels, RetryPolicy())

@@ -1,0 +1,100 @@
+"""Reads a drill file for a user's own system, and refuses what needs a Kessai cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from deploy.inputs import files
+from deploy.inputs.values import InputError, did_you_mean
+from loadtest.drills.definition.drill import Drill, DrillError, check_values, from_plain
+from loadtest.drills.faults import Fault
+from loadtest.drills.faults.command import Command
+from loadtest.drills.old_drill_files import migrate
+from loadtest.drills.steps.base import Step, describe_step
+from loadtest.drills.steps.load import Hold, Rate, Steady
+from loadtest.drills.steps.repair import Heal
+
+SystemStep = Steady | Hold | Rate | Heal
+"""The steps that take only a `LoadContext`."""
+
+_NEEDS_CLUSTER: Final = "needs a Kessai cluster, and cannot be used with --system"
+_KEYS: Final = {"title", "title_ja", "about", "longest_s", "load", "thresholds"}
+_STEP_KEYS: Final = {"steps", "method", "steady_s", "hold_s"}
+_LOAD_KEYS: Final = {"rate", "terminals", "constant"}
+_THRESHOLD_KEYS: Final = {
+    *("max_downtime_ms", "longest_gap_ms", "longest_wait_ms", "resumed_ms", "strict"),
+    *("p99_ms", "steady_p50_ms", "p50_ratio", "p50_after_ms"),
+    *("failed", "unserved", "refused_percent"),
+}
+
+
+def is_for_system(path: Path) -> bool:
+    """Whether a drill file has a `command` fault. An invalid file has none."""
+    try:
+        raw = files.read_toml(path)
+    except InputError:
+        return False
+    steps = raw.get("method", raw.get("steps"))
+    return isinstance(steps, list) and any(
+        isinstance(step, dict) and step.get("do") == "command" for step in steps
+    )
+
+
+def load(path: Path, system: str = "", faults: Collection[str] | None = None) -> Drill:
+    """Read a drill for the `system` that has these `faults`, if they are known.
+
+    Raises `DrillError`.
+    """
+    try:
+        raw = files.read_toml(path)
+        with files.naming(path):
+            raw = migrate(raw)
+            if isinstance(raw.get("load"), dict) and "mix" in raw["load"]:  # it may name a file
+                raise ValueError(f"load.mix {_NEEDS_CLUSTER}")
+            drill = from_plain(raw | {"name": path.stem}, has_cluster=False)
+            _check_steps(drill.steps, faults)
+            _check_keys(raw, _KEYS | _STEP_KEYS, "")
+            _check_keys(raw.get("load", {}), _LOAD_KEYS, "load.")
+            _check_keys(raw.get("thresholds", {}), _THRESHOLD_KEYS, "thresholds.")
+            check_values(drill)
+    except InputError as problem:
+        raise DrillError(str(problem)) from problem
+    return replace(drill, topology=system)
+
+
+def _check_keys(table: Mapping[str, Any], allowed: Collection[str], prefix: str) -> None:
+    """Raise `ValueError` for a valid key that would have no effect."""
+    for key in table:
+        if key not in allowed:
+            raise ValueError(f"{prefix}{key} {_NEEDS_CLUSTER}")
+
+
+def _check_steps(steps: Sequence[Step | Fault], faults: Collection[str] | None) -> None:
+    """Raise `ValueError` unless each step can run, with one fault at a time."""
+    active = ""
+    for step in steps:
+        if not isinstance(step, SystemStep | Command):
+            example = '{ do = "command", target = "NAME" }'
+            raise ValueError(f"{describe_step(step)} {_NEEDS_CLUSTER}; your faults are {example}")
+        with files.naming(describe_step(step)):
+            match step:
+                case Command(target=name) if faults is not None and name not in faults:
+                    known = ", ".join(faults) or "none"
+                    hint = did_you_mean(name, list(faults)) or f"; it has {known}"
+                    raise ValueError(f"the system's file has no such fault{hint}")
+                case Command() if active:
+                    raise ValueError(
+                        f"{active} is still active; heal it first, or combine both in one fault"
+                    )
+                case Command(target=name):
+                    active = name
+                case Heal(target=name) if name not in ("", active):
+                    raise ValueError("no such fault is active")
+                case Heal():
+                    active = ""
+                case Rate(times=times) if times <= 0:
+                    raise ValueError("times: expected a number above 0")

@@ -1,0 +1,117 @@
+"""Runs a drill on a user's own system."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Self
+
+import msgspec
+
+from deploy.clusters.clock import Clock
+from deploy.inputs.values import InputError
+from loadtest.drills.control.guard import AbortGuard, SafetyLimits
+from loadtest.drills.control.load_control import LoadControl
+from loadtest.drills.definition.drill import Drill
+from loadtest.drills.faults.command import Command
+from loadtest.drills.own_system.definition import SystemStep
+from loadtest.drills.own_system.nemesis import CommandNemesis
+from loadtest.drills.runner import DrillRunner, RunOptions
+from loadtest.drills.steps.base import Step
+from loadtest.evidence.charges import SystemFile
+from loadtest.evidence.events import EventLog
+from loadtest.load.plan import LoadPlan, new_tag
+from loadtest.load.system.environment import open_log
+from loadtest.runs.progress import ProgressReporter
+from loadtest.runs.system.handle import OwnSystem, close_log, log_path
+from loadtest.runs.system.listing import save_charges, skip_charges
+from loadtest.runs.watch import DrillFailed
+
+
+@dataclass(frozen=True, slots=True)
+class SystemContext:
+    """The `LoadContext` of a user's own system."""
+
+    clock: Clock
+    load: LoadControl
+    nemesis: CommandNemesis
+    log: EventLog
+
+    def observe(self) -> Self:
+        """Log nothing: the system's leaders are unknown."""
+        return self
+
+    def run(self, step: Step) -> None:
+        """Run a step that needs no cluster. Reading the drill has refused all others."""
+        assert isinstance(step, SystemStep)
+        step(self)
+
+
+class SystemDrillRunner(DrillRunner):
+    """Sends exactly the drill's rate, because a calibration would send three times as much."""
+
+    _nemesis: CommandNemesis
+
+    def __init__(
+        self,
+        drill: Drill,
+        system: OwnSystem,
+        run_options: RunOptions,
+        reporter: ProgressReporter,
+        limits: SafetyLimits,
+    ) -> None:
+        self._clock = clock = Clock()
+        super().__init__(drill, clock, replace(run_options, fitted=True, exact=True), reporter)
+        self._load.rate_remedy = "lower the rate, or raise load.terminals"
+        self._system = system
+        self._tag = new_tag()
+        self._guard = AbortGuard(clock, self._log, limits)
+        self._output = open_log(log_path(self.folder))
+        self._nemesis = CommandNemesis(
+            system, clock, self._log, self._output, reporter.log, limits.repair_after_s
+        )
+
+    @property
+    def unrepaired(self) -> str:
+        """The fault whose repair has failed, if any."""
+        return self._nemesis.unrepaired
+
+    @property
+    def _target(self) -> SystemFile:
+        """What the user's file declares."""
+        return self._system.file
+
+    def _refuses_by_design(self) -> bool:
+        """A decline is recorded as a refusal, and the threshold `refused_percent` judges it."""
+        return True
+
+    def _prepare(self) -> None:
+        """Try the health checks, a payment and the list of charges. Raises `InputError`."""
+        names = (step.target for step in self._drill.steps if isinstance(step, Command))
+        try:
+            for name in dict.fromkeys(names):
+                self._nemesis.require_healthy(name)
+        except DrillFailed as problem:
+            raise InputError(str(problem)) from problem
+        self._system.try_out(self._reporter.log, lists=True)
+
+    def _address(self, plan: LoadPlan) -> LoadPlan:
+        """Send no deliberate repeats: one could book a lost payment again, and hide the loss."""
+        requests = plan.rate * self._drill.max_rate_multiple * plan.duration_s
+        system = self._system.plan(log_path(self.folder), requests / plan.terminals, 0.0)
+        return msgspec.structs.replace(plan, tag=self._tag, system=system)
+
+    def _create_context(self) -> SystemContext:
+        """Give the steps the load and the user's commands."""
+        return SystemContext(self._clock, self._load, self._nemesis, self._log)
+
+    def _collect_evidence(self) -> None:
+        """List the charges, unless a fault that is still active might hide some."""
+        if self.unrepaired:
+            skip_charges(self.folder, f"{self.unrepaired} was not repaired", self._log)
+        else:
+            save_charges(self._system, self.folder, self._tag, self._log)
+
+    def _tear_down(self) -> None:
+        """Close the log of the user's code. The system keeps running."""
+        self._output.close()
+        close_log(log_path(self.folder), self._reporter.log)

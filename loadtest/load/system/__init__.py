@@ -1,0 +1,1 @@
+"""Sends the terminals' payments through a user's file, in place of gRPC."""

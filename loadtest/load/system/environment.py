@@ -1,0 +1,39 @@
+"""Gives a user's code the caller's environment, and keeps its output out of the evidence.
+
+Locust runs with a filtered environment (`deploy.environment`), and its output is sealed. The user's
+code runs in a child of Locust, and needs the opposite of both.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import BinaryIO, Final
+
+_PREFIX: Final = "KESSAI_CALLER_"
+
+
+def wrap_environment() -> dict[str, str]:
+    """Return this process's variables under names that no other program reads."""
+    return {_PREFIX + name: value for name, value in os.environ.items()}
+
+
+def unwrap_environment() -> None:
+    """Replace this process's variables with the wrapped ones, if there are any."""
+    names = [name for name in os.environ if name.startswith(_PREFIX)]
+    if original := {name.removeprefix(_PREFIX): os.environ[name] for name in names}:
+        os.environ.clear()
+        os.environ.update(original)
+
+
+def open_log(path: Path) -> BinaryIO:
+    """Open the private file that the user's code and commands print to. Raises `OSError`."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    return open(path, "ab", buffering=0, opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
+def redirect_output(path: Path) -> None:
+    """Send everything that this process and its children print to the log at `path`."""
+    with open_log(path) as log:
+        os.dup2(log.fileno(), 1)
+        os.dup2(log.fileno(), 2)

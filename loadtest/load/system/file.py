@@ -1,0 +1,169 @@
+"""Runs the file that describes a user's own system, and checks what it declares.
+
+The text of the user's exceptions may hold a password. It goes only to standard error, which is
+never part of the evidence. Messages that are passed on name the exception's type and line.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import math
+import os
+import sys
+import traceback
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from types import ModuleType
+from typing import Final
+
+from deploy.inputs.files import naming, read_text
+from deploy.inputs.values import InputError, did_you_mean
+from loadtest.client.system import Commands, Outcome, System
+from loadtest.evidence.charges import SystemFile
+
+_MODULE: Final = "kessai_system"
+_POLICIES: Final = ("retry", "reverse", "give up")
+_MAX_NAME_LENGTH: Final = 64
+_MAX_SECONDS: Final = 3_600
+
+
+def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]:
+    """Run the file in its folder, and return its subclass of `System`. Raises `InputError`.
+
+    This changes the working directory, so only a child process calls it. With `sha256`, the file
+    must not have changed.
+    """
+    source = read_text(path)
+    digest = hashlib.sha256(path.read_bytes()).hexdigest()
+    if sha256 not in ("", digest):
+        raise InputError(f"{path}: the file has changed since the run began")
+    os.chdir(path.parent)
+    # Last, so that a file that is named after its client library can still import that library.
+    sys.path.append(str(path.parent))
+    module = sys.modules[_MODULE] = ModuleType(_MODULE)
+    module.__file__ = str(path)
+    with running_user_code(path, "loading the file"):
+        exec(compile(source, path, "exec", dont_inherit=True), vars(module))
+    with naming(path):
+        system = _find_class(module)
+        _check_methods(system)
+        _check_faults(system.faults)
+        file = SystemFile(
+            name=_check_name(system.name or path.stem),
+            path=str(path),
+            sha256=digest,
+            on_unknown=system.on_unknown,
+            timeout_s=_check_seconds("timeout_s", system.timeout_s),
+            settle_s=_check_seconds("settle_s", system.settle_s, may_be_zero=True),
+            recover_s=_check_seconds("recover_s", system.recover_s),
+            can_list=system.charges is not System.charges,
+        )
+    return file, system
+
+
+def _find_class(module: ModuleType) -> type[System]:
+    """Return the one subclass of `System` that the file defines and does not extend."""
+    defined = {
+        value
+        for value in vars(module).values()
+        if isinstance(value, type) and issubclass(value, System) and value.__module__ == _MODULE
+    }
+    leaves = [kind for kind in defined if defined.isdisjoint(kind.__subclasses__())]
+    if len(leaves) != 1:
+        found = ", ".join(sorted(kind.__name__ for kind in leaves)) or "none"
+        raise InputError(f"expected one subclass of {System.__module__}.System; found {found}")
+    return leaves[0]
+
+
+def _check_methods(system: type[System]) -> None:
+    """Raise `InputError` unless the class has the blocking methods that its policy needs."""
+    policy = getattr(system, "on_unknown", None)
+    if policy not in _POLICIES:
+        hint = did_you_mean(policy, _POLICIES) if isinstance(policy, str) else ""
+        raise InputError(
+            'set on_unknown to what your terminals do after a timeout: "retry", "reverse" or '
+            f'"give up"{hint}'
+        )
+    if system.pay is System.pay:
+        raise InputError(f"{system.__name__} needs a method pay(self, payment)")
+    if policy == "reverse" and system.reverse is System.reverse:
+        raise InputError('on_unknown = "reverse" needs a method reverse(self, payment)')
+    for name in ("pay", "reverse", "charges", "close"):
+        method = getattr(system, name)
+        if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
+            raise InputError(f"{name} must block until it has its result; remove `async`")
+
+
+def _check_faults(faults: object) -> None:
+    """Raise `InputError` unless `faults` maps names to three commands each."""
+    example = '{"NAME": Commands(inject="...", repair="...", healthy="...")}'
+    if not isinstance(faults, Mapping):
+        raise InputError(f"faults: expected {example}")
+    for name, commands in faults.items():
+        if not (isinstance(name, str) and name and isinstance(commands, Commands)):
+            raise InputError(f"faults: expected {example}")
+        for key in ("inject", "repair", "healthy"):
+            command = getattr(commands, key)
+            if not isinstance(command, str) or not command.strip() or "\0" in command:
+                raise InputError(f"faults: {name}: {key}: expected a shell command in one string")
+
+
+def _check_name(name: object) -> str:
+    """Return a name that can be typed at the prompt. Raises `InputError`."""
+    if isinstance(name, str) and name.isprintable() and 0 < len(name.strip()) <= _MAX_NAME_LENGTH:
+        return name.strip()
+    raise InputError(f"name: expected one line of at most {_MAX_NAME_LENGTH} characters")
+
+
+def _check_seconds(key: str, value: object, *, may_be_zero: bool = False) -> float:
+    """Return a declared time. Raises `InputError`."""
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    seconds = value if is_number and isinstance(value, int | float) else math.nan
+    if 0 < seconds <= _MAX_SECONDS or (may_be_zero and seconds == 0):
+        return float(seconds)
+    least = "from 0" if may_be_zero else "above 0 and"
+    raise InputError(f"{key}: expected a number of seconds, {least} up to {_MAX_SECONDS}")
+
+
+def check_outcome(path: Path, method: str, returned: object) -> Outcome:
+    """Return what `pay` or `reverse` returned. Raises `InputError` unless it is an `Outcome`."""
+    if isinstance(returned, Outcome):
+        return returned
+    raise InputError(
+        f"{path}: {method} returned {describe_type(returned)}; "
+        "return Outcome.APPROVED, Outcome.DECLINED or Outcome.UNKNOWN"
+    )
+
+
+def describe_type(value: object) -> str:
+    """Name a value's type, and not the value, which may be a secret."""
+    return "None" if value is None else f"a value of type {type(value).__name__}"
+
+
+class UserCodeFailed(InputError):
+    """The user's code raised an exception."""
+
+
+@contextmanager
+def running_user_code(path: Path, activity: str) -> Iterator[None]:
+    """Print an exception's text, and raise `UserCodeFailed` with only its type and line."""
+    try:
+        yield
+    except BaseException as problem:  # also a call of `sys.exit`
+        where = f"{path}{_find_line(path, problem)}"
+        print(f"{where}: {type(problem).__name__}: {problem}", file=sys.stderr, flush=True)
+        message = f"{where}: {activity} raised {type(problem).__name__}"
+        if isinstance(problem, ModuleNotFoundError):
+            message += f"; install the library with: {sys.executable} -m pip install PACKAGE"
+        raise UserCodeFailed(message) from None
+
+
+def _find_line(path: Path, problem: BaseException) -> str:
+    """Return a colon and the last line of the file that led to an exception, or ""."""
+    if isinstance(problem, SyntaxError) and problem.filename == str(path):
+        return f":{problem.lineno}"
+    frames = traceback.walk_tb(problem.__traceback__)
+    lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]
+    return f":{lines[-1]}" if lines else ""

@@ -1,0 +1,125 @@
+"""A user's own system, as a command sees it before the load."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+from deploy.inputs.values import InputError
+from loadtest.client.request import STAN_MAX
+from loadtest.client.system import Commands
+from loadtest.evidence.bundle import read_bookings
+from loadtest.evidence.charges import PREFIX_LENGTH, SystemFile
+from loadtest.load.plan import SystemPlan, new_tag
+from loadtest.runs.system import probe
+
+_START_S: Final = 60.0
+_LIST_S: Final = 120.0
+_LIST_S_PER_REQUEST: Final = 0.001
+_MAX_BOOKINGS_PER_REQUEST: Final = 100
+_MIN_INTERVAL_S: Final = 0.05
+_PATIENCE_S: Final = 10.0
+
+
+@dataclass(slots=True)
+class OwnSystem:
+    """A user's file, with the commands of its faults."""
+
+    file: SystemFile
+    faults: Mapping[str, Commands]
+
+    settle_s: float
+    """The time between two lists: as declared, or as long as the trial payment took to appear."""
+
+    @classmethod
+    def load(cls, path: Path) -> Self:
+        """Check the file without opening a connection. Raises `InputError`."""
+        answer = probe.run(probe.Job(str(path.absolute()), ""), _START_S)
+        return cls(answer.file, answer.faults, max(_MIN_INTERVAL_S, answer.file.settle_s))
+
+    @property
+    def patience_s(self) -> float:
+        """How long a wrong list must stay unchanged, in case the system books in batches."""
+        return min(10 * self.settle_s, self.settle_s + _PATIENCE_S)
+
+    def plan(self, log: Path, requests_per_terminal: float, repeated_share: float) -> SystemPlan:
+        """Return the system's part of a load plan. Raises `InputError` if ids would repeat."""
+        # A reversal takes a sequence number too.
+        if 2 * requests_per_terminal > STAN_MAX:
+            raise InputError(
+                f"a terminal has ids for {STAN_MAX // 2:,} payments, and would send "
+                f"{requests_per_terminal:,.0f}; use more terminals"
+            )
+        return SystemPlan(self.file, str(log), repeated_share)
+
+    def try_out(self, say: Callable[[str], None], *, lists: bool) -> None:
+        """Send a trial payment, and find it in the charges if the run `lists` them.
+
+        A mistake in the file would otherwise look like a fault of the system. Raises `InputError`.
+        """
+        file, prefix = self.file, new_tag()[:PREFIX_LENGTH]
+        say(f"sending a trial payment to {file.name}")
+        job = probe.Trial(file.path, file.sha256, prefix)
+        due = probe.run(job, _START_S + 3 * file.timeout_s).due
+        if lists and file.can_list:
+            self._await_trial(prefix, due)
+        elif lists:
+            say(f"warning: {file.path} has no method charges, so this run cannot pass")
+
+    def _await_trial(self, prefix: str, due: Mapping[str, int]) -> None:
+        """List the charges until they are those of the trial. Raises `InputError`."""
+        expected = {id_: amount for id_, amount in due.items() if amount}
+        paid_s = time.monotonic()
+        waited_s = 0.0
+        while (found := self.read_net_charges(prefix)) != expected:
+            if waited_s >= self.patience_s:
+                raise InputError(
+                    f"{self.file.path}: {waited_s:.1f} s after the trial, charges({prefix!r}) "
+                    f"lists {_describe(found)}, but should list {_describe(expected)}. Correct "
+                    "its ids, unit or signs, or raise settle_s"
+                )
+            time.sleep(self.settle_s / 2)
+            waited_s = time.monotonic() - paid_s
+        self.settle_s = max(self.settle_s, waited_s)
+
+    def read_net_charges(self, prefix: str, requests: int = 0) -> dict[str, int]:
+        """Return the net charges, other than 0, of a few payments. Raises `InputError`."""
+        net: Counter[str] = Counter()
+        with tempfile.NamedTemporaryFile(prefix="kessai-charges-") as out:
+            self.write_charges(prefix, Path(out.name), requests)
+            for id_, amount in read_bookings(Path(out.name)):
+                net[id_] += amount
+        return {id_: amount for id_, amount in net.items() if amount}
+
+    def write_charges(self, prefix: str, out: Path, requests: int) -> None:
+        """Write one list of the charges of a run with so many `requests`. Raises `InputError`."""
+        max_rows = _MAX_BOOKINGS_PER_REQUEST * (requests + 10)
+        job = probe.ListCharges(self.file.path, self.file.sha256, prefix, str(out), max_rows)
+        probe.run(job, _LIST_S + _LIST_S_PER_REQUEST * requests)
+
+
+def _describe(net: Mapping[str, int]) -> str:
+    """Format the first few net charges."""
+    return (
+        ", ".join(f"{amount} for {id_!r}" for id_, amount in sorted(net.items())[:3]) or "nothing"
+    )
+
+
+def log_path(evidence: Path) -> Path:
+    """Return the file for what the user's code and commands print during a run."""
+    return evidence.resolve().parents[1] / "system-logs" / f"{evidence.name}.log"
+
+
+def close_log(path: Path, say: Callable[[str], None]) -> None:
+    """Name a run's log if anything was printed to it, and otherwise delete it."""
+    with suppress(OSError):
+        if path.stat().st_size:
+            say(f"the output and exceptions of your code are in {path}")
+        else:
+            path.unlink()

@@ -1,0 +1,147 @@
+"""Lists a run's charges until they have stopped changing, and adds them to its evidence.
+
+A system may still be catching up when the load ends. One list could then lack payments that are
+not lost, or duplicates that are on their way. So:
+
+1. Lists are read `settle_s` apart until two in a row agree.
+2. If that list breaks the rule, it must also stay unchanged for `patience_s`. Waiting is cheap
+   here: a real loss stays a loss.
+3. A payment that is still missing is asked for by its own id. If that finds it, the full list is
+   cut short, and proves nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from pathlib import Path
+from typing import Final, Literal
+
+from deploy.inputs.values import InputError
+from loadtest.client import history_file
+from loadtest.client.history import History
+from loadtest.evidence.bundle import read_bookings
+from loadtest.evidence.charges import CHARGES, LISTING, PREFIX_LENGTH, Listing, list_balances
+from loadtest.evidence.events import EventLog, Healed, now_ms
+from loadtest.load.system.file import UserCodeFailed
+from loadtest.runs.seal import write_json
+from loadtest.runs.system.handle import OwnSystem
+
+_MAX_FAILURES: Final = 3
+
+_Digest = tuple[int, int]
+"""The number of a list's rows and the sum of their hashes, which ignore the order."""
+
+
+def save_charges(system: OwnSystem, folder: Path, tag: str, log: EventLog) -> None:
+    """Write the charges of the run with this `tag`, or why they are unknown. Raises `OSError`."""
+    if not system.file.can_list:
+        skip_charges(folder, f"{system.file.path} has no method charges", log)
+        return
+    repairs_ms = [event.at_ms for event in log.events if isinstance(event, Healed)]
+    since: Literal["load", "repair"] = "repair" if repairs_ms else "load"
+    since_ms = max(repairs_ms, default=now_ms())
+    log.note("listing the charges until two lists agree")
+    try:
+        reader = _Reader(system, history_file.scan(folder), tag[:PREFIX_LENGTH], folder / CHARGES)
+        reader.read_until_settled()
+    except (InputError, history_file.HistoryError) as problem:
+        (folder / CHARGES).unlink(missing_ok=True)
+        skip_charges(folder, str(problem), log)
+        return
+    after_s = round((reader.read_at_ms - since_ms) / 1000, 1)
+    listing = Listing(bookings=reader.digest[0], lists=reader.lists, after_s=after_s, since=since)
+    write_json(folder / LISTING, listing)
+    log.note(f"listed {listing.bookings:,} bookings")
+
+
+def skip_charges(folder: Path, problem: str, log: EventLog) -> None:
+    """Record why a run's charges are unknown."""
+    write_json(folder / LISTING, Listing(problem=problem))
+    log.note("the charges are unknown", problem)
+
+
+class _Reader:
+    """Reads lists into the file `out`. Its methods raise `InputError`."""
+
+    def __init__(self, system: OwnSystem, history: History, prefix: str, out: Path) -> None:
+        self._system = system
+        self._history = history
+        self._prefix = prefix
+        self._out = out
+        self.digest: _Digest = (-1, 0)
+        self.lists = 0
+        self.read_at_ms = self._changed_at_ms = now_ms()
+        # Each list takes its own time on top, because a large one is slow.
+        self._waits_left_s = system.file.recover_s + 3 * system.patience_s
+
+    def read_until_settled(self) -> None:
+        """Leave the list that the verdict uses in `out`."""
+        while True:
+            if self._read_again() and self._is_final():
+                return
+
+    def _is_final(self) -> bool:
+        """Whether a list that has agreed with the previous one also passes steps 2 and 3."""
+        is_wrong = False
+        missing: dict[str, int] = {}
+        for balance in list_balances(self._history, read_bookings(self._out)):
+            is_wrong |= balance.excess != 0
+            if balance.excess < 0:
+                missing[balance.id] = sum(balance.booked)
+                if len(missing) > 2:  # a page is cut at one end or the other
+                    del missing[sorted(missing)[1]]
+        if not is_wrong:
+            return True
+        found = [id_ for id_, net in missing.items() if self._is_listed_alone(id_, net)]
+        while self._read_again():
+            if self.read_at_ms - self._changed_at_ms < 1000 * self._system.patience_s:
+                continue
+            if found:
+                raise InputError(
+                    f"{self._system.file.path}: charges({self._prefix!r}) leaves out {found[0]}, "
+                    f"although charges({found[0]!r}) lists it; does it stop after one page?"
+                )
+            return True
+        return False
+
+    def _is_listed_alone(self, id_: str, net: int) -> bool:
+        """Whether a payment has a higher net charge when only its own id is asked for."""
+        try:
+            alone = self._system.read_net_charges(id_, len(self._history.intents))
+        except UserCodeFailed:  # it may accept only a run's prefix
+            return False
+        return alone.get(id_, 0) > net
+
+    def _read_again(self) -> bool:
+        """Wait, read a list, and return whether it agrees with the previous one."""
+        for failures in range(1, _MAX_FAILURES + 1):
+            if self._waits_left_s <= 0:
+                raise InputError(
+                    f"the charges were still changing after {self.lists} lists; raise settle_s "
+                    f"or recover_s in {self._system.file.path}"
+                )
+            self._waits_left_s -= self._system.settle_s
+            time.sleep(self._system.settle_s)
+            self.read_at_ms = now_ms()
+            try:
+                self._system.write_charges(self._prefix, self._out, len(self._history.intents))
+                break
+            except UserCodeFailed:  # a system that has just recovered may drop a connection
+                if failures == _MAX_FAILURES:
+                    raise
+        self.lists += 1
+        previous, self.digest = self.digest, _digest(self._out)
+        if self.digest != previous:
+            self._changed_at_ms = self.read_at_ms
+        return self.digest == previous
+
+
+def _digest(path: Path) -> _Digest:
+    """Summarise a list, whatever the order of its rows."""
+    rows = total = 0
+    with path.open("rb") as lines:
+        for line in lines:
+            rows += 1
+            total += int.from_bytes(hashlib.blake2b(line, digest_size=16).digest())
+    return rows, total

@@ -1,0 +1,259 @@
+"""Runs a user's code outside the load, one job per process.
+
+In a process of its own, that code can hang, exit, print or patch the standard library without harm
+to the command. The job arrives on standard input, and the process ends when that closes, so it
+cannot outlive the command.
+"""
+
+from __future__ import annotations
+
+import math
+import numbers
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from decimal import Decimal
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from deploy.inputs.values import InputError
+from deploy.state import PROJECT
+from loadtest.client.system import Commands, Outcome, Payment, System
+from loadtest.evidence.charges import Booking, SystemFile
+from loadtest.load.system.file import (
+    UserCodeFailed,
+    check_outcome,
+    describe_type,
+    load_system,
+    running_user_code,
+)
+
+_TRIAL_AMOUNT: Final = 1234
+_TRIAL_DECLINES: Final = 3
+_MAX_ID_LENGTH: Final = 64
+_MAX_AMOUNT: Final = 2**63
+_BATCH_ROWS: Final = 1_000
+# Kessai's packages go last, as in a wheel, so that they hide none of the user's libraries.
+_MAIN: Final = f"import sys; sys.path.append(sys.argv.pop()); import {__name__} as m; m.main()"
+
+
+class Job(msgspec.Struct, frozen=True, tag_field="job", tag=True):
+    """Load the file, which must have the hash `sha256` if that is given."""
+
+    path: str
+    sha256: str
+
+
+class Trial(Job, frozen=True):
+    """Send a payment with this `prefix`, and reverse another if the terminals do that."""
+
+    prefix: str
+
+
+class ListCharges(Job, frozen=True):
+    """Write the bookings with this `prefix` to the file `out`."""
+
+    prefix: str
+    out: str
+    max_rows: int
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """What a job has found. `due` is the net charge that each trial payment must have."""
+
+    file: SystemFile
+    faults: dict[str, Commands]
+    due: dict[str, int] = {}
+
+
+class _Failure(msgspec.Struct, frozen=True):
+    """An `InputError` in the child process."""
+
+    message: str
+    is_exception: bool
+
+
+def run(job: Job, within_s: float) -> Answer:
+    """Run a job in a child process, whose output goes to standard error. Raises `InputError`."""
+    command = [sys.executable, "-P", "-c", _MAIN, str(PROJECT)]
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+    ) as child:
+        assert child.stdin is not None
+        assert child.stdout is not None
+        timer = threading.Timer(within_s, _kill_group, [child.pid])
+        try:
+            timer.start()
+            child.stdin.write(msgspec.json.encode(job) + b"\n")
+            child.stdin.flush()
+            line = child.stdout.readline()
+            is_late = not line and child.wait() == -signal.SIGKILL
+        finally:
+            timer.cancel()
+            _kill_group(child.pid)
+    if not line.endswith(b"\n"):
+        how = f"did not return within {within_s:.0f} s" if is_late else "ended its process"
+        raise InputError(f"{job.path}: {_describe(job)} {how}")
+    answer, failure = msgspec.json.decode(line, type=tuple[Answer | None, _Failure | None])
+    if failure:
+        raise (UserCodeFailed if failure.is_exception else InputError)(failure.message)
+    assert answer is not None
+    return answer
+
+
+def _describe(job: Job) -> str:
+    """Name what the user's code does in a job."""
+    return {Trial: "the trial payment", ListCharges: "charges"}.get(type(job), "loading the file")
+
+
+def _kill_group(leader: int) -> None:
+    """Kill the child process and whatever the user's code has started."""
+    with suppress(ProcessLookupError):
+        os.killpg(leader, signal.SIGKILL)
+
+
+# --- in the child process ------------------------------------------------------------------------
+
+
+def main() -> None:
+    """Do the job on standard input, and answer on standard output."""
+    jobs = open(os.dup(0), "rb")  # noqa: SIM115
+    answers = open(os.dup(1), "wb")  # noqa: SIM115
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.dup2(2, 1)
+    sys.stdout = sys.stderr  # which is not buffered
+    job = msgspec.json.decode(jobs.readline(), type=Job | Trial | ListCharges)
+
+    def end_with_parent() -> None:
+        """Wait until the command has ended."""
+        jobs.read()
+        _kill_group(os.getpid())
+
+    threading.Thread(target=end_with_parent, daemon=True).start()
+    result: tuple[Answer | None, _Failure | None]
+    try:
+        result = _do(job), None
+    except (InputError, OSError) as problem:
+        result = None, _Failure(str(problem), isinstance(problem, UserCodeFailed))
+    answers.write(msgspec.json.encode(result) + b"\n")
+    answers.flush()
+    os._exit(0)  # the user's threads may never end
+
+
+def _do(job: Job) -> Answer:
+    """Load the file, and do the rest of the job on one connection. Raises `InputError`."""
+    path = Path(job.path)
+    file, kind = load_system(path, job.sha256)
+    if not isinstance(job, Trial | ListCharges):
+        return Answer(file, dict(kind.faults))
+    with running_user_code(path, "connecting"):
+        system = kind()
+    due = {}
+    if isinstance(job, Trial):
+        due = _send_trial(system, file, job.prefix)
+    else:
+        _write_charges(system, job)
+    with running_user_code(path, "close"):
+        system.close()
+    return Answer(file, {}, due)
+
+
+def _send_trial(system: System, file: SystemFile, prefix: str) -> dict[str, int]:
+    """Send the trial, and return what is due for each of its payments. Raises `InputError`."""
+    path = Path(file.path)
+    due: dict[str, int] = {}
+
+    def call(method: str, payment: Payment) -> Outcome:
+        """Call `pay` or `reverse`."""
+        with running_user_code(path, f"the trial of {method}"):
+            returned = getattr(system, method)(payment)
+        return check_outcome(path, method, returned)
+
+    def pay() -> Payment:
+        """Return an approved payment. A system may decline a few at random."""
+        for _ in range(_TRIAL_DECLINES):
+            payment = Payment(f"{prefix}{len(due) + 1:07d}", _TRIAL_AMOUNT + len(due), 0)
+            outcome = call("pay", payment)
+            due[payment.id] = payment.amount if outcome is Outcome.APPROVED else 0
+            if outcome is Outcome.APPROVED:
+                return payment
+            if outcome is Outcome.UNKNOWN:
+                break
+        raise InputError(f"{path}: the trial payment was not approved: pay returned {outcome}")
+
+    pay()
+    if file.on_unknown == "reverse":
+        payment = pay()
+        if (outcome := call("reverse", payment)) is not Outcome.APPROVED:
+            raise InputError(f"{path}: the trial reversal was not approved: it returned {outcome}")
+        due[payment.id] = 0
+    return due
+
+
+def _write_charges(system: System, job: ListCharges) -> None:
+    """Write one list of charges. Raises `InputError`."""
+    encode = msgspec.json.Encoder().encode
+    rows = 0
+    with open(job.out, "wb") as out:
+        for row in _call_charges(system, Path(job.path), job.prefix):
+            if booking := _parse_booking(row, job):
+                rows += 1
+                if rows > job.max_rows:
+                    raise InputError(
+                        f"{job.path}: charges listed over {job.max_rows:,} bookings, far more "
+                        "than were sent; does it return one page again and again?"
+                    )
+                out.write(encode(booking) + b"\n")
+
+
+def _call_charges(system: System, path: Path, prefix: str) -> Iterator[object]:
+    """Yield the user's rows, a batch at a time. Raises `InputError`."""
+    with running_user_code(path, "charges"):
+        listed: object = system.charges(prefix)
+    if isinstance(listed, dict):
+        raise InputError(f"{path}: charges returned a dict, which cannot show a duplicate")
+    try:
+        rows = iter(listed)  # type: ignore[call-overload]
+    except TypeError:
+        raise InputError(
+            f"{path}: charges returned {describe_type(listed)}; expected pairs of id and amount"
+        ) from None
+    while True:
+        with running_user_code(path, "charges"):
+            batch = list(islice(rows, _BATCH_ROWS))
+        if not batch:
+            return
+        yield from batch
+
+
+def _parse_booking(row: object, job: ListCharges) -> Booking | None:
+    """Return a row as a booking; None if it belongs to another run. Raises `InputError`."""
+    expected = f"{job.path}: charges must list pairs of id and amount"
+    if isinstance(row, str | bytes | Mapping) or not isinstance(row, Iterable):
+        raise InputError(f"{expected}, but listed {describe_type(row)}")
+    fields = tuple(row)
+    if len(fields) != 2:
+        raise InputError(f"{expected}, but a row has {len(fields)} fields")
+    id_, amount = fields
+    if not isinstance(id_, str):
+        raise InputError(f"{expected}, but an id is {describe_type(id_)}, and not a str")
+    if not id_.startswith(job.prefix):
+        return None
+    if len(id_) > _MAX_ID_LENGTH or not id_.isprintable():
+        raise InputError(f"{expected}, but an id is too long or has control characters")
+    if isinstance(amount, bool) or not isinstance(amount, numbers.Real | Decimal):
+        raise InputError(f"{expected}, but an amount is {describe_type(amount)}; use int()")
+    try:
+        whole = int(math.trunc(amount))  # noqa: RUF046 - numpy returns its own type
+    except (ArithmeticError, ValueError):  # infinite, or not a number
+        whole = _MAX_AMOUNT
+    if abs(whole) >= _MAX_AMOUNT or whole != amount:
+        raise InputError(f"{expected}, but the amount of {id_} is no whole number of minor units")
+    return str(id_), whole
