@@ -75,10 +75,10 @@ def start_etcd() -> None:
 
 def stop() -> None:
     """Kill etcd, Patroni and PostgreSQL."""
-    servers.kill_all()
     for system in SYSTEMS:
         for member in members(system):
-            member.kill()
+            member.stop()
+    servers.kill_all()
 
 
 def is_healthy(system: str) -> bool:

@@ -5,7 +5,9 @@ import re
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -110,6 +112,12 @@ class Member:
         postmaster = self.postmaster()
         return postmasters.descendants(postmaster) if postmaster else []
 
+    def stop(self) -> None:
+        """Kill the member, but let a running initdb finish, or it would leak shared memory."""
+        if self.patroni.signal(signal.SIGSTOP) and (pid := self.patroni.pid()):
+            wait_while(partial(is_initialising, psutil.Process(pid)))
+        self.kill()
+
     def kill(self) -> None:
         """Crash Patroni and PostgreSQL, as a power failure would."""
         servers.kill(self.patroni)
@@ -121,9 +129,7 @@ class Member:
         # Unlike SIGKILL, SIGQUIT lets it release its shared memory. It writes no checkpoint.
         postmasters.send([postmaster], signal.SIGQUIT)
         postmasters.send([postmaster], signal.SIGCONT)
-        deadline = time.monotonic() + EXIT_TIMEOUT_S
-        while self.postmaster() and time.monotonic() < deadline:
-            time.sleep(0.02)
+        wait_while(self.postmaster)
         postmasters.send([postmaster], signal.SIGKILL)
 
     def keep_disk(self) -> None:
@@ -142,6 +148,22 @@ class Member:
             output = run_as_postgres(postgres, "--single", "-D", copy, *options, query=query)
             ids.update(re.findall(r'id = "(\w+)"', output))
         return ids
+
+
+def is_initialising(patroni: psutil.Process) -> bool:
+    """Whether Patroni has started initdb, which has not finished yet."""
+    for helper in postmasters.descendants(patroni):
+        with suppress(psutil.NoSuchProcess):
+            if "initdb" in " ".join(helper.cmdline()):
+                return True
+    return False
+
+
+def wait_while(condition: Callable[[], object]) -> None:
+    """Wait until a condition is false, or for at most `EXIT_TIMEOUT_S`."""
+    deadline = time.monotonic() + EXIT_TIMEOUT_S
+    while condition() and time.monotonic() < deadline:
+        time.sleep(0.02)
 
 
 def run_as_postgres(*command: str | Path, query: str = "") -> str:
