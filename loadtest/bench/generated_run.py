@@ -32,6 +32,7 @@ from loadtest.client.history import (
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.evidence import bundle
+from loadtest.evidence.charges import Booking, payment_id
 from loadtest.evidence.ledger import (
     APPROVED,
     Balance,
@@ -46,6 +47,7 @@ from loadtest.evidence.ledger import (
 from loadtest.gate.result import HISTORY
 from loadtest.runs.seal import EVENTS, write_json
 
+TAG: Final = "BENCH"
 RATE: Final = 400
 TERMINALS: Final = 100
 NODES: Final = ("a1", "a2", "a3")
@@ -73,7 +75,7 @@ def build_request(number: int) -> Request:
         )
     return Request(
         merchant=f"SHOP-{terminal // 4:04d}",
-        terminal=f"TBENCH{terminal:04d}",
+        terminal=f"T{TAG}{terminal:04d}",
         business_date=20270115,
         stan=turn + 1,
         service=Service.CREDIT if kind is Type.SALE else Service.E_MONEY,
@@ -89,6 +91,13 @@ def write_history(folder: Path, requests: int) -> None:
     """Write the history of a run. Raises `OSError`."""
     with (folder / HISTORY).open("wb") as file:
         file.writelines(_encode(line) + b"\n" for line in _history_lines(requests))
+
+
+def list_charges(requests: int) -> Iterator[Booking]:
+    """Yield what a user's own system would list for the run, with the same two faults."""
+    for number in chain(range(LOST), range(LOST + 1, requests), [DUPLICATED]):
+        request = build_request(number)
+        yield payment_id(request.key), request.amount_minor
 
 
 def export_lines(node: str, requests: int) -> Iterator[str]:

@@ -18,9 +18,11 @@ import msgspec
 
 from loadtest.bench import generated_run
 from loadtest.bench.generated_run import DUPLICATED, LOST, NODES, PAUSE_MS, RATE, TERMINALS
-from loadtest.checkers import Verdict
+from loadtest.checkers import Harm, Verdict, harm_of
 from loadtest.client import history_file
 from loadtest.evidence import bundle
+from loadtest.evidence.charges import SYSTEM, payment_id
+from loadtest.evidence.events import EventLog
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.scope import RunScope
 from loadtest.gate.baseline import Workload
@@ -29,7 +31,25 @@ from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds
 from loadtest.reports import load_test
 from loadtest.runs.memory import peak_memory_mib
-from loadtest.runs.seal import VERDICT
+from loadtest.runs.seal import EVENTS, VERDICT, write_json
+from loadtest.runs.system.handle import OwnSystem
+from loadtest.runs.system.listing import save_charges
+
+_SYSTEM_FILE: Final = "generated.py"
+_SYSTEM_SOURCE: Final = """
+from loadtest.bench.generated_run import list_charges
+from loadtest.client.system import System
+
+class Generated(System):
+    on_unknown = "retry"
+    settle_s = 0
+
+    def pay(self, payment):
+        raise NotImplementedError
+
+    def charges(self, prefix):
+        return list_charges({})
+"""
 
 
 class BenchmarkFailed(RuntimeError):
@@ -46,12 +66,16 @@ class StepCost(msgspec.Struct, frozen=True):
     peak_mib: float
 
 
-def measure(folder: Path, requests: int, *, verify: bool) -> Iterator[StepCost]:
+def measure(
+    folder: Path, requests: int, *, verify: bool, own_system: bool = False
+) -> Iterator[StepCost]:
     """Generate a run in the empty `folder`, and yield the cost of each step.
 
     Raises `BenchmarkFailed` and `OSError`.
     """
     generated_run.write_history(folder, requests)
+    if own_system:
+        (folder / _SYSTEM_FILE).write_text(_SYSTEM_SOURCE.format(requests), encoding="utf-8")
     for step in _STEPS:
         if step == "collection" and not verify:
             continue
@@ -68,18 +92,28 @@ def _check_result(result: LoadResult, requests: int, *, verify: bool) -> None:
     """Raise `BenchmarkFailed` unless the verdict has every request, and just the planted faults."""
     if result.figures.approved != requests or result.ruling is not Ruling.FAIL:
         raise BenchmarkFailed(f"unexpected verdict: {result.ruling}, {result.figures.breakdown}")
-    planted = {"lost_approval": LOST, "double_effect": DUPLICATED} if verify else {}
+    planted = {Harm.LOST: LOST, Harm.DUPLICATE: DUPLICATED} if verify else {}
     found = {e.checker: e.problems for e in result.findings if e.verdict is not Verdict.PASS}
-    for checker, number in planted.items():
+    for harm, number in planted.items():
         key = generated_run.build_request(number).key
-        if not any(key in problem for problem in found.pop(checker, ())):
-            raise BenchmarkFailed(f"{checker} did not find the fault planted in {key}")
+        name = payment_id(key) if result.listing else key
+        checker = next((e.checker for e in result.findings if harm_of(e.checker) is harm), harm)
+        if not any(name in problem for problem in found.pop(checker, ())):
+            raise BenchmarkFailed(f"{checker} did not find the fault planted in {name}")
     if found:
         raise BenchmarkFailed(f"{', '.join(found)} did not pass, although nothing was planted")
 
 
 def _collect(folder: Path, requests: int) -> None:
-    """Look for unknown outcomes, and reduce a generated export to the run, as `--verify` does."""
+    """Look for unknown outcomes, and reduce a generated export to the run, as `--verify` does.
+
+    For a user's own system, list its charges instead.
+    """
+    if (folder / _SYSTEM_FILE).exists():
+        system = OwnSystem.load(folder / _SYSTEM_FILE)
+        write_json(folder / SYSTEM, system.file)
+        save_charges(system, folder, generated_run.TAG, EventLog(folder / EVENTS))
+        return
     history = history_file.scan(folder)
     history.unresolved()
     scope = RunScope.of(history, 0, requests)
@@ -96,7 +130,7 @@ def _judge(folder: Path, requests: int) -> None:
         profile,
         LoadThresholds(max_gap_ms=PAUSE_MS / 2),
         exact_rate=True,
-        verify=(folder / bundle.REPLICAS).exists(),
+        verify=(folder / EVENTS).exists(),
     )
     manifest = bundle.Manifest("load", "kessai bench verdict", started_at="", seed=1, versions={})
     seal(folder, criteria, evaluate(folder, criteria), manifest)

@@ -30,16 +30,20 @@ from loadtest.gate.disk_space import estimate_bytes
     help="Length of the run; repeat the option to compare lengths.",
 )
 @click.option("--verify", is_flag=True, help="Also check three ledgers with two planted faults.")
+@click.option("--own-system", is_flag=True, help="Instead of ledgers, check a list of charges.")
 @click.option("--rounds", type=params.Integer(min=1), default=3, help="Runs measured per length.")
 @json_option
-def bench_verdict(sizes: tuple[int, ...], verify: bool, rounds: int, as_json: bool) -> None:
+def bench_verdict(
+    sizes: tuple[int, ...], verify: bool, own_system: bool, rounds: int, as_json: bool
+) -> None:
     """Measure a load test's verdict and report on generated histories.
 
     No cluster is needed. The command fails if the verdict misses a planted fault.
     """
     warn_if_busy()
     runs = STATE / "runs"
-    needed = estimate_bytes(max(sizes), len(NODES) if verify else 0)
+    needed = estimate_bytes(max(sizes), len(NODES) if verify and not own_system else 0)
+    verify = verify or own_system
     costs: list[StepCost] = []
     try:
         runs.mkdir(parents=True, exist_ok=True)
@@ -51,7 +55,7 @@ def bench_verdict(sizes: tuple[int, ...], verify: bool, rounds: int, as_json: bo
                 interrupt_on_signals(),
                 tempfile.TemporaryDirectory(prefix="verdict-", dir=runs) as folder,
             ):
-                for cost in measure(Path(folder), requests, verify=verify):
+                for cost in measure(Path(folder), requests, verify=verify, own_system=own_system):
                     click.echo(
                         f"  {cost.step}: {cost.elapsed_s:,.1f} s, {cost.peak_mib:,.0f} MiB",
                         err=True,

@@ -23,6 +23,7 @@ from loadtest.cli.examples import EXAMPLES, copy_example, write_new_file, write_
 from loadtest.drills import targets
 from loadtest.drills.definition.drill import FOLDER, STEPS, Drill, DrillError, catalogue, path_of
 from loadtest.drills.faults import FAULTS
+from loadtest.drills.own_system import definition as own_system
 
 _KINDS: Final = {
     Kind.PROCESSES: "processes on loopback",
@@ -100,12 +101,14 @@ def new(file: Path | None, example: str | None) -> None:
 def check(name: str) -> None:
     """Validate a drill and print it as JSON, with defaults."""
     try:
-        found = find_drill(name)
+        path = path_of(name)
+        found = own_system.load(path) if own_system.is_for_system(path) else find_drill(name)
         choose(found.name, found.needs, found.on)
     except (ClusterError, DrillError) as problem:
         raise click.ClickException(str(problem)) from problem
     print_json(found)
-    click.echo(f"{name} is valid. Run it with: kessai drill run {shlex.quote(name)}", err=True)
+    command = f"kessai drill run {shlex.quote(name)}" + ("" if found.topology else " --system FILE")
+    click.echo(f"{name} is valid. Run it with: {command}", err=True)
 
 
 @click.command("show")

@@ -42,7 +42,13 @@ from loadtest.cli.load_options import (
     worker_options,
 )
 from loadtest.cli.load_targets import Target, choose_target, reachable_nodes
-from loadtest.cli.output import explain, explain_option, load_verdict_lines, progress_line
+from loadtest.cli.output import (
+    describe_charges,
+    explain,
+    explain_option,
+    load_verdict_lines,
+    progress_line,
+)
 from loadtest.cli.params import OutputFile, refuse_options
 from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
 from loadtest.cli.system_option import UnlessSystem, system_option
@@ -67,7 +73,6 @@ from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import load_junit_xml
 from loadtest.runs.progress import ProgressReporter
-from loadtest.verdicts.text import describe_listing
 
 _INTERRUPTED: Final = 130
 _WEB_OPTIONS: Final = frozenset(
@@ -279,7 +284,7 @@ def _report(
     if explanation := explain(result):
         summary += f"\n\n{explanation}\n"
     if result.listing:
-        summary += f"\ncharges: {describe_listing(result.listing).en}"
+        summary += f"\n{describe_charges(result)}"
     summary += f"\nhistory: {history}\nevidence: {history.parent}"
     log(f"\n{summary}\n")
     for line in load_verdict_lines(result):

@@ -13,8 +13,9 @@ from rich.text import Text
 
 from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
+from deploy.inputs.tables.summary import count_of
 from deploy.state import IS_CHECKOUT
-from loadtest.checkers import Finding, Verdict
+from loadtest.checkers import Finding, Harm, Verdict, count_harm
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.latency import FaultLatency
@@ -118,6 +119,19 @@ def explain(
     return "\n\n".join(parts)
 
 
+def describe_charges(result: LoadResult) -> str:
+    """Say what was found in the charges of a user's own system, and when; "" for a cluster."""
+    if result.listing is None:
+        return ""
+    listed = describe_listing(result.listing).en
+    lost = count_harm(result.findings, Harm.LOST)
+    duplicates = count_harm(result.findings, Harm.DUPLICATE)
+    if lost is None or duplicates is None:
+        return f"charges are {listed}"
+    counts = count_of(lost, "lost payment"), count_of(duplicates, "duplicate charge")
+    return f"{' and '.join(counts)}, {listed}"
+
+
 def load_verdict_lines(result: LoadResult) -> list[str]:
     """Format a load test's checks, ending with those that failed, and then its verdict.
 
@@ -132,9 +146,7 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     ]
     checks.sort(key=lambda each: each.status is Status.MISSED)
     lines = [f"{_MARKS[e.status.ruling]:4}{describe_check(e, label_check(e))}" for e in checks]
-    reason = result.reason
-    if result.listing and not reason:
-        reason = f"charges are {describe_listing(result.listing).en}"
+    reason = result.reason or describe_charges(result)
     return [*lines, result.ruling.name + (f": {reason}" if reason else "")]
 
 

@@ -407,12 +407,14 @@ def _read_windows(file: Path, _: _Warn) -> _Understood:
 def _read_drill(file: Path, warn: _Warn) -> _Understood:
     """Validate a drill file, warn of likely mistakes, and count its steps."""
     is_own = own_system.is_for_system(file)
-    loaded = own_system.load(file, "--system") if is_own else drill.load(file, warn=warn)
+    loaded = own_system.load(file) if is_own else drill.load(file, warn=warn)
     choose(loaded.name, loaded.needs, loaded.on)
     for warning in drill.likely_mistakes(loaded):
         warn(f"{file}: {warning}")
     counts, lines = _counts(step=len(loaded.steps))
-    return {**counts, "topology": loaded.topology}, [f"{lines[0]} on {loaded.topology}"]
+    return {**counts, "topology": loaded.topology}, [
+        f"{lines[0]} on {loaded.topology or 'your own system'}"
+    ]
 
 
 def _read_system(file: Path, warn: _Warn) -> _Understood:

@@ -6,12 +6,13 @@ import heapq
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from loadtest.client.history import History, Result
 from loadtest.evidence.attribution import AttributedRequest, Cause, Stage, attribute
 from loadtest.evidence.books import AcquirerBooks
+from loadtest.evidence.charges import payment_id
 from loadtest.evidence.replay_rows import FileRow
 
 SLOW_SHARE: Final = 0.1
@@ -96,6 +97,11 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
 }
 """Each cause in plain words: English, then Japanese."""
 
+_OWN_SYSTEM: Final = (
+    "your system, the network to it, or the client in your file",
+    "対象システム、そこへの回線、またはファイル内のクライアント",
+)
+
 _STAGE_OF: Final = {
     Cause.TERMINALS: Stage.GENERATOR,
     Cause.RETRIES: Stage.RETRIES,
@@ -168,10 +174,21 @@ class LatencyBreakdown:
     slowest: tuple[SlowRequest, ...]
     causes_ms: dict[Cause, float] = field(default_factory=dict)
 
+    is_own_system: bool = False
+    """A user's own system reports no stages, so its whole response time is UNREPORTED."""
+
     @property
     def explanations(self) -> tuple[str, str]:
         """The cause in words: English, then Japanese."""
+        if self.is_own_system and self.cause is Cause.UNREPORTED:
+            return _OWN_SYSTEM
         return _explain(self.cause, self.slow)
+
+    def for_own_system(self) -> LatencyBreakdown:
+        """Return the breakdown with the ids and the words that a user's own system knows."""
+        slowest = tuple(replace(each, key=payment_id(each.key)) for each in self.slowest)
+        own = replace(self, slowest=slowest, is_own_system=True)
+        return replace(own, explanation=own.explanations[0])
 
 
 @dataclass(slots=True)

@@ -289,6 +289,7 @@ def _build_timeline(
         modes = [clamp_span(span) for span in modes_in(log_entries, topology)]
     fit = evidence.verdict.course.fit
     return Timeline(
+        knows_leaders=isinstance(topology, Topology),
         calibrated_s=clamp_to_load(fit.at_ms if fit else None) or 0.0,
         length_s=length_s,
         meant=_actual_rate(evidence),

@@ -102,7 +102,7 @@ def label_width(label: BilingualText) -> int:
 def lanes_of(timeline: Timeline) -> Iterator[Lane]:
     """Yield the rows of bars in the timeline chart: leaders, warm-up, replication mode, faults."""
     epoch = word("epoch")
-    yield Lane(
+    leaders = Lane(
         word("lane_leader"),
         tuple(
             Bar(
@@ -117,6 +117,8 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
             for each in timeline.reigns
         ),
     )
+    if timeline.knows_leaders:
+        yield leaders
     if timeline.calibrated_s:
         ramp = Bar(0.0, timeline.calibrated_s, "reign", word("calibration"))
         yield Lane(word("lane_load"), (ramp,))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from rich.cells import cell_len
@@ -21,6 +22,7 @@ Table = list[Sequence[BilingualText]]
 
 _LISTED_IN_TEXT: Final = 5
 _LEAST_SHARE: Final = 0.005
+_OWN_STAGES: Final = (Stage.GENERATOR, Stage.RETRIES, Stage.UNREPORTED)
 _REQUEST_HEADINGS: Final = ("key", "latency", "wait", "attempts", "node", "cause", "at", "clock")
 
 
@@ -38,10 +40,19 @@ def findings(breakdown: LatencyBreakdown) -> Iterator[BilingualText]:
     yield filled("cause_share", f"{breakdown.cause_share:.0%}", f"{breakdown.slow.requests:,}")
     if breakdown.cause is Cause.MACHINE:  # it slows every stage
         return
-    stage, template = word(f"stage_{breakdown.dominant_stage}"), word("dominant_stage")
+    stage, template = (
+        word(_name("stage", breakdown.dominant_stage, breakdown)),
+        word("dominant_stage"),
+    )
     yield BilingualText(template.en.format(stage.en), template.ja.format(stage.ja))
     if breakdown.is_knock_on:
         yield word("knock_on")
+
+
+def _name(kind: str, part: Stage | Cause, breakdown: LatencyBreakdown) -> str:
+    """Return the key of the words for a stage or a cause."""
+    is_system = breakdown.is_own_system and part in (Stage.UNREPORTED, Cause.UNREPORTED)
+    return "in_own_system" if is_system else f"{kind}_{part}"
 
 
 def cause_table(breakdown: LatencyBreakdown) -> Table:
@@ -53,7 +64,7 @@ def cause_table(breakdown: LatencyBreakdown) -> Table:
     return [
         (word("cause_heading"), slow, word("share_heading")),
         *(
-            (word(f"cause_{cause}"), _format_ms(ms), same(f"{share:.0%}"))
+            (word(_name("cause", cause, breakdown)), _format_ms(ms), same(f"{share:.0%}"))
             for (cause, ms), share in zip(breakdown.causes_ms.items(), shares, strict=True)
             if share >= _LEAST_SHARE
         ),
@@ -77,8 +88,8 @@ def stage_table(breakdown: LatencyBreakdown) -> Table:
     """The mean time per stage, of all requests and of the slowest tenth."""
     groups = breakdown.overall, breakdown.slow
     rows = [
-        (f"stage_{stage}", [each.stages_ms[stage] for each in groups])
-        for stage in Stage
+        (_name("stage", stage, breakdown), [each.stages_ms[stage] for each in groups])
+        for stage in (_OWN_STAGES if breakdown.is_own_system else Stage)
         if stage is not Stage.UNREPORTED or breakdown.overall.stages_ms[stage]
     ]
     rows.append(("stage_total", [each.latency_ms for each in groups]))
@@ -93,12 +104,18 @@ def stage_table(breakdown: LatencyBreakdown) -> Table:
     return [headings, *((word(name), *map(_format_ms, values)) for name, values in rows)]
 
 
-def request_table(requests: Sequence[SlowRequest], *, causes: bool = True) -> Table:
+def request_table(breakdown: LatencyBreakdown, *, causes: bool = True) -> Table:
     """Build the table of slow requests, one row each, with or without their causes."""
-    rows = [[word(f"request_{each}") for each in _REQUEST_HEADINGS], *map(_request_row, requests)]
-    left_out = None if causes else _REQUEST_HEADINGS.index("cause")
-    shown = [[cell for number, cell in enumerate(row) if number != left_out] for row in rows]
-    return add_row_columns(shown, requests)
+    left_out = {"cause"} if not causes else set()
+    if breakdown.is_own_system:
+        left_out.add("node")
+    rows = [[word(f"request_{each}") for each in _REQUEST_HEADINGS]]
+    rows += [_request_row(request, breakdown) for request in breakdown.slowest]
+    shown = [
+        [cell for name, cell in zip(_REQUEST_HEADINGS, row, strict=True) if name not in left_out]
+        for row in rows
+    ]
+    return add_row_columns(shown, breakdown.slowest)
 
 
 def as_text(
@@ -118,6 +135,7 @@ def as_text(
             padded = (" " * (width - cell_len(cell)) + cell for cell, width in cells)
             yield "  ".join(("", first + " " * (widths[0] - cell_len(first)), *padded))
 
+    listed = replace(breakdown, slowest=breakdown.slowest[:_LISTED_IN_TEXT])
     diagnosis = [translate(each.en, each.ja) for each in findings(breakdown)]
     return "\n".join(
         (
@@ -125,27 +143,27 @@ def as_text(
             *aligned(stage_table(breakdown)),
             "",
             translate(word("slowest").en, word("slowest").ja) + ":",
-            *aligned(request_table(breakdown.slowest[:_LISTED_IN_TEXT], causes=causes)),
+            *aligned(request_table(listed, causes=causes)),
         )
     )
 
 
-def _request_row(request: SlowRequest) -> Sequence[BilingualText]:
+def _request_row(request: SlowRequest, breakdown: LatencyBreakdown) -> list[BilingualText]:
     """Format one slow request as the cells of a table row."""
     clock = "–"
     if request.unix_ms is not None:
         clock = f"{datetime.datetime.fromtimestamp(request.unix_ms / 1000, JST):%H:%M:%S}"
     attempts = str(request.attempts)
-    return (
+    return [
         same(request.key or "–"),
         same(f"{request.latency_ms:,.0f} ms"),
         same(f"{request.wait_ms:,.0f} ms"),
         filled("with_hedges", attempts, request.hedges) if request.hedges else same(attempts),
         same(request.node or "–"),
-        word(f"cause_{request.cause}"),
+        word(_name("cause", request.cause, breakdown)),
         same(f"{request.at_s:,.2f} s"),
         same(clock),
-    )
+    ]
 
 
 def _format_ms(value: float | None) -> BilingualText:

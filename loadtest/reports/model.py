@@ -78,6 +78,7 @@ class Timeline:
     modes: tuple[Span, ...]
     events: tuple[tuple[float, str], ...]
     calibrated_s: float = 0.0
+    knows_leaders: bool = True
 
 
 class FailoverStage(enum.StrEnum):

@@ -36,7 +36,8 @@ def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualTex
         ja = [f"{row.what_ja} {row.value}（基準 {row.limit}）" for row in bad]
         broken = [summary.broken] if summary.broken else []
         breached = [each.checker for each in verdict.findings if each.verdict is Verdict.FAIL]
-        broken += [f"{checker} ✗" for checker in breached]
+        if verdict.listing is None:  # otherwise the rows have said it all
+            broken += [f"{checker} ✗" for checker in breached]
         return BilingualText(
             f"Failed: {'; '.join([*broken, *en])}.",
             f"基準を満たしません。{'、'.join([*broken, *ja])}。",

@@ -17,6 +17,7 @@ import msgspec
 
 from kessai_wire.validation import holds_card_number
 from loadtest.evidence.breakdown import LatencyBreakdown
+from loadtest.evidence.charges import SYSTEM
 from loadtest.evidence.replay_rows import REPLAY_ROWS, FileRow, RowEntry, RowsHeader, find_rows
 from loadtest.load.plan import LoadPlan
 from loadtest.load.replay.rows import Transaction
@@ -61,9 +62,11 @@ def save_index(plan: LoadPlan) -> None:
 
 
 def name_rows(breakdown: LatencyBreakdown | None, folder: Path) -> LatencyBreakdown | None:
-    """Add the file's rows to the slowest requests, from the run's evidence folder."""
+    """Name the slowest requests as the user knows them: by a file's rows, or by payment id."""
     if breakdown is None:
         return None
+    if (folder / SYSTEM).exists():
+        return breakdown.for_own_system()
     rows = find_rows(folder, [each.key for each in breakdown.slowest])
     slowest = (
         replace(each, row=rows[each.key], is_setup=rows[each.key] is None)

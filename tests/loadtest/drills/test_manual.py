@@ -56,7 +56,7 @@ def fault_table():
     rows = [
         (
             f"`{name}`",
-            ", ".join(kind.name.lower() for kind in fault.target_kinds),
+            ", ".join(kind.name.lower() for kind in fault.target_kinds) or "your own",
             inspect.getdoc(fault).splitlines()[0],
         )
         for name, fault in sorted(FAULTS.items())

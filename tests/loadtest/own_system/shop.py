@@ -1,0 +1,180 @@
+"""A payment system for tests that needs no server: it books in a file beside its own."""
+
+import json
+import subprocess
+import sys
+import textwrap
+from collections import Counter
+
+from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, gathered
+from loadtest.client.request import Request, Type
+from loadtest.client.services import Service
+from loadtest.evidence.charges import payment_id
+
+TAG = "ABCDEFGH"
+PREFIX = TAG[:5]
+
+SOURCE = """\
+import os
+import time
+from pathlib import Path
+
+from loadtest.client.system import Commands, Outcome, System
+
+
+def book(id_, amount):
+    with open("book", "a") as file:
+        file.write(f"{id_} {amount}\\n")
+
+
+def read_book():
+    lines = Path("book").read_text().split("\\n")[:-1] if os.path.exists("book") else []
+    return [(line.split()[0], int(line.split()[1])) for line in lines]
+
+
+class Shop(System):
+    on_unknown = "retry"
+    settle_s = 0.05
+    faults = {"down": Commands(inject="touch down", repair="rm down", healthy="test ! -e down")}
+
+    def pay(self, payment):
+        if os.path.exists("down"):
+            raise ConnectionError
+        if not (payment.is_repeat and payment.id in dict(read_book())):
+            book(payment.id, payment.amount)
+        return Outcome.APPROVED
+
+    def charges(self, prefix):
+        return read_book()
+"""
+
+DRILL = """\
+title = "The server is down"
+steps = [
+    { do = "steady", for_s = 0 },
+    { do = "command", target = "down" },
+    { do = "hold", for_s = %s },
+    { do = "heal" },
+    { do = "steady", for_s = 0 },
+]
+load = { rate = 20, terminals = 20, constant = true }
+thresholds = { max_downtime_ms = 30000 }
+"""
+
+_MAIN = (
+    "import sys, pathlib, deploy.state; deploy.state.STATE = pathlib.Path(sys.argv[1]); "
+    "import kessai; kessai.main(sys.argv[2:])"
+)
+
+
+class Shop:
+    """A folder with the system's file, a drill, and a state directory of its own."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.state = folder / "state"
+        self.path = self.write()
+        self.drill = self.write_drill()
+
+    def write(self, members="", name="shop"):
+        """Write the file, with `members` added to the end of its class."""
+        path = self.folder / f"{name}.py"
+        added = textwrap.indent(textwrap.dedent(members), "    ")
+        path.write_text(f"{SOURCE}\n{added}\n", encoding="utf-8")
+        return path
+
+    def write_drill(self, hold_s=1):
+        path = self.folder / "down.toml"
+        path.write_text(DRILL % hold_s)
+        return path
+
+    def command(self, *arguments):
+        return [sys.executable, "-c", _MAIN, str(self.state), *map(str, arguments)]
+
+    def run(self, *arguments, **options):
+        return subprocess.run(
+            self.command(*arguments),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=300,
+            **options,
+        )
+
+    @property
+    def drill_arguments(self):
+        return "drill", "run", self.drill, "--system", self.path, "--confirm", "shop"
+
+    def load(self, *arguments, **options):
+        """Run a short load test, and return the process and its JSON."""
+        usual = "--rate", 100, "--duration", 2, "--terminals", 10, "--json"
+        done = self.run("load", "--system", self.path, *usual, *arguments, **options)
+        return done, json.loads(done.stdout)
+
+    def bookings(self):
+        """Count the bookings of each id, independently of Kessai."""
+        return Counter((self.folder / "book").read_text().split()[::2])
+
+    @property
+    def is_down(self):
+        return (self.folder / "down").exists()
+
+
+def sale(number, amount=100):
+    terminal = f"T{TAG}{number % 7:04d}"
+    return Request(
+        "M",
+        terminal,
+        20270101,
+        stan=number // 7 + 1,
+        service=Service.CREDIT,
+        type=Type.SALE,
+        amount_minor=amount,
+    )
+
+
+def id_of(number):
+    return payment_id(sale(number).key)
+
+
+def call_lines(ask, request, result, at_ms=1.0, **intent):
+    """Return the records of one call. Without a `result`, it was never answered."""
+    lines = [Intent(ask, request.key, at_ms, at_ms, request, **intent)]
+    if result:
+        lines.append(ResultRecord(ask, request.key, result, at_ms, at_ms, at_ms + 1, 1, "shop"))
+    return lines
+
+
+def history_lines(results, amounts=None):
+    """Return a run with one sale for each result."""
+    lines = [Header("run", 1, 0.0), Mark("load began", 0.0)]
+    for number, result in enumerate(results):
+        request = sale(number, amounts[number] if amounts else 100)
+        at_ms = 10.0 * number + 1
+        if result is Result.REVERSED:
+            lines += reversed_lines(number, request, Result.OK)
+        else:
+            lines += call_lines(f"{request.terminal}/{number}", request, result, at_ms)
+    return [*lines, Mark("arrivals stopped", 10.0 * len(results) + 5)]
+
+
+def reversed_lines(number, request, result):
+    """Return the records of a sale that timed out, and of its reversal with this result."""
+    ask = f"{request.terminal}/{number}"
+    reversal = Request(
+        "M",
+        request.terminal,
+        20270101,
+        stan=500_000 + number,
+        type=Type.REVERSAL,
+        original_key=request.key,
+    )
+    return [
+        *call_lines(ask, request, Result.UNKNOWN),
+        *call_lines(f"{ask}/reversal", reversal, result, instead_of=ask),
+    ]
+
+
+def history_of(results, amounts=None):
+    return gathered(history_lines(results, amounts))

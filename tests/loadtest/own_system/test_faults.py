@@ -1,0 +1,185 @@
+"""Only the user's commands inject faults, and a fault counts only if `healthy` shows it."""
+
+import os
+import signal
+
+import psutil
+import pytest
+
+from deploy.clusters.clock import Clock
+from loadtest.client.system import Commands
+from loadtest.drills.definition.drill import DrillError, find
+from loadtest.drills.faults.command import Command
+from loadtest.drills.own_system import definition, nemesis
+from loadtest.drills.own_system.nemesis import CommandNemesis
+from loadtest.drills.own_system.shell import Shell
+from loadtest.drills.steps.base import describe_step
+from loadtest.drills.verdict.summary import summarise_events
+from loadtest.evidence.charges import SystemFile
+from loadtest.evidence.events import EventLog, Healed
+from loadtest.load.system.environment import open_log
+from loadtest.runs.system.handle import OwnSystem
+from loadtest.runs.watch import DrillFailed
+from tests.waiting import LIMIT_S, until
+
+COMMANDS = {"inject": "touch down", "repair": "rm down", "healthy": "test ! -e down"}
+
+
+class Harness:
+    def __init__(self, shop, output, recover_s=LIMIT_S, **commands):
+        file = SystemFile(
+            name="shop",
+            path=str(shop.path),
+            sha256="",
+            on_unknown="retry",
+            timeout_s=1,
+            settle_s=1,
+            recover_s=recover_s,
+            can_list=True,
+        )
+        system = OwnSystem(file, {"down": Commands(**COMMANDS | commands)}, 1)
+        self.log, self.said = EventLog(), []
+        self.nemesis = CommandNemesis(system, Clock(), self.log, output, self.said.append, LIMIT_S)
+
+    def run(self):
+        """Inject the fault, end the drill, and return its summary."""
+        self.nemesis.inject(Command("down"))
+        self.nemesis.confirm_all()
+        return summarise_events(self.log.events)
+
+
+@pytest.fixture
+def output(tmp_path):
+    with open_log(tmp_path / "commands.log") as log:
+        yield log
+
+
+@pytest.mark.parametrize(
+    "healthy", ["test ! -e down", "test ! -e down || exit 7", "test ! -e down || sleep 600"]
+)
+def test_fault_is_confirmed_by_any_failure_of_its_check(shop, output, monkeypatch, healthy):
+    monkeypatch.setattr(nemesis, "_MIN_CHECK_S", 0.5)
+    summary = Harness(shop, output, healthy=healthy).run()
+    assert [each.took_effect for each in summary.observed] == [True]
+    assert (summary.unplayed, summary.failed_steps, shop.is_down) == ("", (), False)
+
+
+def test_fault_that_is_over_before_inject_exits_is_confirmed(shop, output):
+    harness = Harness(
+        shop,
+        output,
+        inject="touch down; until test -e seen; do sleep 0.01; done; rm down",
+        repair="true",
+        healthy="test ! -e down || { touch seen; false; }",
+    )
+    assert harness.run().observed[0].took_effect
+
+
+def test_fault_without_an_effect_keeps_the_drill_from_passing(shop, output, monkeypatch):
+    harness = Harness(shop, output, inject="true", repair="true")
+    harness.nemesis.inject(Command("down"))
+    monkeypatch.setattr(Clock, "wait", lambda self, look, *_: look())
+    harness.nemesis.confirm_all()
+    assert "no effect observed" in summarise_events(harness.log.events).unplayed
+
+
+def test_nothing_is_injected_into_a_system_that_is_not_healthy(shop, output):
+    harness = Harness(shop, output, healthy="./ctk hunter2")
+    with pytest.raises(DrillFailed, match=r"`healthy` of down exited with status 127$"):
+        harness.run()
+    assert "ctk" in harness.said[-1]
+    assert (harness.log.events, shop.is_down) == ([], False)
+
+
+@pytest.mark.parametrize(("rest", "words"), [("exit 4", "status 4"), ("sleep 600", "recover_s")])
+def test_injection_that_fails_or_hangs_is_repaired(shop, output, rest, words):
+    harness = Harness(shop, output, recover_s=1, inject=f"touch down; {rest}")
+    with pytest.raises(DrillFailed, match=words):
+        harness.run()
+    harness.nemesis.heal_all_ignoring_errors()
+    assert (shop.is_down, harness.nemesis.unrepaired) == (False, "")
+
+
+def test_failed_repair_is_an_alarm_whose_output_stays_out_of_the_events(shop, output):
+    harness = Harness(shop, output, repair="echo hunter2; false")
+    assert "MAY STILL BE ACTIVE" in harness.run().unplayed
+    assert harness.nemesis.unrepaired == "down"
+    assert not any(isinstance(each, Healed) for each in harness.log.events)
+    assert "hunter2" in harness.said[-1]
+    assert "hunter2" not in repr(harness.log.events)
+
+
+def test_system_that_does_not_recover_fails_the_drill(shop, output):
+    (failed,) = Harness(shop, output, recover_s=1, repair="true").run().failed_steps
+    assert "not healthy 1 s after the repair" in failed
+
+
+def start_fault(shop, output, max_s=LIMIT_S):
+    shell = Shell(shop.folder, output)
+    return shell.inject("touch down", "mv down repaired", within_s=LIMIT_S, max_s=max_s)
+
+
+def test_fault_is_repaired_at_its_limit_if_the_runner_is_suspended(shop, output):
+    guardian = start_fault(shop, output, max_s=0.1)
+    until((shop.folder / "repaired").exists)
+    assert guardian.repair() == 0
+
+
+def test_fault_is_repaired_if_its_own_shell_is_terminated(shop, output):
+    guardian = start_fault(shop, output)
+    shell = psutil.Process(guardian._process.pid)
+    until(lambda: guardian.poll_injection() == 0)
+    until(lambda: len(shell.children(recursive=True)) == 2)
+    os.killpg(shell.pid, signal.SIGTERM)
+    until((shop.folder / "repaired").exists)
+    assert guardian.repair() == 0
+
+
+FAULT = '{ do = "command", target = "down" }'
+
+
+def load(tmp_path, text):
+    path = tmp_path / "drill.toml"
+    path.write_text(f'title = "t"\n{text}')
+    return definition.load(path, "shop", ["down"])
+
+
+def test_short_form_has_no_step_that_needs_a_cluster(tmp_path):
+    drill = load(tmp_path, f"method = [{FAULT}]\nhold_s = 2\nthresholds.max_downtime_ms = 5")
+    steps = ["steady for_s 4", "command down", "hold for_s 2", "heal", "steady for_s 3"]
+    assert list(map(describe_step, drill.steps)) == steps
+    assert (drill.topology, drill.thresholds.longest_gap_ms) == ("shop", 5)
+
+
+def test_faults_may_follow_each_other(tmp_path):
+    heal = '{ do = "heal", target = "down" }'
+    assert len(load(tmp_path, f"method = [{FAULT}, {heal}, {FAULT}]").steps) == 7
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ('method = [{ do = "kill", target = "leader" }]', "kill leader needs a Kessai cluster"),
+        (f'method = [{FAULT}, "services"]', "services needs"),
+        ('method = [{ do = "command", target = "dwon" }]', "did you mean 'down'"),
+        (f"method = [{FAULT}, {FAULT}]", "still active"),
+        (f'method = [{FAULT}, {{ do = "heal", target = "a1" }}]', "no such fault is active"),
+        ('method = [{ do = "rate", times = 0 }]', "above 0"),
+        (f'method = [{FAULT}]\ntopology = "legacy-2node"', "topology needs"),
+        (f"method = [{FAULT}]\nwhole = false", "whole needs"),
+        (f'method = [{FAULT}]\nload.mix = "mix.toml"', "load.mix needs"),
+        (f"method = [{FAULT}]\nload.connections = 2", "load.connections needs"),
+        (f"method = [{FAULT}]\nthresholds.new_leader = true", "thresholds.new_leader needs"),
+        (f"method = [{FAULT}]\nthresholds.max_downtime = 1", "did you mean"),
+        (f"method = [{FAULT}]\nload.rate = 0", "load.rate"),
+    ],
+)
+def test_what_cannot_run_on_the_system_is_refused_by_name(tmp_path, text, words):
+    with pytest.raises(DrillError) as caught:
+        load(tmp_path, text)
+    assert words in str(caught.value)
+
+
+def test_command_fault_is_refused_on_a_cluster(shop):
+    with pytest.raises(DrillError, match="--system"):
+        find(str(shop.drill))

@@ -1,0 +1,211 @@
+"""A mistake in a user's file is named before any load, and its secrets stay out of the message."""
+
+import json
+import random
+from decimal import Decimal
+
+import psutil
+import pytest
+
+from deploy.inputs.values import InputError
+from loadtest.load.system.file import load_system
+from loadtest.runs.system import probe
+from loadtest.runs.system.handle import OwnSystem
+from tests.loadtest.own_system.shop import PREFIX
+
+pytestmark = pytest.mark.usefixtures("in_process")
+
+
+@pytest.mark.parametrize(
+    ("members", "words"),
+    [
+        ("del on_unknown", "set on_unknown"),
+        ("on_unknown = 'giveup'", "did you mean 'give up'"),
+        ("on_unknown = 'reverse'", "needs a method reverse"),
+        ("del pay", "needs a method pay"),
+        ("async def pay(self, payment): pass", "remove `async`"),
+        ("timeout_s = 0", "timeout_s"),
+        ("timeout_s = '2'", "timeout_s"),
+        ("settle_s = float('nan')", "settle_s"),
+        ("recover_s = True", "recover_s"),
+        ("name = 'two\\nlines'", "name"),
+        ("faults = ['down']", "faults: expected"),
+        ("faults = {'down': ('a', 'b', 'c')}", "faults: expected"),
+        ("faults = {'down': Commands('a', ' ', 'c')}", "down: repair"),
+        ("faults = {'down': Commands(['a'], 'b', 'c')}", "down: inject"),
+        ("def (", "shop.py:33: loading the file raised SyntaxError"),
+        ("import no_such_library", "pip install"),
+        ("raise SystemExit(0)", "raised SystemExit"),
+    ],
+)
+def test_mistake_in_the_declarations_is_named(shop, members, words):
+    with pytest.raises(InputError) as caught:
+        load_system(shop.write(members))
+    assert words in str(caught.value)
+    assert str(shop.path) in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("added", "found"),
+    [("", "Shop"), ("class New(Shop): pass", "New"), ("Alias = Shop", "Shop")],
+)
+def test_class_that_no_other_extends_is_the_system(shop, added, found):
+    shop.path.write_text(f"{shop.path.read_text()}\n{added}\n")
+    file, system = load_system(shop.path)
+    assert (system.__name__, file.name, file.can_list) == (found, "shop", True)
+
+
+@pytest.mark.parametrize("added", ["del Shop", "class Other(System): pass"])
+def test_file_needs_exactly_one_system(shop, added):
+    shop.path.write_text(f"{shop.path.read_text()}\n{added}\n")
+    with pytest.raises(InputError, match="expected one subclass"):
+        load_system(shop.path)
+
+
+def test_file_that_changes_during_a_run_is_refused(shop):
+    sha256 = load_system(shop.path)[0].sha256
+    assert load_system(shop.path, sha256)[0].sha256 == sha256
+    with pytest.raises(InputError, match="has changed"):
+        load_system(shop.write("timeout_s = 3"), sha256)
+
+
+def test_text_of_an_exception_goes_only_to_standard_error(shop, capfd):
+    with pytest.raises(InputError) as caught:
+        load_system(shop.write("raise ValueError('hunter2')"))
+    assert "hunter2" not in str(caught.value)
+    assert "shop.py:33: ValueError: hunter2" in capfd.readouterr().err
+
+
+def run_trial(path):
+    """Do in this process what the child process does."""
+    return probe._do(probe.Trial(str(path), "", PREFIX)).due
+
+
+@pytest.mark.parametrize(
+    ("members", "words"),
+    [
+        ("def __init__(self): raise OSError('hunter2')", "shop.py:33: connecting raised OSError"),
+        ("def pay(self, payment): return True", "pay returned a value of type bool"),
+        ("def pay(self, payment): return 'hunter2'", "pay returned a value of type str"),
+        ("def pay(self, payment): pass", "pay returned None"),
+        ("def pay(self, payment): return Outcome.DECLINED", "DECLINED"),
+        ("def pay(self, payment): return Outcome.UNKNOWN", "UNKNOWN"),
+        ("on_unknown = 'reverse'\ndef reverse(self, _): return Outcome.DECLINED", "trial reversal"),
+    ],
+)
+def test_trial_that_is_not_approved_is_named(shop, members, words):
+    with pytest.raises(InputError) as caught:
+        run_trial(shop.write(members))
+    assert words in str(caught.value)
+    assert "hunter2" not in str(caught.value)
+
+
+def test_trial_tolerates_a_decline_and_expects_nothing_of_a_reversed_sale(shop):
+    members = """
+        on_unknown = "reverse"
+        def pay(self, payment):
+            return Outcome.DECLINED if payment.id.endswith("1") else Outcome.APPROVED
+        def reverse(self, payment):
+            return Outcome.APPROVED
+    """
+    assert list(run_trial(shop.write(members)).values()) == [0, 1235, 0]
+
+
+def list_rows(shop, expression, max_rows=10):
+    path = shop.write(
+        f"def charges(self, p):\n    from decimal import Decimal\n    return {expression}"
+    )
+    out = shop.folder / "out"
+    probe._do(probe.ListCharges(str(path), "", PREFIX, str(out), max_rows))
+    return list(map(json.loads, out.read_text().splitlines()))
+
+
+@pytest.mark.parametrize(
+    ("expression", "words"),
+    [
+        ("None", "returned None"),
+        ("{p: 1}", "cannot show a duplicate"),
+        ("[p]", "listed a value of type str"),
+        ("[{'id': p, 'amount': 1}]", "type dict"),
+        ("[(p, 1, 2)]", "3 fields"),
+        ("[(p.encode(), 1)]", "type bytes"),
+        ("[(p, '1')]", "use int()"),
+        ("[(p, True)]", "type bool"),
+        ("[(p, 12.34)]", "no whole number"),
+        ("[(p, float('inf'))]", "no whole number"),
+        ("[(p, Decimal('NaN'))]", "no whole number"),
+        ("[(p, 2**63)]", "no whole number"),
+        ("[(p + chr(27), 1)]", "control characters"),
+        ("((p, 1 // n) for n in (1, 0))", "charges raised ZeroDivisionError"),
+        ("iter(lambda: (p, 1), None)", "again and again"),
+    ],
+)
+def test_row_that_is_no_booking_is_named(shop, expression, words):
+    with pytest.raises(InputError) as caught:
+        list_rows(shop, expression)
+    assert words in str(caught.value)
+
+
+def test_whole_numbers_of_any_type_are_listed_and_other_runs_are_ignored(shop):
+    rows = list_rows(shop, "[(p, 1), [p, -2.0], (p, Decimal('3.00')), ('OTHER', 'x')]")
+    assert rows == [[PREFIX, 1], [PREFIX, -2], [PREFIX, 3]]
+
+
+def test_any_row_is_parsed_exactly_or_refused():
+    draw = random.Random(1)
+    values = [
+        PREFIX,
+        f"{PREFIX}1",
+        "",
+        b"",
+        None,
+        True,
+        7,
+        -7,
+        7.0,
+        7.5,
+        10**400,
+        Decimal("sNaN"),
+        1j,
+        (),
+    ]
+    job = probe.ListCharges("shop.py", "", PREFIX, "", 1)
+    parsed = 0
+    for _ in range(2_000):
+        row = draw.choice([draw.choice(values), draw.choices(values, k=draw.randint(1, 3))])
+        try:
+            booking = probe._parse_booking(row, job)
+        except InputError:
+            continue
+        if booking:
+            parsed += 1
+            assert list(booking) == row
+            assert type(booking[1]) is int
+    assert parsed
+
+
+def test_validate_describes_the_file_without_connecting_or_mixing_up_its_output(shop):
+    shop.write("print('loading')\ndef __init__(self): book('connected', 1)")
+    done = shop.run("validate", shop.path, shop.drill, "--json")
+    system, drill = json.loads(done.stdout)
+    assert done.returncode == 0
+    assert (system["kind"], system["summary"]["faults"], drill["kind"]) == (
+        "system",
+        ["down"],
+        "drill",
+    )
+    assert "touch down" not in done.stdout
+    assert not (shop.folder / "book").exists()
+
+
+def test_code_that_hangs_is_ended_with_what_it_started(shop):
+    before = set(psutil.Process().children(recursive=True))
+    path = shop.write("os.system('sleep 600')")
+    with pytest.raises(InputError, match="did not return within 1 s"):
+        probe.run(probe.Job(str(path), ""), 1.0)
+    assert set(psutil.Process().children(recursive=True)) <= before
+
+
+def test_code_that_ends_its_process_is_an_error(shop):
+    with pytest.raises(InputError, match="ended its process"):
+        OwnSystem.load(shop.write("os._exit(0)"))

@@ -1,0 +1,171 @@
+"""Charges are read until the list can be trusted. Time is simulated."""
+
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from deploy.inputs.values import InputError
+from loadtest.client.history import Result
+from loadtest.client.history_file import Recorder
+from loadtest.evidence import bundle
+from loadtest.evidence.charges import CHARGES, LISTING, Listing, SystemFile
+from loadtest.evidence.events import EventLog, Healed
+from loadtest.load.system.file import UserCodeFailed
+from loadtest.runs.system import handle, listing, probe
+from loadtest.runs.system.handle import OwnSystem
+from tests.loadtest.own_system.shop import TAG, history_lines, id_of
+
+ALL = [(id_of(number), 100) for number in range(20)]
+FILE = SystemFile(
+    name="shop",
+    path="shop.py",
+    sha256="",
+    on_unknown="retry",
+    timeout_s=1,
+    settle_s=1,
+    recover_s=60,
+    can_list=True,
+)
+
+
+class ScriptedSystem:
+    """Answers `charges` with `rows(seconds, prefix)`."""
+
+    def __init__(self, folder, monkeypatch):
+        self.folder = folder
+        self.now_s = 0.0
+        self.log = EventLog(clock=lambda: 1000 * self.now_s)
+        self.system = OwnSystem(FILE, {}, FILE.settle_s)
+        clock = SimpleNamespace(sleep=self._sleep, monotonic=lambda: self.now_s)
+        monkeypatch.setattr(listing, "time", clock)
+        monkeypatch.setattr(handle, "time", clock)
+        monkeypatch.setattr(listing, "now_ms", lambda: 1000 * self.now_s)
+        monkeypatch.setattr(probe, "run", self._run)
+        with Recorder(folder / "history-load.ndjson") as recorder:
+            for line in history_lines([Result.OK] * len(ALL)):
+                recorder.write(line)
+
+    def _sleep(self, seconds):
+        self.now_s += seconds
+
+    def _run(self, job, within_s):
+        if isinstance(job, probe.Trial):
+            return probe.Answer(FILE, {}, {f"{job.prefix}1": 1234})
+        rows = [row for row in self.rows(self.now_s, job.prefix) if row[0].startswith(job.prefix)]
+        with open(job.out, "wb") as out:
+            out.write(msgspec.json.Encoder().encode_lines(rows))
+        return None
+
+    def save(self, rows):
+        """Return the listing and, if there is one, the list."""
+        self.rows = rows
+        listing.save_charges(self.system, self.folder, TAG, self.log)
+        path = self.folder / CHARGES
+        bookings = sorted(bundle.read_bookings(path)) if path.exists() else None
+        return bundle.read_json(self.folder / LISTING, Listing), bookings
+
+    def try_out(self, rows):
+        self.rows = rows
+        self.system.try_out(lambda text: None, lists=True)
+
+
+@pytest.fixture
+def scripted(tmp_path, monkeypatch):
+    return ScriptedSystem(tmp_path, monkeypatch)
+
+
+def test_right_list_is_read_twice_in_any_order(scripted):
+    found = scripted.save(lambda at_s, _: ALL if at_s < 2 else ALL[::-1])
+    assert found == (Listing(bookings=20, lists=2, after_s=2.0), sorted(ALL))
+
+
+def test_time_of_the_list_counts_from_the_repair(scripted):
+    scripted.log.add(Healed(0, "down"))
+    scripted.now_s = 5
+    found, _ = scripted.save(lambda *_: ALL)
+    assert (found.after_s, found.since) == (7.0, "repair")
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        lambda at_s, _: ALL[: int(at_s)],
+        lambda at_s, _: ALL[: 10 if at_s < 8 else 20],
+        lambda at_s, _: ALL[: 5 * int(at_s / 6)],
+        lambda at_s, _: ALL + ALL[:1] * (at_s < 6),
+    ],
+    ids=["gradually", "in one batch", "in several batches", "by removing a duplicate"],
+)
+def test_system_that_catches_up_is_waited_for(scripted, rows):
+    assert scripted.save(rows)[1] == sorted(ALL)
+
+
+def test_duplicate_that_arrives_between_two_lists_is_seen(scripted):
+    assert len(scripted.save(lambda at_s, _: ALL + ALL[:1] * (at_s > 1))[1]) == 21
+
+
+def test_real_loss_is_listed_after_the_patience(scripted):
+    found, bookings = scripted.save(lambda *_: ALL[3:])
+    assert (found.problem, found.after_s, bookings) == ("", 11.0, sorted(ALL[3:]))
+
+
+def test_list_that_never_settles_is_unknown(scripted):
+    found, bookings = scripted.save(lambda at_s, _: ALL + ALL[:1] * int(at_s))
+    assert "still changing" in found.problem
+    assert bookings is None
+
+
+@pytest.mark.parametrize("page", [slice(10), slice(-10, None)])
+def test_list_that_is_cut_at_one_page_is_unknown_and_no_loss(scripted, page):
+    found, bookings = scripted.save(lambda _, p: [e for e in ALL if e[0].startswith(p)][page])
+    assert "one page" in found.problem
+    assert bookings is None
+
+
+def fail_until(until_s):
+    def rows(at_s, prefix):
+        if at_s < until_s:
+            raise UserCodeFailed("charges raised OSError")
+        return ALL
+
+    return rows
+
+
+def test_list_is_read_again_after_an_exception(scripted):
+    assert scripted.save(fail_until(3))[1] == sorted(ALL)
+
+
+def test_list_that_keeps_failing_is_unknown(scripted):
+    assert scripted.save(fail_until(99)) == (Listing(problem="charges raised OSError"), None)
+
+
+def test_file_without_charges_has_no_list(scripted):
+    scripted.system.file = msgspec.structs.replace(FILE, can_list=False)
+    assert "no method charges" in scripted.save(lambda *_: ALL)[0].problem
+
+
+@pytest.mark.parametrize(
+    ("rows", "words"),
+    [
+        (lambda *_: [], "lists nothing"),
+        (lambda _, p: [(f"{p}1", 123_400)], "lists 123400"),
+        (lambda _, p: [(f"{p}1", 1234)] * 2, "lists 2468"),
+        (lambda _, p: [(f"{p}1  ", 1234)], "1  '"),
+    ],
+)
+def test_trial_that_is_listed_wrongly_stops_the_run(scripted, rows, words):
+    with pytest.raises(InputError, match=words):
+        scripted.try_out(rows)
+
+
+@pytest.mark.parametrize(("lag_s", "settle_s"), [(0, 1), (4, 4)])
+def test_lists_are_as_far_apart_as_the_trial_took_to_appear(scripted, lag_s, settle_s):
+    scripted.try_out(lambda at_s, p: [(f"{p}1", 1234)] * (at_s >= lag_s))
+    assert scripted.system.settle_s == settle_s
+
+
+def test_run_whose_ids_would_repeat_is_refused(scripted, tmp_path):
+    assert scripted.system.plan(tmp_path, 400_000, 0.0).file == FILE
+    with pytest.raises(InputError, match="more terminals"):
+        scripted.system.plan(tmp_path, 600_000, 0.0)
