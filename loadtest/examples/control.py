@@ -204,7 +204,11 @@ def _demonstrate(example: Example, demo: Demo, keep_up: int) -> None:
         evidence.append(run["evidence"])
         if run["ruling"] != case.expected:
             surprises.append(f"{case.name}.py should {case.expected}")
-    click.echo(_kessai(["report", *evidence, "--out", str(Path("report.html").resolve())], keep_up))
+    report = Path("report.html").resolve()
+    announcement = _kessai(["report", *evidence, "--out", str(report)], keep_up)
+    if not announcement:
+        raise CannotRunError(f"{report} could not be written")
+    click.echo(announcement)
     for name, verdict, by_kessai, by_servers in rows:
         click.echo(f"{name:8}{verdict:14}{by_kessai:26}{by_servers}")
     if surprises:
