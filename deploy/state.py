@@ -3,6 +3,7 @@
 clusters/NAME   what `kessai up` started; NAME is the `cluster` of its topology
 runs/NAME       temporary clusters of drills, comparisons and benchmarks
 aged-ledgers/   the large ledgers that drills with --settled copy
+system-logs/    what a user's own code and commands print, which may hold secrets
 evidence/ load/ reports/ terminals/ tools/
 """
 

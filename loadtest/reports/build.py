@@ -287,7 +287,8 @@ def _build_timeline(
             for term in leader_terms(log_entries, done, topology)
         ]
         modes = [clamp_span(span) for span in modes_in(log_entries, topology)]
-    fit = evidence.verdict.course.fit
+    # A user's own system gets its rate at once, without a calibration.
+    fit = evidence.verdict.course.fit if isinstance(topology, Topology) else None
     return Timeline(
         knows_leaders=isinstance(topology, Topology),
         calibrated_s=clamp_to_load(fit.at_ms if fit else None) or 0.0,
