@@ -5,8 +5,6 @@ The archives hold real runs. In `drill-halt`, the fault that explains the halt w
 
 import json
 import shutil
-import tarfile
-from pathlib import Path
 
 import pytest
 
@@ -14,6 +12,7 @@ from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.gate.result import is_load_test, recheck
 from loadtest.verdicts.text import LABELS
+from tests.loadtest.verdicts.archives import unpack
 
 RULINGS = {
     "5/drill-pass": "pass",
@@ -32,6 +31,11 @@ RULINGS = {
     "6/drill-outage": "fail",
     "6/load-delayed": "inconclusive",
     "6/load-baseline": "pass",
+    "7/drill-pass": "pass",
+    "7/own-pass": "pass",
+    "7/own-duplicates": "fail",
+    "7/own-lost": "fail",
+    "7/own-load": "fail",
 }
 
 
@@ -39,11 +43,7 @@ RULINGS = {
 def corpus(tmp_path_factory):
     root = tmp_path_factory.mktemp("corpus")
     for number in {name.partition("/")[0] for name in RULINGS}:
-        with tarfile.open(Path(__file__).with_name(f"evidence-{number}.tar.xz")) as archive:
-            for member in filter(tarfile.TarInfo.isfile, archive):
-                path = root / number / member.name
-                path.parent.mkdir(parents=True, exist_ok=True)
-                path.write_bytes(archive.extractfile(member).read())
+        unpack(number, root / number)
     return root
 
 
