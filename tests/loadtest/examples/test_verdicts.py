@@ -1,0 +1,69 @@
+"""Each old system fails, each new one passes, and Kessai counts what the servers recorded."""
+
+import re
+
+import pytest
+
+from tests.loadtest.examples.copies import Copy, Result
+
+PASSED = Result("pass", lost=0, duplicate=0)
+
+
+@pytest.mark.soak(ci=True)
+def test_http_demo_finds_duplicates_only_without_idempotency(tmp_path):
+    copy = Copy("http", tmp_path / "http")
+    demo = copy.ctl("demo")
+    assert demo.returncode == 0, demo.stdout + demo.stderr
+    old, new = (re.findall(r"[A-Z]{4,}|\d+", row) for row in demo.stdout.splitlines()[-2:])
+    duplicates = old[2]
+    assert int(duplicates) > 0
+    assert old == ["FAIL", "0", duplicates, "0", duplicates]
+    assert new == ["PASS", "0", "0", "0", "0"]
+    assert (copy.folder / "report.html").exists()
+    copy.assert_nothing_is_left()
+
+
+@pytest.mark.soak
+def test_http_partition_loses_payments_only_with_asynchronous_replication(tmp_path):
+    copy = Copy("http", tmp_path / "http")
+    with copy.up():
+        old = copy.drill("partition.toml", "old")
+        assert old.lost > 0
+        assert old == Result("fail", *copy.count("old"))
+        assert copy.drill("partition.toml", "new") == PASSED
+        assert copy.count("new") == (0, 0)
+
+
+# Not in CI: on a very slow machine, the primary could discard its payments before they are listed.
+@pytest.mark.soak
+def test_weak_health_check_passes_although_payments_are_lost(tmp_path):
+    copy = Copy("http", tmp_path / "http")
+    with copy.up():
+        assert copy.drill("partition.toml", "weak") == PASSED
+        lost, _ = copy.count("old")
+        assert lost > 0
+
+
+@pytest.mark.soak
+def test_iso8583_terminals_charge_twice_if_they_retry_but_not_if_they_reverse(tmp_path):
+    copy = Copy("iso8583", tmp_path / "iso8583")
+    with copy.up():
+        old = copy.drill("lossy.toml", "old")
+        assert old.duplicate > 0
+        assert old == Result("fail", *copy.count("old"))
+        assert copy.drill("lossy.toml", "new") == PASSED
+        assert copy.count("new") == (0, 0)
+
+
+@pytest.mark.soak
+def test_patroni_failover_loses_payments_only_with_asynchronous_replication(tmp_path):
+    copy = Copy("postgres", tmp_path / "postgres")
+    with copy.up():
+        old = copy.drill("failover.toml", "old")
+        assert old.lost > 0
+        assert old == Result("fail", *copy.count("old"))
+        assert copy.drill("failover.toml", "new") == PASSED
+        assert copy.count("new") == (0, 0)
+        for system in ("old", "new"):
+            logs = (copy.folder / "state" / "log").glob(f"{system}-*.log")
+            assert any("promoted self to leader" in log.read_text() for log in logs)
