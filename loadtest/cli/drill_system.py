@@ -98,6 +98,6 @@ class SystemDrills:
         try:
             return runner.run()
         except KeyboardInterrupt:
-            if runner.unrepaired:
-                raise Interrupted(f"interrupted; {runner.unrepaired} WAS NOT REPAIRED") from None
+            if remaining := runner.describe_remaining_fault():
+                raise Interrupted(f"interrupted; {remaining}") from None
             raise

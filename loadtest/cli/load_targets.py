@@ -38,6 +38,7 @@ from loadtest.client.services import Service
 from loadtest.evidence.charges import LISTING, SYSTEM, Listing
 from loadtest.evidence.events import EventLog
 from loadtest.gate.disk_space import check_disk_space
+from loadtest.gate.ramp import RAMP
 from loadtest.gate.result import Criteria
 from loadtest.gate.run import LoadTarget
 from loadtest.load.mix import Mix, Share
@@ -156,15 +157,16 @@ class SystemTarget:
         return OwnSystem.load(self._path)
 
     def accept(self, traffic: Traffic, sending: TrafficOptions) -> Traffic:
-        """Use at least one terminal for each payment per second, unless the user chose a number.
+        """Use enough terminals that half are free even if every reply takes `timeout_s`.
 
         The profiles' numbers suit Kessai's latency. With a slower system, customers would queue at
-        the terminals, and that wait would count as the system's.
+        the terminals, and that wait would count as the system's. A ramp keeps its number, which
+        bounds the connections beyond saturation.
         """
         profile = traffic.profile
-        if not sending.terminals:
-            needed = min(MAX_TERMINALS, math.ceil(profile.rate))
-            profile = replace(profile, terminals=max(profile.terminals, needed))
+        if not sending.terminals and profile.name != RAMP.name:
+            needed = math.ceil(2 * profile.rate * self._system.file.timeout_s)
+            profile = replace(profile, terminals=min(MAX_TERMINALS, max(profile.terminals, needed)))
         return replace(traffic, profile=profile, mix=_SALES)
 
     def prepare(self, plan: LoadPlan, criteria: Criteria, log: _Log) -> LoadPlan:

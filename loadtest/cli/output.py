@@ -147,6 +147,9 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     checks.sort(key=lambda each: each.status is Status.MISSED)
     lines = [f"{_MARKS[e.status.ruling]:4}{describe_check(e, label_check(e))}" for e in checks]
     reason = result.reason or describe_charges(result)
+    missed = [e for e in checks if e.status is Status.MISSED and e.metric is not Metric.VIOLATIONS]
+    if result.listing and missed:
+        reason = f"missed {', '.join(map(label_check, missed))}; {reason}"
     return [*lines, result.ruling.name + (f": {reason}" if reason else "")]
 
 

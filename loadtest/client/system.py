@@ -64,7 +64,7 @@ class System:
     """The name for reports and for `--confirm`. By default, the file's name without `.py`."""
 
     timeout_s: ClassVar[float] = 2.0
-    """How long a terminal waits for a reply."""
+    """How long a terminal waits for a connection, and then for a reply."""
 
     settle_s: ClassVar[float] = 1.0
     """How long a booking can take to appear in `charges`."""

@@ -15,6 +15,7 @@ from typing import Final
 from deploy.clusters import ClusterError
 from deploy.clusters.clock import Clock
 from deploy.clusters.interface import Cluster
+from deploy.inputs.values import InputError
 from deploy.topology import Topology
 from loadtest.client.request import JST, date_of
 from loadtest.drills.control.guard import AbortGuard
@@ -139,6 +140,8 @@ def describe_abort(problem: BaseException) -> str:
     """Describe, for the event log, the exception that ends a drill early."""
     if isinstance(problem, KeyboardInterrupt):
         return "interrupted by Ctrl-C or SIGTERM"
+    if isinstance(problem, InputError):
+        return str(problem)
     return f"{type(problem).__name__}: {problem}"
 
 

@@ -8,6 +8,9 @@ from loadtest.client.history import SETTLED, Result, ResultRecord
 
 _UNDECIDED_CODES: Final = ("68", "91")
 
+DECLINED_BY_SYSTEM: Final = "DECLINED"
+"""The code of the refusal that stands for a decline by a user's own system."""
+
 
 def is_undecided(last: ResultRecord) -> bool:
     """Whether a request was declined only because its acquirer was down, full or silent."""

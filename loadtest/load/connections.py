@@ -58,6 +58,9 @@ class Connections:
             await self._connect_clients(Directory((leader,)) if leader else self.nodes, inquiry)
         return leader
 
+    async def close(self) -> None:
+        """Leave the connections to the process's exit, because gRPC's teardown has no limit."""
+
     def allow_for_lag(self, policy: RetryPolicy, lag_ms: Callable[[float], float]) -> RetryPolicy:
         """Return the policy for a new call, which must not hedge because the generator lags.
 

@@ -135,6 +135,7 @@ class Generator:
         self._day_s = plan.duration_s
         self._evening_s = plan.drain_s + _SPARE_S + _COUNT_UNSENT_S * plan.rate * plan.duration_s
         self._evening_s += plan.finish_s
+        self._has_system = plan.system is not None
         self._has_scenario = plan.scenario is not None
         if plan.scenario or plan.system or plan.connections > 1:
             self._day_s += _PREPARE_S
@@ -229,8 +230,9 @@ class Generator:
 
     def kill(self) -> None:
         """Kill Locust and its child processes if it is still running."""
-        if self._process.poll() is None:
-            os.killpg(self._process.pid, signal.SIGKILL)
+        if self._process.poll() is None or self._has_system:  # whose code may have started others
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()
         self._close_stdin()
         self._reader.join(timeout=5)

@@ -151,6 +151,7 @@ class TerminalLoop:
             await _wait_for(self._drained, plan.finish_s)
         self._abandon_calls()
         self._meter.stop()
+        await self._connections.close()
         if self._failure is not None:
             raise self._failure
         unsent = sum(map(self._count_unsent, self._terminals))

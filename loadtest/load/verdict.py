@@ -9,7 +9,7 @@ from typing import Final
 
 from loadtest.client.history import History, ResultRecord
 from loadtest.evidence.metrics import SLOW_MS, Figures
-from loadtest.evidence.outcomes import is_served
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, is_served
 from loadtest.evidence.outcomes import is_undecided as is_undecided
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_most
@@ -80,8 +80,13 @@ def served_share(
     A backlog that is worked off after the peak, or after the run, does not count. A file has no
     single peak, so its share is the lowest of several periods.
     """
+
+    def is_counted(last: ResultRecord) -> bool:
+        """Count a decline by a user's own system too, which the limit on refusals judges."""
+        return counts(last) or last.code == DECLINED_BY_SYSTEM
+
     times_ms = (
-        (intent.intended_ms, last.heard_ms if last and counts(last) else math.inf)
+        (intent.intended_ms, last.heard_ms if last and is_counted(last) else math.inf)
         for intent, last in history.customer_calls()
     )
     requests = history.scratch.store(times_ms, tuple[float, float])

@@ -72,6 +72,11 @@ class CommandNemesis:
         self._watcher: threading.Thread | None = None
         self.unrepaired = ""
 
+    @property
+    def active(self) -> str:
+        """The fault whose repair has not ended yet, if any."""
+        return self._active.name if self._active else ""
+
     def require_healthy(self, name: str) -> float:
         """Run a fault's `healthy`, and return the seconds that it took. Raises `DrillFailed`."""
         began_ms = self._clock.now_ms()
@@ -94,9 +99,10 @@ class CommandNemesis:
         # and so that a check which hangs does not prolong the fault.
         self._watcher = threading.Thread(target=self._watch, args=(active,), daemon=True)
         self._watcher.start()
-        while (status := guardian.poll_injection()) is None:
+        until_ms = self._clock.now_ms() + 1000 * self._recover_s
+        while (status := guardian.poll_injection()) is None and self._clock.now_ms() < until_ms:
             self._clock.sleep(_INJECTION_POLL_S)
-        if status:
+        if status != 0:
             active.ending.set()
             raise DrillFailed(self._describe_failure("inject", name, status))
 
@@ -142,7 +148,10 @@ class CommandNemesis:
         if (active := self._active) is None:
             return
         active.ending.set()
+        self._say(f"repairing {active.name}")
         status = active.guardian.repair()
+        if status < 0:
+            status = self._shell.run(self._faults[active.name].repair, self._recover_s)
         self._active = None
         if status:
             self.unrepaired = active.name
@@ -172,11 +181,11 @@ class CommandNemesis:
             )
         self._log.note("healthy again")
 
-    def _describe_failure(self, command: str, name: str, status: int) -> str:
+    def _describe_failure(self, command: str, name: str, status: int | None) -> str:
         """Show the end of the commands' output, and return a description without it."""
         self._show_output()
-        if status in TIMED_OUT:
-            return f"`{command}` of {name} was killed, or ran for {self._recover_s:g} s (recover_s)"
+        if status is None or status in TIMED_OUT:
+            return f"`{command}` of {name} was killed, or did not exit in time (recover_s)"
         return f"`{command}` of {name} exited with status {status}"
 
     def _show_output(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Self
+from typing import Final, Self
 
 import msgspec
 
@@ -25,6 +25,11 @@ from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.system.handle import OwnSystem, close_log, log_path
 from loadtest.runs.system.listing import save_charges, skip_charges
 from loadtest.runs.watch import DrillFailed
+
+_RATE_REMEDY: Final = (
+    "a steady load also needs a median under 1 s and half of the terminals free, so lower the "
+    "rate or raise load.terminals"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +66,7 @@ class SystemDrillRunner(DrillRunner):
     ) -> None:
         self._clock = clock = Clock()
         super().__init__(drill, clock, replace(run_options, fitted=True, exact=True), reporter)
-        self._load.rate_remedy = "lower the rate, or raise load.terminals"
+        self._load.rate_remedy = _RATE_REMEDY
         self._system = system
         self._tag = new_tag()
         self._guard = AbortGuard(clock, self._log, limits)
@@ -70,10 +75,13 @@ class SystemDrillRunner(DrillRunner):
             system, clock, self._log, self._output, reporter.log, limits.repair_after_s
         )
 
-    @property
-    def unrepaired(self) -> str:
-        """The fault whose repair has failed, if any."""
-        return self._nemesis.unrepaired
+    def describe_remaining_fault(self) -> str:
+        """Say which fault may still be active after an interrupted run; "" if none is."""
+        if name := self._nemesis.unrepaired:
+            return f"{name} WAS NOT REPAIRED"
+        if name := self._nemesis.active:
+            return f"the repair of {name} continues in the background; check that it succeeds"
+        return ""
 
     @property
     def _target(self) -> SystemFile:
@@ -106,8 +114,8 @@ class SystemDrillRunner(DrillRunner):
 
     def _collect_evidence(self) -> None:
         """List the charges, unless a fault that is still active might hide some."""
-        if self.unrepaired:
-            skip_charges(self.folder, f"{self.unrepaired} was not repaired", self._log)
+        if name := self._nemesis.unrepaired:
+            skip_charges(self.folder, f"{name} was not repaired", self._log)
         else:
             save_charges(self._system, self.folder, self._tag, self._log)
 

@@ -32,8 +32,9 @@ def open_log(path: Path) -> BinaryIO:
     return open(path, "ab", buffering=0, opener=lambda name, flags: os.open(name, flags, 0o600))
 
 
-def redirect_output(path: Path) -> None:
-    """Send everything that this process and its children print to the log at `path`."""
-    with open_log(path) as log:
+def redirect_streams(path: Path) -> None:
+    """Give this process and its children an empty input, and the log at `path` as their output."""
+    with open(os.devnull, "rb") as nothing, open_log(path) as log:
+        os.dup2(nothing.fileno(), 0)
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)

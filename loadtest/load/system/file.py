@@ -10,6 +10,7 @@ import hashlib
 import inspect
 import math
 import os
+import re
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
@@ -44,12 +45,16 @@ def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]
     sys.path.append(str(path.parent))
     module = sys.modules[_MODULE] = ModuleType(_MODULE)
     module.__file__ = str(path)
-    with running_user_code(path, "loading the file"):
-        exec(compile(source, path, "exec", dont_inherit=True), vars(module))
+    try:
+        with running_user_code(path, "loading the file"):
+            exec(compile(source, path, "exec", dont_inherit=True), vars(module))
+    except UserCodeFailed as problem:
+        raise UserCodeFailed(f"{problem}{_describe_hidden_neighbour(path, source)}") from None
     with naming(path):
         system = _find_class(module)
         _check_methods(system)
         _check_faults(system.faults)
+        _check_spelling(system)
         file = SystemFile(
             name=_check_name(system.name or path.stem),
             path=str(path),
@@ -61,6 +66,18 @@ def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]
             can_list=system.charges is not System.charges,
         )
     return file, system
+
+
+def _describe_hidden_neighbour(path: Path, source: str) -> str:
+    """Return a hint if the file imports a neighbour whose name another module already has."""
+    for name in re.findall(r"^\s*(?:from|import)\s+(\w+)", source, re.MULTILINE):
+        neighbour = path.with_name(f"{name}.py")
+        is_taken = name in sys.modules and getattr(sys.modules[name], "__file__", "") != str(
+            neighbour
+        )
+        if is_taken and neighbour != path and neighbour.exists():
+            return f"; another module is called {name}, so rename {neighbour.name}"
+    return ""
 
 
 def _find_class(module: ModuleType) -> type[System]:
@@ -108,6 +125,14 @@ def _check_faults(faults: object) -> None:
             command = getattr(commands, key)
             if not isinstance(command, str) or not command.strip() or "\0" in command:
                 raise InputError(f"faults: {name}: {key}: expected a shell command in one string")
+
+
+def _check_spelling(system: type[System]) -> None:
+    """Raise `InputError` for a time without its unit, which would silently keep its default."""
+    for key in ("timeout", "settle", "recover"):
+        is_declared = any(f"{key}_s" in vars(base) for base in system.__mro__ if base is not System)
+        if isinstance(getattr(system, key, None), int | float) and not is_declared:
+            raise InputError(f"Kessai does not read {key}; set {key}_s")
 
 
 def _check_name(name: object) -> str:

@@ -7,6 +7,7 @@ import random
 import resource
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -19,15 +20,18 @@ from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.client.system import Outcome, Payment
 from loadtest.evidence.charges import payment_id
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.load.plan import SystemPlan
-from loadtest.load.system.environment import redirect_output, unwrap_environment
+from loadtest.load.system.environment import redirect_streams, unwrap_environment
 from loadtest.load.system.file import load_system
 from loadtest.load.system.threads import ConnectionPool
 from loadtest.load.traffic import Action, TrafficGenerator
 
 _APPROVED: Final = AttemptResult(Responded(), Result.OK)
 # Not `Result.DECLINED`, which ends downtime: a host may decline everything during a failover.
-_DECLINED: Final = AttemptResult(Refused(), Result.REFUSED, code="DECLINED", detail="by the system")
+_DECLINED: Final = AttemptResult(
+    Refused(), Result.REFUSED, code=DECLINED_BY_SYSTEM, detail="by the system"
+)
 _NEVER_SENT: Final = AttemptResult(
     Refused(), Result.REFUSED, code="NOT_SENT", detail="no connection before the deadline"
 )
@@ -70,11 +74,12 @@ class SystemConnections:
     def __init__(self, plan: SystemPlan) -> None:
         file = plan.file
         unwrap_environment()
-        redirect_output(Path(plan.log))
+        redirect_streams(Path(plan.log))
         sys.stdout = sys.stderr  # which is not buffered
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        _, system = load_system(Path(file.path), file.sha256)
+        with ThreadPoolExecutor(1) as thread:  # the file may run an event loop of its own
+            _, system = thread.submit(load_system, Path(file.path), file.sha256).result()
         self._pool = ConnectionPool(system, Path(file.path), file.timeout_s)
         self._on_unknown = file.on_unknown
         self.nodes = Directory((file.name,))
@@ -82,8 +87,12 @@ class SystemConnections:
 
     async def open(self, inquiry: Request, policy: RetryPolicy) -> str:
         """Open the first connection. There is no leader to return."""
-        self._pool.warm_up()
+        await self._pool.warm_up()
         return ""
+
+    async def close(self) -> None:
+        """Let the user's code release what it holds."""
+        await self._pool.close()
 
     def allow_for_lag(self, policy: RetryPolicy, lag_ms: Callable[[float], float]) -> RetryPolicy:
         """Return the policy unchanged, because these terminals never hedge."""

@@ -23,7 +23,7 @@ _START_S: Final = 60.0
 _LIST_S: Final = 120.0
 _LIST_S_PER_REQUEST: Final = 0.001
 _MAX_BOOKINGS_PER_REQUEST: Final = 100
-_MIN_INTERVAL_S: Final = 0.05
+_MIN_INTERVAL_S: Final = 0.5
 _PATIENCE_S: Final = 10.0
 
 
@@ -37,6 +37,9 @@ class OwnSystem:
     settle_s: float
     """The time between two lists: as declared, or as long as the trial payment took to appear."""
 
+    ignores_prefix: bool = False
+    """Whether `charges` has listed payments that it was not asked for."""
+
     @classmethod
     def load(cls, path: Path) -> Self:
         """Check the file without opening a connection. Raises `InputError`."""
@@ -45,8 +48,8 @@ class OwnSystem:
 
     @property
     def patience_s(self) -> float:
-        """How long a wrong list must stay unchanged, in case the system books in batches."""
-        return min(10 * self.settle_s, self.settle_s + _PATIENCE_S)
+        """How long a doubtful list must stay unchanged, in case the system books in batches."""
+        return self.settle_s + _PATIENCE_S
 
     def plan(self, log: Path, requests_per_terminal: float, repeated_share: float) -> SystemPlan:
         """Return the system's part of a load plan. Raises `InputError` if ids would repeat."""
@@ -63,30 +66,45 @@ class OwnSystem:
 
         A mistake in the file would otherwise look like a fault of the system. Raises `InputError`.
         """
-        file, prefix = self.file, new_tag()[:PREFIX_LENGTH]
-        say(f"sending a trial payment to {file.name}")
-        job = probe.Trial(file.path, file.sha256, prefix)
-        due = probe.run(job, _START_S + 3 * file.timeout_s).due
-        if lists and file.can_list:
-            self._await_trial(prefix, due)
-        elif lists:
-            say(f"warning: {file.path} has no method charges, so this run cannot pass")
+        say(f"sending a trial payment to {self.file.name}")
+        prefix, expected = self._send_trial()
+        if not lists:
+            return
+        if not self.file.can_list:
+            say(f"warning: {self.file.path} has no method charges, so this run cannot pass")
+        elif (found := self._await_charges(prefix, expected)) != expected:
+            raise InputError(
+                f"{self.file.path}: {self.patience_s:.0f} s after the trial, charges({prefix!r}) "
+                f"lists {_describe(found)}, but should list {_describe(expected)}. Correct its "
+                "ids, unit or signs, or raise settle_s"
+            )
 
-    def _await_trial(self, prefix: str, due: Mapping[str, int]) -> None:
-        """List the charges until they are those of the trial. Raises `InputError`."""
-        expected = {id_: amount for id_, amount in due.items() if amount}
+    def omits_new_payment(self) -> bool:
+        """Whether a further trial is approved and then not listed. Raises `InputError`."""
+        try:
+            prefix, expected = self._send_trial()
+        except InputError:
+            return False
+        return not self._await_charges(prefix, expected)
+
+    def _send_trial(self) -> tuple[str, dict[str, int]]:
+        """Return the trial's prefix, and the net charges that are due. Raises `InputError`."""
+        prefix = new_tag()[:PREFIX_LENGTH]
+        job = probe.Trial(self.file.path, self.file.sha256, prefix)
+        due = probe.run(job, _START_S + 3 * self.file.timeout_s).due
+        return prefix, {id_: amount for id_, amount in due.items() if amount}
+
+    def _await_charges(self, prefix: str, expected: Mapping[str, int]) -> dict[str, int]:
+        """List until the charges are as expected or patience runs out, and return the last."""
         paid_s = time.monotonic()
         waited_s = 0.0
         while (found := self.read_net_charges(prefix)) != expected:
             if waited_s >= self.patience_s:
-                raise InputError(
-                    f"{self.file.path}: {waited_s:.1f} s after the trial, charges({prefix!r}) "
-                    f"lists {_describe(found)}, but should list {_describe(expected)}. Correct "
-                    "its ids, unit or signs, or raise settle_s"
-                )
+                return found
             time.sleep(self.settle_s / 2)
             waited_s = time.monotonic() - paid_s
         self.settle_s = max(self.settle_s, waited_s)
+        return found
 
     def read_net_charges(self, prefix: str, requests: int = 0) -> dict[str, int]:
         """Return the net charges, other than 0, of a few payments. Raises `InputError`."""
@@ -101,7 +119,8 @@ class OwnSystem:
         """Write one list of the charges of a run with so many `requests`. Raises `InputError`."""
         max_rows = _MAX_BOOKINGS_PER_REQUEST * (requests + 10)
         job = probe.ListCharges(self.file.path, self.file.sha256, prefix, str(out), max_rows)
-        probe.run(job, _LIST_S + _LIST_S_PER_REQUEST * requests)
+        if probe.run(job, _LIST_S + _LIST_S_PER_REQUEST * requests).ignored:
+            self.ignores_prefix = True
 
 
 def _describe(net: Mapping[str, int]) -> str:

@@ -4,10 +4,11 @@ A system may still be catching up when the load ends. One list could then lack p
 not lost, or duplicates that are on their way. So:
 
 1. Lists are read `settle_s` apart until two in a row agree.
-2. If that list breaks the rule, it must also stay unchanged for `patience_s`. Waiting is cheap
-   here: a real loss stays a loss.
-3. A payment that is still missing is asked for by its own id. If that finds it, the full list is
-   cut short, and proves nothing.
+2. That list must also stay unchanged for `patience_s` if it breaks the rule, or if an attempt went
+   unanswered, because the system may still book that attempt.
+3. A list that lacks payments may be cut at one page, and then proves nothing. It is cut if asking
+   for a missing payment's own id finds it. If `charges` ignores its prefix, it is cut if it does
+   not show new payments either.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from typing import Final, Literal
 
 from deploy.inputs.values import InputError
 from loadtest.client import history_file
-from loadtest.client.history import History
+from loadtest.client.history import History, Result, ResultRecord
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import CHARGES, LISTING, PREFIX_LENGTH, Listing, list_balances
 from loadtest.evidence.events import EventLog, Healed, now_ms
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.load.system.file import UserCodeFailed
 from loadtest.runs.seal import write_json
 from loadtest.runs.system.handle import OwnSystem
@@ -91,27 +93,37 @@ class _Reader:
                 missing[balance.id] = sum(balance.booked)
                 if len(missing) > 2:  # a page is cut at one end or the other
                     del missing[sorted(missing)[1]]
-        if not is_wrong:
+        if not (is_wrong or any(map(_had_unanswered_attempt, self._history.heard))):
             return True
+        # Asked first: if a payment has only now been booked, the full list changes too.
         found = [id_ for id_, net in missing.items() if self._is_listed_alone(id_, net)]
         while self._read_again():
-            if self.read_at_ms - self._changed_at_ms < 1000 * self._system.patience_s:
-                continue
-            if found:
-                raise InputError(
-                    f"{self._system.file.path}: charges({self._prefix!r}) leaves out {found[0]}, "
-                    f"although charges({found[0]!r}) lists it; does it stop after one page?"
-                )
-            return True
+            if self.read_at_ms - self._changed_at_ms >= 1000 * self._system.patience_s:
+                if missing:
+                    self._require_whole_list(found)
+                return True
         return False
 
     def _is_listed_alone(self, id_: str, net: int) -> bool:
         """Whether a payment has a higher net charge when only its own id is asked for."""
         try:
             alone = self._system.read_net_charges(id_, len(self._history.intents))
-        except UserCodeFailed:  # it may accept only a run's prefix
+        except InputError:  # it may accept only a run's prefix
             return False
         return alone.get(id_, 0) > net
+
+    def _require_whole_list(self, found_alone: list[str]) -> None:
+        """Raise if a list that lacks payments is shown to be cut short."""
+        system = self._system
+        if found_alone:
+            id_ = found_alone[0]
+            symptom = f"({self._prefix!r}) leaves out {id_}, although charges({id_!r}) lists it"
+        # Twice, because a system that loses payments may lose the trial too.
+        elif system.ignores_prefix and all(system.omits_new_payment() for _ in range(2)):
+            symptom = " ignores its prefix, and lists no new payment"
+        else:
+            return
+        raise InputError(f"{system.file.path}: charges{symptom}; does it stop after one page?")
 
     def _read_again(self) -> bool:
         """Wait, read a list, and return whether it agrees with the previous one."""
@@ -135,6 +147,12 @@ class _Reader:
         if self.digest != previous:
             self._changed_at_ms = self.read_at_ms
         return self.digest == previous
+
+
+def _had_unanswered_attempt(record: ResultRecord) -> bool:
+    """Whether a call was retried, reversed or given up."""
+    is_answered = record.result is Result.OK or record.code == DECLINED_BY_SYSTEM
+    return record.attempts > 1 or not is_answered
 
 
 def _digest(path: Path) -> _Digest:

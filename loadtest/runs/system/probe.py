@@ -19,7 +19,7 @@ from contextlib import suppress
 from decimal import Decimal
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -66,11 +66,16 @@ class ListCharges(Job, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What a job has found. `due` is the net charge that each trial payment must have."""
+    """What a job has found."""
 
     file: SystemFile
     faults: dict[str, Commands]
+
     due: dict[str, int] = {}
+    """The net charge that each trial payment must have."""
+
+    ignored: int = 0
+    """The listed rows that lacked the prefix."""
 
 
 class _Failure(msgspec.Struct, frozen=True):
@@ -155,14 +160,13 @@ def _do(job: Job) -> Answer:
         return Answer(file, dict(kind.faults))
     with running_user_code(path, "connecting"):
         system = kind()
-    due = {}
     if isinstance(job, Trial):
-        due = _send_trial(system, file, job.prefix)
+        answer = Answer(file, {}, due=_send_trial(system, file, job.prefix))
     else:
-        _write_charges(system, job)
+        answer = Answer(file, {}, ignored=_write_charges(system, job))
     with running_user_code(path, "close"):
         system.close()
-    return Answer(file, {}, due)
+    return answer
 
 
 def _send_trial(system: System, file: SystemFile, prefix: str) -> dict[str, int]:
@@ -197,34 +201,36 @@ def _send_trial(system: System, file: SystemFile, prefix: str) -> dict[str, int]
     return due
 
 
-def _write_charges(system: System, job: ListCharges) -> None:
-    """Write one list of charges. Raises `InputError`."""
+def _write_charges(system: System, job: ListCharges) -> int:
+    """Write one list of charges, and return how many rows it ignored. Raises `InputError`."""
     encode = msgspec.json.Encoder().encode
-    rows = 0
+    rows = ignored = 0
     with open(job.out, "wb") as out:
         for row in _call_charges(system, Path(job.path), job.prefix):
-            if booking := _parse_booking(row, job):
-                rows += 1
-                if rows > job.max_rows:
-                    raise InputError(
-                        f"{job.path}: charges listed over {job.max_rows:,} bookings, far more "
-                        "than were sent; does it return one page again and again?"
-                    )
-                out.write(encode(booking) + b"\n")
+            if (booking := _parse_booking(row, job)) is None:
+                ignored += 1
+                continue
+            rows += 1
+            if rows > job.max_rows:
+                raise InputError(
+                    f"{job.path}: charges listed over {job.max_rows:,} bookings, far more than "
+                    "were sent; does it return one page again and again?"
+                )
+            out.write(encode(booking) + b"\n")
+    return ignored
 
 
 def _call_charges(system: System, path: Path, prefix: str) -> Iterator[object]:
-    """Yield the user's rows, a batch at a time. Raises `InputError`."""
+    """Yield the user's rows, each as a tuple if it is a sequence. Raises `InputError`."""
     with running_user_code(path, "charges"):
         listed: object = system.charges(prefix)
+        rows = map(_to_fields, listed) if isinstance(listed, Iterable) else None
     if isinstance(listed, dict):
         raise InputError(f"{path}: charges returned a dict, which cannot show a duplicate")
-    try:
-        rows = iter(listed)  # type: ignore[call-overload]
-    except TypeError:
+    if rows is None:
         raise InputError(
             f"{path}: charges returned {describe_type(listed)}; expected pairs of id and amount"
-        ) from None
+        )
     while True:
         with running_user_code(path, "charges"):
             batch = list(islice(rows, _BATCH_ROWS))
@@ -233,17 +239,30 @@ def _call_charges(system: System, path: Path, prefix: str) -> Iterator[object]:
         yield from batch
 
 
+def _to_fields(row: object) -> object:
+    """Return a row's fields as a tuple, or else the row. This can run a library's code."""
+    if isinstance(row, str | bytes | Mapping):
+        return row
+    # A row of sqlite3 or of an ODBC driver may only have an index.
+    return tuple(cast(Iterable[object], row)) if _is_sequence(row) else row
+
+
+def _is_sequence(row: object) -> bool:
+    """Whether `tuple` can take the object."""
+    return isinstance(row, Iterable) or hasattr(row, "__getitem__")
+
+
 def _parse_booking(row: object, job: ListCharges) -> Booking | None:
     """Return a row as a booking; None if it belongs to another run. Raises `InputError`."""
     expected = f"{job.path}: charges must list pairs of id and amount"
-    if isinstance(row, str | bytes | Mapping) or not isinstance(row, Iterable):
+    if not isinstance(row, tuple):
         raise InputError(f"{expected}, but listed {describe_type(row)}")
-    fields = tuple(row)
-    if len(fields) != 2:
-        raise InputError(f"{expected}, but a row has {len(fields)} fields")
-    id_, amount = fields
+    if len(row) != 2:
+        raise InputError(f"{expected}, but a row has {len(row)} fields")
+    id_, amount = row
     if not isinstance(id_, str):
         raise InputError(f"{expected}, but an id is {describe_type(id_)}, and not a str")
+    id_ = id_.strip().upper()  # a fixed-width field pads it, and a database may fold its case
     if not id_.startswith(job.prefix):
         return None
     if len(id_) > _MAX_ID_LENGTH or not id_.isprintable():
@@ -256,4 +275,4 @@ def _parse_booking(row: object, job: ListCharges) -> Booking | None:
         whole = _MAX_AMOUNT
     if abs(whole) >= _MAX_AMOUNT or whole != amount:
         raise InputError(f"{expected}, but the amount of {id_} is no whole number of minor units")
-    return str(id_), whole
+    return id_, whole

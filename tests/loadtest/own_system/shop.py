@@ -6,6 +6,8 @@ import sys
 import textwrap
 from collections import Counter
 
+import psutil
+
 from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, gathered
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
@@ -119,6 +121,13 @@ class Shop:
     @property
     def is_down(self):
         return (self.folder / "down").exists()
+
+
+def is_alive(pid):
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
 
 
 def sale(number, amount=100):

@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -13,6 +14,7 @@ from click.testing import CliRunner
 
 from loadtest.cli.drill import run
 from loadtest.cli.load import load
+from tests.loadtest.own_system.shop import is_alive
 from tests.waiting import until
 
 SECRET = "hunter2"
@@ -234,7 +236,7 @@ def test_no_fault_and_no_process_outlives_a_signal(shop, number, is_batch):
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True) as runner:
         try:
             until(lambda: shop.is_down)
-            started = psutil.Process(runner.pid).children(recursive=True)
+            started = [each.pid for each in psutil.Process(runner.pid).children(recursive=True)]
         finally:
             os.killpg(runner.pid, number)
     if number != signal.SIGKILL:
@@ -243,8 +245,85 @@ def test_no_fault_and_no_process_outlives_a_signal(shop, number, is_batch):
     until(lambda: not any(map(is_alive, started)))
 
 
-def is_alive(process):
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
+@pytest.mark.soak(ci=True)
+def test_declines_within_the_raised_limit_pass_a_load_test(shop):
+    shop.write(
+        """
+        usual = pay
+        def pay(self, payment):
+            return Outcome.DECLINED if payment.terminal % 4 == 1 else self.usual(payment)
+        """
+    )
+    _, result = shop.load("--max-refused-percent=50")
+    assert [check["text"] for check in result["checks"] if check["ruling"] != "pass"] == []
+
+
+@pytest.mark.soak(ci=True)
+def test_drill_of_the_guide_has_a_verdict_for_a_system_that_takes_250_ms(shop):
+    shop.write(
+        "usual = pay\ndef pay(self, payment): return time.sleep(0.25) or self.usual(payment)"
+    )
+    shop.drill.write_text(
+        'title = "The server is down"\nmethod = [{ do = "command", target = "down" }]\nhold_s = 1\n'
+        "load = { rate = 50 }\nthresholds = { max_downtime_ms = 15000 }\n"
+    )
+    done = shop.run(*shop.drill_arguments)
+    assert done.returncode == 0, done.stdout.splitlines()[-1]
+
+
+@pytest.mark.soak(ci=True)
+def test_default_terminals_suffice_for_a_system_that_replies_within_its_timeout(shop):
+    shop.write("def pay(self, payment): return time.sleep(1.5) or Outcome.APPROVED")
+    done = shop.run("load", "--system", shop.path, "--rate=100", "--duration=15")
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.soak(ci=True)
+def test_repeated_ctrl_c_does_not_claim_a_repair_that_is_still_running(shop):
+    repair = "touch repairing; until test -e go; do sleep 0.1; done; rm down"
+    shop.write(f"faults = {{'down': Commands('touch down', {repair!r}, 'test ! -e down')}}")
+    with subprocess.Popen(
+        shop.command(*shop.drill_arguments),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as runner:
+        try:
+            until((shop.folder / "repairing").exists)
+            for _ in range(5):
+                runner.send_signal(signal.SIGINT)
+                with suppress(subprocess.TimeoutExpired):
+                    runner.wait(1)
+            has_left_early = runner.poll() is not None
+        finally:
+            (shop.folder / "go").touch()
+        printed, _ = runner.communicate()
+    until(lambda: not shop.is_down)
+    assert not (has_left_early and "healed and stopped" in printed)
+
+
+@pytest.mark.soak(ci=True)
+def test_users_code_runs_in_the_load_as_in_the_trial_and_leaves_no_process(shop):
+    """`ssh` reads standard input, and would take the generator's commands."""
+    shop.write(
+        """
+        import asyncio
+        token = asyncio.run(asyncio.sleep(0, "token"))
+        def __init__(self):
+            import subprocess
+            book("opened", subprocess.Popen(["sleep", "600"]).pid)
+        def pay(self, payment):
+            book(os.readlink("/proc/self/fd/0"), payment.amount)
+            return Outcome.APPROVED
+        def close(self):
+            book("closed", 0)
+        """
+    )
+    done, _ = shop.load()
+    assert done.returncode == 0, done.stderr
+    counts = shop.bookings()
+    assert set(counts) == {"opened", "closed", os.devnull}
+    assert counts["opened"] == counts["closed"]
+    lines = [line.split() for line in (shop.folder / "book").read_text().splitlines()]
+    until(lambda: not any(is_alive(int(pid)) for event, pid in lines if event == "opened"))

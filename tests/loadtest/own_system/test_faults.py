@@ -10,7 +10,7 @@ from deploy.clusters.clock import Clock
 from loadtest.client.system import Commands
 from loadtest.drills.definition.drill import DrillError, find
 from loadtest.drills.faults.command import Command
-from loadtest.drills.own_system import definition, nemesis
+from loadtest.drills.own_system import definition, nemesis, shell
 from loadtest.drills.own_system.nemesis import CommandNemesis
 from loadtest.drills.own_system.shell import Shell
 from loadtest.drills.steps.base import describe_step
@@ -20,6 +20,7 @@ from loadtest.evidence.events import EventLog, Healed
 from loadtest.load.system.environment import open_log
 from loadtest.runs.system.handle import OwnSystem
 from loadtest.runs.watch import DrillFailed
+from tests.loadtest.own_system.shop import is_alive
 from tests.waiting import LIMIT_S, until
 
 COMMANDS = {"inject": "touch down", "repair": "rm down", "healthy": "test ! -e down"}
@@ -92,7 +93,8 @@ def test_nothing_is_injected_into_a_system_that_is_not_healthy(shop, output):
 
 
 @pytest.mark.parametrize(("rest", "words"), [("exit 4", "status 4"), ("sleep 600", "recover_s")])
-def test_injection_that_fails_or_hangs_is_repaired(shop, output, rest, words):
+def test_injection_that_fails_or_hangs_is_repaired(shop, output, monkeypatch, rest, words):
+    monkeypatch.setattr(shell, "GRACE_S", 0.1)
     harness = Harness(shop, output, recover_s=1, inject=f"touch down; {rest}")
     with pytest.raises(DrillFailed, match=words):
         harness.run()
@@ -114,9 +116,10 @@ def test_system_that_does_not_recover_fails_the_drill(shop, output):
     assert "not healthy 1 s after the repair" in failed
 
 
-def start_fault(shop, output, max_s=LIMIT_S):
-    shell = Shell(shop.folder, output)
-    return shell.inject("touch down", "mv down repaired", within_s=LIMIT_S, max_s=max_s)
+def start_fault(shop, output, max_s=LIMIT_S, inject="touch down"):
+    return Shell(shop.folder, output).inject(
+        inject, "mv down repaired", within_s=LIMIT_S, max_s=max_s
+    )
 
 
 def test_fault_is_repaired_at_its_limit_if_the_runner_is_suspended(shop, output):
@@ -127,12 +130,46 @@ def test_fault_is_repaired_at_its_limit_if_the_runner_is_suspended(shop, output)
 
 def test_fault_is_repaired_if_its_own_shell_is_terminated(shop, output):
     guardian = start_fault(shop, output)
-    shell = psutil.Process(guardian._process.pid)
+    process = psutil.Process(guardian._process.pid)
     until(lambda: guardian.poll_injection() == 0)
-    until(lambda: len(shell.children(recursive=True)) == 2)
-    os.killpg(shell.pid, signal.SIGTERM)
+    until(lambda: [each.name() for each in process.children(recursive=True)] == ["timeout", "cat"])
+    os.killpg(process.pid, signal.SIGTERM)
     until((shop.folder / "repaired").exists)
     assert guardian.repair() == 0
+
+
+@pytest.mark.parametrize("has_died", [True, False])
+def test_hanging_injection_is_ended_by_the_runners_death_or_the_limit(
+    shop, output, monkeypatch, has_died
+):
+    monkeypatch.setattr(shell, "GRACE_S", 0.1)
+    inject = "sleep 600 & echo $! >pid; touch down; wait"
+    guardian = start_fault(shop, output, LIMIT_S if has_died else 1, inject)
+    if has_died:
+        until(lambda: shop.is_down)
+        guardian._input.close()
+    until((shop.folder / "repaired").exists)
+    assert guardian.repair() == 0
+    until(lambda: not is_alive(int((shop.folder / "pid").read_text())))
+
+
+def test_commands_are_in_no_command_line_where_their_own_pkill_would_match(shop, output):
+    guardian = start_fault(shop, output, inject="touch down; until test -e go; do sleep 0.01; done")
+    until(lambda: shop.is_down)
+    process = psutil.Process(guardian._process.pid)
+    shells = [process, *process.children(), *process.children()[0].children()]
+    lines = " ".join(word for each in shells for word in each.cmdline())
+    (shop.folder / "go").touch()
+    assert guardian.repair() == 0
+    assert "down" not in lines
+
+
+def test_runner_repairs_if_the_detached_shell_is_killed(shop, output):
+    harness = Harness(shop, output)
+    harness.nemesis.inject(Command("down"))
+    harness.nemesis._active.guardian._process.kill()
+    harness.nemesis.heal_all_ignoring_errors()
+    assert (shop.is_down, harness.nemesis.unrepaired) == (False, "")
 
 
 FAULT = '{ do = "command", target = "down" }'

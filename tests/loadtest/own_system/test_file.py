@@ -24,6 +24,7 @@ pytestmark = pytest.mark.usefixtures("in_process")
         ("on_unknown = 'reverse'", "needs a method reverse"),
         ("del pay", "needs a method pay"),
         ("async def pay(self, payment): pass", "remove `async`"),
+        ("timeout = 30", "set timeout_s"),
         ("timeout_s = 0", "timeout_s"),
         ("timeout_s = '2'", "timeout_s"),
         ("settle_s = float('nan')", "settle_s"),
@@ -174,7 +175,7 @@ def test_any_row_is_parsed_exactly_or_refused():
     for _ in range(2_000):
         row = draw.choice([draw.choice(values), draw.choices(values, k=draw.randint(1, 3))])
         try:
-            booking = probe._parse_booking(row, job)
+            booking = probe._parse_booking(probe._to_fields(row), job)
         except InputError:
             continue
         if booking:
@@ -209,3 +210,27 @@ def test_code_that_hangs_is_ended_with_what_it_started(shop):
 def test_code_that_ends_its_process_is_an_error(shop):
     with pytest.raises(InputError, match="ended its process"):
         OwnSystem.load(shop.write("os._exit(0)"))
+
+
+def test_padding_and_case_of_an_id_are_ignored(shop):
+    assert list_rows(shop, "[(p.lower(), 1), (f' {p}  ', 2)]") == [[PREFIX, 1], [PREFIX, 2]]
+
+
+@pytest.mark.parametrize("expression", ["Lazy()", "[Lazy()]"])
+def test_exception_of_a_lazy_list_or_row_leaves_no_text_in_the_message(shop, expression):
+    """The exceptions of `requests` are `OSError`s, and quote the URL."""
+    (shop.folder / "lazy.py").write_text("class Lazy:\n def __iter__(_): raise OSError('hunter2')")
+    with pytest.raises(InputError, match=r"charges raised OSError$"):
+        list_rows(shop, expression.replace("Lazy", "__import__('lazy').Lazy"))
+
+
+@pytest.mark.parametrize(("module", "is_hidden"), [("deploy", True), ("bank_settings", False)])
+def test_neighbour_that_another_module_hides_is_named(shop, module, is_hidden):
+    (shop.folder / f"{module}.py").write_text("PORT = 1")
+    with pytest.raises(InputError) as caught:
+        load_system(shop.write(f"from {module} import HOST"))
+    assert (f"rename {module}.py" in str(caught.value)) == is_hidden
+
+
+def test_time_of_the_users_own_is_allowed_beside_the_declared_one(shop):
+    assert load_system(shop.write("timeout = 30\ntimeout_s = 3"))[0].timeout_s == 3

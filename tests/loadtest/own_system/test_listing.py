@@ -14,7 +14,7 @@ from loadtest.evidence.events import EventLog, Healed
 from loadtest.load.system.file import UserCodeFailed
 from loadtest.runs.system import handle, listing, probe
 from loadtest.runs.system.handle import OwnSystem
-from tests.loadtest.own_system.shop import TAG, history_lines, id_of
+from tests.loadtest.own_system.shop import PREFIX, TAG, history_lines, id_of
 
 ALL = [(id_of(number), 100) for number in range(20)]
 FILE = SystemFile(
@@ -42,8 +42,14 @@ class ScriptedSystem:
         monkeypatch.setattr(handle, "time", clock)
         monkeypatch.setattr(listing, "now_ms", lambda: 1000 * self.now_s)
         monkeypatch.setattr(probe, "run", self._run)
-        with Recorder(folder / "history-load.ndjson") as recorder:
-            for line in history_lines([Result.OK] * len(ALL)):
+        self.trials = []
+        self.write_history([Result.OK] * len(ALL))
+
+    def write_history(self, results):
+        path = self.folder / "history-load.ndjson"
+        path.unlink(missing_ok=True)
+        with Recorder(path) as recorder:
+            for line in history_lines(results):
                 recorder.write(line)
 
     def _sleep(self, seconds):
@@ -51,11 +57,13 @@ class ScriptedSystem:
 
     def _run(self, job, within_s):
         if isinstance(job, probe.Trial):
+            self.trials.append((f"{job.prefix}1", 1234))
             return probe.Answer(FILE, {}, {f"{job.prefix}1": 1234})
-        rows = [row for row in self.rows(self.now_s, job.prefix) if row[0].startswith(job.prefix)]
+        listed = self.rows(self.now_s, job.prefix)
+        rows = [row for row in listed if row[0].startswith(job.prefix)]
         with open(job.out, "wb") as out:
             out.write(msgspec.json.Encoder().encode_lines(rows))
-        return None
+        return probe.Answer(FILE, {}, ignored=len(listed) - len(rows))
 
     def save(self, rows):
         """Return the listing and, if there is one, the list."""
@@ -106,8 +114,8 @@ def test_duplicate_that_arrives_between_two_lists_is_seen(scripted):
 
 
 def test_real_loss_is_listed_after_the_patience(scripted):
-    found, bookings = scripted.save(lambda *_: ALL[3:])
-    assert (found.problem, found.after_s, bookings) == ("", 11.0, sorted(ALL[3:]))
+    found, bookings = scripted.save(lambda _, p: [e for e in ALL[3:] if e[0].startswith(p)])
+    assert (found.problem, found.after_s, bookings) == ("", 12.0, sorted(ALL[3:]))
 
 
 def test_list_that_never_settles_is_unknown(scripted):
@@ -151,7 +159,7 @@ def test_file_without_charges_has_no_list(scripted):
         (lambda *_: [], "lists nothing"),
         (lambda _, p: [(f"{p}1", 123_400)], "lists 123400"),
         (lambda _, p: [(f"{p}1", 1234)] * 2, "lists 2468"),
-        (lambda _, p: [(f"{p}1  ", 1234)], "1  '"),
+        (lambda _, p: [(f"{p}1-A", 1234)], "1-A'"),
     ],
 )
 def test_trial_that_is_listed_wrongly_stops_the_run(scripted, rows, words):
@@ -169,3 +177,26 @@ def test_run_whose_ids_would_repeat_is_refused(scripted, tmp_path):
     assert scripted.system.plan(tmp_path, 400_000, 0.0).file == FILE
     with pytest.raises(InputError, match="more terminals"):
         scripted.system.plan(tmp_path, 600_000, 0.0)
+
+
+@pytest.mark.parametrize("told", [Result.REVERSED, Result.REFUSED])
+def test_unanswered_sale_that_is_booked_late_is_listed(scripted, told):
+    """The sale waits in a queue of the system, while its terminal reverses it or gives up."""
+    scripted.write_history([Result.OK] * len(ALL) + [told])
+    late = (id_of(len(ALL)), 100)
+    assert late in scripted.save(lambda at_s, _: [*ALL, late] if at_s >= 4 else ALL)[1]
+
+
+def test_loss_is_counted_if_one_id_cannot_be_asked_for(scripted):
+    def rows(at_s, prefix):
+        if len(prefix) > len(PREFIX):
+            raise InputError("charges returned None")
+        return ALL[1:]
+
+    assert scripted.save(rows)[1] == sorted(ALL[1:])
+
+
+@pytest.mark.parametrize(("page", "is_cut"), [(slice(10), True), (slice(10, None), False)])
+def test_list_that_ignores_its_prefix_is_cut_if_it_shows_no_new_payment(scripted, page, is_cut):
+    found, _ = scripted.save(lambda *_: (ALL + scripted.trials)[page])
+    assert ("one page" in found.problem) == bool(found.problem) == is_cut

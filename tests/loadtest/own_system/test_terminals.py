@@ -31,7 +31,7 @@ LOSES_FIRST_RESPONSE = """
 @pytest.fixture
 def pay_once(shop, in_process, monkeypatch):
     """Run a load of one payment, and return its final result."""
-    monkeypatch.setattr(terminals, "redirect_output", lambda path: None)
+    monkeypatch.setattr(terminals, "redirect_streams", lambda path: None)
     monkeypatch.setattr(sys, "stdout", sys.stdout)
 
     async def pay_once(members, **changes):
