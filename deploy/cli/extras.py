@@ -10,6 +10,7 @@ from deploy.cli.errors import CannotRunError
 from deploy.packages import add_extra
 
 MODULES: Final = {
+    "acquirers": ("iso8583",),
     "backup": ("obstore", "pyrage"),
     "hosts": ("ansible",),
     "merchants": ("aiosmtpd", "aiosmtplib", "httpx"),

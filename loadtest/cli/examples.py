@@ -5,31 +5,17 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import click
 
-from coordinator.runtime.installation import install_advice
-from deploy.cli.errors import CannotRunError
-from deploy.packages import add_extra
+from deploy.cli.extras import require
 from loadtest import examples
-
-
-class _Library(NamedTuple):
-    """A module that an example imports, and the extra that installs it."""
-
-    module: str
-    extra: str
-
 
 EXAMPLES: Final = ("http", "iso8583", "postgres")
 
-_LIBRARIES: Final = {
-    "iso8583": _Library("iso8583", extra="acquirers"),
-    "postgres": _Library("psycopg", extra="postgres"),
-}
+_EXTRAS: Final = {"iso8583": "acquirers", "postgres": "postgres"}
 _SOURCE: Final = Path(examples.__file__).parent
 
 # A script, because the path in a `#!` line cannot have spaces.
@@ -44,8 +30,8 @@ def copy_example(name: str, folder: Path) -> None:
     """Copy an example to a new or empty folder, and print the command that runs it."""
     if folder.is_file() or (folder.is_dir() and any(folder.iterdir())):
         raise click.ClickException(f"{folder} already exists: name a new folder")
-    if name in _LIBRARIES:
-        _require(_LIBRARIES[name])
+    if name in _EXTRAS:
+        require(_EXTRAS[name])
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as problem:
@@ -59,14 +45,6 @@ def copy_example(name: str, folder: Path) -> None:
     launcher.chmod(0o755)
     click.echo(f"Wrote the {name} example to {folder}. Read new.py and old.py, and run it with:")
     click.echo(f"  {shlex.quote(str(launcher if folder.parts else './ctl'))} demo")
-
-
-def _require(library: _Library) -> None:
-    """Install a library if it is missing, or else raise `CannotRunError` with the command."""
-    add_extra(library.extra)
-    if find_spec(library.module) is None:
-        advice = install_advice(library.extra)
-        raise CannotRunError(f"this example needs {library.module}: {advice}")
 
 
 def _import_neighbours(source: str, name: str) -> str:

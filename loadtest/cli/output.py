@@ -80,7 +80,7 @@ def show_markdown(lines: Sequence[str]) -> None:
 
 _SHOWN = 5
 _MAIN_FIGURES = (
-    "downtime (RTO)",
+    "downtime",
     "lost payments (RPO)",
     "duplicate charges",
     "max latency during faults",

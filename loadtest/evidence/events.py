@@ -106,10 +106,15 @@ class Observed(Event, frozen=True, tag="observed"):
 
 
 class Healed(Event, frozen=True, tag="healed"):
-    """Event: a fault was healed on one of its targets."""
+    """Event: a fault was healed on one of its targets.
+
+    `began_ms` is when the repair started. It is None before evidence format 7, and for a fault that
+    ends by itself.
+    """
 
     id: int
     target: str
+    began_ms: float | None = None
 
 
 class RateChanged(Event, frozen=True, tag="rate-changed"):

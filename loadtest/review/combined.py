@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from deploy.topology import Topology
 from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms, can_adjust
+from loadtest.evidence.repairs import DowntimeParts
 from loadtest.review.observations import Impact, Observation, Run, SteadyState
 from loadtest.review.plan import Plan, ReviewError
 from loadtest.review.scenarios import STEADY
@@ -124,8 +125,11 @@ def _at_round_trip(run: Run, rtt_ms: float) -> Run:
 
 def _longer(impact: Impact, added_ms: float) -> Impact:
     """Add a time, which may be negative, to a failure's downtime and longest wait."""
+    if parts := impact.downtime_parts:
+        parts = DowntimeParts(max(0.0, parts.failure_ms + added_ms), parts.repair_ms)
     return replace(
         impact,
+        downtime_parts=parts,
         downtime_ms=max(0.0, impact.downtime_ms + added_ms),
         pause_ms=max(0.0, impact.pause_ms + added_ms),
         longest_wait_ms=impact.longest_wait_ms and max(0.0, impact.longest_wait_ms + added_ms),

@@ -59,7 +59,8 @@ def _cells(impact: Impact | None) -> tuple[Cell, Cell, Cell]:
     """Format the `METRICS` of one failure. A downtime that the drill's timing set has no figure."""
     if impact is None:
         return _UNKNOWN, _UNKNOWN, _UNKNOWN
-    downtime = same(seconds(impact.downtime_ms))
+    parts = impact.downtime_parts
+    downtime = same(seconds(parts.failure_ms if parts else impact.downtime_ms))
     if impact.ended_by in _OPEN_ENDED:
         downtime = word(_OPEN_ENDED[impact.ended_by])
     lost = Cell(same(count(impact.lost)), is_bad=impact.lost > 0)
@@ -89,12 +90,21 @@ def assumptions(topology: Topology) -> BilingualText:
 
 def notes(result: DemoResult) -> Iterator[list[BilingualText]]:
     """Yield the paragraphs below the table, as lists of sentences."""
+    old, new = _longest_repair_ms(result.old), _longest_repair_ms(result.new)
+    is_known = old is not None or new is not None
+    about_repairs = [filled("demo_repairs", seconds(old), seconds(new))] if is_known else []
     about_old = [assumptions(result.old.topology)]
     if any(site.batch_every_ms for site in result.old.topology.sites):
         about_old.append(word("demo_mid_cycle"))
-    yield about_old
+    yield [*about_repairs, *about_old]
     if result.switch_left_out:
         yield [filled("demo_switch_left_out", result.switch_left_out)]
+
+
+def _longest_repair_ms(system: DemoSystem) -> float | None:
+    """Return the longest downtime that one of a system's repairs caused, if any is known."""
+    known = filter(None, (impact.downtime_parts for impact in system.impacts.values()))
+    return max((parts.repair_ms for parts in known), default=None)
 
 
 def conclusion(result: DemoResult) -> BilingualText:
@@ -146,6 +156,7 @@ def _system_json(system: DemoSystem, evidence: Path) -> dict[str, object]:
         name: {
             "promise_kept": keeps_promise(impact) and impact.ledgers_checked,
             "downtime_ms": impact.downtime_ms,
+            "downtime_parts": impact.downtime_parts,
             "ended_by": impact.ended_by,
             "lost": impact.lost if impact.ledgers_checked else None,
             "duplicates": impact.duplicates if impact.ledgers_checked else None,

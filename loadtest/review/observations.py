@@ -33,6 +33,7 @@ from loadtest.evidence.events import (
 from loadtest.evidence.latency import FaultLatency, Latency, around_faults, latency_between
 from loadtest.evidence.metrics import longest_wait, measure, payments_of
 from loadtest.evidence.payments import Payment
+from loadtest.evidence.repairs import DowntimeParts, split_downtime
 from loadtest.evidence.usage import Limit, summarise_usage
 from loadtest.review.scenarios import CAPACITY, STEADY, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
@@ -96,7 +97,8 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     failed after the fault. Unless `ledgers_checked`, `lost` and `duplicates` are lower bounds.
     `acquirers` is set only if the topology has some. `forced`: the operator forced a failover.
     `added_latency_ms` is the rise in mean latency that remained just before the repair.
-    `etcd_leader_hit`: etcd's leader was in the site of the fault. Both are None if not recorded.
+    `etcd_leader_hit`: etcd's leader was in the site of the fault. `downtime_parts` splits
+    `downtime_ms` between the failure and its repair. These three are None if not recorded.
     """
 
     downtime_ms: float
@@ -114,6 +116,7 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     forced: bool = False
     added_latency_ms: float | None = None
     etcd_leader_hit: bool | None = None
+    downtime_parts: DowntimeParts | None = None
 
 
 Observation = SteadyState | Capacity | Impact
@@ -304,6 +307,7 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
         acquirers=_measure_acquirers(evidence),
         forced=_was_forced(events),
         added_latency_ms=_added_latency_ms(payments, fault.at_ms, probe.at_ms),
+        downtime_parts=split_downtime(payments, events, end_ms),
         etcd_leader_hit=_was_etcd_leader_hit(evidence, fault),
     )
 

@@ -18,7 +18,7 @@ from loadtest.review.observations import Capacity, Run
 from loadtest.review.plan import Plan, ReviewError
 from loadtest.review.scenarios import SITE_FLEET, SLOW_SITE
 
-FORMAT: Final = 6
+FORMAT: Final = 7
 RESULTS: Final = "results.json"
 EVIDENCE: Final = "evidence"
 REPORTS: Final = "reports"

@@ -65,7 +65,8 @@ class Outcome:
     If the operator `forced` a failover, `waiting` is the outcome of waiting for the repair instead.
     `etcd_leader_hit` has an item for each run that recorded where etcd's leader was. `worst_runs`
     counts the runs that ended as `ended_by` says, `site_failovers` those with a site failover, and
-    `forced_runs` those in which it was forced.
+    `forced_runs` those in which it was forced. `failure_ms` and `repair_ms` are the parts of
+    `downtime_ms`, from the runs that recorded them.
     """
 
     runs: int
@@ -86,11 +87,14 @@ class Outcome:
     worst_runs: int = 0
     site_failovers: int = 0
     forced_runs: int = 0
+    failure_ms: Spread | None = None
+    repair_ms: Spread | None = None
 
     @classmethod
     def of(cls, impacts: Sequence[Impact], waiting: Sequence[Impact] = ()) -> Outcome:
         """Aggregate one failure scenario's downtime and losses over its repeated runs."""
         at_acquirers = [each.acquirers for each in impacts if each.acquirers is not UNSET]
+        parts = [each.downtime_parts for each in impacts if each.downtime_parts]
         ended_by = max((each.ended_by for each in impacts), key=_SEVERITY.index)
         return cls(
             runs=len(impacts),
@@ -111,6 +115,8 @@ class Outcome:
             worst_runs=sum(each.ended_by is ended_by for each in impacts),
             site_failovers=sum(each.site_failover for each in impacts),
             forced_runs=sum(each.forced for each in impacts),
+            failure_ms=Spread.of_known(each.failure_ms for each in parts),
+            repair_ms=Spread.of_known(each.repair_ms for each in parts),
         )
 
     @property

@@ -55,7 +55,9 @@ _Format = Callable[[Outcome], BilingualText | str]
 def measured(review: Review) -> list[Table]:
     """Build those tables of the columns' measurements that have any rows."""
     found = [failures(review), consequences(review), acquirers(review)]
-    outcomes = (each for name in review.columns for each in review.systems[name].failures.values())
+    outcomes = [each for name in review.columns for each in review.systems[name].failures.values()]
+    if any(each.repair_ms for each in outcomes):
+        found.append(_by_failure(review, "repairs", _format_parts))
     if any(each.runs > 1 for each in outcomes):
         found.append(_by_failure(review, "ranges", _format_downtime_range))
     found += [_by_failure(review, "waits", _format_longest_wait), steady_state(review)]
@@ -103,6 +105,16 @@ def _by_failure(
 def _format_downtime_range(outcome: Outcome) -> str:
     """Format the shortest and longest downtime in seconds, unless the drill chose them."""
     return _NO_FIGURE if words.is_open_ended(outcome) else words.span(outcome.downtime_ms, 1000, 2)
+
+
+def _format_parts(outcome: Outcome) -> str:
+    """Format the median downtime from a failure and from its repair, in seconds."""
+    if not (outcome.failure_ms and outcome.repair_ms):
+        return _NO_FIGURE
+    failure = f"{outcome.failure_ms.median / 1000:,.2f}"
+    if words.is_open_ended(outcome):
+        failure = _NO_FIGURE
+    return f"{failure} / {outcome.repair_ms.median / 1000:,.2f}"
 
 
 def _format_longest_wait(outcome: Outcome) -> str:

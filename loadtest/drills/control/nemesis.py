@@ -206,6 +206,7 @@ class Nemesis:
         self._confirm([(active.fault, name) for name in names])
         if names[0] in self._cluster.topology.control_endpoints:
             self.returned = (names[0], len(self._cluster.read_log(names[0])))
+        began_ms = round(self._cluster.now_ms(), 3)
         active.fault.heal(self._cluster, names)
         left = tuple(name for name in active.names if name not in names)
         after = [
@@ -215,7 +216,7 @@ class Nemesis:
         self._set_network(after)
         self._active_faults = after
         for name in names:
-            self._log.add(Healed(active.number, name))
+            self._log.add(Healed(active.number, name, began_ms))
 
     def _set_network(self, active: Iterable[_ActiveFault]) -> None:
         """Set the cluster's network cuts, delays and loss to those of the `active` faults."""

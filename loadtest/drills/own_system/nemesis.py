@@ -149,6 +149,7 @@ class CommandNemesis:
             return
         active.ending.set()
         self._say(f"repairing {active.name}")
+        began_ms = round(self._clock.now_ms(), 3)
         status = active.guardian.repair()
         if status < 0:
             status = self._shell.run(self._faults[active.name].repair, self._recover_s)
@@ -158,7 +159,7 @@ class CommandNemesis:
             failure = self._describe_failure("repair", active.name, status)
             raise DrillFailed(f"THE FAULT MAY STILL BE ACTIVE: {failure}; repair it by hand")
         self._recovering = active
-        self._log.add(Healed(active.number, active.name))
+        self._log.add(Healed(active.number, active.name, began_ms))
         if self._watcher:
             self._watcher.join()
 

@@ -16,9 +16,11 @@ from loadtest.drills.verdict.acquirer_metrics import (
 )
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.summary import RunSummary, with_fault_medians
+from loadtest.evidence.downtime import downtime_horizon
 from loadtest.evidence.events import AnyEvent
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures, payments_of
+from loadtest.evidence.repairs import split_downtime
 from loadtest.verdicts.formats import Rules
 
 
@@ -40,6 +42,9 @@ class RecordedDrill:
             self.with_medians(self.summary, history, figures),
             resumed_ms=self.rules.measure_resumption(history, self.summary.healed_ms),
         )
+        payments = payments_of(history)
+        until_ms = downtime_horizon(history, payments, figures.stopped_ms)
+        summary = replace(summary, downtime_parts=split_downtime(payments, self.events, until_ms))
         if figures.undecided and self.rules.is_unified:
             counts_failover = self.thresholds.failover_declines is not None
             expected = count_expected_undecided(self.evidence, self.events, counts_failover)

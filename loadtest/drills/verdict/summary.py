@@ -29,6 +29,7 @@ from loadtest.evidence.events import (
 from loadtest.evidence.latency import latency_between
 from loadtest.evidence.metrics import Payment
 from loadtest.evidence.overload import OverloadResult
+from loadtest.evidence.repairs import DowntimeParts
 from loadtest.evidence.usage import REMEDIES, Limit
 
 NOBODY: Final = "nobody"
@@ -47,6 +48,7 @@ class RunSummary:
     `settled`: the preloaded payments. `rebuilds`: the results of the `redundant` steps.
     `expected_undecided`: the declines without an acquirer's decision that the drill provoked.
     `stopped_by`: the limit that kept it from running as written, if one did.
+    `downtime_parts`: the downtime from the faults and from their repairs, for display only.
     """
 
     leader_before: str = ""
@@ -73,6 +75,7 @@ class RunSummary:
     expected_undecided: int = 0
     stopped_by: Limit | None = None
     failed_steps: tuple[str, ...] = ()
+    downtime_parts: DowntimeParts | None = None
 
     @property
     def disturbed(self) -> tuple[float, float]:

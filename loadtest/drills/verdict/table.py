@@ -34,6 +34,13 @@ def list_rows(
     summary = measured.summary
     if figures := measured.figures:
         yield timed_row(rows, Metric.DOWNTIME, figures, rules)
+        if parts := summary.downtime_parts:
+            yield Row(
+                "downtime from the failure", "障害による停止時間", f"{parts.failure_ms:,.0f} ms"
+            )
+            yield Row(
+                "downtime from the repair", "復旧作業による停止時間", f"{parts.repair_ms:,.0f} ms"
+            )
         yield _harm_row("approvals lost", "失われた承認", count_harm(measured.findings, Harm.LOST))
         yield _harm_row("double effects", "二重計上", count_harm(measured.findings, Harm.DUPLICATE))
         yield from unanswered_rows(rows, figures)

@@ -48,9 +48,10 @@ def test_unsupported_fault_target_is_rejected_when_the_drill_is_loaded(fault, tm
 
 def test_every_built_in_fault_declares_its_target_kinds_and_a_way_to_confirm_it():
     """Each fault type says what it can target, and how to check that it took effect."""
-    for kind in FAULTS.values():
+    for name, kind in FAULTS.items():
         assert "target_kinds" in vars(kind), kind
-        assert {"took_effect", "impairments"} & set(vars(kind)), kind
+        # The user's own `healthy` confirms a `command`, which no cluster runs.
+        assert {"took_effect", "impairments"} & set(vars(kind)) or name == "command", kind
 
 
 @pytest.mark.parametrize("ending", [(), (Heal(),)])

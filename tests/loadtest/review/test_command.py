@@ -175,7 +175,7 @@ def test_review_exits_with_1_after_a_consistency_violation(small):
         (None, ["renewed-3nod"], "did you mean"),
         (None, ["--nodes", "2,x"], "--nodes"),
         (None, ["--assumptions", "absent.toml"], "absent.toml"),
-        ('{"format": 7}', [], "has format 7"),
+        ('{"format": 8}', [], "has format 8"),
         ('{"format": 1, "pl', [], "cannot read"),
     ],
 )
@@ -237,6 +237,13 @@ def test_review_results_in_file_format_6_have_the_slow_site():
     systems = summarise(store.plan, store.runs).systems
     assert systems["renewed-3node"].failures["site-slow-disks"].tolerated
     assert not systems["legacy-2node"].failures["site-slow-disks"].tolerated
+
+
+@pytest.mark.parametrize(("number", "has_parts"), [(6, False), (7, True)])
+def test_review_shows_a_repairs_downtime_from_file_format_7(tmp_path, number, has_parts):
+    shutil.copy(Path(__file__).with_name(f"format{number}") / RESULTS, tmp_path)
+    review(tmp_path, "--no-run")
+    assert ("from its repair" in (tmp_path / "review.html").read_text()) == has_parts
 
 
 def test_review_results_in_file_format_2_can_be_read():

@@ -22,6 +22,7 @@ from loadtest.drills.steps.replication import AwaitMidCycle
 from loadtest.drills.verdict import record
 from loadtest.evidence.downtime import DowntimeEnd
 from loadtest.evidence.events import ServicesProbed
+from loadtest.evidence.repairs import DowntimeParts
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.build import build
 from loadtest.review import demo
@@ -97,6 +98,15 @@ def test_output_ends_with_the_table_the_page_and_the_verdict(runs):
     assert verdict.startswith("PASS ")
     html = Path(path.split(": ")[1]).read_text(encoding="utf-8")
     assert html.index(">117</td>") < html.index("<svg")
+
+
+def test_table_has_the_failures_downtime_and_a_note_the_repairs(runs):
+    runs.new["site"] = replace(IMPACT, downtime_ms=1310, downtime_parts=DowntimeParts(560, 1310))
+    output = kessai("demo", "--compare").output
+    assert table_of(output)[2][2] == "0.56 s"
+    assert "1.31 s (new)" in output
+    site = json.loads(kessai("demo", "--compare", "--json").stdout)["new"]["failures"]["site"]
+    assert (site["downtime_ms"], site["downtime_parts"]["failure_ms"]) == (1310, 560)
 
 
 def test_japanese_table_is_aligned_in_80_columns(runs):

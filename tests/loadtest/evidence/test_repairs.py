@@ -1,0 +1,71 @@
+"""A failure's downtime is told apart from its repair's."""
+
+import random
+
+import pytest
+
+from loadtest.client.history import Result
+from loadtest.evidence.downtime import longest_downtime
+from loadtest.evidence.events import Healed, Injected
+from loadtest.evidence.payments import Payment
+from loadtest.evidence.repairs import DowntimeParts, split_downtime
+
+END_MS = 10_000
+
+
+def payments_with(*outages):
+    """Return a payment for every 10 ms, which completes at once unless it is due in an outage."""
+    return [
+        Payment(due, next((end for start, end in outages if start <= due < end), due), Result.OK)
+        for due in range(0, END_MS, 10)
+    ]
+
+
+def fault(at_ms, repair_ms, number=0):
+    return [
+        Injected(number, "kill", ("a1",), at_ms=at_ms),
+        Healed(number, "a1", repair_ms, at_ms=repair_ms + 900),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("outages", "parts"),
+    [
+        ([(1000, 1500)], (500, 0)),
+        ([(1000, 1500), (4100, 5300)], (500, 1200)),
+        ([(1000, 4700)], (3700, 0)),
+        ([(1000, 4700), (6000, 6200)], (3700, 200)),
+        ([(100, 900)], (0, 0)),
+    ],
+    ids=["failure", "both", "until the repair", "and again after it", "before the fault"],
+)
+def test_downtime_belongs_to_what_had_begun_when_it_began(outages, parts):
+    found = split_downtime(payments_with(*outages), fault(1000, 4000), END_MS)
+    assert found == DowntimeParts(*parts)
+
+
+def test_second_failure_is_not_counted_as_the_first_ones_repair():
+    events = fault(1000, 3000) + fault(6000, 8000, number=1)
+    payments = payments_with((1000, 1200), (3100, 3400), (6000, 7000))
+    assert split_downtime(payments, events, END_MS) == DowntimeParts(1000, 300)
+
+
+def test_outage_that_never_ends_is_the_failures():
+    payments = [each if each.due_ms < 1000 else Payment(each.due_ms) for each in payments_with()]
+    assert split_downtime(payments, fault(1000, 4000), END_MS) == DowntimeParts(9000, 0)
+
+
+@pytest.mark.parametrize(
+    "events", [[], fault(1000, 4000)[:1], [fault(1000, 0)[0], Healed(0, "a1")]]
+)
+def test_nothing_is_split_without_a_recorded_repair(events):
+    assert split_downtime(payments_with((1000, 1500)), events, END_MS) is None
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_longer_part_is_the_whole_downtime_of_one_fault(seed):
+    draw = random.Random(seed)
+    edges = sorted(draw.sample(range(1000, END_MS, 10), 6))
+    payments = payments_with(*zip(edges[::2], edges[1::2], strict=True))
+    parts = split_downtime(payments, fault(1000, draw.randrange(1000, 9000)), END_MS)
+    assert max(parts.failure_ms, parts.repair_ms) == longest_downtime(payments, 1000, END_MS)[0]
