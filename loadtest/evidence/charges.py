@@ -57,6 +57,8 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
 
     since: Literal["load", "repair"] = "load"
 
+    repair_failed: bool = False
+
 
 NOT_LISTED: Final = Listing(problem="the charges were not listed")
 

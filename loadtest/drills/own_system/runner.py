@@ -115,7 +115,7 @@ class SystemDrillRunner(DrillRunner):
     def _collect_evidence(self) -> None:
         """List the charges, unless a fault that is still active might hide some."""
         if name := self._nemesis.unrepaired:
-            skip_charges(self.folder, f"{name} was not repaired", self._log)
+            skip_charges(self.folder, f"{name} was not repaired", self._log, repair_failed=True)
         else:
             save_charges(self._system, self.folder, self._tag, self._log)
 

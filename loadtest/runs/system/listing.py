@@ -57,9 +57,9 @@ def save_charges(system: OwnSystem, folder: Path, tag: str, log: EventLog) -> No
     log.note(f"listed {listing.bookings:,} bookings")
 
 
-def skip_charges(folder: Path, problem: str, log: EventLog) -> None:
+def skip_charges(folder: Path, problem: str, log: EventLog, *, repair_failed: bool = False) -> None:
     """Record why a run's charges are unknown."""
-    write_json(folder / LISTING, Listing(problem=problem))
+    write_json(folder / LISTING, Listing(problem=problem, repair_failed=repair_failed))
     log.note("the charges are unknown", problem)
 
 

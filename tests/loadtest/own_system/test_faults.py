@@ -8,18 +8,21 @@ import pytest
 
 from deploy.clusters.clock import Clock
 from loadtest.client.system import Commands
-from loadtest.drills.definition.drill import DrillError, find
+from loadtest.drills.definition.drill import DrillError, Thresholds, find
 from loadtest.drills.faults.command import Command
 from loadtest.drills.own_system import definition, nemesis, shell
 from loadtest.drills.own_system.nemesis import CommandNemesis
 from loadtest.drills.own_system.shell import Shell
 from loadtest.drills.steps.base import describe_step
-from loadtest.drills.verdict.summary import summarise_events
-from loadtest.evidence.charges import SystemFile
+from loadtest.drills.verdict.result import compute_verdict
+from loadtest.drills.verdict.summary import RunSummary, summarise_events
+from loadtest.evidence.charges import Listing, SystemFile
 from loadtest.evidence.events import EventLog, Healed
+from loadtest.evidence.ruling import Ruling
 from loadtest.load.system.environment import open_log
 from loadtest.runs.system.handle import OwnSystem
 from loadtest.runs.watch import DrillFailed
+from tests.loadtest.drills.test_verdict import figures
 from tests.loadtest.own_system.shop import is_alive
 from tests.waiting import LIMIT_S, until
 
@@ -220,3 +223,11 @@ def test_what_cannot_run_on_the_system_is_refused_by_name(tmp_path, text, words)
 def test_command_fault_is_refused_on_a_cluster(shop):
     with pytest.raises(DrillError, match="--system"):
         find(str(shop.drill))
+
+
+@pytest.mark.parametrize(("failed", "ruling"), [(True, Ruling.INCONCLUSIVE), (False, Ruling.FAIL)])
+def test_system_is_not_blamed_for_downtime_if_the_repair_command_failed(failed, ruling):
+    summary = RunSummary(steady_ms=0.0, unplayed="aborted")
+    listing = Listing(problem="not listed", repair_failed=failed)
+    verdict = compute_verdict(Thresholds(longest_gap_ms=1), figures(), summary, (), listing=listing)
+    assert verdict.ruling is ruling
