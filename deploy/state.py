@@ -18,6 +18,7 @@ PROJECT: Final = Path(__file__).resolve().parents[1]
 """The directory that contains Kessai's packages: a checkout, or site-packages."""
 
 IS_CHECKOUT: Final = (PROJECT / "pyproject.toml").exists()
+COMMAND: Final = "./kessai" if IS_CHECKOUT else "kessai"
 
 
 def state_folder(code: Path, environment: Mapping[str, str]) -> Path:

@@ -11,6 +11,7 @@ from typing import Final
 import click
 
 from deploy.cli.extras import require
+from deploy.state import COMMAND
 from loadtest import examples
 
 EXAMPLES: Final = ("http", "iso8583", "postgres")
@@ -67,12 +68,14 @@ def write_system_template(file: Path) -> None:
         click.echo(f"Wrote {file} and the drill {drill}.")
     quoted = shlex.quote(str(file))
     click.echo(f"Adapt {file} to your system, then run:")
-    click.echo(f"  kessai validate {quoted}")
-    click.echo(f"  kessai load --system {quoted} --verify")
+    click.echo(f"  {COMMAND} validate {quoted}")
+    click.echo(f"  {COMMAND} load --system {quoted} --verify")
 
 
 def write_new_file(file: Path, content: bytes) -> None:
     """Write a file, or raise `ClickException` if it exists or cannot be written."""
+    if not file.parent.is_dir():
+        raise click.ClickException(f"{file}: the folder {file.parent} does not exist")
     try:
         with file.open("xb") as output:
             output.write(content)

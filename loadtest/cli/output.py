@@ -14,7 +14,7 @@ from rich.text import Text
 from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from deploy.inputs.tables.summary import count_of
-from deploy.state import IS_CHECKOUT
+from deploy.state import COMMAND
 from loadtest.checkers import Finding, Harm, Verdict, count_harm
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict.result import DrillVerdict
@@ -111,7 +111,9 @@ def explain(
     parts = []
     if breakdown := result.latency_breakdown:
         has_raised = any(each.metric is Metric.SCENARIO_ERRORS for each in result.measured_checks)
-        causes = is_explaining() or (result.ruling is not Ruling.PASS and not has_raised)
+        unmet = {e.metric for e in result.measured_checks if e.status.ruling is not Ruling.PASS}
+        may_be_slow = result.ruling is not Ruling.PASS and unmet != {Metric.VIOLATIONS}
+        causes = is_explaining() or (may_be_slow and not has_raised)
         parts.append(latency_text.as_text(breakdown, translate, causes=causes))
     if result.usage:
         usage = latency_text.describe_usage(result.usage)
@@ -129,7 +131,10 @@ def describe_charges(result: LoadResult) -> str:
     if lost is None or duplicates is None:
         return f"charges are {listed}"
     counts = count_of(lost, "lost payment"), count_of(duplicates, "duplicate charge")
-    return f"{' and '.join(counts)}, {listed}"
+    text = f"{' and '.join(counts)}, {listed}"
+    if duplicates and result.figures and (repeats := result.figures.repeats):
+        text += f"; to test idempotency, {count_of(repeats, 'payment')} had been sent again"
+    return text
 
 
 def load_verdict_lines(result: LoadResult) -> list[str]:
@@ -174,7 +179,7 @@ def show(console: Console, result: DrillResult) -> None:
         console.print(Text(f"not run as written: {verdict.course.unplayed}"), soft_wrap=True)
     _print_main_figures(console, verdict)
     console.print(Text(f"\n{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
-    command = f"{'./' if IS_CHECKOUT else ''}kessai report latest"
+    command = f"{COMMAND} report latest"
     console.print(
         tr(
             f"Next, for a report with every figure and check: {command}",

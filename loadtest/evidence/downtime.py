@@ -98,8 +98,8 @@ def ended_by(start_ms: float, duration_ms: float, events: Sequence[AnyEvent]) ->
 
     The downtime must be finite. The last repair or command counts.
 
-    A repair is logged when it has finished. If a service probe precedes it, that probe shows more
-    exactly whether the downtime lasted until the repair began.
+    A repair is logged when it has finished. A service probe before it, or else its `began_ms`,
+    shows more exactly whether the downtime lasted until the repair began.
     """
     found, probed_after_ms = DowntimeEnd.ITSELF, None
     for event in events:
@@ -114,6 +114,9 @@ def ended_by(start_ms: float, duration_ms: float, events: Sequence[AnyEvent]) ->
                 if probed_after_ms is not None:
                     if probed_after_ms <= duration_ms:
                         return DowntimeEnd.REPAIR
+                elif event.began_ms is not None:
+                    if OUTAGE_MS <= event.began_ms - start_ms <= duration_ms:
+                        found = DowntimeEnd.REPAIR
                 elif _REPAIR_WINDOW_MS[0] <= duration_ms - after_ms <= _REPAIR_WINDOW_MS[1]:
                     found = DowntimeEnd.REPAIR
     return found

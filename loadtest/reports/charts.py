@@ -47,7 +47,7 @@ class Chart:
     """The scales and lanes of a drill's timeline chart."""
 
     def __init__(self, timeline: Timeline) -> None:
-        seconds = timeline.seconds
+        seconds = timeline.scaled_to or timeline.seconds
         self._length_s = max(timeline.length_s, 1.0)
         self.step_s = round_step(self._length_s / 10.0)
         most = max([each.settled for each in seconds] + [timeline.meant, 1.0])

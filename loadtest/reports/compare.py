@@ -253,6 +253,8 @@ def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:
         ja += f"、訓練 1 件あたり最大で消失 {lost:,} 件、二重計上 {doubled:,} 件"
     elif applicable and not unclear:
         en, ja = en + ", no lost payments", ja + "、消失・二重計上なし"
+        if any(report.own_system for cell in applicable for report in cell.reports):
+            en += " or duplicate charges"
     if unclear:
         en += f" ({unclear} inconclusive)"
         ja += f"（{unclear} 件は判定不能）"

@@ -7,9 +7,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from deploy.bilingual import BilingualText
+from loadtest.evidence.downtime import DowntimeEnd
 from loadtest.evidence.ruling import worst
 from loadtest.reports.compare import compare, summarise_upgrade
 from loadtest.reports.model import Comparison, ComparisonCell, ComparisonRow, DrillReport, Timeline
+from loadtest.reports.verdict_text import join_sentences
 from loadtest.reports.words import filled
 
 
@@ -20,7 +22,13 @@ def compare_systems(reports: Sequence[DrillReport]) -> Comparison:
     if len(comparison.columns) != 2:
         return comparison
     notes = [note for line in comparison.lines for note in _describe_differences(line)]
-    return replace(comparison, renewal=summarise_upgrade(comparison, notes))
+    summary = summarise_upgrade(comparison, notes)
+    # A pass only means that the limits were met, so the conclusion names these too.
+    waited = sum(line.cells[1].gap_ended is DowntimeEnd.REPAIR for line in comparison.lines)
+    counts = {"new_needed_repair": waited, "new_is_worse": len(summary.worse)}
+    remarks = [filled(key, count) for key, count in counts.items() if count]
+    summary = replace(summary, sentence=join_sentences(summary.sentence, *remarks))
+    return replace(comparison, renewal=summary)
 
 
 def _name_apart(reports: Sequence[DrillReport]) -> list[DrillReport]:
@@ -44,11 +52,15 @@ def _describe_differences(line: ComparisonRow) -> Iterator[BilingualText]:
 
 
 def list_timelines(line: ComparisonRow) -> list[tuple[DrillReport, Timeline]]:
-    """Return each system's worst run of a drill, with its timeline on a shared time axis."""
+    """Return each system's worst run of a drill, with its timeline on shared axes."""
     reports = [_find_worst(cell) for cell in line.cells if cell.reports]
     timelines = [(report, report.timeline) for report in reports if report.timeline]
     length_s = max((timeline.length_s for _, timeline in timelines), default=0.0)
-    return [(report, replace(timeline, length_s=length_s)) for report, timeline in timelines]
+    seconds = tuple(second for _, timeline in timelines for second in timeline.seconds)
+    return [
+        (report, replace(timeline, length_s=length_s, scaled_to=seconds))
+        for report, timeline in timelines
+    ]
 
 
 def _find_worst(cell: ComparisonCell) -> DrillReport:

@@ -68,6 +68,7 @@ class Timeline:
 
     A fault that needs no healing has zero length. `modes`: the inter-site replication modes.
     `meant`: the target rate in requests/s. `events`: the runner's log messages.
+    `scaled_to`: the metrics that the axes must fit, if those of another run are among them.
     """
 
     length_s: float
@@ -79,6 +80,7 @@ class Timeline:
     events: tuple[tuple[float, str], ...]
     calibrated_s: float = 0.0
     knows_leaders: bool = True
+    scaled_to: tuple[SecondMetrics, ...] = ()
 
 
 class FailoverStage(enum.StrEnum):

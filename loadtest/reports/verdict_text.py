@@ -9,7 +9,7 @@ from loadtest.checkers import Verdict
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling
-from loadtest.reports.words import describe_limit, filled
+from loadtest.reports.words import describe_limit, filled, word
 from loadtest.verdicts.text import describe_listing
 
 
@@ -21,8 +21,13 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     text = _describe_result(verdict, is_sampled=is_sampled)
     if verdict.listing is None or verdict.ruling is Ruling.INCONCLUSIVE:
         return text
-    listed = filled("charges_are", describe_listing(verdict.listing))
-    return BilingualText(f"{text.en} {listed.en}", text.ja + listed.ja)
+    remarks = [word("needed_repair")] if verdict.course.needed_repair else []
+    return join_sentences(text, *remarks, filled("charges_are", describe_listing(verdict.listing)))
+
+
+def join_sentences(*sentences: BilingualText) -> BilingualText:
+    """Join whole sentences, with spaces only in English."""
+    return BilingualText(" ".join(e.en for e in sentences), "".join(e.ja for e in sentences))
 
 
 def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:

@@ -16,7 +16,7 @@ from loadtest.drills.verdict.acquirer_metrics import (
 )
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.summary import RunSummary, with_fault_medians
-from loadtest.evidence.downtime import downtime_horizon
+from loadtest.evidence.downtime import DowntimeEnd, downtime_horizon, ended_by
 from loadtest.evidence.events import AnyEvent
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures, payments_of
@@ -44,7 +44,12 @@ class RecordedDrill:
         )
         payments = payments_of(history)
         until_ms = downtime_horizon(history, payments, figures.stopped_ms)
-        summary = replace(summary, downtime_parts=split_downtime(payments, self.events, until_ms))
+        ending = ended_by(figures.longest_gap_at_ms, figures.longest_gap_ms, self.events)
+        summary = replace(
+            summary,
+            downtime_parts=split_downtime(payments, self.events, until_ms),
+            needed_repair=ending is DowntimeEnd.REPAIR and not figures.downtime_ongoing,
+        )
         if figures.undecided and self.rules.is_unified:
             counts_failover = self.thresholds.failover_declines is not None
             expected = count_expected_undecided(self.evidence, self.events, counts_failover)

@@ -48,7 +48,8 @@ class RunSummary:
     `settled`: the preloaded payments. `rebuilds`: the results of the `redundant` steps.
     `expected_undecided`: the declines without an acquirer's decision that the drill provoked.
     `stopped_by`: the limit that kept it from running as written, if one did.
-    `downtime_parts`: the downtime from the faults and from their repairs, for display only.
+    `downtime_parts`: the downtime from the faults and from their repairs. `needed_repair`: the
+    longest downtime lasted until a repair. These two are for display only.
     """
 
     leader_before: str = ""
@@ -76,6 +77,7 @@ class RunSummary:
     stopped_by: Limit | None = None
     failed_steps: tuple[str, ...] = ()
     downtime_parts: DowntimeParts | None = None
+    needed_repair: bool = False
 
     @property
     def disturbed(self) -> tuple[float, float]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import queue
+import sys
 import threading
 import time
 import traceback
@@ -193,7 +194,9 @@ class ConnectionPool:
         self._exceptions[name] += 1
         if self._exceptions[name] <= _LOGGED_PER_TYPE:
             with suppress(Exception):  # a full disk must not end the thread
-                traceback.print_exception(problem)
+                text = "".join(traceback.format_exception(problem))
+                # One write, so that the threads' tracebacks are not interleaved.
+                sys.stderr.write(f"{time.strftime('%H:%M:%S')} {text}")
         return name
 
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from loadtest.client.history import Result
-from loadtest.evidence.downtime import longest_downtime
+from loadtest.evidence.downtime import DowntimeEnd, ended_by, longest_downtime
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.payments import Payment
 from loadtest.evidence.repairs import DowntimeParts, split_downtime
@@ -69,3 +69,12 @@ def test_longer_part_is_the_whole_downtime_of_one_fault(seed):
     payments = payments_with(*zip(edges[::2], edges[1::2], strict=True))
     parts = split_downtime(payments, fault(1000, draw.randrange(1000, 9000)), END_MS)
     assert max(parts.failure_ms, parts.repair_ms) == longest_downtime(payments, 1000, END_MS)[0]
+
+
+@pytest.mark.parametrize(
+    ("duration_ms", "ending"),
+    [(9_900, DowntimeEnd.ITSELF), (10_100, DowntimeEnd.REPAIR), (25_000, DowntimeEnd.REPAIR)],
+)
+def test_repair_ends_only_a_downtime_that_lasted_until_it_began(duration_ms, ending):
+    events = [Healed(0, "a1", began_ms=10_000.0, at_ms=10_500.0)]
+    assert ended_by(0.0, duration_ms, events) is ending

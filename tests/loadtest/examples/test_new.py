@@ -78,6 +78,11 @@ def test_system_template_overwrites_neither_of_its_files(tmp_path):
     assert not drill.exists()
 
 
+def test_system_template_names_a_missing_folder(tmp_path):
+    result = kessai("drill", "new", tmp_path / "absent" / "shop.py")
+    assert f"the folder {tmp_path / 'absent'} does not exist" in result.output
+
+
 def test_system_template_refuses_a_name_that_would_hide_a_standard_module(tmp_path):
     assert kessai("drill", "new", tmp_path / "http.py").exit_code == 1
     assert list(tmp_path.iterdir()) == []

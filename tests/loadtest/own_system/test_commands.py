@@ -127,6 +127,7 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
     done, result = shop.load("--verify", "--processes", 2, *outputs, **WITH_TOKEN)
     assert done.returncode == 1, done.stderr
     assert affected(result)["extra_charge"] == count_duplicates(shop) > 0
+    assert "had been sent again" in done.stderr.splitlines()[-1]
     assert shop.run("report", "latest", "--out", reports / "report.html").returncode == 0
     assert_no_secret(Path(result["evidence"]), reports)
     assert shop.run("verify", "latest").returncode == 0

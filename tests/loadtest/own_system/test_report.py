@@ -16,10 +16,13 @@ from loadtest.drills.verdict import record
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.charges import CHARGES, LISTING
+from loadtest.evidence.downtime import DowntimeEnd
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports import page
 from loadtest.reports.build import build
+from loadtest.reports.charts import Chart
 from loadtest.reports.cutover import compare_systems, list_timelines
+from loadtest.reports.verdict_text import describe_verdict
 from tests.compatibility.command_line import kessai
 from tests.loadtest.verdicts.archives import unpack
 
@@ -61,6 +64,34 @@ def test_command_shows_both_systems_in_one_row_with_both_timelines(runs, tmp_pat
 def test_conclusion_is_that_of_the_second_system(old, new):
     assert (conclusion(old, new), conclusion(new, old)) == ("pass", "fail")
     assert compare_systems([new, old]).renewal.worse
+
+
+@pytest.mark.parametrize("ending", [DowntimeEnd.REPAIR, DowntimeEnd.ITSELF])
+def test_conclusion_says_if_the_new_system_needed_the_repair(old, new, ending):
+    new = replace(new, outcome=replace(new.outcome, gap_ended=ending))
+    sentence = compare_systems([old, new]).renewal.sentence.en
+    assert "no lost payments or duplicate charges" in sentence
+    assert ("only after the repair" in sentence) == (ending is DowntimeEnd.REPAIR)
+    assert "did worse" not in sentence
+    assert "did worse" in compare_systems([new, old]).renewal.sentence.en
+
+
+def test_verdict_says_that_a_frozen_server_needed_the_repair(runs):
+    folder = runs / "own-pass"
+    verdict = record.evaluate_folder(folder, record.read_drill(folder).thresholds, 7)
+    assert "only after the repair" in describe_verdict(verdict).en
+    verdict = replace(verdict, course=replace(verdict.course, needed_repair=False))
+    assert "only after the repair" not in describe_verdict(verdict).en
+
+
+def test_both_timelines_have_the_same_scales(old, new):
+    burst = replace(new.timeline.seconds[0], settled=9000, p99_ms=90_000.0)
+    new = replace(new, timeline=replace(new.timeline, seconds=(burst,)))
+    first, second = (
+        Chart(each) for _, each in list_timelines(compare_systems([old, new]).lines[0])
+    )
+    assert (first.highest, first.decades) == (second.highest, second.decades)
+    assert first.highest >= 9000
 
 
 def test_new_system_does_not_pass_a_drill_that_it_did_not_run(old, new):
