@@ -20,6 +20,7 @@ import grpc.aio
 from cryptography import x509
 
 from coordinator.tls.identity import MERCHANT_ROLES, CertificateError, Identity, Role, read_identity
+from coordinator.tls.peers import VerifiedPeers
 from coordinator.tls.revocations import RevocationList, is_revoked
 from coordinator.tls.trust import (
     BUNDLES,
@@ -48,11 +49,8 @@ CERTIFICATE: Final = "certificate.pem"
 RELOAD_S: Final = 1.0
 """How soon a CA removed from a bundle is distrusted, including on open connections."""
 
-CACHE_SIZE: Final = 10_000
-"""Maximum number of peer certificates cached as verified."""
-
 CACHE_S: Final = 3600.0
-"""How often that cache is emptied, so that `on_peer` keeps reporting certificates in use."""
+"""The duration of a generation of `VerifiedPeers`."""
 
 VERIFY_FLAGS: Final = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
 """Explicit because Python 3.13 changed the defaults. As in gRPC and etcd, an intermediate may be a
@@ -64,10 +62,10 @@ class Credentials:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._verified: dict[bytes | str, Identity] = {}
-        self._trust: TrustStore | None = None
+        self._peers: VerifiedPeers | None = None
         self._loaded_version: object = None
-        self._reload_at = self._clear_at = 0.0
+        self._reload_at = 0.0
+        self._next_generation_at = 0.0
         self._open: dict[Callable[[], None], Identity] = {}
         self._contexts: dict[ssl.Purpose, tuple[object, ssl.SSLContext]] = {}
         self._channel: grpc.ChannelCredentials | None = None
@@ -192,13 +190,19 @@ class Credentials:
 
         Raises `CertificateError` if it is untrusted, expired or revoked.
         """
-        if (now := time.monotonic()) >= self._reload_at:
+        now = time.monotonic()
+        peers = self._peers
+        if peers is None or now >= self._reload_at:
             self._reload_at = now + RELOAD_S
-            self.reload()
-            if now >= self._clear_at:
-                self._clear_at = now + CACHE_S
-                self._verified.clear()
-        peer = self._verified.get(pem) or self._verify(pem)
+            peers = self._reload_peers()
+            if now >= self._next_generation_at:
+                self._next_generation_at = now + CACHE_S
+                peers.start_generation()
+        peer = peers.find(pem)
+        if peer is None:
+            # Reload first: a CA that was added a moment ago already counts in handshakes.
+            peer = self._reload_peers().add(pem)
+            self.on_peer(peer)
         if problem := self.rejection_reason(peer):
             raise CertificateError(problem)
         return peer
@@ -243,34 +247,23 @@ class Credentials:
         While a file is unreadable, the previous contents stay in use. If there are none, this
         raises `CertificateError`.
         """
+        return self._reload_peers().trust
+
+    def _reload_peers(self) -> VerifiedPeers:
+        """Do what `reload` does, and return the peers that the current CAs have verified."""
         version = self.version
-        if self._trust is None or version != self._loaded_version:
+        if self._peers is None or version != self._loaded_version:
             try:
-                self._trust = TrustStore(self.folder)
-                self._verified.clear()
+                # A new cache, because another thread may still add a peer of the former CAs.
+                self._peers = VerifiedPeers(TrustStore(self.folder))
                 self._loaded_version = version
                 own = read_identity(self._read_chain()[0])
                 if own.cluster == self.identity.cluster:
                     self.identity = own
             except CertificateError:
-                if self._trust is None:
+                if self._peers is None:
                     raise
-        return self._trust
-
-    def _verify(self, pem: bytes | str) -> Identity:
-        """Verify a peer's certificate against the trusted CAs, and cache its identity."""
-        try:
-            certificate = x509.load_pem_x509_certificate(
-                pem.encode() if isinstance(pem, str) else pem
-            )
-        except ValueError as problem:
-            raise CertificateError("the caller's certificate cannot be parsed") from problem
-        peer = self.reload().verify(certificate)
-        if len(self._verified) >= CACHE_SIZE:
-            self._verified.clear()
-        self._verified[pem] = peer
-        self.on_peer(peer)
-        return peer
+        return self._peers
 
     def _read_chain(self) -> list[x509.Certificate]:
         """Read this process's certificate and its intermediates."""
