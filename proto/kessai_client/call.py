@@ -13,7 +13,7 @@ from typing import Final
 from kessai_client.endpoints import EndpointSelector, HedgeBudget
 from kessai_client.hedging import HedgedAttempt
 from kessai_client.records import Intent, Reply, Result, ResultRecord
-from kessai_client.request import Request
+from kessai_client.request import Call, Request
 from kessai_client.retry import (
     AttemptFailed,
     Begin,
@@ -30,6 +30,7 @@ from kessai_client.wire import AttemptResult
 from kessai_wire.services import ACQUIRED_SERVICES, ACQUIRED_TYPES
 
 _NOT_BEGUN: Final = AttemptResult(Begin())
+_ANY_NODE: Final = frozenset({Call.INTERIM, Call.LIST_NODES})  # followers answer these too
 
 
 def describe_resolution(result: Result, reply: Reply | None) -> str:
@@ -84,7 +85,7 @@ class RecordedCall:
         self._context = context
         self._selector = selector
         self._policy = policy
-        self._retry = RetryState(selector, policy)
+        self._retry = RetryState(selector, policy, needs_leader=request.call not in _ANY_NODE)
         self.last_error = ""
         self.last_rejection: AttemptResult | None = None
         """The latest error with a response code, which unreachable nodes and redirects lack."""

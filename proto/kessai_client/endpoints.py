@@ -105,6 +105,21 @@ class HedgeBudget:
 
 
 @dataclass(slots=True)
+class LeaderSearch:
+    """The progress of the calls that have followed leader hints without reaching a leader.
+
+    Attributes:
+        began_ms: When the first of those calls began.
+        detour: The last node that was tried in spite of a hint.
+        late_hints: The hints received since a failover should have ended.
+    """
+
+    began_ms: float
+    detour: str
+    late_hints: int = 0
+
+
+@dataclass(slots=True)
 class EndpointSelector:
     """Tracks the leader and the health of nodes, sites and paths for one terminal.
 
@@ -118,6 +133,7 @@ class EndpointSelector:
         relay_until_ms: Until this time, requests reach `leader` through another node.
         peak_latency_ms: The highest recent latency, halved by each faster response.
         proxied: Only `endpoints` may be called; see `Directory`.
+        search: Set from a hint until the leader's next response, so that it outlasts short calls.
     """
 
     endpoints: tuple[str, ...]
@@ -136,6 +152,7 @@ class EndpointSelector:
     recent_latencies_ms: tuple[float, ...] = ()
     hedge_budget: HedgeBudget = field(default_factory=HedgeBudget)
     proxied: bool = False
+    search: LeaderSearch | None = None
 
     @classmethod
     def create(

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from kessai_client.endpoints import EndpointSelector
+from kessai_client.endpoints import EndpointSelector, LeaderSearch
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +158,11 @@ class RetryState:
     in_doubt = False
     needs_reversal = False
 
-    def __init__(self, selector: EndpointSelector, policy: RetryPolicy) -> None:
+    def __init__(
+        self, selector: EndpointSelector, policy: RetryPolicy, *, needs_leader: bool = True
+    ) -> None:
+        """`needs_leader` is false for a request that any node can answer."""
+        self._needs_leader = needs_leader
         self._selector = selector
         self._policy = policy
         self._endpoint = self._address = selector.preferred
@@ -171,8 +175,6 @@ class RetryState:
         self._timeouts = 0
         self._acquirer_waits = 0
         self._overloads = 0
-        self._late_hints = 0
-        self._detour = self._endpoint
         self._relay_owed: tuple[str, ...] = ()  # nodes that timed out, with no relay tried since
 
     def step(
@@ -221,6 +223,8 @@ class RetryState:
         After a slow relayed response, prefer the leader itself.
         """
         took_ms = now_ms - self._sent_ms
+        if self._needs_leader:
+            self._selector.search = None
         self._selector.record_latency(took_ms)
         self._selector.mark_reachable(self._endpoint, self._address)
         if self._relay:
@@ -272,8 +276,8 @@ class RetryState:
             # Follow the first hint at once. A second one suggests an election, so back off.
             at_once = not self._hinted and event.retry_after_ms <= 0
             self._hinted, self._staying = True, False
-            self._selector.preferred = hint
             self._endpoint = self._follow(hint, now_ms)
+            self._selector.preferred = self._endpoint
             if at_once:
                 return self._send(now_ms)
         else:
@@ -293,13 +297,17 @@ class RetryState:
 
         Nodes that are cut off from the cluster can name a former leader for ever.
         """
-        if now_ms - self._began_ms < 2 * self._policy.suspect_ms:
+        search = self._selector.search
+        if search is None:
+            search = LeaderSearch(self._began_ms, detour=self._endpoint)
+            self._selector.search = search
+        if now_ms - search.began_ms < 2 * self._policy.suspect_ms:
             return hint
-        self._late_hints += 1
-        if self._late_hints % _HINTS_PER_DETOUR:
+        search.late_hints += 1
+        if search.late_hints % _HINTS_PER_DETOUR:
             return hint
-        self._detour = self._selector.next_endpoint(self._detour, now_ms)
-        return self._detour
+        search.detour = self._selector.next_endpoint(search.detour, now_ms)
+        return search.detour
 
     def _backoff_ms(
         self, event: AttemptFailed, now_ms: float, random: Callable[[], float]
