@@ -8,24 +8,23 @@ from __future__ import annotations
 import asyncio
 import math
 import queue
-import threading
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
 from functools import lru_cache, partial
-from types import ModuleType
 from typing import Any, Final, Protocol, Self
 
 import grpc
 import grpc.aio
 
 from kessai_client import wire
+from kessai_client.base_pool import BasePool as BasePool
+from kessai_client.base_pool import monotonic_ms as monotonic_ms
 from kessai_client.call import RecordedCall
 from kessai_client.endpoints import HedgeBudget
 from kessai_client.hedging import HedgedAttempt
-from kessai_client.request import Call, Request
+from kessai_client.request import Call
 from kessai_client.retry import AttemptFailed, GiveUp, Send
-from kessai_client.stages import TIMING_REQUESTED, parse_stages
+from kessai_client.stages import parse_stages
 from kessai_client.wire import AttemptResult
 from kessai_wire import settlement_pb2 as pb
 
@@ -36,133 +35,6 @@ _DISCARDED: Final = AttemptResult(AttemptFailed(), code="CANCELLED", detail="cha
 _RECONNECTS_UNAIDED = tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 85)
 _RECONNECT_WAIT_S: Final = 60.0
 _TIMER_STEP_S: Final = 0.001  # uvloop spins through a shorter wait
-
-
-def monotonic_ms() -> float:
-    """Read the monotonic clock, which all processes of a machine share."""
-    return time.monotonic() * 1000.0
-
-
-class BasePool:
-    """Opens one channel per address on first use. `tls` is the certificate directory, if any.
-
-    A server's certificate must name the host of its address or, failing that, `server_name`. The
-    latter is how a node is verified through a load balancer or tunnel.
-    """
-
-    _api: ModuleType
-    _isolated = False
-
-    def __init__(
-        self, tls: str = "", *, timing: bool = False, server_name: str | None = None
-    ) -> None:
-        """With `timing`, results have the stages that the node reports."""
-        self.closed = False
-        self._metadata = TIMING_REQUESTED if timing else ()
-        self.tls = tls
-        self._server_name = server_name or wire.SHARED_SERVER_NAME
-        self._lock = threading.Lock()
-        self._channels: dict[str, Any] = {}
-        self._stubs: dict[str, dict[Call, Any]] = {}
-        self._by_server_name: set[str] = set()
-        self._discarded_addresses: set[str] = set()
-        self._stopped_addresses: set[str] = set()
-        self._kept_addresses: set[str] = set()
-        self._credentials: grpc.ChannelCredentials | None = None
-        if tls:
-            with suppress(OSError):  # reported when the first channel is opened
-                self._credentials = wire.credentials(tls)
-
-    def discard(self, addresses: Iterable[str] | None = None) -> None:
-        """Drop the channels to `addresses`, or all channels, so that they stop reconnecting.
-
-        Any thread may call this.
-        """
-        with self._lock:
-            for address in list(self._channels if addresses is None else addresses):
-                self._discard(address)
-
-    def _discard(self, address: str) -> Any:
-        """Forget a channel and return it. A blocking one closes when its last call ends."""
-        self._discarded_addresses.add(address)
-        self._stubs.pop(address, None)
-        return self._channels.pop(address, None)
-
-    def _drop_stopped_nodes(self, address: str, result: AttemptResult) -> None:
-        """Note a node that refuses connections, and drop its channel once another has answered.
-
-        gRPC would redial it five times a second, and every client would start a TLS handshake
-        with it at the moment of its restart.
-        """
-        if not self._stopped_addresses and result.result is not None:
-            return
-        with self._lock:
-            self._stopped_addresses.discard(address)
-            if result.is_connection_refused and address not in self._kept_addresses:
-                self._stopped_addresses.add(address)
-            while result.result is not None and self._stopped_addresses:
-                self._discard(self._stopped_addresses.pop())
-
-    def _switch_tls_name(self, address: str, used_server_name: bool) -> None:
-        """Switch the name expected in a node's certificate between its host and the shared name.
-
-        The channel is dropped, so that it reconnects.
-
-        Do nothing if a concurrent call has switched already.
-        """
-        with self._lock:
-            if (address in self._by_server_name) == used_server_name:
-                self._by_server_name ^= {address}
-                self._discard(address)
-
-    def _start(
-        self, request: Request, send: Send, until_ms: float, method: str = "__call__"
-    ) -> Any:
-        """Send one gRPC request to a node, and return what the stub's `method` returns."""
-        stubs = self._stubs.get(send.address) or self._connect(send.address)
-        return getattr(stubs[request.call], method)(
-            wire.encode(request),
-            timeout=min(send.timeout_ms, until_ms - monotonic_ms()) / 1000.0,
-            metadata=wire.metadata(send) + self._metadata,
-        )
-
-    def _connect(self, address: str) -> dict[Call, Any]:
-        """Return the RPC stubs for `address`, opening a channel if there is none."""
-        with self._lock:
-            if self.closed:
-                raise ValueError("the channel pool is closed")
-            if address not in self._stubs:
-                channel = self._channels[address] = self._open_channel(address)
-                self._stubs[address] = {
-                    call: channel.unary_unary(
-                        method.path, method.serialize, method.parse, _registered_method=True
-                    )
-                    for call, method in wire.METHODS.items()
-                }
-            return self._stubs[address]
-
-    def _open_channel(self, address: str) -> Any:
-        """Open a gRPC channel to `address`, with TLS if it is configured."""
-        options: list[tuple[str, object]] = [*wire.CHANNEL_OPTIONS]
-        if self._isolated or address in self._discarded_addresses:  # or gRPC reuses a connection
-            options.append(("grpc.use_local_subchannel_pool", 1))
-        if not self.tls:
-            return self._api.insecure_channel(address, options)
-        try:
-            self._credentials = wire.credentials(self.tls)
-        except OSError:  # a request may already be journaled, so use what was read earlier
-            if self._credentials is None:
-                raise
-        if address in self._by_server_name:
-            options.append(("grpc.default_authority", self._server_name))
-        return self._api.secure_channel(address, self._credentials, options)
-
-    def _detach_channels(self) -> list[Any]:
-        """Mark the pool as closed, and return its channels for the caller to close."""
-        with self._lock:
-            self.closed = True
-            channels, self._channels, self._stubs = self._channels, {}, {}
-        return list(channels.values())
 
 
 class ChannelPool(BasePool):
