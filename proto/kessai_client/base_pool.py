@@ -1,13 +1,19 @@
-"""What the blocking and the asyncio channel pool share: when channels are opened and dropped."""
+"""What the blocking and the asyncio channel pool share: when channels are opened and dropped.
+
+A connection may take much longer than a call should wait for it, on a slow link or behind a backlog
+of handshakes. After `CONNECT_WAIT_MS`, attempts therefore fail at once, so that their calls try
+other nodes, while the handshake continues.
+"""
 
 from __future__ import annotations
 
+import math
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
 import grpc
 
@@ -16,6 +22,9 @@ from kessai_client.request import Call, Request
 from kessai_client.retry import Send
 from kessai_client.stages import TIMING_REQUESTED
 from kessai_client.wire import AttemptResult
+
+CONNECT_WAIT_MS: Final = 1_000.0
+"""For how long after a channel starts to connect its attempts wait for it."""
 
 
 def monotonic_ms() -> float:
@@ -48,6 +57,7 @@ class BasePool:
         self._discarded_addresses: set[str] = set()
         self._stopped_addresses: set[str] = set()
         self._kept_addresses: set[str] = set()
+        self._wait_until_ms: dict[str, float] = {}  # by address, for channels that are connecting
         self._credentials: grpc.ChannelCredentials | None = None
         if tls:
             with suppress(OSError):  # reported when the first channel is opened
@@ -66,6 +76,7 @@ class BasePool:
         """Forget a channel and return it. A blocking one closes when its last call ends."""
         self._discarded_addresses.add(address)
         self._stubs.pop(address, None)
+        self._wait_until_ms.pop(address, None)
         return self._channels.pop(address, None)
 
     def _drop_stopped_nodes(self, address: str, result: AttemptResult) -> None:
@@ -94,6 +105,45 @@ class BasePool:
             if (address in self._by_server_name) == used_server_name:
                 self._by_server_name ^= {address}
                 self._discard(address)
+
+    def _state(self, address: str) -> grpc.ChannelConnectivity:
+        """Return the state of the channel to `address`, which is IDLE if there is none."""
+        channel = self._channels.get(address)
+        return grpc.ChannelConnectivity.IDLE if channel is None else self._read_state(channel)
+
+    def _read_state(self, channel: Any) -> grpc.ChannelConnectivity:
+        """Return a channel's state, without making it connect."""
+        raise NotImplementedError
+
+    def _prepare_send(self, address: str) -> bool:
+        """Note that an attempt needs `address`; return False if it must fail at once."""
+        now_ms = monotonic_ms()
+        state = self._state(address)
+        if state is grpc.ChannelConnectivity.CONNECTING:
+            return now_ms < self._wait_until_ms.setdefault(address, now_ms + CONNECT_WAIT_MS)
+        if state is grpc.ChannelConnectivity.IDLE:  # this attempt starts the connection
+            self._wait_until_ms[address] = now_ms + CONNECT_WAIT_MS
+        else:  # connected, or gRPC itself fails attempts until it is
+            self._wait_until_ms.pop(address, None)
+        return True
+
+    def _next_wait_end_ms(self, in_flight: Mapping[Any, Send]) -> float:
+        """Return when to call `_cancel_unconnected`; infinity if no RPC waits for a connection."""
+        if not self._wait_until_ms:
+            return math.inf
+        # A cancelled RPC is done before its driver is told, and must not make that spin.
+        waiting = [send.address for rpc, send in in_flight.items() if not rpc.done()]
+        return min((self._wait_until_ms.get(each, math.inf) for each in waiting), default=math.inf)
+
+    def _cancel_unconnected(self, in_flight: Mapping[Any, Send]) -> None:
+        """Cancel the RPCs that have waited long enough for a connection."""
+        for rpc, send in in_flight.items():
+            if monotonic_ms() < self._wait_until_ms.get(send.address, math.inf):
+                continue
+            if self._state(send.address) is grpc.ChannelConnectivity.CONNECTING:
+                rpc.cancel()
+            else:
+                self._wait_until_ms.pop(send.address, None)
 
     def _start(
         self, request: Request, send: Send, until_ms: float, method: str = "__call__"

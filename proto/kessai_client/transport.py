@@ -35,6 +35,7 @@ _DISCARDED: Final = AttemptResult(AttemptFailed(), code="CANCELLED", detail="cha
 _RECONNECTS_UNAIDED = tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 85)
 _RECONNECT_WAIT_S: Final = 60.0
 _TIMER_STEP_S: Final = 0.001  # uvloop spins through a shorter wait
+_STATES: Final = {state.value[0]: state for state in grpc.ChannelConnectivity}
 
 
 class ChannelPool(BasePool):
@@ -62,6 +63,18 @@ class ChannelPool(BasePool):
             self._switch_tls_name(send.address, used_server_name)
         return result
 
+    def _read_state(self, channel: Any) -> grpc.ChannelConnectivity:
+        """Return a channel's state, without making it connect.
+
+        The public `subscribe` would poll in a thread for each channel, so this asks the core
+        channel. Interceptors, which tracing libraries add, wrap that further.
+        """
+        while not hasattr(channel, "check_connectivity_state"):
+            channel = getattr(channel, "_channel", None)
+            if channel is None:  # an unknown wrapper: attempts wait until their own timeout
+                return grpc.ChannelConnectivity.READY
+        return _STATES[channel.check_connectivity_state(False)]
+
     def _drive_reconnect(self, address: str, result: AttemptResult) -> None:
         """Make gRPC reconnect to an unreachable node, by leaving a ListNodes request waiting.
 
@@ -87,7 +100,7 @@ class ChannelPool(BasePool):
         """Make one attempt, hedged if hedging applies, and return its result."""
         hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
         try:
-            if hedged.due_ms < math.inf:
+            if hedged.due_ms < math.inf or not self._is_connected(hedged.first.address):
                 return self._send_hedged(call, hedged, until_ms)
             method = "with_call" if self._metadata else "__call__"
             start = partial(self._start, call.request, hedged.first, until_ms, method)
@@ -96,6 +109,10 @@ class ChannelPool(BasePool):
             if self.closed:
                 return _CLOSED
             raise
+
+    def _is_connected(self, address: str) -> bool:
+        """Whether an RPC to `address` would be sent at once."""
+        return self._state(address) is grpc.ChannelConnectivity.READY
 
     def _send_hedged(
         self, call: RecordedCall, hedged: HedgedAttempt, until_ms: float
@@ -106,14 +123,23 @@ class ChannelPool(BasePool):
         send: Send | None = hedged.first
         try:
             while True:
-                if send is not None:
+                if send is not None and not self._prepare_send(send.address):
+                    attempt = wire.still_connecting(send.address, was_started=False)
+                    self._drive_reconnect(send.address, attempt)
+                    if result := hedged.on_result(send, attempt, call.now_ms()):
+                        return result
+                elif send is not None:
                     rpc = self._start(call.request, send, until_ms, "future")
-                    in_flight[rpc], send = send, None
+                    in_flight[rpc] = send
                     rpc.add_done_callback(finished.put)
+                send = None
+                wait_s = _seconds_to_wait(call, hedged, self._next_wait_end_ms(in_flight))
                 try:
-                    rpc = finished.get(timeout=_seconds_until_hedge(call, hedged))
+                    rpc = finished.get(timeout=wait_s)
                 except queue.Empty:
-                    send = hedged.next_hedge(call.now_ms())
+                    self._cancel_unconnected(in_flight)
+                    if call.now_ms() >= hedged.due_ms:
+                        send = hedged.next_hedge(call.now_ms())
                     continue
                 attempt = self._receive(in_flight[rpc].address, partial(self._await_future, rpc))
                 result = hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms())
@@ -144,6 +170,9 @@ class ChannelPool(BasePool):
         except grpc.RpcError as error:
             error.__traceback__ = None  # this cycle would keep a dropped channel open
             result = wire.decode_error(error)
+            self._drive_reconnect(address, result)
+        except grpc.FutureCancelledError:
+            result = wire.still_connecting(address, was_started=True)
             self._drive_reconnect(address, result)
         self._drop_stopped_nodes(address, result)
         return result
@@ -201,6 +230,11 @@ class AsyncChannelPool(BasePool):
             self._discarded.append(channel)
         return channel
 
+    def _read_state(self, channel: Any) -> grpc.ChannelConnectivity:
+        """Return a channel's state, without making it connect."""
+        state: grpc.ChannelConnectivity = channel.get_state()
+        return state
+
     async def _close_discarded(self) -> None:
         """Close the gRPC channels that were removed from the pool."""
         while self._discarded:
@@ -213,17 +247,24 @@ class AsyncChannelPool(BasePool):
         due: Send | None = hedged.first
         try:
             while True:
-                if due is not None:
-                    rpc = self._start(call.request, due, until_ms)
-                    in_flight[rpc], due = due, None
-                rpc = await _next_finished(in_flight, _seconds_until_hedge(call, hedged))
-                if rpc is not None:
-                    attempt = await self._receive(rpc)
-                    self._drop_stopped_nodes(in_flight[rpc].address, attempt)
-                    if result := hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms()):
+                if due is not None and not self._prepare_send(due.address):
+                    attempt = wire.still_connecting(due.address, was_started=False)
+                    if result := hedged.on_result(due, attempt, call.now_ms()):
                         return result
-                elif call.now_ms() >= hedged.due_ms:  # a timer may fire slightly early
-                    due = hedged.next_hedge(call.now_ms())
+                elif due is not None:
+                    in_flight[self._start(call.request, due, until_ms)] = due
+                due = None
+                wait_s = _seconds_to_wait(call, hedged, self._next_wait_end_ms(in_flight))
+                rpc = await _next_finished(in_flight, wait_s)
+                if rpc is None:
+                    self._cancel_unconnected(in_flight)
+                    if call.now_ms() >= hedged.due_ms:  # a timer may fire slightly early
+                        due = hedged.next_hedge(call.now_ms())
+                    continue
+                attempt = await self._receive(in_flight[rpc].address, rpc)
+                self._drop_stopped_nodes(in_flight[rpc].address, attempt)
+                if result := hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms()):
+                    return result
         except ValueError:
             if self.closed:
                 return _CLOSED
@@ -232,17 +273,21 @@ class AsyncChannelPool(BasePool):
             for rpc in in_flight:
                 rpc.cancel()
 
-    async def _receive(self, rpc: Any) -> AttemptResult:
+    async def _receive(self, address: str, rpc: Any) -> AttemptResult:
         """Decode the response or error of an RPC that has ended."""
         try:
             response = await rpc
         except grpc.RpcError as error:
             return wire.decode_error(error)
-        except asyncio.CancelledError:  # closing a channel cancels its calls
+        except asyncio.CancelledError:  # by `_cancel_unconnected`, or by closing its channel
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise
-            return _CLOSED if self.closed else _DISCARDED
+            if self.closed:
+                return _CLOSED
+            if monotonic_ms() >= self._wait_until_ms.get(address, math.inf):
+                return wire.still_connecting(address, was_started=True)
+            return _DISCARDED
         stages = parse_stages(await rpc.trailing_metadata()) if self._metadata else None
         return wire.decode(response, stages)
 
@@ -364,6 +409,8 @@ def _seconds_until(at_ms: float) -> float:
     return max(0.0, at_ms - monotonic_ms()) / 1000.0
 
 
-def _seconds_until_hedge(call: RecordedCall, hedged: HedgedAttempt) -> float | None:
-    """Return the seconds until the next hedged request is due, or None if none is planned."""
-    return max(0.0, hedged.due_ms - call.now_ms()) / 1000.0 if hedged.due_ms < math.inf else None
+def _seconds_to_wait(call: RecordedCall, hedged: HedgedAttempt, wait_end_ms: float) -> float | None:
+    """Return the seconds until the next hedge or `wait_end_ms`, or None if neither will come."""
+    left_ms = hedged.due_ms - call.now_ms()  # a call may have a clock of its own
+    left_ms = min(left_ms, wait_end_ms - monotonic_ms())
+    return max(0.0, left_ms) / 1000.0 if left_ms < math.inf else None

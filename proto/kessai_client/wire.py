@@ -18,13 +18,20 @@ from kessai_client.stages import NodeStages
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.keepalive import keepalive_options
 
+CONNECT_TIMEOUT_MS: Final = 20_000
+"""How long a connection may take, with its TLS handshake.
+
+A node pays for an abandoned handshake in full. Once its backlog is longer than this, it works only
+for clients that have left.
+"""
+
 CHANNEL_OPTIONS: Final = (
-    # The default waits up to seconds before it tries a restarted node again.
-    ("grpc.initial_reconnect_backoff_ms", 50),
-    # The connect timeout: a busy machine needs some time for a TLS handshake.
-    ("grpc.min_reconnect_backoff_ms", 1000),
+    # gRPC adds 20% of jitter. Its default waits up to minutes before it tries a restarted node.
+    ("grpc.initial_reconnect_backoff_ms", 100),  # the least that gRPC accepts
     ("grpc.max_reconnect_backoff_ms", 200),
+    ("grpc.min_reconnect_backoff_ms", CONNECT_TIMEOUT_MS),  # despite its name
     # Drop connections into a partitioned site: TCP's backoff would outlast the partition.
+    # On Linux, the timeout also ends an unanswered SYN, so a new one leaves at least every second.
     *keepalive_options(interval_ms=2_000, timeout_ms=1_500),
     ("grpc.enable_retries", 0),  # RetryState must see every attempt
     ("grpc.enable_http_proxy", 0),  # ignore https_proxy
@@ -297,6 +304,18 @@ def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> Attemp
         )
     return AttemptResult(
         event, code=code.name, detail=message, reason=reason, response_code=response_code
+    )
+
+
+def still_connecting(address: str, *, was_started: bool) -> AttemptResult:
+    """Return the result of an attempt that does not wait any longer for its connection.
+
+    An RPC that `was_started` may have been sent just before it was cancelled.
+    """
+    return AttemptResult(
+        AttemptFailed(disconnected=True, outcome_unknown=was_started),
+        code="UNAVAILABLE",
+        detail=f"{_NOT_CONNECTED}; still connecting to {address}",
     )
 
 

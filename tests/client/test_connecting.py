@@ -1,0 +1,130 @@
+"""A slow connection is not abandoned, and does not hold calls back."""
+
+import asyncio
+import socket
+
+import grpc
+import pytest
+
+from kessai_client import base_pool, wire
+from kessai_client.records import Result
+from kessai_client.request import Request, Type
+from kessai_client.transport import AsyncChannelPool, ChannelPool
+from tests.client.held_link import LIMIT_MS, Caller, held_link
+from tests.loadtest.fake_api import FakeSettlementApi
+from tests.waiting import until, until_async
+
+SALE = Request("M1", "T1", 20261123, 1, type=Type.SALE)
+
+
+@pytest.fixture
+def fake():
+    with FakeSettlementApi(node_count=2, lists_nodes=True) as fake:
+        yield fake
+
+
+@pytest.fixture
+async def link(fake):
+    async with held_link(fake.endpoints[0]) as link:
+        yield link
+
+
+@pytest.fixture(params=[ChannelPool, AsyncChannelPool])
+async def caller(request):
+    caller = Caller(request.param())
+    yield caller
+    await caller.close()
+
+
+@pytest.fixture
+def short_wait(monkeypatch):
+    monkeypatch.setattr(base_pool, "CONNECT_WAIT_MS", 50)
+
+
+async def test_connection_that_takes_1200_ms_succeeds_at_the_first_dial(caller, link):
+    call = asyncio.ensure_future(caller.call(link.address))
+    await until_async(lambda: link.connections)
+    asyncio.get_running_loop().call_later(1.2, link.released.set)
+    assert (await call).last.result is Result.READ
+    assert len(link.connections) == 1
+
+
+async def test_attempt_waits_for_a_connection_that_has_just_begun(caller, link, monkeypatch):
+    monkeypatch.setattr(base_pool, "CONNECT_WAIT_MS", LIMIT_MS)
+    first = asyncio.ensure_future(caller.attempt(link.address))
+    await until_async(lambda: link.connections)
+    second = asyncio.ensure_future(caller.attempt(link.address))
+    asyncio.get_running_loop().call_soon(link.released.set)
+    assert [(await first).result, (await second).result] == [Result.READ] * 2
+
+
+async def test_attempts_fail_while_a_slow_handshake_continues(caller, link, short_wait):
+    waited = await caller.attempt(link.address)
+    assert waited.is_connect_failure
+    assert waited.event.outcome_unknown
+    unsent = await caller.attempt(link.address)
+    assert unsent.is_connect_failure
+    assert not unsent.event.outcome_unknown
+    link.released.set()
+    assert (await caller.call(link.address)).last.result is Result.READ
+    assert len(link.connections) == 1
+
+
+async def test_call_leaves_a_hung_node_before_its_attempt_times_out(caller, link, fake, short_wait):
+    call = await caller.call(link.address, fake.endpoints[1])
+    assert (call.last.result, call.last.endpoint) == (Result.READ, fake.endpoints[1])
+    assert len(link.connections) == 1
+
+
+async def test_slow_response_on_a_new_connection_is_awaited(caller, fake, monkeypatch):
+    """The wait for the connection ends while the node, which is connected, handles the request."""
+    now_ms = base_pool.monotonic_ms()
+    settle = fake.settle
+
+    def settle_after_the_wait(*arguments):
+        nonlocal now_ms
+        now_ms += 60
+        until(lambda: not caller.pool._wait_until_ms)
+        return settle(*arguments)
+
+    monkeypatch.setattr(base_pool, "CONNECT_WAIT_MS", 50)
+    monkeypatch.setattr(base_pool, "monotonic_ms", lambda: now_ms)
+    monkeypatch.setattr(fake, "settle", settle_after_the_wait)
+    assert (await caller.attempt(fake.endpoints[0], SALE)).result is Result.OK
+
+
+async def test_each_new_connection_gets_the_whole_wait(caller, link, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(base_pool, "CONNECT_WAIT_MS", 50)
+        assert (await caller.attempt(link.address)).is_connect_failure
+    link.released.set()
+    await until_async(lambda: caller.pool._state(link.address) is grpc.ChannelConnectivity.READY)
+    link.connections[0].close()
+    await until_async(lambda: caller.pool._state(link.address) is grpc.ChannelConnectivity.IDLE)
+    monkeypatch.setattr(base_pool, "CONNECT_WAIT_MS", LIMIT_MS)
+    assert (await caller.attempt(link.address)).result is Result.READ
+
+
+def test_unanswered_syn_ends_its_dial_before_the_connect_timeout():
+    """Otherwise TCP's growing backoff would delay the first call after a partition."""
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as listener,
+        socket.create_connection(listener.getsockname()),  # a full queue drops further SYNs
+        grpc.insecure_channel(
+            f"127.0.0.1:{listener.getsockname()[1]}", wire.CHANNEL_OPTIONS
+        ) as channel,
+        pytest.raises(grpc.RpcError) as raised,
+    ):
+        channel.unary_unary("/any/Method")(b"", timeout=0.9 * wire.CONNECT_TIMEOUT_MS / 1000)
+    assert wire.decode_error(raised.value).is_connect_failure
+
+
+def test_state_of_a_channel_with_interceptors_is_read(fake):
+    class Tracer(grpc.UnaryUnaryClientInterceptor):
+        def intercept_unary_unary(self, continuation, details, request):
+            return continuation(details, request)
+
+    with ChannelPool() as pool, grpc.insecure_channel(fake.endpoints[0]) as channel:
+        traced = grpc.intercept_channel(channel, Tracer())
+        assert pool._read_state(traced) is grpc.ChannelConnectivity.IDLE
+        assert pool._read_state(object()) is grpc.ChannelConnectivity.READY
