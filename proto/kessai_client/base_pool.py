@@ -3,6 +3,9 @@
 A connection may take much longer than a call should wait for it, on a slow link or behind a backlog
 of handshakes. After `CONNECT_WAIT_MS`, attempts therefore fail at once, so that their calls try
 other nodes, while the handshake continues.
+
+gRPC redials a failed channel whether or not a call needs it. A channel that has not connected is
+therefore dropped once no attempt has needed it for `UNNEEDED_MS`. Connected ones stay.
 """
 
 from __future__ import annotations
@@ -25,6 +28,9 @@ from kessai_client.wire import AttemptResult
 
 CONNECT_WAIT_MS: Final = 1_000.0
 """For how long after a channel starts to connect its attempts wait for it."""
+
+UNNEEDED_MS: Final = wire.CONNECT_TIMEOUT_MS
+"""Long enough for the last attempt's handshake to end, since the next call may use it."""
 
 
 def monotonic_ms() -> float:
@@ -58,6 +64,8 @@ class BasePool:
         self._stopped_addresses: set[str] = set()
         self._kept_addresses: set[str] = set()
         self._wait_until_ms: dict[str, float] = {}  # by address, for channels that are connecting
+        self._needed_at_ms: dict[str, float] = {}  # the last attempt that found no connection
+        self._sweep_timer: Any = None
         self._credentials: grpc.ChannelCredentials | None = None
         if tls:
             with suppress(OSError):  # reported when the first channel is opened
@@ -71,12 +79,15 @@ class BasePool:
         with self._lock:
             for address in list(self._channels if addresses is None else addresses):
                 self._discard(address)
+            if addresses is None:
+                self._sweep_timer = None  # its event loop may be closed
 
     def _discard(self, address: str) -> Any:
         """Forget a channel and return it. A blocking one closes when its last call ends."""
         self._discarded_addresses.add(address)
         self._stubs.pop(address, None)
         self._wait_until_ms.pop(address, None)
+        self._needed_at_ms.pop(address, None)
         return self._channels.pop(address, None)
 
     def _drop_stopped_nodes(self, address: str, result: AttemptResult) -> None:
@@ -119,6 +130,8 @@ class BasePool:
         """Note that an attempt needs `address`; return False if it must fail at once."""
         now_ms = monotonic_ms()
         state = self._state(address)
+        if state is not grpc.ChannelConnectivity.READY and address not in self._kept_addresses:
+            self._needed_at_ms[address] = now_ms
         if state is grpc.ChannelConnectivity.CONNECTING:
             return now_ms < self._wait_until_ms.setdefault(address, now_ms + CONNECT_WAIT_MS)
         if state is grpc.ChannelConnectivity.IDLE:  # this attempt starts the connection
@@ -144,6 +157,37 @@ class BasePool:
                 rpc.cancel()
             else:
                 self._wait_until_ms.pop(send.address, None)
+
+    def _watch_unconnected(self) -> None:
+        """After an attempt, make sure that the channels which it left unconnected are swept."""
+        if self._needed_at_ms and self._sweep_timer is None:
+            self._sweep()
+
+    def _sweep(self) -> None:
+        """Drop the unconnected channels that no attempt needs, and schedule the next sweep."""
+        with self._lock:
+            self._cancel_sweep()
+            if self.closed:
+                return
+            now_ms = monotonic_ms()
+            for address, needed_at_ms in self._needed_at_ms.copy().items():
+                if self._state(address) is grpc.ChannelConnectivity.READY:
+                    del self._needed_at_ms[address]
+                elif now_ms >= needed_at_ms + UNNEEDED_MS:
+                    self._discard(address)
+            if self._needed_at_ms:
+                oldest_ms = min(self._needed_at_ms.copy().values())  # attempts take no lock
+                self._sweep_timer = self._schedule_sweep((oldest_ms + UNNEEDED_MS - now_ms) / 1000)
+
+    def _schedule_sweep(self, delay_s: float) -> Any:
+        """Call `_sweep` after `delay_s`, and return a timer that has the method `cancel`."""
+        raise NotImplementedError
+
+    def _cancel_sweep(self) -> None:
+        """Cancel the next sweep, if one is scheduled. The caller holds the lock."""
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+            self._sweep_timer = None
 
     def _start(
         self, request: Request, send: Send, until_ms: float, method: str = "__call__"
@@ -191,5 +235,6 @@ class BasePool:
         """Mark the pool as closed, and return its channels for the caller to close."""
         with self._lock:
             self.closed = True
+            self._cancel_sweep()
             channels, self._channels, self._stubs = self._channels, {}, {}
         return list(channels.values())

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import queue
+import threading
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import lru_cache, partial
@@ -74,6 +75,13 @@ class ChannelPool(BasePool):
             if channel is None:  # an unknown wrapper: attempts wait until their own timeout
                 return grpc.ChannelConnectivity.READY
         return _STATES[channel.check_connectivity_state(False)]
+
+    def _schedule_sweep(self, delay_s: float) -> threading.Timer:
+        """Sweep after `delay_s`, in a thread that does not keep the process alive."""
+        timer = threading.Timer(delay_s, self._sweep)
+        timer.daemon = True
+        timer.start()
+        return timer
 
     def _drive_reconnect(self, address: str, result: AttemptResult) -> None:
         """Make gRPC reconnect to an unreachable node, by leaving a ListNodes request waiting.
@@ -148,6 +156,7 @@ class ChannelPool(BasePool):
         finally:
             for rpc in in_flight:
                 rpc.cancel()
+            self._watch_unconnected()
 
     def _await_future(self, rpc: Any) -> Any:
         """Block until a gRPC future completes, and return its response.
@@ -201,6 +210,7 @@ class AsyncChannelPool(BasePool):
         self._isolated = isolated
         self._budget = HedgeBudget() if isolated else None
         self._discarded: list[Any] = []
+        self._closing: asyncio.Task[None] | None = None  # the loop keeps only a weak reference
 
     def connect(self, addresses: Iterable[str]) -> None:
         """Start connecting to `addresses` ahead of the first request, and keep the channels."""
@@ -234,6 +244,17 @@ class AsyncChannelPool(BasePool):
         """Return a channel's state, without making it connect."""
         state: grpc.ChannelConnectivity = channel.get_state()
         return state
+
+    def _schedule_sweep(self, delay_s: float) -> asyncio.TimerHandle:
+        """Sweep after `delay_s`, and close the dropped channels without waiting for an attempt."""
+        loop = asyncio.get_running_loop()
+
+        def sweep_and_close() -> None:
+            """Drop the unneeded channels, and start closing them."""
+            self._sweep()
+            self._closing = loop.create_task(self._close_discarded())
+
+        return loop.call_later(max(delay_s, _TIMER_STEP_S), sweep_and_close)
 
     async def _close_discarded(self) -> None:
         """Close the gRPC channels that were removed from the pool."""
@@ -272,6 +293,7 @@ class AsyncChannelPool(BasePool):
         finally:
             for rpc in in_flight:
                 rpc.cancel()
+            self._watch_unconnected()
 
     async def _receive(self, address: str, rpc: Any) -> AttemptResult:
         """Decode the response or error of an RPC that has ended."""

@@ -52,13 +52,29 @@ class HeldLink:
         self.address = ""
         self.released = asyncio.Event()
         self.connections = []
+        self.closed_by_client = 0
 
     async def forward(self, reader, writer):
         self.connections.append(writer)
-        await self.released.wait()
         with closing(writer), suppress(ConnectionError):
+            held = await self._hold(reader)
+            if held is None:
+                self.closed_by_client += 1
+                return
             back_reader, back_writer = await asyncio.open_connection(*split_address(self.target))
+            back_writer.write(held)
             await asyncio.gather(_pump(reader, back_writer), _pump(back_reader, writer))
+
+    async def _hold(self, reader):
+        """Return what the client sends until the release, or None if it hangs up first."""
+        held = b""
+        while not self.released.is_set():
+            with suppress(TimeoutError):
+                data = await asyncio.wait_for(reader.read(65536), 0.005)
+                if not data:
+                    return None
+                held += data
+        return held
 
 
 async def _pump(source, target):

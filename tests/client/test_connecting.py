@@ -1,4 +1,4 @@
-"""A slow connection is not abandoned, and does not hold calls back."""
+"""A slow connection is not abandoned, does not hold calls back, and ends when none needs it."""
 
 import asyncio
 import socket
@@ -6,15 +6,21 @@ import socket
 import grpc
 import pytest
 
+from deploy.tls import certificates
+from deploy.topology import find
 from kessai_client import base_pool, wire
 from kessai_client.records import Result
 from kessai_client.request import Request, Type
 from kessai_client.transport import AsyncChannelPool, ChannelPool
 from tests.client.held_link import LIMIT_MS, Caller, held_link
 from tests.loadtest.fake_api import FakeSettlementApi
+from tests.ports import free_addresses
 from tests.waiting import until, until_async
 
 SALE = Request("M1", "T1", 20261123, 1, type=Type.SALE)
+WITHOUT_CONNECT_TIMEOUT = tuple(
+    (dict(wire.CHANNEL_OPTIONS) | {"grpc.min_reconnect_backoff_ms": int(2 * LIMIT_MS)}).items()
+)
 
 
 @pytest.fixture
@@ -103,6 +109,63 @@ async def test_each_new_connection_gets_the_whole_wait(caller, link, monkeypatch
     await until_async(lambda: caller.pool._state(link.address) is grpc.ChannelConnectivity.IDLE)
     monkeypatch.setattr(base_pool, "CONNECT_WAIT_MS", LIMIT_MS)
     assert (await caller.attempt(link.address)).result is Result.READ
+
+
+async def test_dial_that_no_call_needs_ends_without_a_further_call(
+    caller, link, short_wait, monkeypatch, tmp_path
+):
+    certificates.create(tmp_path, find("one-site-3node"))
+    caller.pool.tls = str(tmp_path / "gateway")  # closing a channel ends only a TLS handshake early
+    monkeypatch.setattr(base_pool, "UNNEEDED_MS", 100)
+    monkeypatch.setattr(wire, "CHANNEL_OPTIONS", WITHOUT_CONNECT_TIMEOUT)
+    assert (await caller.attempt(link.address)).result is None
+    await until_async(lambda: not caller.pool._channels)
+    await until_async(lambda: link.closed_by_client == len(link.connections))
+
+
+async def test_node_that_refuses_is_not_dialled_after_the_last_call(caller, monkeypatch):
+    monkeypatch.setattr(base_pool, "UNNEEDED_MS", 100)
+    for address in free_addresses(2):  # the second needs a new sweep
+        assert (await caller.attempt(address)).result is None
+        await until_async(lambda: not caller.pool._channels)
+
+
+async def test_sweep_keeps_a_dial_in_use_and_a_connection_that_came_late(
+    caller, link, short_wait, monkeypatch
+):
+    def sweep_later(ms):
+        later_ms = base_pool.monotonic_ms() + ms
+        monkeypatch.setattr(base_pool, "monotonic_ms", lambda: later_ms)
+        caller.pool._sweep()
+
+    for _ in range(3):
+        assert (await caller.attempt(link.address)).is_connect_failure
+        sweep_later(0.5 * base_pool.UNNEEDED_MS)
+    link.released.set()
+    await until_async(lambda: caller.pool._state(link.address) is grpc.ChannelConnectivity.READY)
+    sweep_later(base_pool.UNNEEDED_MS)
+    assert list(caller.pool._channels) == [link.address]
+    assert len(link.connections) == 1
+
+
+async def test_no_timer_outlives_a_successful_call_or_the_pool(caller, fake):
+    await caller.call(fake.endpoints[0])
+    assert caller.pool._sweep_timer is None
+    await caller.attempt(*free_addresses(1))
+    assert caller.pool._sweep_timer is not None
+    await caller.close()
+    assert caller.pool._sweep_timer is None
+
+
+async def test_channel_that_was_opened_in_advance_keeps_dialling(monkeypatch):
+    monkeypatch.setattr(base_pool, "UNNEEDED_MS", 0)
+    caller = Caller(AsyncChannelPool())
+    kept, other = free_addresses(2)
+    caller.pool.connect([kept])
+    await caller.attempt(kept)
+    await caller.attempt(other)
+    assert list(caller.pool._channels) == [kept]
+    await caller.close()
 
 
 def test_unanswered_syn_ends_its_dial_before_the_connect_timeout():
