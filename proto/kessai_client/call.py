@@ -6,7 +6,7 @@ The drivers (threads, gevent, asyncio, the simulator) only send and sleep, so th
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -153,10 +153,13 @@ class RecordedCall:
         elif isinstance(event, Responded) and send.endpoint in self._selector.path_failures:
             self._detours[send.endpoint] = send.address
 
-    def hedge(self, send: Send, budget: HedgeBudget | None = None) -> HedgedAttempt:
+    def hedge(
+        self, send: Send, budget: HedgeBudget | None = None, dialled: Container[str] | None = None
+    ) -> HedgedAttempt:
         """Start an attempt that also sends the request to other nodes if its reply is late.
 
-        The hedges for `send` are limited by `budget` or the default one.
+        The hedges for `send` are limited by `budget` or the default one. With `dialled`, the
+        addresses to which the driver has a channel, they also open few connections.
 
         Pass its one result to `on_attempt`.
         """
@@ -168,6 +171,7 @@ class RecordedCall:
             self.now_ms(),
             self._retry.deadline_ms,
             self.request.service in ACQUIRED_SERVICES and self.request.type in ACQUIRED_TYPES,
+            dialled=dialled,
         )
         return self._hedged
 

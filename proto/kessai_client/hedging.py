@@ -15,6 +15,10 @@ An attempt is late after three times the median of the last seven latencies, and
 - Overload, also of the first send, pauses hedging for a second, or for a longer requested delay.
 - A hedge without a response stays open, and a further node is tried once it is late too.
 
+A fleet of terminals has no common budget, and its handshakes can themselves make hedges late. While
+a hedge is unanswered, no other node of that site is therefore dialled, unless it is named as the
+leader or the hedge's connection has failed. Connections that are open already are used freely.
+
 Calls that share a `HedgeBudget` search together: they take turns, avoid the nodes that left another
 call's hedge unanswered, and all follow the first call that a new leader settles. A card
 payment may be late only because of its acquirer, so while its node answers other calls, it
@@ -24,6 +28,7 @@ is compared with the process's other card payments.
 from __future__ import annotations
 
 import math
+from collections.abc import Container
 from typing import Final
 
 from kessai_client.endpoints import EndpointSelector, HedgeBudget
@@ -55,8 +60,13 @@ class HedgedAttempt:
         now_ms: float,
         deadline_ms: float,
         may_await_acquirer: bool = False,
+        *,
+        dialled: Container[str] | None = None,
     ) -> None:
+        """`dialled` is a live view of the addresses with a channel; None if dialling is free."""
         self.first = first
+        self._dialled = dialled
+        self._disconnected: set[str] = set()
         self._may_await_acquirer = may_await_acquirer
         self.hedges = 0
         self.decided_by = first, now_ms
@@ -141,6 +151,8 @@ class HedgedAttempt:
         if isinstance(event, Responded) and not send.relay:
             self._budget.last_responder = send.endpoint
         if isinstance(event, AttemptFailed):
+            if event.disconnected and not result.is_connecting:
+                self._disconnected.add(send.endpoint)
             self._on_failure(send, event, now_ms)
         if not isinstance(event, AttemptFailed) or (send is self.first and self._result is None):
             self._result, self.decided_by = result, (send, sent_ms)
@@ -195,6 +207,7 @@ class HedgedAttempt:
                 and each not in self._stalled
                 and each not in self._open
                 and now_ms >= self._not_before_ms.get(each, now_ms)
+                and (each == self._leader or not self._needs_extra_connection(each))
             ),
             key=lambda each: (
                 each != self._leader,
@@ -205,6 +218,23 @@ class HedgedAttempt:
                 budget.sent_at_ms.get(each, -math.inf),
             ),
             default=None,
+        )
+
+    def _needs_extra_connection(self, endpoint: str) -> bool:
+        """Whether a hedge would dial `endpoint`, while one in its site is still unanswered.
+
+        An address of no known site, such as a proxy's, stands for a site of its own.
+        """
+        selector, dialled = self._selector, self._dialled
+        site = selector.sites.get(endpoint)
+        if dialled is None or site is None or selector.address(endpoint) in dialled:
+            return False
+        return any(
+            selector.sites.get(other) == site and selector.address(other) in dialled
+            for other in selector.endpoints
+            if other in self._budget.unanswered
+            and other not in self._stalled
+            and other not in self._disconnected
         )
 
     def _interval_ms(self, now_ms: float) -> float:

@@ -10,7 +10,7 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable
 from functools import lru_cache, partial
 from typing import Any, Final, Protocol, Self
 
@@ -106,7 +106,8 @@ class ChannelPool(BasePool):
 
     def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Make one attempt, hedged if hedging applies, and return its result."""
-        hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
+        hedged = _begin_attempt(call, send, dialled=self._channels)
+        until_ms = monotonic_ms() + within_ms
         try:
             if hedged.due_ms < math.inf or not self._is_connected(hedged.first.address):
                 return self._send_hedged(call, hedged, until_ms)
@@ -263,7 +264,8 @@ class AsyncChannelPool(BasePool):
 
     async def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Send an attempt and any hedges until one decides the result, then cancel the rest."""
-        hedged, until_ms = _begin_attempt(call, send, self._budget), monotonic_ms() + within_ms
+        hedged = _begin_attempt(call, send, self._budget, self._channels)
+        until_ms = monotonic_ms() + within_ms
         in_flight: dict[Any, Send] = {}
         due: Send | None = hedged.first
         try:
@@ -407,14 +409,17 @@ async def _next_finished(rpcs: Collection[Any], within_s: float | None) -> Any:
 
 
 def _begin_attempt(
-    call: RecordedCall, send: Send, budget: HedgeBudget | None = None
+    call: RecordedCall,
+    send: Send,
+    budget: HedgeBudget | None = None,
+    dialled: Container[str] | None = None,
 ) -> HedgedAttempt:
     """Return the object that tracks one send and the duplicates sent if its reply is slow.
 
     The duplicates draw on `budget`, or else on this process's hedge budget for the cluster.
     """
     budget = budget or _process_budget(frozenset(call.endpoints))
-    return call.hedge(call.share_paths(send, budget), budget)
+    return call.hedge(call.share_paths(send, budget), budget, dialled)
 
 
 @lru_cache(maxsize=256)

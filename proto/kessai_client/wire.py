@@ -126,6 +126,7 @@ class AttemptResult:
     stages: NodeStages | None = None
     response_code: str = ""
     horizon: int = 0  # set if `code` is ARCHIVED
+    is_connecting: bool = False  # the connection has neither succeeded nor failed yet
 
     @property
     def depends_on_state(self) -> bool:
@@ -316,6 +317,7 @@ def still_connecting(address: str, *, was_started: bool) -> AttemptResult:
         AttemptFailed(disconnected=True, outcome_unknown=was_started),
         code="UNAVAILABLE",
         detail=f"{_NOT_CONNECTED}; still connecting to {address}",
+        is_connecting=True,
     )
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from dataclasses import replace
 
 import grpc
 import pytest
@@ -12,7 +13,7 @@ from kessai_client import base_pool, wire
 from kessai_client.records import Result
 from kessai_client.request import Request, Type
 from kessai_client.transport import AsyncChannelPool, ChannelPool
-from tests.client.held_link import LIMIT_MS, Caller, held_link
+from tests.client.held_link import LIMIT_MS, NEVER_TIMES_OUT, Caller, held_link
 from tests.loadtest.fake_api import FakeSettlementApi
 from tests.ports import free_addresses
 from tests.waiting import until, until_async
@@ -166,6 +167,17 @@ async def test_channel_that_was_opened_in_advance_keeps_dialling(monkeypatch):
     await caller.attempt(other)
     assert list(caller.pool._channels) == [kept]
     await caller.close()
+
+
+async def test_hedges_of_a_pool_pass_over_a_site_that_it_is_dialling(caller, fake, monkeypatch):
+    monkeypatch.setattr(base_pool, "CONNECT_WAIT_MS", LIMIT_MS)
+    target = fake.endpoints[0]
+    async with held_link(target) as a1, held_link(target) as a2, held_link(target) as a3:
+        sites = {a1.address: "a", a2.address: "a", a3.address: "a", target: "b"}
+        policy = replace(NEVER_TIMES_OUT, hedge_after_ms=10)
+        call = await caller.call(*sites, policy=policy, sites=sites)
+        assert (call.last.endpoint, call.last.attempts) == (target, 1)
+        assert list(caller.pool._channels) == [a1.address, a2.address, target]
 
 
 def test_unanswered_syn_ends_its_dial_before_the_connect_timeout():

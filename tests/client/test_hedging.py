@@ -37,7 +37,8 @@ def redirect(leader, retry_after_ms=0):
 class Terminal:
     """Runs calls. `respond(endpoint, now_ms)` returns a node's latency and result."""
 
-    def __init__(self, policy=HEDGING):
+    def __init__(self, policy=HEDGING, dialled=None):
+        self.dialled = dialled
         paths = {each: (f"{each}-second-path",) for each in NODES}
         self.selector = EndpointSelector.create(NODES, 0, {n: n[0] for n in NODES}, paths)
         self.policy = policy
@@ -61,7 +62,9 @@ class Terminal:
         action = call.begin()
         while action is not None:
             if isinstance(action, Send):
-                action = call.on_attempt(self._attempt(call.hedge(action), respond))
+                action = call.on_attempt(
+                    self._attempt(call.hedge(action, dialled=self.dialled), respond)
+                )
             elif call.last:
                 call.give_up()
                 break
@@ -76,6 +79,8 @@ class Terminal:
         while True:
             if send is not None:
                 self.sent.append((self.now_ms, send))
+                if self.dialled is not None:
+                    self.dialled.add(send.address)
                 ms, result = respond(send.endpoint, self.now_ms)
                 if ms > send.timeout_ms:
                     ms, result = send.timeout_ms, TIMED_OUT
@@ -114,9 +119,12 @@ def slow_leader(ms, result=APPROVED):
 @pytest.mark.parametrize("rtt_ms", [1, 8, 20])
 @pytest.mark.parametrize("election_ms", [120, 250, 340, 500])
 @pytest.mark.parametrize("leader", ["a2", "a3"])
-def test_hedged_payment_settles_soon_after_a_hung_leader_is_replaced(leader, election_ms, rtt_ms):
+@pytest.mark.parametrize("dialled", [NODES, ("a1",)])
+def test_hedged_payment_settles_soon_after_a_hung_leader_is_replaced(
+    dialled, leader, election_ms, rtt_ms
+):
     """Duplicate (hedged) requests find the new leader without waiting for the attempt timeout."""
-    terminal = Terminal()
+    terminal = Terminal(dialled=set(dialled))
     call = terminal.call(failover(election_ms, leader, rtt_ms=rtt_ms))
     assert (call.last.result, call.last.endpoint, call.last.attempts) == (Result.OK, leader, 1)
     assert call.last.heard_ms <= election_ms + 50 + 3 * rtt_ms
@@ -129,6 +137,52 @@ def test_hedges_reach_the_other_site_when_a_whole_site_hangs():
     """If every node of a site hangs, a duplicate (hedged) request reaches the other site."""
     call = Terminal().call(failover(400, "b2", hung=("a1", "a2", "a3")))
     assert (call.last.endpoint, call.last.attempts) == ("b2", 1)
+
+
+@pytest.mark.parametrize(
+    "follower", [HANGS, (1, wire.still_connecting("", was_started=False))], ids=["short", "long"]
+)
+def test_hedges_dial_one_follower_per_site_during_a_backlog_of_handshakes(follower):
+    terminal = Terminal(dialled={"a1"})
+    for _ in range(3):
+        terminal.call(lambda node, _: (590, APPROVED) if node == "a1" else follower)
+        terminal.selector.recent_latencies_ms = ()
+    assert terminal.dialled == {"a1", "a2", "b1"}
+
+
+@pytest.mark.parametrize("election_ms", range(120, 600, 40))
+def test_followers_that_respond_are_asked_as_if_all_were_connected(election_ms):
+    terminals = [Terminal(dialled={"a1"}), Terminal(dialled=set(NODES))]
+    for terminal in terminals:
+        terminal.call(failover(election_ms, "a3"))
+    assert terminals[0].sent == terminals[1].sent
+
+
+def test_hedges_use_every_connection_that_is_open_already():
+    terminal = Terminal(dialled=set(NODES))
+    terminal.call(lambda node, _: (590, APPROVED) if node == "a1" else HANGS)
+    assert {"a2", "a3", "b1", "b2"} <= {send.endpoint for _, send in terminal.sent}
+
+
+def test_hedges_dial_the_next_node_of_a_site_if_a_connection_fails():
+    refused = (1, AttemptResult(AttemptFailed(disconnected=True)))
+    responses = {"a1": HANGS, "a2": refused, "a3": (2, APPROVED)}
+    call = Terminal(dialled={"a1"}).call(lambda node, _: responses[node])
+    assert (call.last.endpoint, call.last.attempts) == ("a3", 1)
+
+
+def test_terminal_with_one_connection_finds_the_other_site_in_its_first_attempt():
+    terminal = Terminal(dialled={"a1"})
+    call = terminal.call(failover(400, "b2", hung=("a1", "a2", "a3")))
+    assert (call.last.endpoint, call.last.attempts) == ("b2", 1)
+    assert "a3" not in terminal.dialled
+
+
+def test_hedges_dial_every_address_whose_site_is_unknown():
+    terminal = Terminal(dialled=set())
+    terminal.selector = Directory(("p1", "p2", "p3"), proxied=True).selector()
+    call = terminal.call(lambda node, _: (2, APPROVED) if node == "p3" else HANGS)
+    assert (call.last.endpoint, call.last.attempts) == ("p3", 1)
 
 
 def test_hedged_requests_skip_a_slow_leader_and_never_ask_for_relaying():
