@@ -30,6 +30,7 @@ from loadtest.cli import bench_audit as audit_command
 from loadtest.cli import bench_backup as backup_command
 from loadtest.cli import bench_merchants as merchants_command
 from loadtest.cli import bench_sales as sales_command
+from loadtest.cli.bench_fleet import bench_fleet
 from loadtest.cli.bench_reconcile import bench_reconcile
 from loadtest.cli.bench_verdict import bench_verdict
 from loadtest.cli.machine_check import warn_if_busy
@@ -254,6 +255,7 @@ bench_audit = _add_subcommand(audit_command.bench_audit)
 bench_backup = _add_subcommand(backup_command.bench_backup)
 bench_merchants = _add_subcommand(merchants_command.bench_merchants)
 bench_sales = _add_subcommand(sales_command.bench_sales)
+bench.add_command(bench_fleet)
 bench.add_command(bench_reconcile)
 bench.add_command(bench_verdict)
 

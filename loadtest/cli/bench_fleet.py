@@ -1,0 +1,110 @@
+"""`kessai bench fleet`: the return of many terminals after a failover."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Final
+
+import click
+
+from deploy.cli import params
+from deploy.cli.json_output import json_option, print_result
+from deploy.cli.options import TopologyFile, cli_errors
+from deploy.topology import PLAIN, Topology
+from loadtest.bench.clusters import cluster_target
+from loadtest.bench.fleet import FleetPlan, FleetRound, measure, raise_file_limit
+from loadtest.bench.light_terminal import DIALLING
+from loadtest.bench.output import format_spread
+from loadtest.cli.machine_check import warn_if_busy
+
+_ROWS: Final = (
+    ("paid", "terminals that paid", ",.0f"),
+    ("half_paid_s", "half had paid after, s", ".1f"),
+    ("all_paid_s", "all had paid after, s", ".1f"),
+    ("dials_per_terminal", "dials per terminal", ".2f"),
+    ("handshakes_per_terminal", "handshakes per terminal", ".2f"),
+    ("connected_p50_ms", "connected terminal's p50, ms", ",.0f"),
+    ("connected_max_ms", "connected terminal's max, ms", ",.0f"),
+    ("leader_memory_mib", "leader's peak memory, MiB", ",.0f"),
+    ("leader_cpu_s", "leader's CPU time, s", ".1f"),
+    ("client_cpu_s", "client's CPU time, s", ".1f"),
+)
+
+
+@click.command("fleet", context_settings={"show_default": True})
+@click.option(
+    "--topology", "-t", type=TopologyFile(), default="renewed-3node", help="The cluster to start."
+)
+@click.option(
+    "--terminals",
+    type=params.Integer(1, 10_000),
+    default=1000,
+    help="Terminals, each with its own connection and certificate.",
+)
+@click.option(
+    "--client",
+    type=click.Choice(list(DIALLING)),
+    default="current",
+    help="Dial like this client. That of 0.4.0 abandons a connection attempt after 1 s.",
+)
+@click.option(
+    "--node-cpu", type=params.Number(min=0.05), metavar="CORES", help="Limit each node's CPU."
+)
+@click.option("--rounds", type=params.Integer(min=1), default=3, help="Failovers to measure.")
+@click.option(
+    "--timeout",
+    type=params.Duration(min_open=True),
+    default=60.0,
+    help="How long the terminals may take to pay.",
+)
+@json_option
+def bench_fleet(
+    topology: Topology,
+    terminals: int,
+    client: str,
+    node_cpu: float | None,
+    rounds: int,
+    timeout: float,
+    as_json: bool,
+) -> None:
+    """Measure how fast terminals return after a failover.
+
+    Each round kills the leader of a new temporary cluster. Exit status 1 if a terminal does not pay
+    in time, or if the cluster fails over a second time.
+    """
+    if topology.postgres or topology.tls == PLAIN or len(topology.nodes) < 2:
+        raise click.UsageError("--topology needs the embedded engine, TLS and at least two nodes")
+    warn_if_busy()
+    plan = FleetPlan(terminals, DIALLING[client], node_cpu, timeout)
+    log = partial(click.echo, err=True)
+    results: list[FleetRound] = []
+    with cli_errors():
+        raise_file_limit(terminals)
+        for number in range(1, rounds + 1):
+            with cluster_target("cluster", topology, log).start() as ready:
+                cluster = ready().cluster
+                assert cluster is not None
+                results.append(measure(cluster, plan))
+            log(f"round {number}/{rounds}: {results[-1].paid:,} of {terminals:,} terminals paid")
+    print_result(
+        as_json,
+        {"terminals": terminals, "client": client, "node_cpu": node_cpu, "rounds": results},
+        f"{terminals:,} terminals, {client} client: median (min to max) of {rounds} rounds",
+        *_lines(results),
+    )
+    has_failed = any(each.paid < terminals or each.second_failover for each in results)
+    sys.exit(1 if has_failed else 0)
+
+
+def _lines(results: Sequence[FleetRound]) -> Iterator[str]:
+    """Yield a line for each figure. One that a round did not reach gets no median."""
+    for field, label, form in _ROWS:
+        values = [getattr(result, field) for result in results]
+        if None in values:
+            yield f"{label:30}not reached in {values.count(None)} of {len(results)} rounds"
+        else:
+            yield f"{label:30}{format_spread(values, form)}"
+    failovers = sum(result.second_failover for result in results)
+    yield f"{'second failover':30}in {failovers} of {len(results)} rounds"

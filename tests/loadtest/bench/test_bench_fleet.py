@@ -1,0 +1,66 @@
+"""`kessai bench fleet` and its light terminal."""
+
+import asyncio
+import json
+import ssl
+from contextlib import closing
+
+import pytest
+from click.testing import CliRunner
+
+from loadtest.bench import clusters
+from loadtest.bench.light_terminal import Dialling, LightTerminal
+from loadtest.cli.bench_fleet import bench_fleet
+from loadtest.stress.closed_loop import requests
+from tests.waiting import until_async
+
+
+def run(tmp_path, monkeypatch, options):
+    monkeypatch.setattr(clusters, "STATE", tmp_path)
+    arguments = ["-t", "one-site-3node", "--rounds", "1", *options.split()]
+    result = CliRunner().invoke(bench_fleet, arguments, catch_exceptions=False)
+    assert not list((tmp_path / "runs").iterdir())
+    return result
+
+
+async def test_terminal_abandons_an_unanswered_handshake_and_dials_again():
+    hellos = []
+
+    async def ignore(reader, writer):
+        with closing(writer):
+            hellos.append(await reader.read())  # returns when the terminal has left
+
+    terminal = LightTerminal(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), next(requests()))
+    async with await asyncio.start_server(ignore, "127.0.0.1", 0) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with closing(terminal):
+            payment = asyncio.create_task(terminal.pay(address, Dialling(0.05, 0.01)))
+            await until_async(lambda: sum(map(bool, hellos)) >= 2)
+            payment.cancel()
+            await asyncio.wait([payment])
+    assert terminal.dials >= 2
+    assert terminal.handshakes == 0
+
+
+def test_topology_without_a_leader_to_kill_is_refused():
+    result = CliRunner().invoke(bench_fleet, ["-t", "postgres-3node"])
+    assert result.exit_code == 2
+    assert "embedded engine" in result.output
+
+
+@pytest.mark.soak
+def test_small_fleet_pays_at_the_new_leader(tmp_path, monkeypatch):
+    result = run(tmp_path, monkeypatch, "--terminals 20 --json")
+    assert result.exit_code == 0, result.output
+    (measured,) = json.loads(result.stdout)["rounds"]
+    assert measured["paid"] == 20
+    assert 0 < measured["half_paid_s"] <= measured["all_paid_s"]
+    assert 1 <= measured["handshakes_per_terminal"] <= measured["dials_per_terminal"]
+    assert measured["leader_memory_mib"] > 0
+
+
+@pytest.mark.soak
+def test_fleet_that_has_not_paid_in_time_fails(tmp_path, monkeypatch):
+    result = run(tmp_path, monkeypatch, "--terminals 300 --node-cpu 0.25 --timeout 0.01")
+    assert result.exit_code == 1
+    assert "not reached in 1 of 1 rounds" in result.stdout
