@@ -255,6 +255,11 @@ class Metrics(Collector):
         for name, text, value in (
             ("kessai_overloaded", "1 during sustained load shedding", now.overloaded),
             (
+                "kessai_waiting_handshakes",
+                "New connections that wait for their TLS handshake",
+                now.waiting_handshakes,
+            ),
+            (
                 "kessai_queue_delay_seconds",
                 "Age of the oldest queued call",
                 now.queue_delay_ms / 1e3,

@@ -26,6 +26,7 @@ from kessai_wire.control_pb2 import NodeStatus
 from node.api import control, http, messages
 from node.api.access import Access
 from node.api.forwarding import Relay
+from node.api.handshakes import HandshakeGuard
 from node.api.health import Health, payment_health
 from node.api.server import ListenError, build_server, listen
 from node.api.settlement import SettlementService
@@ -78,6 +79,7 @@ class NodeRuntime:
         self._keys = Keys(settings.cluster)
         self._host = HostMonitor(settings, settings_file)
         self._expiry = ExpiryMonitor(tls) if tls else None
+        self._handshakes = HandshakeGuard(self.log.write)
         self._revocations: Revocations | None = None
         self._recorder: EventRecorder | None = None
         self._tasks: list[asyncio.Task[object]] = []
@@ -160,8 +162,9 @@ class NodeRuntime:
         await asyncio.sleep(ALIVE_S)
 
     def add_to(self, status: NodeStatus) -> None:
-        """Add the details of the host and the certificates to a status."""
+        """Add the details of the host, the handshakes and the certificates to a status."""
         self._host.add_to(status)
+        self._handshakes.add_to(status)
         if self._expiry is not None:
             self._expiry.add_to(status)
 
@@ -240,6 +243,7 @@ class NodeRuntime:
             message_bytes=settings.limits.message_bytes,
             access=Access(tls, settings.gateways) if tls else None,
             admission=engine.admission,
+            handshakes=self._handshakes,
         )
         for address in settings.addresses_to_bind(settings.terminals):
             listen(server, address, tls.server(shops=True) if tls else None)

@@ -143,6 +143,7 @@ class NodeStatus:
     ledger_skew_ms: int = 0
     snapshot_bytes: int = 0
     backup_interval_ms: int = 0
+    waiting_handshakes: int = 0
 
     @property
     def replica(self) -> str:

@@ -16,6 +16,7 @@ from grpc_reflection.v1alpha import reflection
 
 from kessai_wire.keepalive import keepalive_options
 from node.api.access import Access
+from node.api.handshakes import HandshakeGuard
 from node.api.health import Health
 from node.api.rpc import RpcServer
 from node.api.shedding import AdmissionQueue
@@ -70,20 +71,21 @@ def build_server(
     message_bytes: int,
     access: Access | None = None,
     admission: AdmissionQueue[Any] | None = None,
+    handshakes: HandshakeGuard | None = None,
 ) -> grpc.aio.Server:
     """Build an unstarted gRPC server with the given handlers, reflection and health checks.
 
     The health service is added only if `health` is given.
 
     `services` are full names ("kessai.settlement.v1.Settlement"). `message_bytes` bounds one
-    incoming message (RESOURCE_EXHAUSTED). With `admission` the server sheds load; without, it is
-    grpcio's stock one. Call `listen`, then `start()`.
+    incoming message (RESOURCE_EXHAUSTED). With `admission` the server sheds load, and uses
+    `handshakes`; without, it is grpcio's stock one. Call `listen`, then `start()`.
     """
     options = (*_OPTIONS, ("grpc.max_receive_message_length", message_bytes))
     if admission is None:
         server = grpc.aio.server(options=options, interceptors=[access] if access else None)
     else:
-        server = RpcServer(options, admission, access.wrap_handler if access else None)
+        server = RpcServer(options, admission, access.wrap_handler if access else None, handshakes)
     server.add_generic_rpc_handlers(tuple(handlers))
     names = [*services, reflection.SERVICE_NAME]
     if health is not None:

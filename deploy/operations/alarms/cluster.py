@@ -43,6 +43,9 @@ LAG_ALARM: Final = 1000
 EVICTIONS_ALARM: Final = 3
 """Evictions of one replica within five minutes. A restart causes one."""
 
+HANDSHAKE_ALARM_COUNT: Final = 200
+"""Connections that wait for their TLS handshake with one node."""
+
 _MISSED_BATCHES: Final = 3
 _MIN_STANDBY_SILENCE_MS: Final = 5_000
 
@@ -194,10 +197,13 @@ def _cluster_id_mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _overload_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield an alarm for each node that is shedding load."""
+    """Yield an alarm for each node that is shedding load, or has a backlog of handshakes."""
     for name, status in cluster.statuses.items():
         if status is not None and status.overloaded:
             yield Alarm("overloaded", f"{name} is overloaded and is shedding load", name)
+        if status is not None and status.waiting_handshakes >= HANDSHAKE_ALARM_COUNT:
+            text = f"{name} has {status.waiting_handshakes:,} connections waiting for a handshake"
+            yield Alarm("handshake-backlog", text, name)
 
 
 def _limited_services_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:

@@ -34,6 +34,9 @@ ALARM_TYPES: Final = {
     "etcd-full": AlarmType("critical", "etcd-full", "etcd が容量超過、リーダー交代不可"),
     "etcd-faulty": AlarmType("critical", "etcd-restored", "etcd が破損、リーダー交代不可"),
     "overloaded": AlarmType("warning", "overload", "{} が過負荷、要求の一部を拒否"),
+    "handshake-backlog": AlarmType(
+        "warning", "overload", "{} で新規接続が TLS ハンドシェイク待ち", advisory=True
+    ),
     "slow-node": AlarmType("warning", "slow-node", "{} が他のノードより大幅に低速", advisory=True),
     "slow-site": AlarmType("warning", "slow-node", "サイト {} のディスクが低速", advisory=True),
     "services-limited": AlarmType(

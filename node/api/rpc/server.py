@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
@@ -14,6 +15,7 @@ import grpc.aio
 
 from coordinator.runtime.clocks import wait_for_event
 from node.api.errors import DETAILS_KEY, rejection_for_engine_error, status_details
+from node.api.handshakes import HandshakeGuard
 from node.api.rpc import throttle
 from node.api.rpc.calls import BACKLOG_POLL_S, Handler, Status, StreamingCall, UnaryCall, reject
 from node.api.rpc.completions import CompletionPump, Tag
@@ -60,11 +62,13 @@ class RpcServer(grpc.aio.Server):
         options: Sequence[tuple[str, int]],
         admission: AdmissionQueue[Any],
         guard: Callable[[str, Handler], Handler] | None = None,
+        handshakes: HandshakeGuard | None = None,
     ) -> None:
-        """`guard` wraps the handler of each method, once."""
+        """`guard` wraps the handler of each method, once. `handshakes` watches the TLS ports."""
         self._loop = asyncio.get_running_loop()
         self._admission = admission
         self._guard = guard
+        self._handshakes = handshakes
         self._services: list[grpc.GenericRpcHandler] = []
         self._handlers: dict[bytes, Handler] = {}
         self._throttle = throttle.ConnectionThrottle()
@@ -88,7 +92,8 @@ class RpcServer(grpc.aio.Server):
 
     def add_secure_port(self, address: str, server_credentials: grpc.ServerCredentials) -> int:
         """Bind `address` with TLS, and return the port number."""
-        return self._bind_port(address, cast(Any, server_credentials)._credentials)
+        with self._handshakes.adopting_listeners() if self._handshakes else nullcontext():
+            return self._bind_port(address, cast(Any, server_credentials)._credentials)
 
     async def start(self) -> None:
         """Start the gRPC core and begin accepting calls."""
@@ -103,6 +108,8 @@ class RpcServer(grpc.aio.Server):
             request = partial(core.request_registered_call, queue, queue, _SETTLE)
             self._accept(request, partial(self._queue_for_admission, settle))
         self._pump.start()
+        if self._handshakes is not None:
+            self._handshakes.start()
 
     async def stop(self, grace: float | None) -> None:
         """Accept no more calls, and cancel those that have not ended after `grace` seconds."""
@@ -110,6 +117,8 @@ class RpcServer(grpc.aio.Server):
             await self.start()  # the core releases its ports only at a shutdown
         if not self._stopping:
             self._stopping = True
+            if self._handshakes is not None:
+                self._handshakes.stop()
             self._core.shutdown(self._pump.queue, self._on_shutdown)
         if await self.wait_for_termination(grace or 0):
             self._core.cancel_all_calls()
