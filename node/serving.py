@@ -26,7 +26,7 @@ from kessai_wire.control_pb2 import NodeStatus
 from node.api import control, http, messages
 from node.api.access import Access
 from node.api.forwarding import Relay
-from node.api.handshakes import HandshakeGuard
+from node.api.handshakes import HandshakeMonitor
 from node.api.health import Health, payment_health
 from node.api.server import ListenError, build_server, listen
 from node.api.settlement import SettlementService
@@ -79,7 +79,7 @@ class NodeRuntime:
         self._keys = Keys(settings.cluster)
         self._host = HostMonitor(settings, settings_file)
         self._expiry = ExpiryMonitor(tls) if tls else None
-        self._handshakes = HandshakeGuard(self.log.write)
+        self._handshakes = HandshakeMonitor(self.log.write)
         self._revocations: Revocations | None = None
         self._recorder: EventRecorder | None = None
         self._tasks: list[asyncio.Task[object]] = []

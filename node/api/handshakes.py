@@ -28,7 +28,7 @@ PAUSE_PER_COUNT: Final = 10
 """The next count also waits for this many times the CPU time of the last one."""
 
 
-class HandshakeGuard:
+class HandshakeMonitor:
     """Watches the listening sockets of a gRPC server.
 
     If Linux refuses a count, `log` gets the reason once.

@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha import reflection
 
 from kessai_wire.keepalive import keepalive_options
 from node.api.access import Access
-from node.api.handshakes import HandshakeGuard
+from node.api.handshakes import HandshakeMonitor
 from node.api.health import Health
 from node.api.rpc import RpcServer
 from node.api.shedding import AdmissionQueue
@@ -71,7 +71,7 @@ def build_server(
     message_bytes: int,
     access: Access | None = None,
     admission: AdmissionQueue[Any] | None = None,
-    handshakes: HandshakeGuard | None = None,
+    handshakes: HandshakeMonitor | None = None,
 ) -> grpc.aio.Server:
     """Build an unstarted gRPC server with the given handlers, reflection and health checks.
 

@@ -15,7 +15,7 @@ import grpc.aio
 
 from coordinator.runtime.clocks import wait_for_event
 from node.api.errors import DETAILS_KEY, rejection_for_engine_error, status_details
-from node.api.handshakes import HandshakeGuard
+from node.api.handshakes import HandshakeMonitor
 from node.api.rpc import throttle
 from node.api.rpc.calls import BACKLOG_POLL_S, Handler, Status, StreamingCall, UnaryCall, reject
 from node.api.rpc.completions import CompletionPump, Tag
@@ -62,7 +62,7 @@ class RpcServer(grpc.aio.Server):
         options: Sequence[tuple[str, int]],
         admission: AdmissionQueue[Any],
         guard: Callable[[str, Handler], Handler] | None = None,
-        handshakes: HandshakeGuard | None = None,
+        handshakes: HandshakeMonitor | None = None,
     ) -> None:
         """`guard` wraps the handler of each method, once. `handshakes` watches the TLS ports."""
         self._loop = asyncio.get_running_loop()

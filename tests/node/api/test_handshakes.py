@@ -12,7 +12,7 @@ from deploy.tls import certificates
 from deploy.topology import find
 from kessai_wire.control_pb2 import NodeStatus
 from node.api import handshakes, port_sockets
-from node.api.handshakes import HandshakeGuard
+from node.api.handshakes import HandshakeMonitor
 from node.api.health import Health
 from node.api.port_sockets import accept_queue_length, count_connections
 from node.api.server import build_server, listen
@@ -130,7 +130,7 @@ async def check_health(channel):
 
 
 async def test_status_shows_the_backlog_of_a_grpc_server_until_it_ends(folder, stack, count_always):
-    address, guard = ("127.0.0.1", free_port()), HandshakeGuard(print)
+    address, guard = ("127.0.0.1", free_port()), HandshakeMonitor(print)
     server = grpc_server(folder, f"127.0.0.1:{address[1]}", guard)
     await server.start()
     try:
@@ -152,7 +152,7 @@ async def test_server_keeps_serving_if_linux_refuses_to_count(folder, count_alwa
 
     refusals, logged, target = [], [], f"127.0.0.1:{free_port()}"
     monkeypatch.setattr(handshakes, "count_connections", refuse)
-    server = grpc_server(folder, target, HandshakeGuard(lambda *line: logged.append(line)))
+    server = grpc_server(folder, target, HandshakeMonitor(lambda *line: logged.append(line)))
     await server.start()
     try:
         await until_async(lambda: len(refusals) > 1)
