@@ -299,13 +299,15 @@ class AsyncChannelPool(BasePool):
 
     async def _receive(self, address: str, rpc: Any) -> AttemptResult:
         """Decode the response or error of an RPC that has ended."""
+        task = asyncio.current_task()
+        # A task that cleans up after its cancellation still counts as being cancelled.
+        earlier_cancellations = task.cancelling() if task else 0
         try:
             response = await rpc
         except grpc.RpcError as error:
             return wire.decode_error(error)
         except asyncio.CancelledError:  # by `_cancel_unconnected`, or by closing its channel
-            task = asyncio.current_task()
-            if task is None or task.cancelling():
+            if task is None or task.cancelling() > earlier_cancellations:
                 raise
             if self.closed:
                 return _CLOSED

@@ -83,6 +83,23 @@ async def test_call_leaves_a_hung_node_before_its_attempt_times_out(caller, link
     assert len(link.connections) == 1
 
 
+async def test_clean_up_of_a_cancelled_task_leaves_a_hung_node(link, fake, short_wait):
+    caller = Caller(AsyncChannelPool())
+
+    async def clean_up_when_cancelled():
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            return await caller.call(link.address, fake.endpoints[1])
+
+    task = asyncio.ensure_future(clean_up_when_cancelled())
+    asyncio.get_running_loop().call_soon(task.cancel)
+    await asyncio.wait([task])
+    await caller.close()
+    assert not task.cancelled()
+    assert task.result().last.endpoint == fake.endpoints[1]
+
+
 async def test_slow_response_on_a_new_connection_is_awaited(caller, fake, monkeypatch):
     """The wait for the connection ends while the node, which is connected, handles the request."""
     now_ms = base_pool.monotonic_ms()
