@@ -64,7 +64,7 @@ class BasePool:
         self._stopped_addresses: set[str] = set()
         self._kept_addresses: set[str] = set()
         self._wait_until_ms: dict[str, float] = {}  # by address, for channels that are connecting
-        self._needed_at_ms: dict[str, float] = {}  # the last attempt that found no connection
+        self._needed_at_ms: dict[str, float] = {}  # the last attempt, until a sweep finds it ready
         self._sweep_timer: Any = None
         self._credentials: grpc.ChannelCredentials | None = None
         if tls:
@@ -130,7 +130,10 @@ class BasePool:
         """Note that an attempt needs `address`; return False if it must fail at once."""
         now_ms = monotonic_ms()
         state = self._state(address)
-        if state is not grpc.ChannelConnectivity.READY and address not in self._kept_addresses:
+        # A channel that has connected since the last sweep may be idle again at the next one, with
+        # this attempt in flight: a node that stops gracefully finishes its calls.
+        may_be_swept = state is not grpc.ChannelConnectivity.READY or address in self._needed_at_ms
+        if may_be_swept and address not in self._kept_addresses:
             self._needed_at_ms[address] = now_ms
         if state is grpc.ChannelConnectivity.CONNECTING:
             return now_ms < self._wait_until_ms.setdefault(address, now_ms + CONNECT_WAIT_MS)

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import threading
 from dataclasses import replace
 
 import grpc
@@ -16,7 +17,7 @@ from kessai_client.transport import AsyncChannelPool, ChannelPool
 from tests.client.held_link import LIMIT_MS, NEVER_TIMES_OUT, Caller, held_link
 from tests.loadtest.fake_api import FakeSettlementApi
 from tests.ports import free_addresses
-from tests.waiting import until, until_async
+from tests.waiting import LIMIT_S, until, until_async
 
 SALE = Request("M1", "T1", 20261123, 1, type=Type.SALE)
 WITHOUT_CONNECT_TIMEOUT = tuple(
@@ -164,6 +165,35 @@ async def test_sweep_keeps_a_dial_in_use_and_a_connection_that_came_late(
     sweep_later(base_pool.UNNEEDED_MS)
     assert list(caller.pool._channels) == [link.address]
     assert len(link.connections) == 1
+
+
+async def test_sweep_keeps_a_channel_whose_stopping_node_still_owes_a_response(
+    caller, link, fake, short_wait, monkeypatch
+):
+    """A node that stops gracefully makes its channel idle, but finishes the calls in flight."""
+    received = threading.Event()
+    may_respond = threading.Event()
+    settle = fake.settle
+
+    def settle_when_allowed(*arguments):
+        received.set()
+        may_respond.wait(LIMIT_S)
+        return settle(*arguments)
+
+    monkeypatch.setattr(fake, "settle", settle_when_allowed)
+    assert (await caller.attempt(link.address)).is_connect_failure
+    link.released.set()
+    await until_async(lambda: caller.pool._state(link.address) is grpc.ChannelConnectivity.READY)
+    sweep_ms = base_pool.monotonic_ms() + base_pool.UNNEEDED_MS
+    monkeypatch.setattr(base_pool, "monotonic_ms", lambda: sweep_ms)
+    sale = asyncio.ensure_future(caller.attempt(link.address, SALE))
+    await until_async(received.is_set)
+    fake.drain(0, LIMIT_S)
+    await until_async(lambda: caller.pool._state(link.address) is grpc.ChannelConnectivity.IDLE)
+    caller.pool._sweep()
+    await caller.attempt(fake.endpoints[1])  # closes the channels that the sweep has dropped
+    may_respond.set()
+    assert (await sale).result is Result.OK
 
 
 async def test_no_timer_outlives_a_successful_call_or_the_pool(caller, fake):

@@ -71,6 +71,10 @@ class FakeSettlementApi:
     def stop(self, node_index):
         self._servers[node_index].stop(None).wait()
 
+    def drain(self, node_index, grace_s):
+        """Start to stop a node, which may finish its calls in flight for `grace_s`."""
+        self._servers[node_index].stop(grace_s)
+
     def write_topology(self, folder: Path) -> Path:
         """Write a topology file that lists these nodes, and return its path."""
         nodes = "".join(
