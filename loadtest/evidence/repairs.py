@@ -24,8 +24,8 @@ def split_downtime(
 ) -> DowntimeParts | None:
     """Split the downtime from the first fault to `until_ms`; None if no repair's start is recorded.
 
-    A repair's period lasts until the next fault. It begins with the first payment that completes
-    once the repair has started, so an outage that lasts until the repair is wholly the failure's.
+    A repair's period lasts from its start until the next fault. A downtime that has begun by that
+    start is wholly the failure's, so the period then begins when it ends.
     """
     faults_ms = [event.at_ms for event in events if isinstance(event, Injected)]
     began_ms = {event.began_ms for event in events if isinstance(event, Healed)}
@@ -37,11 +37,19 @@ def split_downtime(
         started_ms = min((at_ms for at_ms in repairs_ms if at_ms >= from_ms), default=math.inf)
         # An outage may outlast the next fault's injection, and is then measured to its end.
         end_ms = min(until_ms, _first_completion_ms(payments, to_ms))
-        split_ms = min(end_ms, _first_completion_ms(payments, started_ms))
+        split_ms = min(end_ms, _first_uptime_ms(payments, started_ms))
         failure_ms = max(failure_ms, longest_downtime(payments, from_ms, split_ms)[0])
         if split_ms < to_ms:
             repair_ms = max(repair_ms, longest_downtime(payments, split_ms, min(to_ms, end_ms))[0])
     return DowntimeParts(failure_ms, repair_ms)
+
+
+def _first_uptime_ms(payments: Sequence[Payment], from_ms: float) -> float:
+    """Return the end of the downtime that is in progress at `from_ms`, or else `from_ms`."""
+    ends_ms = (each.ended_ms for each in payments if each.completed and each.ended_ms < from_ms)
+    last_completion_ms = max(ends_ms, default=-math.inf)
+    is_down = any(each.due_ms < from_ms and each.ended_ms > last_completion_ms for each in payments)
+    return _first_completion_ms(payments, from_ms) if is_down else from_ms
 
 
 def _first_completion_ms(payments: Sequence[Payment], from_ms: float) -> float:

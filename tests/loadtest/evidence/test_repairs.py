@@ -44,6 +44,19 @@ def test_downtime_belongs_to_what_had_begun_when_it_began(outages, parts):
     assert found == DowntimeParts(*parts)
 
 
+def test_outage_that_begins_before_any_payment_has_followed_the_repair_is_the_repairs():
+    payments = payments_with((1000, 1500), (4010, 5300))
+    assert split_downtime(payments, fault(1000, 4001), END_MS) == DowntimeParts(500, 1290)
+
+
+def test_outage_of_refusals_that_lasts_until_the_repair_is_the_failures():
+    payments = [
+        Payment(each.due_ms, each.due_ms, Result.REFUSED) if 1000 < each.due_ms < 4700 else each
+        for each in payments_with()
+    ]
+    assert split_downtime(payments, fault(1000, 4001), END_MS) == DowntimeParts(3690, 0)
+
+
 def test_second_failure_is_not_counted_as_the_first_ones_repair():
     events = fault(1000, 3000) + fault(6000, 8000, number=1)
     payments = payments_with((1000, 1200), (3100, 3400), (6000, 7000))
