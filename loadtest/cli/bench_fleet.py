@@ -12,6 +12,7 @@ import click
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import TopologyFile, cli_errors
+from deploy.inputs.tables.summary import count_of
 from deploy.topology import PLAIN, Topology
 from loadtest.bench.clusters import cluster_target
 from loadtest.bench.fleet import FleetPlan, FleetRound, measure, raise_file_limit
@@ -21,8 +22,8 @@ from loadtest.cli.machine_check import warn_if_busy
 
 _ROWS: Final = (
     ("paid", "terminals that paid", ",.0f"),
-    ("half_paid_s", "half had paid after, s", ".1f"),
-    ("all_paid_s", "all had paid after, s", ".1f"),
+    ("half_paid_s", "time until half had paid, s", ".1f"),
+    ("all_paid_s", "time until all had paid, s", ".1f"),
     ("dials_per_terminal", "dials per terminal", ".2f"),
     ("handshakes_per_terminal", "handshakes per terminal", ".2f"),
     ("connected_p50_ms", "connected terminal's p50, ms", ",.0f"),
@@ -88,14 +89,30 @@ def bench_fleet(
                 assert cluster is not None
                 results.append(measure(cluster, plan))
             log(f"round {number}/{rounds}: {results[-1].paid:,} of {terminals:,} terminals paid")
+    limit = f", {node_cpu:g} cores per node" if node_cpu else ""
     print_result(
         as_json,
         {"terminals": terminals, "client": client, "node_cpu": node_cpu, "rounds": results},
-        f"{terminals:,} terminals, {client} client: median (min to max) of {rounds} rounds",
+        _conclude(results, plan),
+        f"\n{topology.cluster}, {client} client{limit}: "
+        f"median (min to max) of {count_of(rounds, 'round')}",
         *_lines(results),
     )
     has_failed = any(each.paid < terminals or each.second_failover for each in results)
     sys.exit(1 if has_failed else 0)
+
+
+def _conclude(results: Sequence[FleetRound], plan: FleetPlan) -> str:
+    """Say whether the fleet returned, or else what ended the round."""
+    fleet = count_of(plan.terminals, "terminal")
+    if any(result.second_failover for result in results):
+        cause = "a second failover ended a round"
+    elif any(result.paid < plan.terminals for result in results):
+        cause = f"not all had paid after {plan.timeout_s:g} s (--timeout)"
+    else:
+        slowest_s = max(result.all_paid_s or 0.0 for result in results)
+        return f"The new leader took {fleet} within {slowest_s:.1f} s."
+    return f"The new leader did not take {fleet}: {cause}. Lower --terminals to find its limit."
 
 
 def _lines(results: Sequence[FleetRound]) -> Iterator[str]:

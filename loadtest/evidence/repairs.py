@@ -5,10 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from loadtest.evidence.downtime import longest_downtime
 from loadtest.evidence.events import AnyEvent, Healed, Injected
 from loadtest.evidence.payments import Payment
+
+_IN_FLIGHT_MS: Final = 100.0
+"""A payment that has waited this briefly when a repair starts is no sign of an earlier outage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,21 +39,25 @@ def split_downtime(
     failure_ms = repair_ms = 0.0
     for from_ms, to_ms in zip(faults_ms, [*faults_ms[1:], until_ms], strict=True):
         started_ms = min((at_ms for at_ms in repairs_ms if at_ms >= from_ms), default=math.inf)
-        # An outage may outlast the next fault's injection, and is then measured to its end.
+        # A failure's outage may outlast the next fault's injection, and is measured to its end.
+        # A repair's is cut there, because the rest may be that fault's.
         end_ms = min(until_ms, _first_completion_ms(payments, to_ms))
-        split_ms = min(end_ms, _first_uptime_ms(payments, started_ms))
+        split_ms = min(end_ms, _repair_period_start_ms(payments, started_ms))
         failure_ms = max(failure_ms, longest_downtime(payments, from_ms, split_ms)[0])
         if split_ms < to_ms:
             repair_ms = max(repair_ms, longest_downtime(payments, split_ms, min(to_ms, end_ms))[0])
     return DowntimeParts(failure_ms, repair_ms)
 
 
-def _first_uptime_ms(payments: Sequence[Payment], from_ms: float) -> float:
-    """Return the end of the downtime that is in progress at `from_ms`, or else `from_ms`."""
-    ends_ms = (each.ended_ms for each in payments if each.completed and each.ended_ms < from_ms)
-    last_completion_ms = max(ends_ms, default=-math.inf)
-    is_down = any(each.due_ms < from_ms and each.ended_ms > last_completion_ms for each in payments)
-    return _first_completion_ms(payments, from_ms) if is_down else from_ms
+def _repair_period_start_ms(payments: Sequence[Payment], started_ms: float) -> float:
+    """Return the end of the outage in progress at a repair's start, or else about that start."""
+    ends_ms = (each.ended_ms for each in payments if each.completed and each.ended_ms < started_ms)
+    completed_ms = max(ends_ms, default=-math.inf)
+    due_ms = min((e.due_ms for e in payments if e.ended_ms > completed_ms), default=math.inf)
+    waiting_since_ms = min(started_ms, max(completed_ms, due_ms))
+    if waiting_since_ms >= started_ms - _IN_FLIGHT_MS:
+        return waiting_since_ms
+    return _first_completion_ms(payments, started_ms)
 
 
 def _first_completion_ms(payments: Sequence[Payment], from_ms: float) -> float:

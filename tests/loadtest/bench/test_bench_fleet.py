@@ -63,4 +63,5 @@ def test_small_fleet_pays_at_the_new_leader(tmp_path, monkeypatch):
 def test_fleet_that_has_not_paid_in_time_fails(tmp_path, monkeypatch):
     result = run(tmp_path, monkeypatch, "--terminals 300 --node-cpu 0.25 --timeout 0.01")
     assert result.exit_code == 1
+    assert result.stdout.startswith("The new leader did not take 300 terminals: not all had paid")
     assert "not reached in 1 of 1 rounds" in result.stdout

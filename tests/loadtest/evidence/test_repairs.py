@@ -49,6 +49,12 @@ def test_outage_that_begins_before_any_payment_has_followed_the_repair_is_the_re
     assert split_downtime(payments, fault(1000, 4001), END_MS) == DowntimeParts(500, 1290)
 
 
+@pytest.mark.parametrize(("from_ms", "parts"), [(3980, (500, 1320)), (3800, (1500, 0))])
+def test_payment_in_flight_does_not_make_a_repairs_outage_the_failures(from_ms, parts):
+    payments = payments_with((1000, 1500), (from_ms, 5300))
+    assert split_downtime(payments, fault(1000, 4001), END_MS) == DowntimeParts(*parts)
+
+
 def test_outage_of_refusals_that_lasts_until_the_repair_is_the_failures():
     payments = [
         Payment(each.due_ms, each.due_ms, Result.REFUSED) if 1000 < each.due_ms < 4700 else each
