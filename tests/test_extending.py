@@ -31,7 +31,7 @@ PAGES = {
 IN_VIRTUAL_TIME = """
 import sys
 from pathlib import Path
-from loadtest.drills.drill import find
+from loadtest.drills.definition.drill import find
 from loadtest.evidence.events import sentence
 from loadtest.simulator.drill import play_drill
 verdict, log = play_drill(find(sys.argv[1]), seed=1, keep=Path())

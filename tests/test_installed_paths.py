@@ -27,6 +27,7 @@ CHECKOUT_ONLY = re.compile(
 # The files that may have such a string, with a pattern that it must match.
 ALLOWED = {
     "coordinator/runtime/installation.py": "docs/",
+    "loadtest/load/system/file.py": " -m pip install PACKAGE",  # after this interpreter's path
     "deploy/ownership.py": ".venv",  # not a message
     "deploy/state.py": ".kessai",
     "deploy/cli/view.py": "docs/operations/",  # a stable JSON value

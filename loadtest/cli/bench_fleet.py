@@ -46,7 +46,7 @@ _ROWS: Final = (
 )
 @click.option(
     "--client",
-    type=click.Choice(list(DIALLING)),
+    type=params.Choice(list(DIALLING)),
     default="current",
     help="Dial like this client. That of 0.4.0 abandons a connection attempt after 1 s.",
 )

@@ -11,6 +11,7 @@ from typing import Final
 import click
 import msgspec
 
+from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK
@@ -64,7 +65,7 @@ def _describe(drill: Drill) -> dict[str, object]:
 @click.argument("file", required=False, type=click.Path(path_type=Path))
 @click.option(
     "--example",
-    type=click.Choice(EXAMPLES),
+    type=params.Choice(EXAMPLES),
     help="Copy a runnable old and new system to the new folder FILE.",
 )
 def new(file: Path | None, example: str | None) -> None:

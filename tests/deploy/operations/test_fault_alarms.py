@@ -151,7 +151,8 @@ def test_every_lasting_fault_of_the_catalogue_and_every_type_of_fault_has_a_row(
     }
     assert len(used) > len(FAULTS)
     assert not used - rows
-    assert {row.step["do"] for row in TABLE} == {name for name in FAULTS if FAULTS[name].lasts}
+    on_clusters = FAULTS.keys() - {"command"}  # a user's own system raises no alarms
+    assert {row.step["do"] for row in TABLE} == {name for name in on_clusters if FAULTS[name].lasts}
 
 
 def test_each_row_names_the_runbook_of_its_alarm():
