@@ -121,8 +121,8 @@ def random_(
     if hosts:
         _require_hold_within_repair_time(hold, safety.repair_after)
     else:
-        only_safety = {"confirm", "abort_after", "repair_after", "allow_real_acquirers"}
-        refuse_options(only_safety, "needs --on ssh")
+        only_on_hosts = {"confirm", "abort_after", "repair_after", "allow_real_acquirers"}
+        refuse_options(only_on_hosts, "needs --on ssh")
     if watch and not safety.dry_run:
         start_live_page()
     if not hosts and not safety.dry_run:  # this may restart the command, so draw the seed later

@@ -17,6 +17,9 @@ from loadtest.evidence.charges import SystemFile
 from loadtest.load.mix import Mix
 
 _BACKOFF_S: Final = 5.0
+_OPTIONAL: Final = frozenset(
+    {"mix", "script", "constant", "workers", "worker_index", "no_hedge", "scenario", "system"}
+)
 
 NO_NODES: Final = Directory(())
 """The nodes of a plan that is not addressed to a Kessai cluster."""
@@ -128,17 +131,8 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def to_json(self) -> bytes:
         """The content of `load-plan.json`, without the optional features that are not in use."""
-        optional: tuple[str, ...] = (
-            "mix",
-            "script",
-            "constant",
-            "workers",
-            "worker_index",
-            "no_hedge",
-        )
-        optional += ("scenario", "system")
         fields = msgspec.structs.asdict(self)
-        used = {name: value for name, value in fields.items() if value or name not in optional}
+        used = {name: value for name, value in fields.items() if value or name not in _OPTIONAL}
         return msgspec.json.format(msgspec.json.encode(used), indent=2)
 
 

@@ -131,11 +131,8 @@ async def _run() -> None:
     setup = msgspec.json.decode(await commands.readline(), type=Setup)
     try:
         await _Child(setup, output).run(commands)
-    except* (
-        InputError,
-        OSError,
-        ScenarioError,
-    ) as problems:  # the log may be on the disk that is full
+    except* (InputError, OSError, ScenarioError) as problems:
+        # Not only to the log, which may be on the disk that is full.
         output.write(
             msgspec.json.encode(Batch(failure=Failure(str(problems.exceptions[0])))) + b"\n"
         )

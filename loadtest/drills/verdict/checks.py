@@ -61,9 +61,8 @@ def list_checks(
         checks += _check_acquirers(thresholds, measured.acquirers)
     void = _find_void_metrics(checks, measured.summary, rules)
     if measured.listing and measured.listing.repair_failed:
-        void = set(
-            Metric
-        )  # a system cannot be blamed for an outage that the user's command kept up
+        # A system cannot be blamed for an outage that the user's command kept up.
+        void = set(Metric)
     checks = [
         replace(e, status=Status.VOID) if e.status is Status.MISSED and e.metric in void else e
         for e in checks

@@ -144,8 +144,7 @@ def _check_name(name: object) -> str:
 
 def _check_seconds(key: str, value: object, *, may_be_zero: bool = False) -> float:
     """Return a declared time. Raises `InputError`."""
-    is_number = isinstance(value, int | float) and not isinstance(value, bool)
-    seconds = value if is_number and isinstance(value, int | float) else math.nan
+    seconds = value if isinstance(value, int | float) and not isinstance(value, bool) else math.nan
     if 0 < seconds <= _MAX_SECONDS or (may_be_zero and seconds == 0):
         return float(seconds)
     least = "from 0" if may_be_zero else "above 0 and"
