@@ -11,8 +11,7 @@ from loadtest.evidence.downtime import DowntimeEnd
 from loadtest.evidence.ruling import worst
 from loadtest.reports.compare import compare, summarise_upgrade
 from loadtest.reports.model import Comparison, ComparisonCell, ComparisonRow, DrillReport, Timeline
-from loadtest.reports.verdict_text import join_sentences
-from loadtest.reports.words import filled
+from loadtest.reports.words import filled, paragraph
 
 
 def compare_systems(reports: Sequence[DrillReport]) -> Comparison:
@@ -27,7 +26,7 @@ def compare_systems(reports: Sequence[DrillReport]) -> Comparison:
     waited = sum(line.cells[1].gap_ended is DowntimeEnd.REPAIR for line in comparison.lines)
     counts = {"new_needed_repair": waited, "new_is_worse": len(summary.worse)}
     remarks = [filled(key, count) for key, count in counts.items() if count]
-    summary = replace(summary, sentence=join_sentences(summary.sentence, *remarks))
+    summary = replace(summary, sentence=paragraph([summary.sentence, *remarks]))
     return replace(comparison, renewal=summary)
 
 

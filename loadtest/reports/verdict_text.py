@@ -9,7 +9,7 @@ from loadtest.checkers import Verdict
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling
-from loadtest.reports.words import describe_limit, filled, word
+from loadtest.reports.words import describe_limit, filled, paragraph, word
 from loadtest.verdicts.text import describe_listing
 
 
@@ -22,12 +22,7 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     if verdict.listing is None or verdict.ruling is Ruling.INCONCLUSIVE:
         return text
     remarks = [word("needed_repair")] if verdict.course.needed_repair else []
-    return join_sentences(text, *remarks, filled("charges_are", describe_listing(verdict.listing)))
-
-
-def join_sentences(*sentences: BilingualText) -> BilingualText:
-    """Join whole sentences, with spaces only in English."""
-    return BilingualText(" ".join(e.en for e in sentences), "".join(e.ja for e in sentences))
+    return paragraph([text, *remarks, filled("charges_are", describe_listing(verdict.listing))])
 
 
 def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -62,3 +63,8 @@ def _target_label(name: str) -> BilingualText:
 def word(name: str) -> BilingualText:
     """Look up a report text in English and Japanese by its key. Raises `KeyError`."""
     return TABLE[name]
+
+
+def paragraph(sentences: Sequence[BilingualText]) -> BilingualText:
+    """Join bilingual sentences."""
+    return BilingualText(" ".join(s.en for s in sentences), "".join(s.ja for s in sentences))

@@ -18,6 +18,7 @@ from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import describe_limit
+from loadtest.reports.words import paragraph as paragraph
 from loadtest.review.observations import AcquirerImpact, Capacity, Impact, Observation, SteadyState
 from loadtest.review.scenarios import FAILURES
 from loadtest.review.summary import (
@@ -48,11 +49,6 @@ def joined(parts: Iterable[BilingualText]) -> BilingualText:
     """Join bilingual texts into a comma-separated list."""
     parts = list(parts)
     return BilingualText(", ".join(p.en for p in parts), "、".join(p.ja for p in parts))
-
-
-def paragraph(sentences: Sequence[BilingualText]) -> BilingualText:
-    """Join bilingual sentences."""
-    return BilingualText(" ".join(s.en for s in sentences), "".join(s.ja for s in sentences))
 
 
 def span(spread: Spread, unit: float = 1, digits: int = 0) -> str:
