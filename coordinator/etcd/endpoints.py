@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import random
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, Generic, TypeVar
 
@@ -82,6 +83,15 @@ FRESH_S: Final = 2.0
 reports are more frequent.
 """
 
+LONG_OUTAGE_S: Final = 3.0
+"""Once searches have failed for this long, which exceeds an election in etcd, they are spaced out.
+A process that is cut off would otherwise search without a break, for each of its callers in turn.
+"""
+
+SEARCH_PAUSE_S: Final = (0.5, 1.5)
+"""The range of the pause between those searches. It is random, so that the processes of a site do
+not all return at once."""
+
 
 class MemberSelector(Generic[M]):
     """Chooses the etcd member to use, and fails over when it stops responding.
@@ -102,6 +112,9 @@ class MemberSelector(Generic[M]):
         self._loop = asyncio.get_running_loop()
         self._last_success_at = -math.inf
         self._suspected = False
+        self._failing_since = math.inf
+        self._next_search_at = -math.inf
+        self._failure = ""
         self._search: asyncio.Task[M] | None = None
         self._checks_enabled = asyncio.Event()
         self.in_use = members[0]
@@ -134,6 +147,7 @@ class MemberSelector(Generic[M]):
         """Record a successful response, which counts as a health check."""
         if member is self.in_use:
             self._last_success_at = self._loop.time()
+            self._failing_since = math.inf
 
     def record_failure(self, member: M) -> None:
         """Record a failure, so that the next call searches for a healthy member."""
@@ -149,8 +163,11 @@ class MemberSelector(Generic[M]):
     async def _join_search(self) -> M:
         """Wait for and return a healthy etcd member, starting a search unless one is running.
 
-        Cancelling a waiter does not cancel the search.
+        Cancelling a waiter does not cancel the search. During the pause after a failed search,
+        this raises its error at once.
         """
+        if self._loop.time() < self._next_search_at:
+            raise Unavailable(self._failure)
         if self._search is None or self._search.done():
             self._search = asyncio.ensure_future(self._find_healthy())
             self._search.add_done_callback(_consume_exception)
@@ -180,14 +197,24 @@ class MemberSelector(Generic[M]):
             ended = await asyncio.gather(*checks, return_exceptions=True)
         if found is None:
             reasons = [str(problem) for problem in ended if isinstance(problem, EtcdRequestError)]
-            raise Unavailable("; ".join(reasons))
+            self._record_failed_search("; ".join(reasons))
+            raise Unavailable(self._failure)
         self._select_member(found)
         return found
+
+    def _record_failed_search(self, reason: str) -> None:
+        """Keep the reason, and postpone the next search if the outage is long."""
+        now = self._loop.time()
+        self._failure = reason
+        self._failing_since = min(self._failing_since, now)
+        if now - self._failing_since >= LONG_OUTAGE_S:
+            self._next_search_at = now + random.uniform(*SEARCH_PAUSE_S)
 
     def _select_member(self, member: M) -> None:
         """Make `member` the current one, and notify the streams on the previous member."""
         self._last_success_at = self._loop.time()
         self._suspected = False
+        self._failing_since = math.inf
         if member is not self.in_use:
             self.in_use = member
             self.switched.set_result(None)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 import socket
 import ssl
 import time
@@ -54,6 +55,10 @@ refuse connections; later ones would only waste CPU.
 
 DOWN_S: Final = 0.1
 """Minimum backoff once the peer is known to be down. The election needs the CPU then."""
+
+STANDBY_PATH_S: Final = 2.0
+"""The longest backoff of the other paths, while a peer has timed out on all of them. When a site
+returns, its first paths then get the CPU, and the others follow one by one."""
 
 REJECTED_S: Final = 0.25
 CONNECT_S: Final = 2.0  # a busy machine needs some time for a TLS handshake
@@ -286,8 +291,11 @@ class Connection(asyncio.Protocol):
                     pause_s = max(pause_s, DOWN_S)
             except ssl.SSLError as problem:
                 self._problem = f"{self.address} failed the TLS handshake: {problem}"
+            except TimeoutError:
+                if self._number and pause_s >= RETRY_MAX_S and not self._link.connected:
+                    pause_s = random.uniform(RETRY_MAX_S, STANDBY_PATH_S)
             except OSError:
-                pass  # a time-out is one, too
+                pass
             finally:
                 self.reconnect()
             meter.failure = "rejected" if self._problem else failure

@@ -209,3 +209,40 @@ async def test_closing_the_etcd_member_selector_cancels_callers_waiting_for_a_me
     await selector.close()
     with pytest.raises(asyncio.CancelledError):
         await waiting
+
+
+async def fail_to_find_a_member(selector, times):
+    for _ in range(times):
+        with pytest.raises(Unavailable, match="a: no leader"):
+            await selector.healthy_member()
+
+
+async def test_every_caller_searches_during_a_short_outage(cluster, selector, monkeypatch):
+    monkeypatch.setattr(etcd_endpoints, "LONG_OUTAGE_S", PATIENCE_S)
+    cluster.refuse("a", "b", "c")
+    await fail_to_find_a_member(selector, 5)
+    assert cluster.looks["a"] == 5
+
+
+async def test_callers_share_the_last_error_between_the_searches_of_a_long_outage(
+    cluster, selector, monkeypatch
+):
+    monkeypatch.setattr(etcd_endpoints, "LONG_OUTAGE_S", 0)
+    monkeypatch.setattr(etcd_endpoints, "SEARCH_PAUSE_S", (PATIENCE_S, PATIENCE_S))
+    cluster.refuse("a", "b", "c")
+    await fail_to_find_a_member(selector, 5)
+    assert cluster.looks["a"] == 1
+
+
+async def test_long_outage_ends_at_the_next_search(cluster, selector, monkeypatch):
+    monkeypatch.setattr(etcd_endpoints, "LONG_OUTAGE_S", 0)
+    monkeypatch.setattr(etcd_endpoints, "SEARCH_PAUSE_S", (0.01, 0.02))
+    monkeypatch.setattr(etcd_endpoints, "CHECK_INTERVAL_S", 0.01)
+    cluster.refuse("a", "b", "c")
+    await fail_to_find_a_member(selector, 1)
+    cluster.answer("b")
+    selector.set_health_checks(True)
+    checks = asyncio.create_task(selector.run_health_checks())
+    await selector.switched
+    checks.cancel()
+    assert await selector.healthy_member() == "b"
