@@ -76,6 +76,13 @@ class KessaiDrillRunner(DrillRunner):
             old = find(drill.begins_as)
             self._rehearsal = CutoverRehearsal(cluster, old, self._send_test_payments, self._log)
 
+    def run(self) -> DrillResult:
+        """Run the drill, and leave no process confined on a cluster that outlives it."""
+        try:
+            return super().run()
+        finally:
+            self._nemesis.release_cores()
+
     @property
     def _target(self) -> Topology:
         """The cluster's current topology, which a cutover changes."""

@@ -44,11 +44,14 @@ class ClusterObserver:
         self._cluster = cluster
         self._log = log
         self._counted: frozenset[str] | None = None
+        self.last_leader = ""
+        """The node that served at the latest poll, if any."""
 
     def statuses(self) -> dict[str, NodeStatus | None]:
         """Each node's status; None if it is unreachable."""
         found = self._cluster.statuses(timeout_s=_STATUS_S)
         leader = leader_of(found)
+        self.last_leader = leader.node if leader else ""
         if leader is not None:
             self._log_admitted(leader)
         return found

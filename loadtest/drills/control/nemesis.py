@@ -10,6 +10,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability, Cluster
 from deploy.local.program import ProgramFailed
 from loadtest.drills import targets
+from loadtest.drills.control.recovery_cores import RecoveryCores
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import NoTarget, RoleSnapshot, within
 from loadtest.evidence.events import EventLog, Healed, Injected, Observed
@@ -62,6 +63,7 @@ class Nemesis:
         self._touched: frozenset[str] = frozenset()
         self._active_faults: list[_ActiveFault] = []
         self._unconfirmed: list[tuple[Fault, str]] = []
+        self._recovery_cores = RecoveryCores(cluster)
         self.done: list[Fault] = []
         self.absent_index = 0
         self.returned = ("", 0)
@@ -75,6 +77,7 @@ class Nemesis:
         if absent := fault.unsupported(topology) or fault.missing(topology):
             raise NoTarget(absent)
         names = self.find(fault.targets)
+        self.release_cores()  # the confined processes may have to take over now
         self._observe()  # the new fault may hide the effect of earlier ones
         number, role = len(self.done), ", ".join(fault.targets)
         tag = str(fault.__struct_config__.tag)
@@ -176,6 +179,10 @@ class Nemesis:
                 self._log.note(f"could not heal {', '.join(active.names)}", str(problem))
                 self._active_faults.pop()
 
+    def release_cores(self) -> None:
+        """Give the processes that have just been healed all their cores back."""
+        self._recovery_cores.release()
+
     def find(self, roles: Sequence[str]) -> tuple[str, ...]:
         """Return the process or site names that roles such as `leader` refer to right now.
 
@@ -206,6 +213,7 @@ class Nemesis:
         self._confirm([(active.fault, name) for name in names])
         if names[0] in self._cluster.topology.control_endpoints:
             self.returned = (names[0], len(self._cluster.read_log(names[0])))
+        self._make_room_for_leader(names)
         began_ms = round(self._cluster.now_ms(), 3)
         active.fault.heal(self._cluster, names)
         left = tuple(name for name in active.names if name not in names)
@@ -217,6 +225,18 @@ class Nemesis:
         self._active_faults = after
         for name in names:
             self._log.add(Healed(active.number, name, began_ms))
+
+    def _make_room_for_leader(self, names: Sequence[str]) -> None:
+        """Confine the processes that are about to return, if another node serves meanwhile.
+
+        The leader is not polled again, because a poll of a failed node would prolong the fault.
+        """
+        topology = self._cluster.topology
+        returning = frozenset().union(*(within(name, topology) for name in names))
+        returning = returning.intersection(topology.programs)
+        leader = self._observer.last_leader
+        if returning and leader and leader not in returning:
+            self._recovery_cores.confine(returning)
 
     def _set_network(self, active: Iterable[_ActiveFault]) -> None:
         """Set the cluster's network cuts, delays and loss to those of the `active` faults."""

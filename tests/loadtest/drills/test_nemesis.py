@@ -11,6 +11,7 @@ from deploy.clusters.interface import Cut, Impairment, SwitchDown, SwitchLoss
 from deploy.local.program import ProgramFailed
 from deploy.topology import find as topology
 from loadtest.drills.control.nemesis import Nemesis
+from loadtest.drills.control.recovery_cores import RecoveryCores
 from loadtest.drills.faults import Fault, machine, network, planned, process
 from loadtest.drills.faults.process import Kill, Pause
 from loadtest.drills.targets import NoTarget, RoleSnapshot, find, missing
@@ -121,6 +122,19 @@ class NemesisHarness:
 @pytest.fixture
 def harness() -> NemesisHarness:
     return NemesisHarness()
+
+
+@pytest.mark.parametrize(
+    ("target", "confined"), [("site:b", [{"b1", "b2", "b3", "e2", "cb"}]), ("leader", [])]
+)
+def test_returning_processes_are_confined_unless_one_of_them_leads(
+    harness, monkeypatch, target, confined
+):
+    calls = []
+    monkeypatch.setattr(RecoveryCores, "confine", lambda _, names: calls.append(names))
+    harness.inject(Pause(target))
+    harness.heal()
+    assert calls == confined
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,44 @@
+"""The cores of the processes that a drill brings back."""
+
+import os
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from loadtest.drills.control import recovery_cores
+from loadtest.drills.control.recovery_cores import RecoveryCores
+from tests.waiting import LIMIT_S, until
+
+ALL = os.sched_getaffinity(0)
+pytestmark = pytest.mark.skipif(len(ALL) < 2, reason="one core cannot be divided")
+
+
+@pytest.fixture
+def pids():
+    command = [sys.executable, "-c", "import sys; sys.stdin.read()"]
+    with (
+        subprocess.Popen(command, stdin=subprocess.PIPE) as serving,
+        subprocess.Popen(command, stdin=subprocess.PIPE) as returning,
+    ):
+        yield serving.pid, returning.pid
+
+
+def test_process_is_confined_once_it_has_started_and_until_its_release(pids, monkeypatch):
+    monkeypatch.setattr(recovery_cores, "RECOVERY_S", LIMIT_S)
+    serving, returning = pids
+    running = {serving: "b1"}
+    cores = RecoveryCores(SimpleNamespace(names_by_pid=running.copy))
+    cores.confine({"a1"})
+    running[returning] = "a1"
+    until(lambda: os.sched_getaffinity(returning) < ALL)
+    assert os.sched_getaffinity(serving) == ALL
+    cores.release()
+    assert os.sched_getaffinity(returning) == ALL
+
+
+def test_confinement_ends_by_itself(pids, monkeypatch):
+    monkeypatch.setattr(recovery_cores, "RECOVERY_S", 0)
+    RecoveryCores(SimpleNamespace(names_by_pid=lambda: {pids[1]: "a1"})).confine({"a1"})
+    until(lambda: os.sched_getaffinity(pids[1]) == ALL)
