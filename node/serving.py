@@ -79,7 +79,9 @@ class NodeRuntime:
         self._keys = Keys(settings.cluster)
         self._host = HostMonitor(settings, settings_file)
         self._expiry = ExpiryMonitor(tls) if tls else None
-        self._handshakes = HandshakeMonitor(self.log.write)
+        self._handshakes = HandshakeMonitor(
+            lambda: tls.connections_begun if tls else 0, self.log.write
+        )
         self._revocations: Revocations | None = None
         self._recorder: EventRecorder | None = None
         self._tasks: list[asyncio.Task[object]] = []

@@ -7,6 +7,7 @@ handshake. See docs/operations/certificates.md.
 
 from __future__ import annotations
 
+import os
 import ssl
 import time
 from collections.abc import Callable, Sequence
@@ -62,6 +63,8 @@ class Credentials:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        # Every new connection checks these files, and `pathlib` would triple the cost of that.
+        self._files = tuple(str(folder / name) for name in (CERTIFICATE, *BUNDLES))
         self._peers: VerifiedPeers | None = None
         self._loaded_version: object = None
         self._reload_at = 0.0
@@ -71,6 +74,8 @@ class Credentials:
         self._channel: grpc.ChannelCredentials | None = None
         self.identity = read_identity(self._read_chain()[0])
         self.revoked: RevocationList = {}
+        self.connections_begun = 0
+        """How many connections this process's gRPC servers have accepted."""
         self.on_peer: Callable[[Identity], None] = lambda peer: None
         """Called for each peer certificate in use, about once per `CACHE_S`, from any thread."""
 
@@ -78,9 +83,9 @@ class Credentials:
     def version(self) -> object:
         """A token that changes whenever a certificate file changes."""
         seen = []
-        for name in (CERTIFICATE, *BUNDLES):
+        for file in self._files:
             with suppress(OSError):
-                found = (self.folder / name).stat()
+                found = os.stat(file)
                 seen.append((found.st_ctime_ns, found.st_ino))  # ctime also covers a new owner
         return tuple(seen)
 
@@ -117,6 +122,7 @@ class Credentials:
         def configuration_if_changed() -> Any:  # None keeps the current configuration
             """Return a new TLS configuration if the files have changed; otherwise None."""
             nonlocal used
+            self.connections_begun += 1  # gRPC calls this for each new connection
             if (version := self.version) == used:
                 return None
             used = version

@@ -15,26 +15,30 @@ from contextlib import contextmanager
 from typing import Final
 
 from kessai_wire.control_pb2 import NodeStatus
-from node.api.port_sockets import accept_queue_length, count_connections, listening_descriptors
+from node.api.port_sockets import count_unanswered, listening_descriptors
 
-TICK_S: Final = 0.05
+TICK_S: Final = 0.5
 
-SUSPICIOUS_QUEUE: Final = 4
-"""Counting takes time for each open connection, so it starts only at this many unaccepted ones.
-gRPC accepts on the threads that perform handshakes, so it also accepts late when it is behind."""
+BUSY_CONNECTIONS: Final = 15
+"""Counting takes time for each open connection, so it starts only once this many new ones have
+arrived within a tick. Fewer cannot form a backlog."""
 
-COUNT_INTERVAL_S: Final = 0.25
-PAUSE_PER_COUNT: Final = 10
-"""The next count also waits for this many times the CPU time of the last one."""
+PAUSE_PER_COUNT: Final = 50
+"""The next count waits for this many times the CPU time of the last one."""
 
 
 class HandshakeMonitor:
     """Watches the listening sockets of a gRPC server.
 
+    `connections_begun` returns a running total.
     If Linux refuses a count, `log` gets the reason once.
     """
 
-    def __init__(self, log: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, connections_begun: Callable[[], int], log: Callable[[str, str], None]
+    ) -> None:
+        self._connections_begun = connections_begun
+        self._begun_before = 0
         self._log = log
         self._listeners: list[socket.socket] = []
         self._backlog = 0
@@ -68,13 +72,17 @@ class HandshakeMonitor:
 
     def _tick(self) -> None:
         """Count the backlog if there may be one, and schedule the next tick."""
-        pause_s, backlog = TICK_S, 0
+        pause_s = TICK_S
+        backlog = 0
+        begun = self._connections_begun()
+        is_busy = max(self._backlog, begun - self._begun_before) >= BUSY_CONNECTIONS
+        self._begun_before = begun
         try:
-            if max(self._backlog, *map(accept_queue_length, self._listeners)) >= SUSPICIOUS_QUEUE:
+            if is_busy:
                 cpu_before_s = time.thread_time()
-                backlog = sum(count_connections(each).unanswered for each in self._listeners)
+                backlog = sum(count_unanswered(each) for each in self._listeners)
                 cpu_s = time.thread_time() - cpu_before_s
-                pause_s = max(COUNT_INTERVAL_S, PAUSE_PER_COUNT * cpu_s)
+                pause_s = max(TICK_S, PAUSE_PER_COUNT * cpu_s)
         except OSError as problem:
             if not self._has_logged:
                 self._has_logged = True

@@ -7,7 +7,6 @@ import socket
 import struct
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final
 
 # See sock_diag(7), linux/inet_diag.h and linux/tcp.h.
@@ -19,22 +18,9 @@ _INET_DIAG_INFO: Final = 2
 _ESTABLISHED_OR_CLOSE_WAIT: Final = 1 << 1 | 1 << 8
 _REQUEST: Final = struct.Struct("=IHH8x BBBxI 2s46x")
 _HEADER: Final = struct.Struct("=IH10x")  # length, type
-_SOCKET: Final = struct.Struct("=8x16s32xI12x")  # local address, unread bytes
+_SOCKET: Final = struct.Struct("=8x16s48x")  # local address
 _ATTRIBUTE: Final = struct.Struct("=HH")  # length, type
-_UINT32: Final = struct.Struct("=I")
-_TCPI_UNACKED: Final = 24
-_TCP_INFO: Final = struct.Struct("=52xI100xI")  # tcpi_last_data_recv, tcpi_data_segs_out
-
-FIRST_MESSAGE_MS: Final = 500
-"""For how long a new connection without input is expected to start a handshake."""
-
-
-@dataclass(frozen=True, slots=True)
-class ConnectionCount:
-    """The open connections of a port, and those of them that wait for the server's first byte."""
-
-    total: int
-    unanswered: int
+_TCP_INFO: Final = struct.Struct("=152xII")  # tcpi_data_segs_in, tcpi_data_segs_out
 
 
 def listening_descriptors() -> set[int]:
@@ -52,31 +38,23 @@ def listening_descriptors() -> set[int]:
     return found
 
 
-def accept_queue_length(listener: socket.socket) -> int:
-    """Return the number of connections that wait for `accept`."""
-    info = listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCPI_UNACKED + _UINT32.size)
-    return int(_UINT32.unpack_from(info, _TCPI_UNACKED)[0])
+def count_unanswered(listener: socket.socket) -> int:
+    """Count a listener's unanswered connections, accepted or not. Raises `OSError`.
 
-
-def count_connections(listener: socket.socket) -> ConnectionCount:
-    """Count the connections at a listener's address, accepted or not. Raises `OSError`.
-
-    A connection is unanswered if the server has never written to it, and it is new or has unread
-    input. A client that stays silent therefore stops counting. One that has left still counts,
-    because gRPC still performs its handshake.
+    A connection is unanswered if its client has sent something, and the server nothing. One whose
+    client has left still counts, because gRPC still performs its handshake.
     """
     host, port = listener.getsockname()[:2]
     own_address = socket.inet_pton(listener.family, host.partition("%")[0]).ljust(16, b"\0")
     is_wildcard = host in ("0.0.0.0", "::", "::ffff:0.0.0.0")
-    total = unanswered = 0
+    unanswered = 0
     for data, start, end in _dump_sockets(listener.family, port):
-        address, unread = _SOCKET.unpack_from(data, start)
+        (address,) = _SOCKET.unpack_from(data, start)
         if is_wildcard or address == own_address:
-            total += 1
-            silent_ms, segments_sent = _read_tcp_info(data, start, end)
-            if not segments_sent and (unread or silent_ms < FIRST_MESSAGE_MS):
+            segments_received, segments_sent = _read_tcp_info(data, start, end)
+            if segments_received and not segments_sent:
                 unanswered += 1
-    return ConnectionCount(total, unanswered)
+    return unanswered
 
 
 def _dump_sockets(family: int, port: int) -> Iterator[tuple[bytes, int, int]]:

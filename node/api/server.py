@@ -55,6 +55,8 @@ _OPTIONS: Final = (
     ("grpc.server_max_unrequested_time_in_server", 3600),
     # By default gRPC hands a connection to another thread after every 32 new calls.
     ("grpc.http2.max_requests_per_read", 1024),
+    # Nothing reads these statistics, which gRPC keeps for every connection.
+    ("grpc.enable_channelz", 0),
     # Frees the streams of clients whose host has disappeared.
     *keepalive_options(interval_ms=20_000, timeout_ms=10_000),
     # Clients may ping a quiet connection once a second; gRPC's default is once in five minutes.

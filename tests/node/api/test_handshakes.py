@@ -11,10 +11,10 @@ from coordinator.tls.connections import Credentials, Role, dial
 from deploy.tls import certificates
 from deploy.topology import find
 from kessai_wire.control_pb2 import NodeStatus
-from node.api import handshakes, port_sockets
+from node.api import handshakes
 from node.api.handshakes import HandshakeMonitor
 from node.api.health import Health
-from node.api.port_sockets import accept_queue_length, count_connections
+from node.api.port_sockets import count_unanswered
 from node.api.server import build_server, listen
 from node.api.settlement import SettlementService
 from node.api.shedding import AdmissionQueue
@@ -22,7 +22,7 @@ from node.settings import Limits
 from tests.node.api.fake_engine import FakeEngine
 from tests.node.api.fake_server import CountingObserver
 from tests.ports import free_port
-from tests.waiting import LIMIT_S, until, until_async
+from tests.waiting import LIMIT_S, until_async
 
 
 class Port:
@@ -35,7 +35,6 @@ class Port:
         self.listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self.listener.bind((host, port or free_port()))
         self.listener.listen(1024)
-        self.listener.setblocking(False)
         self.address = (host.removeprefix("::ffff:"), self.listener.getsockname()[1])
 
     def dial(self, count, hello=b"hello"):
@@ -44,8 +43,7 @@ class Port:
             self._stack.enter_context(client).sendall(hello)
         return clients
 
-    def accept(self):
-        count = accept_queue_length(self.listener)
+    def accept(self, count):
         return [self._stack.enter_context(self.listener.accept()[0]) for _ in range(count)]
 
 
@@ -64,32 +62,31 @@ def stack():
 def test_connection_waits_until_it_is_answered_whether_accepted_or_not(stack, host):
     port = Port(stack, host)
     port.dial(10)
-    accepted = port.accept()
+    accepted = port.accept(10)
     port.dial(5)
-    assert count_connections(port.listener).unanswered == 15
-    answer(accepted)  # their input stays unread, as under an overload of payments
-    assert count_connections(port.listener).unanswered == 5
+    assert count_unanswered(port.listener) == 15
+    for connection in accepted[:3]:
+        connection.recv(100)  # gRPC reads a first message long before it has time to answer
+    assert count_unanswered(port.listener) == 15
+    answer(accepted)
+    assert count_unanswered(port.listener) == 5
 
 
-def test_silent_clients_stop_counting_and_those_that_left_do_not(stack, monkeypatch):
+def test_silent_clients_do_not_count_and_those_that_left_do(stack):
     port = Port(stack)
     port.dial(3, hello=b"")
     for client in port.dial(2):
         client.close()
-    port.accept()
-    monkeypatch.setattr(port_sockets, "FIRST_MESSAGE_MS", LIMIT_S * 1000)
-    assert count_connections(port.listener).unanswered == 5
-    monkeypatch.setattr(port_sockets, "FIRST_MESSAGE_MS", 20)
-    until(lambda: count_connections(port.listener).unanswered == 2)
+    port.accept(5)
+    assert count_unanswered(port.listener) == 2
 
 
 def test_same_port_at_another_address_is_not_counted(stack):
     port = Port(stack)
     neighbour = Port(stack, "127.0.1.1", port=port.address[1])
     neighbour.dial(5)
-    neighbour.accept()
-    assert count_connections(neighbour.listener).total == 5
-    assert count_connections(port.listener).total == 0
+    assert count_unanswered(neighbour.listener) == 5
+    assert count_unanswered(port.listener) == 0
 
 
 @pytest.fixture(scope="module")
@@ -99,29 +96,24 @@ def folder(tmp_path_factory):
     return root
 
 
-def grpc_server(folder, address, guard):
+def grpc_server(folder, address, log=print):
+    tls = Credentials(certificates.folder_of(folder, Role.NODE, "a1"))
+    monitor = HandshakeMonitor(lambda: tls.connections_begun, log)
     server = build_server(
         [SettlementService(FakeEngine(), CountingObserver()).handler()],
         services=[],
         health=Health({"": lambda: True}),
         message_bytes=1024,
         admission=AdmissionQueue(Limits()),
-        handshakes=guard,
+        handshakes=monitor,
     )
-    listen(server, address, Credentials(certificates.folder_of(folder, Role.NODE, "a1")).server())
-    return server
+    listen(server, address, tls.server())
+    return server, monitor
 
 
-def status_of(guard):
-    guard.add_to(status := NodeStatus())
+def status_of(monitor):
+    monitor.add_to(status := NodeStatus())
     return status
-
-
-@pytest.fixture
-def count_always(monkeypatch):
-    """Make silent clients a lasting backlog, however fast gRPC accepts them."""
-    monkeypatch.setattr(handshakes, "SUSPICIOUS_QUEUE", 0)
-    monkeypatch.setattr(port_sockets, "FIRST_MESSAGE_MS", LIMIT_S * 1000)
 
 
 async def check_health(channel):
@@ -129,30 +121,35 @@ async def check_health(channel):
     await stub.Check(health_pb2.HealthCheckRequest(), timeout=LIMIT_S, wait_for_ready=True)
 
 
-async def test_status_shows_the_backlog_of_a_grpc_server_until_it_ends(folder, stack, count_always):
-    address, guard = ("127.0.0.1", free_port()), HandshakeMonitor(print)
-    server = grpc_server(folder, f"127.0.0.1:{address[1]}", guard)
+async def test_status_shows_the_backlog_of_a_grpc_server_until_it_ends(folder, stack, monkeypatch):
+    monkeypatch.setattr(handshakes, "BUSY_CONNECTIONS", 1)
+    monkeypatch.setattr(handshakes, "TICK_S", 0.01)
+    address = ("127.0.0.1", free_port())
+    server, monitor = grpc_server(folder, f"127.0.0.1:{address[1]}")
     await server.start()
     try:
         for _ in range(20):
-            stack.enter_context(socket.create_connection(address, LIMIT_S))
-        await until_async(lambda: status_of(guard).waiting_handshakes == 20)
+            # The start of a TLS record, which keeps the handshake waiting.
+            stack.enter_context(socket.create_connection(address, LIMIT_S)).sendall(b"\x16\x03")
+        await until_async(lambda: status_of(monitor).waiting_handshakes == 20)
         stack.close()
-        await until_async(lambda: status_of(guard).waiting_handshakes == 0)
+        await until_async(lambda: status_of(monitor).waiting_handshakes == 0)
     finally:
         await server.stop(0)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(address, LIMIT_S)
 
 
-async def test_server_keeps_serving_if_linux_refuses_to_count(folder, count_always, monkeypatch):
+async def test_server_keeps_serving_if_linux_refuses_to_count(folder, monkeypatch):
     def refuse(*_):
         refusals.append(1)
         raise OSError(errno.EPERM, "not permitted")
 
     refusals, logged, target = [], [], f"127.0.0.1:{free_port()}"
-    monkeypatch.setattr(handshakes, "count_connections", refuse)
-    server = grpc_server(folder, target, HandshakeMonitor(lambda *line: logged.append(line)))
+    monkeypatch.setattr(handshakes, "BUSY_CONNECTIONS", 0)
+    monkeypatch.setattr(handshakes, "TICK_S", 0.01)
+    monkeypatch.setattr(handshakes, "count_unanswered", refuse)
+    server, _ = grpc_server(folder, target, lambda *line: logged.append(line))
     await server.start()
     try:
         await until_async(lambda: len(refusals) > 1)
