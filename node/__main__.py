@@ -13,7 +13,6 @@ os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_listener")
 
 import argparse
 import gc
-import resource
 import signal
 import sys
 from functools import partial
@@ -23,6 +22,7 @@ import uvloop
 
 from coordinator.etcd.credentials import EtcdCredentials
 from coordinator.runtime.installation import install_advice
+from coordinator.runtime.open_files import raise_file_limit
 from coordinator.runtime.settings import SettingsError
 from coordinator.runtime.structured_log import print_error
 from coordinator.tls.connections import CertificateError, Credentials, checked_credentials
@@ -126,17 +126,11 @@ def _run_on_postgres(
 
 def _tune_interpreter() -> None:
     """Raise the file limit, and tune thread switching and garbage collection for latency."""
-    raise_file_limit()
+    raise_file_limit()  # each terminal needs a connection
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # What is there now stays; later garbage has few cycles, and each search for them is a stall.
     gc.freeze()
     gc.set_threshold(GARBAGE_THRESHOLD, 20, 50)
-
-
-def raise_file_limit() -> None:
-    """Raise the open-file limit to its maximum, since each terminal needs a connection."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def _open_store(settings: Settings) -> tuple[Store, Recovered]:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from coordinator.runtime.open_files import raise_file_limit
 from kessai_client.discovery import new_call
 from kessai_client.endpoints import Directory
 from kessai_client.request import Request
@@ -35,7 +35,7 @@ class Connections:
         self.clients = [shared]
         if not self._is_gateway:
             count = len(range(plan.worker_index, plan.connection_count, plan.own_terminals.step))
-            _raise_file_limit(count, len(plan.nodes.addresses))
+            _require_open_files(count, len(plan.nodes.addresses))
             self.clients = [
                 AsyncChannelPool(shared.tls, timing=True, isolated=True) for _ in range(count)
             ]
@@ -88,13 +88,12 @@ class Connections:
         await asyncio.gather(*(connect_in_turn() for _ in range(_CONCURRENT_HANDSHAKES)))
 
 
-def _raise_file_limit(clients: int, addresses: int) -> None:
+def _require_open_files(clients: int, addresses: int) -> None:
     """Let every client connect to every address, as it may in a failover. Raises `OSError`."""
     needed = clients * addresses + _OTHER_FILES
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    most = raise_file_limit()
     if needed > most:
         raise OSError(
             f"{clients:,} connections need up to {needed:,} open files, but the limit is {most:,}; "
             "raise `ulimit -Hn`, or lower --connections"
         )
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

@@ -15,12 +15,12 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
+from coordinator.runtime.open_files import raise_file_limit
 from coordinator.runtime.settings import dump, path_addresses
 from coordinator.tls.connections import Credentials
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.tls import certificates
 from deploy.topology import find
-from node.__main__ import raise_file_limit
 from node.embedded.process import Node
 from node.replication.log import BEGINNING
 from node.replication.replica import Halted

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import random
-import resource
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
+from coordinator.runtime.open_files import raise_file_limit
 from kessai_client.call import RecordedCall
 from kessai_client.endpoints import Directory
 from kessai_client.retry import AttemptFailed, GiveUp, Refused, Responded, RetryPolicy, Send
@@ -76,8 +76,7 @@ class SystemConnections:
         unwrap_environment()
         redirect_streams(Path(plan.log))
         sys.stdout = sys.stderr  # which is not buffered
-        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        raise_file_limit()
         with ThreadPoolExecutor(1) as thread:  # the file may run an event loop of its own
             _, system = thread.submit(load_system, Path(file.path), file.sha256).result()
         self._pool = ConnectionPool(system, Path(file.path), file.timeout_s)

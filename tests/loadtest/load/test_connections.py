@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import resource
 
 import psutil
 import pytest
@@ -64,7 +63,7 @@ def test_only_a_lagging_fleet_hedges_later(plan, connections, hedges, lag_ms, ex
 
 
 def test_connections_beyond_the_limit_of_open_files_are_refused(plan, monkeypatch):
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 100))
+    monkeypatch.setattr("loadtest.load.connections.raise_file_limit", lambda: 100)
     with pytest.raises(OSError, match="124 open files"):
         Connections(replace(plan, connections=20), AsyncChannelPool())
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
+from coordinator.runtime.open_files import raise_file_limit
 from coordinator.tls.connections import dial
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
-from node.__main__ import raise_file_limit
 from tests.node.api.fake_server import sale, served
 from tests.node.driver.alone import leading
 
