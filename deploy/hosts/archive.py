@@ -18,7 +18,7 @@ from coordinator.runtime.settings import dump
 from coordinator.tls.connections import CERTIFICATE, Role
 from coordinator.tls.identity import ALL
 from deploy.clusters import ClusterError
-from deploy.hosts.agent.system import BIN, CONFIG, DATA, MANIFEST, Manifest
+from deploy.hosts.agent.system import BIN, CONFIG, DATA, FIREWALL, MANIFEST, Manifest
 from deploy.hosts.database_files import relocate_dsn
 from deploy.hosts.environment_file import read_environment
 from deploy.inputs.values import InputError
@@ -99,6 +99,10 @@ def _program_files(topology: Topology, name: str) -> Files:
             installed = yield from _relocate_acquirers(installed, name)
             yield "settings.json", dump(installed.settings(name, DATA / name))
             yield topology_beside(Path("settings.json")).name, encode_installed(topology)
+            if topology.firewall:
+                port = split_address(topology.terminal_endpoints[name])[1]
+                inside = topology.ip_addresses(topology.programs)
+                yield FIREWALL, topology.firewall.ruleset(name, port, inside).encode()
         case "coordinator":
             yield "settings.json", dump(installed.coordinator_settings(name))
         case "etcd":

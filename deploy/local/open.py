@@ -134,6 +134,8 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
         topology = msgspec.structs.replace(topology, tls="")
     if topology.rtt_ms and kind is not Kind.NETNS:
         logging.getLogger(__name__).warning("rtt_ms is ignored outside network namespaces")
+    if topology.firewall and kind is not Kind.NETNS:
+        logging.getLogger(__name__).warning("[firewall] is ignored outside network namespaces")
     backend = KINDS[kind]
     if topology.postgres:
         backend, topology = _patroni_backend(kind), _with_own_database(topology)

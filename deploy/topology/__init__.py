@@ -1,6 +1,7 @@
 """A cluster's sites, nodes, etcd members and timings, read from TOML (docs/topology.md)."""
 
 from deploy.topology.acquirers import Acquirer, Simulation, standard_acquirers
+from deploy.topology.firewall import Firewall
 from deploy.topology.hosts import Host, HostService
 from deploy.topology.loader import (
     DEFAULT,
@@ -42,6 +43,7 @@ __all__ = [
     "Coordinator",
     "Endpoint",
     "EtcdMember",
+    "Firewall",
     "Host",
     "HostService",
     "Name",

@@ -66,6 +66,7 @@ DECLARED: Final[Mapping[Rule, Mapping[str, str]]] = {
         "message_bytes append_bytes entries_in_memory log_keep_entries snapshot_bytes_s "
         "queue_delay_ms scrub_bytes_s stage_timing held_rows test_retention log_keep_absent_s",
         "rebuild": "automatic delay_s max_archives",
+        "firewall": "new_connections_per_s exempt",
         "gateways": "name terminals calls_s",
         "acquirers": "name address backup_addresses sign_on_name services brands repeats "
         "remembers_reversals timeout_ms echo_ms reverse_again_ms max_in_flight ca certificate key "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -18,6 +18,7 @@ from coordinator.runtime.settings import WILDCARDS, path_addresses
 from coordinator.tls.connections import CLUSTER_CA, Credentials, Role, credentials
 from deploy.inputs import schema
 from deploy.topology.acquirers import AcquiredService, Acquirer
+from deploy.topology.firewall import Firewall
 from deploy.topology.hosts import Host
 from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
 from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls, is_host_name
@@ -173,6 +174,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "acquirers",
         "without_acquirer",
         "retention",
+        "firewall",
     )
 
     cluster: Name
@@ -196,6 +198,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     acquirers: tuple[Acquirer, ...] = ()
     without_acquirer: tuple[AcquiredService, ...] = ()
     retention: Retention | None = None
+    firewall: Firewall | None = None
 
     @property
     def real_acquirers(self) -> tuple[str, ...]:
@@ -219,6 +222,16 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             if name in host.processes:
                 return host
         raise KeyError(name)
+
+    def ip_addresses(self, programs: Collection[str]) -> list[str]:
+        """The IP addresses of the nodes and etcd members among `programs`, without host names."""
+        servers: tuple[Node | EtcdMember, ...] = (*self.nodes, *self.etcd)
+        hosts: list[str] = []
+        for server in servers:
+            if server.name in programs:
+                hosts += [split_address(address)[0] for _, address in server.addresses()]
+                hosts += server.paths
+        return [host for host in dict.fromkeys(hosts) if not is_host_name(host)]
 
     @property
     def nodes(self) -> tuple[Node, ...]:

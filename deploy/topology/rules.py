@@ -47,6 +47,7 @@ def broken(topology: Topology) -> Iterator[str]:
     yield from _host_errors(topology)
     yield from _address_errors(topology)
     yield from _bound_ports(topology)
+    yield from _firewall_errors(topology)
     yield from _standby_site_errors(topology)
     yield from postgres(topology) if topology.postgres else _copies_min_errors(topology)
     yield from _acquirer_port_errors(topology)
@@ -188,6 +189,23 @@ def _host_errors(topology: Topology) -> Iterator[str]:
         found = [host.name for host in topology.hosts for each in host.programs if each == name]
         if len(found) != 1:
             yield f"hosts: expected {name} on exactly one host, not on {', '.join(found) or 'none'}"
+
+
+def _firewall_errors(topology: Topology) -> Iterator[str]:
+    """Yield a message if the connection limit could refuse the cluster's own probes and relays."""
+    if topology.firewall is None or topology.firewall.exempt:
+        return
+    callers = {each.name for group in (topology.nodes, topology.coordinators) for each in group}
+    unknown = [
+        host.name
+        for host in topology.hosts
+        if callers.intersection(host.programs) and not topology.ip_addresses(host.programs)
+    ]
+    if unknown:
+        yield (
+            f"firewall.exempt: expected the IP addresses of {', '.join(unknown)}, which the "
+            "topology does not give; a refused probe would look like a dead node"
+        )
 
 
 def _address_errors(topology: Topology) -> Iterator[str]:

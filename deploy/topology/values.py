@@ -15,6 +15,7 @@ from deploy.inputs.values import InputError, clean, quote
 TLS_OFF: Final = "off"
 
 _TLS: Final = '"off" or a certificate folder, such as "./certificates"'
+_NETWORK: Final = 'an IP address or a range without host bits, such as "198.18.0.0/24"'
 _SWITCH_WORDS: Final = ("on", "true", "yes", "enabled", "false", "no", "none", "disabled")
 # The last label starts with a letter, so that a mistyped IP address is not taken for a name.
 _HOST_NAME: Final = re.compile(r"((?!-)[a-z0-9-]{1,63}(?<!-)\.)*[a-z][a-z0-9-]{0,62}(?<!-)")
@@ -31,6 +32,14 @@ def _parse_ip(text: str) -> str:
         with suppress(ValueError):
             return str(ipaddress.ip_address(clean(text).removeprefix("[").removesuffix("]")))
     raise InputError(f"expected an IP address, such as 127.0.0.1 or ::1, not {quote(text)}")
+
+
+def _parse_network(text: str) -> str:
+    """Parse an IP address or a CIDR range into its canonical spelling. Raises `InputError`."""
+    if "%" not in text:
+        with suppress(ValueError):
+            return str(ipaddress.ip_network(clean(text)))
+    raise InputError(f"expected {_NETWORK}, not {quote(text)}")
 
 
 def _parse_address(text: str) -> str:
@@ -68,4 +77,5 @@ Address = Annotated[
 IpAddress = Annotated[
     str, Meta(description='an IP address, such as "127.0.0.1"', extra={"parse": _parse_ip})
 ]
+IpNetwork = Annotated[str, Meta(description=_NETWORK, extra={"parse": _parse_network})]
 Tls = Annotated[str, Meta(description=_TLS, extra={"parse": _parse_tls})]

@@ -7,8 +7,8 @@ leaves out the time in which real terminals search for it.
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
-import resource
 import ssl
 import threading
 import time
@@ -28,7 +28,7 @@ from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, leader_of
 from deploy.tls import authority
 from deploy.topology import Topology
-from loadtest.bench.light_terminal import Dialling, LightTerminal
+from loadtest.bench.light_terminal import Dialling, LightTerminal, RedialPacer
 from loadtest.bench.usage import cpu_time
 from loadtest.evidence.events import EventLog
 from loadtest.runs.watch import ClusterObserver, WaitTimeout
@@ -37,11 +37,16 @@ from loadtest.stress.cpu_limit import cpu_limit
 from loadtest.stress.overload import LeaderMonitor
 
 _PATIENT: Final = Dialling(timeout_s=20.0, interval_s=0.2)
-_OTHER_FILES: Final = 256
 _SET_UP_CONCURRENCY: Final = 16
 _SET_UP_TIMEOUT_S: Final = 60.0
-_PAYMENT_INTERVAL_S: Final = 0.1
+_PAYMENT_INTERVAL_S: Final = 0.25
+"""Keeps the connected terminal under its rate limit, whose rejections would count as latency."""
 _STATUS_INTERVAL_S: Final = 0.5
+_MIN_REDIALS_PER_S: Final = 200
+_REDIALS_PER_ADMISSION: Final = 2
+_CONNECTIONS_PER_CORE: Final = 200
+_IDLE_CORES: Final = 0.15
+_MIN_CONNECTIONS_PER_S: Final = 5
 
 
 class FleetPlan(msgspec.Struct, frozen=True):
@@ -64,21 +69,22 @@ class FleetRound(msgspec.Struct, frozen=True):
     connected_p50_ms: float
     """The latency of a terminal that connected to the new leader ahead of the fleet."""
     connected_max_ms: float
+    waiting_handshakes: int
+    """The largest backlog that a node reported."""
     leader_memory_mib: float
     leader_cpu_s: float
     client_cpu_s: float
     second_failover: bool
 
 
-def raise_file_limit(terminals: int) -> None:
-    """Let this process open a connection for each terminal. Raises `BenchError`."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if terminals + _OTHER_FILES > most:
-        raise BenchError(
-            f"{terminals:,} terminals need more open files than the limit of {most:,}; "
-            "raise `ulimit -Hn`, or lower --terminals"
-        )
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+def suggested_connection_rate(cores: float | None) -> int:
+    """Return how many new connections a second a node takes, with their first payments.
+
+    It is the rule of thumb in docs/overload.md#new-connections. None means a whole core or more.
+    """
+    if cores is None or cores >= 1 + _IDLE_CORES:
+        return _CONNECTIONS_PER_CORE
+    return max(_MIN_CONNECTIONS_PER_S, round(_CONNECTIONS_PER_CORE * (cores - _IDLE_CORES)))
 
 
 def measure(cluster: Cluster, plan: FleetPlan) -> FleetRound:
@@ -101,6 +107,9 @@ def measure(cluster: Cluster, plan: FleetPlan) -> FleetRound:
         for terminal in fleet:
             terminal.prepare()
             terminal.dials = terminal.handshakes = 0
+        # A full collection of so many terminals would stall all of them.
+        gc.freeze()
+        stack.callback(gc.unfreeze)
         killed_at_s = time.monotonic()
         cluster.kill([old.node])
         for terminal in fleet:
@@ -121,6 +130,7 @@ def measure(cluster: Cluster, plan: FleetPlan) -> FleetRound:
         handshakes_per_terminal=sum(terminal.handshakes for terminal in fleet) / len(fleet),
         connected_p50_ms=median(storm.latencies_ms),
         connected_max_ms=max(storm.latencies_ms),
+        waiting_handshakes=storm.waiting_handshakes,
         leader_memory_mib=storm.monitor.memory_mib,
         leader_cpu_s=used_s["leader"],
         client_cpu_s=time.process_time() - client_cpu_before_s,
@@ -139,6 +149,7 @@ class _Storm:
         self.monitor = monitor
         self.paid_at_s: list[float] = []
         self.latencies_ms: list[float] = []
+        self.waiting_handshakes = 0
         self._cluster = cluster
         self._address = address
         self._ended = threading.Event()
@@ -199,10 +210,12 @@ class _Storm:
             await asyncio.gather(work, return_exceptions=True)
 
     def _watch_leader(self) -> None:
-        """Sample the leader's memory and epoch, and end the round at a second failover."""
+        """Sample the leader's memory, backlog and epoch, and end the round at a second failover."""
         while not self._ended.wait(_STATUS_INTERVAL_S):
             statuses = self._cluster.statuses()
             self.monitor.sample(statuses)
+            for status in filter(None, statuses.values()):
+                self.waiting_handshakes = max(self.waiting_handshakes, status.waiting_handshakes)
             if leader_of(statuses) and self.monitor.changes:
                 self._ended.set()
 
@@ -219,6 +232,8 @@ def _create_terminals(topology: Topology, count: int) -> Iterator[LightTerminal]
     """Yield terminals, each with a new certificate from the temporary cluster's merchant CA."""
     folder = Path(topology.tls)
     ca = authority.load_ca(folder / SHOPS_CA)
+    admitted_per_s = topology.firewall.new_connections_per_s if topology.firewall else 0
+    pacer = RedialPacer(max(_MIN_REDIALS_PER_S, _REDIALS_PER_ADMISSION * admitted_per_s))
     for sale in itertools.islice(requests(count), count):
         name = f"{sale.merchant_id}/{sale.terminal_id}"
         pair = authority.sign(ca, topology.cluster, Role.TERMINAL, name, hosts=(), days=1)
@@ -229,7 +244,7 @@ def _create_terminals(topology: Topology, count: int) -> Iterator[LightTerminal]
         context.load_verify_locations(folder / CLUSTER_CA)
         context.load_cert_chain(file)
         file.unlink()
-        yield LightTerminal(context, sale)
+        yield LightTerminal(context, sale, pacer)
 
 
 async def _connect_gradually(terminals: Sequence[LightTerminal], address: str) -> None:

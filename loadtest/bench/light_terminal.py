@@ -24,9 +24,6 @@ _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 
 _END_STREAM, _ACK, _END_HEADERS = 1, 1, 4
 _FRAME_HEADER: Final = struct.Struct(">BHBBI")  # the length takes the first two fields
 _MESSAGE_HEADER: Final = struct.Struct(">?I")
-_IP_BIND_ADDRESS_NO_PORT: Final = 24
-_OTHER_HOST: Final = "127.0.1.1"
-"""The terminals' address on loopback. As in production, it is not that of the coordinators."""
 _RETRY_S: Final = 0.2
 _REQUEST_HEADERS: Final = b"".join(
     b"\0%c%b%c%b" % (len(name), name, len(value), value)  # HPACK literals
@@ -59,6 +56,23 @@ DIALLING: Final = {
 }
 
 
+class RedialPacer:
+    """Limits how often a fleet's refused terminals dial, all together.
+
+    A refusal happens in the kernel, and takes nothing from the node's process. But thousands of
+    terminals that dial five times a second would take a core from the cluster on the same machine.
+    """
+
+    def __init__(self, dials_per_s: float) -> None:
+        self._interval_s = 1 / dials_per_s
+        self._next_at_s = 0.0
+
+    def reserve(self, now_s: float) -> float:
+        """Return the time of the next free dial."""
+        self._next_at_s = max(now_s, self._next_at_s + self._interval_s)
+        return self._next_at_s
+
+
 class _TlsSession:
     """The client's side of TLS, in memory, with its first message ready.
 
@@ -88,12 +102,13 @@ class _TlsSession:
 class LightTerminal:
     """One terminal with one connection. Use it on one event loop at a time, and `close` it."""
 
-    def __init__(self, context: ssl.SSLContext, sale: pb.SettleRequest) -> None:
+    def __init__(self, context: ssl.SSLContext, sale: pb.SettleRequest, pacer: RedialPacer) -> None:
         self.dials = 0
         self.handshakes = 0
         """The TLS handshakes that the terminal has completed."""
         self._context = context
         self._sale = sale
+        self._pacer = pacer
         self._socket: socket.socket | None = None
         self._tls = _TlsSession(context)
         self._received = b""
@@ -115,6 +130,9 @@ class LightTerminal:
                 while not await self._settle():  # noqa: ASYNC110
                     await asyncio.sleep(_RETRY_S)
                 return
+            except ConnectionRefusedError:
+                self.close()
+                redial_at_s = max(redial_at_s, self._pacer.reserve(loop.time()))
             except OSError:  # includes the timeout
                 self.close()
             await asyncio.sleep(max(0.0, redial_at_s - loop.time()))
@@ -146,9 +164,6 @@ class LightTerminal:
         self._socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if host.startswith("127."):
-            self._socket.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
-            self._socket.bind((_OTHER_HOST, 0))
         self._socket.connect_ex((host, port))  # an error shows when sending
         await asyncio.get_running_loop().sock_sendall(self._socket, self._tls.hello)
         await self._receive()

@@ -8,17 +8,23 @@ from functools import partial
 from typing import Final
 
 import click
+import msgspec
 
+from coordinator.runtime.open_files import raise_file_limit
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import TopologyFile, cli_errors
 from deploy.inputs.tables.summary import count_of
-from deploy.topology import PLAIN, Topology
-from loadtest.bench.clusters import cluster_target
-from loadtest.bench.fleet import FleetPlan, FleetRound, measure, raise_file_limit
+from deploy.local.open import Kind
+from deploy.topology import PLAIN, Firewall, Topology
+from loadtest.bench.clusters import cluster_target, enter_namespace
+from loadtest.bench.fleet import FleetPlan, FleetRound, measure, suggested_connection_rate
 from loadtest.bench.light_terminal import DIALLING
 from loadtest.bench.output import format_spread
 from loadtest.cli.machine_check import warn_if_busy
+
+_OTHER_FILES: Final = 256
+_SPARE_S: Final = 60.0
 
 _ROWS: Final = (
     ("paid", "terminals that paid", ",.0f"),
@@ -28,6 +34,7 @@ _ROWS: Final = (
     ("handshakes_per_terminal", "handshakes per terminal", ".2f"),
     ("connected_p50_ms", "connected terminal's p50, ms", ",.0f"),
     ("connected_max_ms", "connected terminal's max, ms", ",.0f"),
+    ("waiting_handshakes", "most handshakes waiting", ",.0f"),
     ("leader_memory_mib", "leader's peak memory, MiB", ",.0f"),
     ("leader_cpu_s", "leader's CPU time, s", ".1f"),
     ("client_cpu_s", "client's CPU time, s", ".1f"),
@@ -53,12 +60,18 @@ _ROWS: Final = (
 @click.option(
     "--node-cpu", type=params.Number(min=0.05), metavar="CORES", help="Limit each node's CPU."
 )
+@click.option(
+    "--connection-rate",
+    type=params.Integer(0, 100_000),
+    metavar="PER_S",
+    help="New connections that each node's firewall admits; 0 for no limit. "
+    "Default: the topology's, or else 200, and fewer with --node-cpu.",
+)
 @click.option("--rounds", type=params.Integer(min=1), default=3, help="Failovers to measure.")
 @click.option(
     "--timeout",
     type=params.Duration(min_open=True),
-    default=60.0,
-    help="How long the terminals may take to pay.",
+    help="How long the terminals may take to pay. Default: a minute more than that rate requires.",
 )
 @json_option
 def bench_fleet(
@@ -66,8 +79,9 @@ def bench_fleet(
     terminals: int,
     client: str,
     node_cpu: float | None,
+    connection_rate: int | None,
     rounds: int,
-    timeout: float,
+    timeout: float | None,
     as_json: bool,
 ) -> None:
     """Measure how fast terminals return after a failover.
@@ -77,24 +91,45 @@ def bench_fleet(
     """
     if topology.postgres or topology.tls == PLAIN or len(topology.nodes) < 2:
         raise click.UsageError("--topology needs the embedded engine, TLS and at least two nodes")
-    warn_if_busy()
-    plan = FleetPlan(terminals, DIALLING[client], node_cpu, timeout)
+    file_limit = raise_file_limit()
+    if terminals + _OTHER_FILES > file_limit:
+        raise click.ClickException(
+            f"{terminals:,} terminals need more open files than the limit of {file_limit:,}; "
+            "raise `ulimit -Hn`, or lower --terminals"
+        )
+    if connection_rate is None:
+        firewall = topology.firewall or Firewall(suggested_connection_rate(node_cpu))
+        connection_rate = firewall.new_connections_per_s
+    firewall_or_none = Firewall(connection_rate) if connection_rate else None
+    topology = msgspec.structs.replace(topology, firewall=firewall_or_none)
+    kind = Kind.NETNS if connection_rate else Kind.PROCESSES
+    admission_s = terminals / connection_rate if connection_rate else 0.0
+    plan = FleetPlan(terminals, DIALLING[client], node_cpu, timeout or admission_s + _SPARE_S)
     log = partial(click.echo, err=True)
     results: list[FleetRound] = []
     with cli_errors():
-        raise_file_limit(terminals)
+        if kind is Kind.NETNS:
+            enter_namespace([topology], log)
+        warn_if_busy()
         for number in range(1, rounds + 1):
-            with cluster_target("cluster", topology, log).start() as ready:
+            with cluster_target("cluster", topology, log, kind=kind).start() as ready:
                 cluster = ready().cluster
                 assert cluster is not None
                 results.append(measure(cluster, plan))
             log(f"round {number}/{rounds}: {results[-1].paid:,} of {terminals:,} terminals paid")
     limit = f", {node_cpu:g} cores per node" if node_cpu else ""
+    admitted = f"{connection_rate:,} connections/s" if connection_rate else "no firewall"
     print_result(
         as_json,
-        {"terminals": terminals, "client": client, "node_cpu": node_cpu, "rounds": results},
-        _conclude(results, plan),
-        f"\n{topology.cluster}, {client} client{limit}: "
+        {
+            "terminals": terminals,
+            "client": client,
+            "node_cpu": node_cpu,
+            "connection_rate": connection_rate,
+            "rounds": results,
+        },
+        _conclude(results, plan, connection_rate),
+        f"\n{topology.cluster}, {client} client{limit}, {admitted}: "
         f"median (min to max) of {count_of(rounds, 'round')}",
         *_lines(results),
     )
@@ -102,7 +137,7 @@ def bench_fleet(
     sys.exit(1 if has_failed else 0)
 
 
-def _conclude(results: Sequence[FleetRound], plan: FleetPlan) -> str:
+def _conclude(results: Sequence[FleetRound], plan: FleetPlan, connection_rate: int) -> str:
     """Say whether the fleet returned, or else what ended the round."""
     fleet = count_of(plan.terminals, "terminal")
     if any(result.second_failover for result in results):
@@ -112,7 +147,8 @@ def _conclude(results: Sequence[FleetRound], plan: FleetPlan) -> str:
     else:
         slowest_s = max(result.all_paid_s or 0.0 for result in results)
         return f"The new leader took {fleet} within {slowest_s:.1f} s."
-    return f"The new leader did not take {fleet}: {cause}. Lower --terminals to find its limit."
+    option = "--connection-rate" if connection_rate else "--terminals"
+    return f"The new leader did not take {fleet}: {cause}. Lower {option} to find its limit."
 
 
 def _lines(results: Sequence[FleetRound]) -> Iterator[str]:

@@ -12,6 +12,7 @@ from typing import Final
 from deploy.hosts.agent import trust
 from deploy.hosts.agent.system import (
     CONFIG,
+    FIREWALL,
     MANIFEST,
     USER,
     AgentError,
@@ -68,6 +69,7 @@ def configure(
     manifest, files = read_archive(archive)
     if manifest.cluster != cluster:
         raise AgentError(f"the archive is for cluster {manifest.cluster}, not {cluster}")
+    _check_firewall_rules(files)
     if (CONFIG / MANIFEST).exists():
         before = Manifest.installed(cluster)
         if not allow_foreign_ca:
@@ -100,6 +102,18 @@ def write_file(path: Path, content: bytes) -> bool:
     part.replace(path)
     run("sync", path.parent)
     return True
+
+
+def _check_firewall_rules(files: Mapping[Path, bytes]) -> None:
+    """Raises `AgentError` if this host cannot load a node's connection limit.
+
+    A node starts even if its rules fail to load, so this is where an operator learns of it.
+    """
+    for path, rules in files.items():
+        if path.name == FIREWALL:
+            if shutil.which("nft") is None:
+                raise AgentError("[firewall] needs nftables on this host: apt install nftables")
+            run("nft", "--check", "-f", "-", stdin=rules.decode())
 
 
 def _refuse_foreign_ca(files: Mapping[Path, bytes]) -> None:

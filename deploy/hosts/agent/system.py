@@ -15,6 +15,8 @@ from typing import Final
 BIN: Final = Path("/usr/lib/kessai/bin")
 CONFIG: Final = Path("/etc/kessai")
 DATA: Final = Path("/var/lib/kessai")
+FIREWALL: Final = "firewall.nft"
+"""A node's limit of new connections, in its directory of `CONFIG`."""
 MANIFEST: Final = "host.json"
 MANIFEST_FORMAT: Final = 1
 USER: Final = "kessai"

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from itertools import permutations
 from typing import Final
 
+from coordinator.runtime.addresses import split_address
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Cut, Delay, Impairment, Loss, SwitchDown, SwitchLoss
 from deploy.local.network import delay
@@ -110,6 +111,7 @@ class Network:
                 ]
             )
             self.set(())
+            self._limit_connections()
             self._stack = stack.pop_all()
         return self
 
@@ -197,6 +199,20 @@ class Network:
                     f"route replace {route.to} via {via} dev {link.label} onlink src {source} "
                     f"metric {route.metric} table {_CROSSED if route.crossed else 'main'}"
                 )
+
+    def _limit_connections(self) -> None:
+        """Installs the topology's limit of new connections on each node's host."""
+        topology = self.layout.topology
+        if topology.firewall is None:
+            return
+        hosts = self.layout.hosts
+        inside = [ip for name in topology.programs if name in hosts for ip in hosts[name].addresses]
+        command = [*nft.command(nft.find()), "-f", "-"]
+        scripts: list[Script] = []
+        for node in topology.nodes:
+            rules = topology.firewall.ruleset(node.name, split_address(node.terminals)[1], inside)
+            scripts.append((node.name, command, [rules]))
+        _run(scripts)
 
     def _set_delays(self, wanted: NetworkFaultState) -> None:
         """Starts and stops packet delay processes so that each link has the requested latency."""

@@ -32,9 +32,9 @@ class Systemd:
         return any(text in each for each in self.commands)
 
 
-def archive(**kinds):
+def archive(more_files=(), /, **kinds):
     manifest = {"cluster": "c", "host": "h", "kinds": kinds, "ports": {}, "format": 1}
-    files = {f"{name}/key": f"key of {name}" for name in kinds}
+    files = {f"{name}/key": f"key of {name}" for name in kinds} | dict(more_files)
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, text in (files | {"host.json": json.dumps(manifest)}).items():
@@ -55,6 +55,19 @@ def systemd(tmp_path, monkeypatch):
     monkeypatch.setattr(node_faults, "_FOLDER", tmp_path / "node-faults")
     configure.configure("c", archive(a1="node", extra="service"))
     return subprocess.run
+
+
+def test_connection_limit_is_installed_only_if_the_host_can_load_it(systemd, tmp_path, monkeypatch):
+    limited = archive({"a1/firewall.nft": "rules"}, a1="node", extra="service")
+    monkeypatch.setattr(shutil, "which", lambda _: None)
+    with pytest.raises(AgentError, match="needs nftables"):
+        configure.configure("c", limited)
+    monkeypatch.setattr(shutil, "which", lambda name: name)
+    systemd.failing = "nft"
+    with pytest.raises(AgentError, match="nft failed"):
+        configure.configure("c", limited)
+    systemd.failing = None
+    assert configure.configure("c", limited) == [str(tmp_path / "etc/a1/firewall.nft")]
 
 
 def test_process_with_a_pending_stop_signal_is_resumed(systemd):

@@ -26,7 +26,7 @@ from deploy.operations.reconfiguration.plan import Difference
 from deploy.operations.reconfiguration.safety import mismatches, unsupported
 from deploy.operations.unapplied_edits import unapplied_edits
 from deploy.state import PROJECT
-from deploy.topology import HostService, Retention, Topology
+from deploy.topology import Firewall, HostService, Retention, Topology
 from deploy.topology.acquirers import SiteAddresses
 from deploy.topology.changes import DECLARED, RULES, Applied, find_edits
 from deploy.topology.installed import encode_installed
@@ -81,6 +81,7 @@ HOSTS = replace(
 WITH_TABLE = {
     "hosts": HOSTS,
     "retention": HOSTS,
+    "firewall": replace(LOCAL, firewall=Firewall(200, ("198.18.0.0/24",))),
     "postgres": replace(LOCAL, postgres=Postgres()),
     "external_etcd": replace(LOCAL, etcd=(), external_etcd=ExternalEtcd(("127.0.0.1:2379",))),
 }

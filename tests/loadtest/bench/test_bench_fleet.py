@@ -3,13 +3,16 @@
 import asyncio
 import json
 import ssl
+import subprocess
+import sys
 from contextlib import closing
 
 import pytest
 from click.testing import CliRunner
 
+from deploy.state import PROJECT
 from loadtest.bench import clusters
-from loadtest.bench.light_terminal import Dialling, LightTerminal
+from loadtest.bench.light_terminal import Dialling, LightTerminal, RedialPacer
 from loadtest.cli.bench_fleet import bench_fleet
 from loadtest.stress.closed_loop import requests
 from tests.waiting import until_async
@@ -17,7 +20,15 @@ from tests.waiting import until_async
 
 def run(tmp_path, monkeypatch, options):
     monkeypatch.setattr(clusters, "STATE", tmp_path)
-    arguments = ["-t", "one-site-3node", "--rounds", "1", *options.split()]
+    arguments = [
+        "-t",
+        "one-site-3node",
+        "--rounds",
+        "1",
+        "--connection-rate",
+        "0",
+        *options.split(),
+    ]
     result = CliRunner().invoke(bench_fleet, arguments, catch_exceptions=False)
     assert not list((tmp_path / "runs").iterdir())
     return result
@@ -30,7 +41,8 @@ async def test_terminal_abandons_an_unanswered_handshake_and_dials_again():
         with closing(writer):
             hellos.append(await reader.read())  # returns when the terminal has left
 
-    terminal = LightTerminal(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), next(requests()))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    terminal = LightTerminal(context, next(requests()), RedialPacer(100))
     async with await asyncio.start_server(ignore, "127.0.0.1", 0) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         with closing(terminal):
@@ -57,6 +69,21 @@ def test_small_fleet_pays_at_the_new_leader(tmp_path, monkeypatch):
     assert 0 < measured["half_paid_s"] <= measured["all_paid_s"]
     assert 1 <= measured["handshakes_per_terminal"] <= measured["dials_per_terminal"]
     assert measured["leader_memory_mib"] > 0
+
+
+def test_refused_terminals_take_turns_only_while_there_are_too_many():
+    pacer = RedialPacer(dials_per_s=4)
+    assert [pacer.reserve(10.0) for _ in range(3)] == [10.0, 10.25, 10.5]
+    assert pacer.reserve(20.0) == 20.0
+
+
+@pytest.mark.soak
+def test_old_terminals_behind_the_firewall_need_one_handshake_each():
+    options = "bench fleet --terminals 300 --client 0.4.0 --connection-rate 30 --rounds 1 --json"
+    output = subprocess.check_output([sys.executable, PROJECT / "kessai.py", *options.split()])
+    (measured,) = json.loads(output)["rounds"]
+    assert measured["paid"] == 300
+    assert measured["handshakes_per_terminal"] <= 1.5 < measured["dials_per_terminal"]
 
 
 @pytest.mark.soak

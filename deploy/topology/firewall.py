@@ -1,0 +1,62 @@
+"""The `[firewall]` table of a topology, and its nftables rules (docs/overload.md#new-connections).
+
+gRPC performs a TLS handshake for every connection that it accepts, on the threads that also serve
+its other connections, and it cannot limit how many are in progress. A fleet that connects at once
+would therefore starve payments, heartbeats and probes. The kernel turns the excess away instead.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from deploy.topology.values import IpNetwork
+
+BURST_S: Final = 0.1
+"""The connections of this much time may arrive together. Their handshakes delay a node's
+heartbeats, so they must take less time than its peers wait for one."""
+
+_LOOPBACK: Final = ("127.0.0.0/8", "::1")
+
+
+class Firewall(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How many new connections each node's payment port admits, apart from those of `exempt`."""
+
+    new_connections_per_s: Annotated[int, msgspec.Meta(ge=1, le=100_000)]
+    exempt: tuple[IpNetwork, ...] = ()
+
+    def ruleset(self, node: str, port: int, cluster_addresses: Iterable[str]) -> str:
+        """Return an `nft -f` script that installs or replaces the limit of one node.
+
+        The cluster's own addresses are exempt, because a coordinator takes a refused probe for a
+        dead node. The excess is refused rather than dropped: TCP would repeat a dropped SYN only
+        after seconds, and in waves that leave the node idle in between.
+        """
+        networks = [
+            ipaddress.ip_network(each) for each in (*_LOOPBACK, *cluster_addresses, *self.exempt)
+        ]
+        ipv4 = ipaddress.collapse_addresses(each for each in networks if each.version == 4)
+        ipv6 = ipaddress.collapse_addresses(each for each in networks if each.version == 6)
+        rate = self.new_connections_per_s
+        burst = max(1, round(rate * BURST_S))
+        # kessai-node@.service removes the table by this name.
+        table = f"inet kessai_connections_{node}"
+        return f"""\
+table {table}
+delete table {table}
+table {table} {{
+    chain input {{
+        type filter hook input priority 10
+        tcp dport {port} tcp flags & (syn | ack) == syn goto new_connection
+    }}
+    chain new_connection {{
+        ip saddr {{ {", ".join(map(str, ipv4))} }} accept
+        ip6 saddr {{ {", ".join(map(str, ipv6))} }} accept
+        limit rate {rate}/second burst {burst} packets counter accept
+        meta l4proto tcp counter reject with tcp reset
+    }}
+}}
+"""
