@@ -6,12 +6,13 @@ and exits when its standard input closes, which includes the death of its parent
 
 from __future__ import annotations
 
+import os
 import select
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
@@ -23,14 +24,18 @@ _BURST_S: Final = 0.05
 
 
 @contextmanager
-def cpu_limit(pids: Iterable[int], cores: float | None) -> Iterator[None]:
-    """Limits each process to `cores` within the block; None means no limit."""
+def cpu_limit(pids: Iterable[int], cores: float | None) -> Iterator[Callable[[], bool]]:
+    """Limits each process to `cores` within the block; None means no limit.
+
+    Yields a function that tells whether any of them has been paused so far.
+    """
     if cores is None:
-        yield
+        yield lambda: False
         return
     command = [sys.executable, "-P", __file__, str(cores), *map(str, pids)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True):
-        yield
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, start_new_session=True) as limiter:
+        yield lambda: bool(select.select([limiter.stdout], [], [], 0)[0]) and limiter.poll() is None
 
 
 class _Budget:
@@ -40,7 +45,7 @@ class _Budget:
         self._process = psutil.Process(pid)
         self._clock = ~pid << 3 | 2  # what clock_getcpuclockid(3) returns on Linux
         self._cores = cores
-        self._paused = False
+        self.is_paused = False
         self._balance_s = 0.0
         self._at_s, self._used_s = time.monotonic(), time.clock_gettime(self._clock)
 
@@ -54,20 +59,28 @@ class _Budget:
 
     def set_paused(self, paused: bool) -> None:
         """Send SIGSTOP or SIGCONT if the process is not already in that state."""
-        if paused != self._paused:
-            self._paused = paused
+        if paused != self.is_paused:
+            self.is_paused = paused
             self._process.send_signal(signal.SIGSTOP if paused else signal.SIGCONT)
 
 
 def _main(cores: float, pids: Iterable[int]) -> None:
-    """Enforce the CPU limit until standard input closes, then resume all processes."""
+    """Enforce the CPU limit until standard input closes, then resume all processes.
+
+    The first pause is reported by a byte on standard output.
+    """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     budgets = [_Budget(pid, cores) for pid in pids]
+    has_reported = False
     try:
         while not select.select([sys.stdin], [], [], _TICK_S)[0]:
             for budget in budgets:
                 with suppress(OSError, psutil.NoSuchProcess):  # the process has exited
                     budget.enforce()
+            if not has_reported and any(budget.is_paused for budget in budgets):
+                has_reported = True
+                with suppress(BrokenPipeError):  # the parent is ending the limit
+                    os.write(sys.stdout.fileno(), b"1")
     finally:
         for budget in budgets:
             with suppress(psutil.NoSuchProcess):

@@ -90,7 +90,7 @@ WITH_TABLE = {
 def other_value(value, kind):
     """Return a value of the same type that differs from `value`."""
     if isinstance(value, tuple):
-        return (*value, 1 if isinstance(kind, inspect.IntType) else "127.0.0.9")
+        return (*value, 1 if isinstance(kind, inspect.IntType) else "198.19.0.9")
     if isinstance(value, dict):
         return {"work_mem": "8MB"}
     if isinstance(value, enum.Enum):
@@ -138,6 +138,7 @@ def process_inputs(of):
             for s in of.database_servers
         ],
         [(host.name, host.programs, host.services) for host in of.hosts],
+        of.firewall and of.firewall.ruleset("a1", 7101, ()),
     )
 
 

@@ -125,7 +125,7 @@ def harness() -> NemesisHarness:
 
 
 @pytest.mark.parametrize(
-    ("target", "confined"), [("site:b", [{"b1", "b2", "b3", "e2", "cb"}]), ("leader", [])]
+    ("target", "confined"), [("site:b", [{"b1", "b2", "e2", "cb"}]), ("leader", [])]
 )
 def test_returning_processes_are_confined_unless_one_of_them_leads(
     harness, monkeypatch, target, confined
