@@ -7,15 +7,13 @@ report how many are waiting, so the node asks Linux.
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
 from kessai_wire.control_pb2 import NodeStatus
-from node.api.port_sockets import count_unanswered, listening_descriptors
+from node.api.port_sockets import Listener, count_unanswered, find_listeners
 
 TICK_S: Final = 0.5
 
@@ -38,54 +36,55 @@ class HandshakeMonitor:
         self, connections_begun: Callable[[], int], log: Callable[[str, str], None]
     ) -> None:
         self._connections_begun = connections_begun
-        self._begun_before = 0
         self._log = log
-        self._listeners: list[socket.socket] = []
+        self._listeners: set[Listener] = set()
         self._backlog = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
         self._has_logged = False
 
     @contextmanager
     def adopting_listeners(self) -> Iterator[None]:
         """Watch the sockets that start to listen within the block."""
-        before = listening_descriptors()
+        before = find_listeners()
         yield
-        for descriptor in listening_descriptors() - before:
-            # `socket.dup` would also make gRPC's socket blocking.
-            self._listeners.append(socket.socket(fileno=os.dup(descriptor)))
+        self._listeners |= find_listeners() - before
 
     def start(self) -> None:
         """Start watching, on the running event loop."""
         if self._listeners:
-            self._tick()
+            self._task = asyncio.create_task(self._run())
 
     def stop(self) -> None:
-        """Stop, and release the port. Call it before gRPC closes its listeners."""
-        if self._timer is not None:
-            self._timer.cancel()
-        while self._listeners:
-            self._listeners.pop().close()
+        """Stop watching."""
+        if self._task is not None:
+            self._task.cancel()
 
     def add_to(self, status: NodeStatus) -> None:
         """Fill in the handshake field of `status`."""
         status.waiting_handshakes = self._backlog
 
-    def _tick(self) -> None:
-        """Count the backlog if there may be one, and schedule the next tick."""
-        pause_s = TICK_S
+    async def _run(self) -> None:
+        """Count the backlog whenever there may be one."""
+        begun_before = 0
+        while True:
+            begun = self._connections_begun()
+            cpu_s = 0.0
+            if max(self._backlog, begun - begun_before) >= BUSY_CONNECTIONS:
+                # On the event loop, a large fleet's count would delay heartbeats.
+                self._backlog, cpu_s = await asyncio.to_thread(self._count)
+            else:
+                self._backlog = 0
+            begun_before = begun
+            await asyncio.sleep(max(TICK_S, PAUSE_PER_COUNT * cpu_s))
+
+    def _count(self) -> tuple[int, float]:
+        """Return the backlog, and the CPU time that counting it took."""
+        before_s = time.thread_time()
         backlog = 0
-        begun = self._connections_begun()
-        is_busy = max(self._backlog, begun - self._begun_before) >= BUSY_CONNECTIONS
-        self._begun_before = begun
         try:
-            if is_busy:
-                cpu_before_s = time.thread_time()
-                backlog = sum(count_unanswered(each) for each in self._listeners)
-                cpu_s = time.thread_time() - cpu_before_s
-                pause_s = max(TICK_S, PAUSE_PER_COUNT * cpu_s)
+            backlog = sum(map(count_unanswered, self._listeners))
         except OSError as problem:
             if not self._has_logged:
                 self._has_logged = True
                 self._log("handshakes", f"cannot count new connections: {problem}")
-        self._backlog = backlog
-        self._timer = asyncio.get_running_loop().call_later(pause_s, self._tick)
+        return backlog, time.thread_time() - before_s

@@ -23,32 +23,38 @@ _ATTRIBUTE: Final = struct.Struct("=HH")  # length, type
 _TCP_INFO: Final = struct.Struct("=152xII")  # tcpi_data_segs_in, tcpi_data_segs_out
 
 
-def listening_descriptors() -> set[int]:
-    """Return the file descriptors of this process's listening sockets. Raises `OSError`."""
+Listener = tuple[int, str, int]
+"""The address family, IP address and port of a listening socket."""
+
+
+def find_listeners() -> set[Listener]:
+    """Return this process's listening TCP sockets. Raises `OSError`."""
     found = set()
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         # Not a duplicate: closing one of a database file would release that file's locks.
         with suppress(OSError):
             borrowed = socket.socket(fileno=descriptor)
             try:
-                if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                    found.add(descriptor)
+                is_tcp = borrowed.family in (socket.AF_INET, socket.AF_INET6)
+                if is_tcp and borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                    host, port = borrowed.getsockname()[:2]
+                    found.add((int(borrowed.family), host, port))
             finally:
                 borrowed.detach()
     return found
 
 
-def count_unanswered(listener: socket.socket) -> int:
+def count_unanswered(listener: Listener) -> int:
     """Count a listener's unanswered connections, accepted or not. Raises `OSError`.
 
     A connection is unanswered if its client has sent something, and the server nothing. One whose
     client has left still counts, because gRPC still performs its handshake.
     """
-    host, port = listener.getsockname()[:2]
-    own_address = socket.inet_pton(listener.family, host.partition("%")[0]).ljust(16, b"\0")
+    family, host, port = listener
+    own_address = socket.inet_pton(family, host.partition("%")[0]).ljust(16, b"\0")
     is_wildcard = host in ("0.0.0.0", "::", "::ffff:0.0.0.0")
     unanswered = 0
-    for data, start, end in _dump_sockets(listener.family, port):
+    for data, start, end in _dump_sockets(family, port):
         (address,) = _SOCKET.unpack_from(data, start)
         if is_wildcard or address == own_address:
             segments_received, segments_sent = _read_tcp_info(data, start, end)

@@ -35,6 +35,7 @@ class Port:
         self.listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self.listener.bind((host, port or free_port()))
         self.listener.listen(1024)
+        self.bound = (family, *self.listener.getsockname()[:2])
         self.address = (host.removeprefix("::ffff:"), self.listener.getsockname()[1])
 
     def dial(self, count, hello=b"hello"):
@@ -64,12 +65,12 @@ def test_connection_waits_until_it_is_answered_whether_accepted_or_not(stack, ho
     port.dial(10)
     accepted = port.accept(10)
     port.dial(5)
-    assert count_unanswered(port.listener) == 15
+    assert count_unanswered(port.bound) == 15
     for connection in accepted[:3]:
         connection.recv(100)  # gRPC reads a first message long before it has time to answer
-    assert count_unanswered(port.listener) == 15
+    assert count_unanswered(port.bound) == 15
     answer(accepted)
-    assert count_unanswered(port.listener) == 5
+    assert count_unanswered(port.bound) == 5
 
 
 def test_silent_clients_do_not_count_and_those_that_left_do(stack):
@@ -78,15 +79,15 @@ def test_silent_clients_do_not_count_and_those_that_left_do(stack):
     for client in port.dial(2):
         client.close()
     port.accept(5)
-    assert count_unanswered(port.listener) == 2
+    assert count_unanswered(port.bound) == 2
 
 
 def test_same_port_at_another_address_is_not_counted(stack):
     port = Port(stack)
     neighbour = Port(stack, "127.0.1.1", port=port.address[1])
     neighbour.dial(5)
-    assert count_unanswered(neighbour.listener) == 5
-    assert count_unanswered(port.listener) == 0
+    assert count_unanswered(neighbour.bound) == 5
+    assert count_unanswered(port.bound) == 0
 
 
 @pytest.fixture(scope="module")
