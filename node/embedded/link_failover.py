@@ -105,7 +105,7 @@ class LinkFailover:
         self._driver.process(replace(health, successors=frozenset()) if self._checks else health)
         leader = self._driver.replica.role
         self.is_leaving_slow_site = False
-        if health.site_reason and self._is_running and isinstance(leader, Leader):
+        if health.has_site_failed and self._is_running and isinstance(leader, Leader):
             self._send_queries(leader)
             peers = self._list_candidates(leader)
             self.is_leaving_slow_site = may_leave_site(self._observe_links(), peers)

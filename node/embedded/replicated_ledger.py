@@ -295,7 +295,10 @@ class ReplicatedLedger:
 
     async def switch_site(self, site: str) -> MoveReply:
         """Start a planned switchover that makes `site` the active site (H2)."""
-        return await self._operations.start_transfer(core.SwitchRequested(site))
+        reply = await self._operations.start_transfer(core.SwitchRequested(site))
+        if reply.started:
+            self.health.accept_site(site)
+        return reply
 
     async def set_copies_min(self, copies_min: int) -> str:
         """Start raising or lowering `copies_min` (E7). Return the reason for a refusal, or ""."""

@@ -17,7 +17,7 @@ from node.health.sites import SlowSiteDetector
 from node.replication import Replica
 from node.replication.interface import Event, HealthAssessed
 from node.replication.leader import Leader
-from node.replication.messages import HealthReport, PeerMessage
+from node.replication.messages import HealthReport, PeerMessage, StorageReport
 from node.replication.replica import Halted
 from node.settings import Timings
 from node.storage import Storage
@@ -125,15 +125,25 @@ class HealthMonitor:
         if report.wants_probe and self._probe is None and now - self._probed_at > PROBE_VALID_MS:
             self._probe = self._loop.create_task(self._run_cpu_probe())
 
+    def accept_site(self, site: str) -> None:
+        """Let an operator's switchover to `site` stand, even if its disks are slow (H4)."""
+        self._sites.accept(site)
+
     def add_to(self, status: NodeStatus) -> None:
         """Add this node's diagnoses of itself and of the sites to its status."""
         if diagnosis := self._detector.diagnosis:
             status.slow_cause = diagnosis.cause
             status.slow_detail = str(diagnosis)
-        if (found := self._sites.diagnosis) and self._sites.is_measured(found.site):
+        found = self._sites.diagnosis
+        if found and self._sites.is_measured(found.site) and not self._is_halted:
             status.slow_site = found.site
             status.slow_site_detail = str(found)
             status.slow_site_failed = self._sites.has_failed
+
+    @property
+    def _is_halted(self) -> bool:
+        """Whether the replica has stopped working, so that its last measurements mean nothing."""
+        return isinstance(self._driver.replica.role, Halted)
 
     def _now_ms(self) -> float:
         """Return the event loop's monotonic time in milliseconds."""
@@ -191,6 +201,7 @@ class HealthMonitor:
         return replace(
             self._detector.assess(now),
             site_reason=str(found) if is_own_site else "",
+            has_site_failed=is_own_site and self._sites.has_failed,
             failed=self._sites.find_failed_nodes(),
         )
 
@@ -246,12 +257,12 @@ class HealthMonitor:
         spare_cpu = self._spare_cpu if now - self._probed_at <= PROBE_VALID_MS else 0.0
         leader, is_diagnosed = self._driver.replica.leader, self._detector.diagnosis is not None
         to_all = self._reports_to_all or self._sites.is_comparing
-        storage = self._sites.report()
+        storage = StorageReport(is_halted=True) if self._is_halted else self._sites.report()
         for peer, link in self._detector.links.items():
             is_wanted = link.same_site or to_all or (is_diagnosed and peer == leader)
             if is_wanted and (is_due or peer == self._detector.probe_peer):
                 report = self._detector.report_for(peer, spare_cpu, now)
-                if isinstance(self._driver.replica.role, Halted):
+                if self._is_halted:
                     # It does no work, so its figures would make working peers look slow.
                     report = replace(report, disk_ms=None, lag_ms=None, link_ms=None)
                 self._send(peer, replace(report, storage=storage))

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from node.health.detector import PROBATION_MS, RATIO, RELAPSE_MS
+from node.health.detector import RATIO
 from node.health.window import Window
 from node.replication.messages import StorageReport
 
@@ -24,6 +24,9 @@ _INTERVAL_MS: Final = 990.0
 
 SILENT_MS: Final = 5_000.0
 """A node counts as running until its reports have been missing for this long."""
+
+_WORSE: Final = 2
+"""A site that an operator has accepted fails once its fsyncs take this many times as long."""
 
 _UNKNOWN: Final = StorageReport()
 
@@ -46,9 +49,18 @@ class SlowSite(msgspec.Struct, frozen=True):
 class SlowSiteDetector:
     """One node's comparison of the two sites.
 
-    `evidence` shows that a site is slow now. `diagnosis` is the latest evidence, and remains until
-    that site has been measured as fast. `has_failed` means that the site has been slow as the
-    active site within that time, or has relapsed after such a failure.
+    At most one site is not healthy, and its state is in `diagnosis` and `has_failed`:
+
+        healthy -> slow:    its fsyncs stay above the limit, and the other site's are much faster.
+        slow -> failed:     it is the active site, and no operator has accepted it as it is now.
+        failed -> slow:     an operator switches over to it, and so accepts it.
+        either -> healthy:  it is fast again.
+
+    A slow site only raises an alarm. A failed one is left, and then kept out of sync. Leadership
+    never moves back by itself, so a site can be readmitted at once without a risk of flapping.
+
+    `evidence` shows that a site is slow now. `diagnosis` is the latest evidence, which remains
+    while there is none, such as when the other site is down.
     """
 
     def __init__(self, node: str, sites: Mapping[str, str], limit_ms: float) -> None:
@@ -67,9 +79,7 @@ class SlowSiteDetector:
         self._running: dict[str, StorageReport] = {}  # empty unless the sites are being compared
         self._compared_since = 0.0
         self._slow_nodes: set[str] = set()  # at any time during the diagnosis
-        self._slow_at = 0.0
-        self._probation_ms = 0.0
-        self._recoveries: dict[str, tuple[float, float]] = {}  # by site: the time and the probation
+        self._accepted_ms = 0  # the fsync time at an operator's switchover to the slow site
 
     @property
     def is_comparing(self) -> bool:
@@ -84,7 +94,7 @@ class SlowSiteDetector:
 
     def receive(self, peer: str, report: StorageReport, now: float) -> None:
         """Record a peer's report."""
-        if self._is_enabled:
+        if self._is_enabled and not report.is_halted:
             self._received[peer] = report, now
 
     def report(self) -> StorageReport:
@@ -95,16 +105,25 @@ class SlowSiteDetector:
             peak_sync_ms=None if peak_ms is None else math.ceil(peak_ms),
             slow_site=self.diagnosis.site if self.diagnosis else "",
             has_site_failed=self.has_failed,
+            accepted_sync_ms=self._accepted_ms,
         )
+
+    def accept(self, site: str) -> None:
+        """Record an operator's switchover to `site`, which must stand even if that site is slow."""
+        if self.diagnosis is not None and self.diagnosis.site == site:
+            self._accepted_ms = math.ceil(self.diagnosis.sync_ms)
 
     def update(self, active_site: str, now: float) -> None:
         """Compare the sites, and update the diagnosis."""
         self._collect_reports(now)
         self.evidence = self._find_evidence() if self.is_comparing else None
-        if self.diagnosis is not None:
-            self._check_recovery(self.diagnosis.site, now)
+        if self.diagnosis is not None and self._peak_ms(self.diagnosis.site) < self._limit_ms:
+            self.diagnosis = None
+            self.has_failed = False
+            self._accepted_ms = 0
+            self._slow_nodes.clear()
         if self.evidence is not None:
-            self._record_evidence(self.evidence, active_site, now)
+            self._record_evidence(self.evidence, active_site)
 
     def is_measured(self, site: str) -> bool:
         """Whether any node of `site` currently reports its fsync time."""
@@ -122,32 +141,17 @@ class SlowSiteDetector:
             if node in self._slow_nodes and report.peak_sync_ms is not None
         )
 
-    def _check_recovery(self, site: str, now: float) -> None:
-        """End the diagnosis once `site` has passed its probation, or the other site is slow."""
-        if self._peak_ms(site) >= self._limit_ms:
-            self._slow_at = now
-        elif self.evidence is not None or now - self._slow_at >= self._probation_ms:
-            if self.has_failed:
-                self._recoveries[site] = now, self._probation_ms
-            self.diagnosis = None
-            self.has_failed = False
-            self._slow_nodes.clear()
-
-    def _record_evidence(self, evidence: SlowSite, active_site: str, now: float) -> None:
+    def _record_evidence(self, evidence: SlowSite, active_site: str) -> None:
         """Make `evidence` the diagnosis, and decide whether its site counts as failed."""
-        site = evidence.site
-        if self.diagnosis is None:
-            recovered_at, previous_ms = self._recoveries.get(site, (-math.inf, 0.0))
-            first_ms, longest_ms = PROBATION_MS
-            doubled_ms = min(max(first_ms, 2 * previous_ms), longest_ms)
-            self.has_failed = now - recovered_at < RELAPSE_MS
-            self._probation_ms = doubled_ms if self.has_failed else 0.0
-        # A node that started after the failover learns of it from its peers.
-        failed_sites = {each.slow_site for each in self._running.values() if each.has_site_failed}
-        if site == active_site or site in failed_sites:
-            self.has_failed = True
+        # Only the leader is told of a switchover, and a node that starts later has seen neither
+        # that nor a failover. Both therefore spread with the reports.
+        reports = [each for each in self._running.values() if each.slow_site == evidence.site]
+        self._accepted_ms = max((each.accepted_sync_ms for each in reports), default=0)
+        if evidence.site == active_site:
+            self.has_failed = evidence.sync_ms >= _WORSE * self._accepted_ms
+        else:
+            self.has_failed = any(each.has_site_failed for each in reports)
         self.diagnosis = evidence
-        self._slow_at = now
         self._slow_nodes.update(node for node, each in self._running.items() if each.slow_sync_ms)
 
     def _collect_reports(self, now: float) -> None:

@@ -227,8 +227,8 @@ class HealthAssessed(msgspec.Struct, frozen=True):
     """Replica input: the nodes that are slow now, and those that are or recently were (H3, S7).
 
     If this node is slow, `reason` says why and `successors` are the peers that would do better.
-    If its whole site is slow, `site_reason` says why. `failed` names the slow nodes of the other
-    site, if that counts as failed (H4).
+    If its whole site is slow, `site_reason` says why, and `has_site_failed` whether to leave it.
+    `failed` names the slow nodes of the other site, if that counts as failed (H4).
     """
 
     slow: frozenset[str] = frozenset()
@@ -236,6 +236,7 @@ class HealthAssessed(msgspec.Struct, frozen=True):
     successors: frozenset[str] = frozenset()
     reason: str = ""
     site_reason: str = ""
+    has_site_failed: bool = False
     failed: frozenset[str] = frozenset()
 
 

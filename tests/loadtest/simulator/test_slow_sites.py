@@ -8,6 +8,8 @@ from msgspec.structs import replace
 from coordinator.monitor.settings import Mode
 from deploy.operations.alarms import alarms
 from loadtest.simulator.context import SimContext
+from loadtest.simulator.node import NodeIncarnation
+from node.replication.interface import HaltCause
 from tests.loadtest.simulator.test_slow_nodes import TWO_PER_SITE, TWO_SITES, running
 
 soak = pytest.mark.soak
@@ -129,6 +131,63 @@ def test_H4_failed_site_is_readmitted_if_commits_need_it():
         run.cluster.sleep(6)
         assert run.p50_ms(3) < 1_000
         assert run.leader.standby_in_sync
+
+
+@soak
+@pytest.mark.parametrize("fsync_ms", [60, 100, 400])
+def test_H4_six_slow_spells_cause_one_failover_and_leave_a_standby(fsync_ms):
+    with running(TWO_SITES, 3) as run:
+        for _ in range(6):
+            slow_down(run, "a", fsync_ms)
+            run.cluster.sleep(9)
+            slow_down(run, "a", 0)
+            in_sync_s = 0
+            for _ in range(51):
+                run.cluster.sleep(1)
+                in_sync_s += run.leader is not None and run.leader.mode == "in sync"
+            assert in_sync_s >= 0.8 * 51
+            assert run.leader.site == "b"
+        assert sum(event.kind == "site-switch" for event in run.cluster.view().events) == 1
+        run.cluster.kill(["site:b"])
+        assert run.cluster.wait(lambda: run.leader, 20, 0.5)
+        run.assert_masked_within(3)
+
+
+@soak(ci=True)
+def test_H4_switchover_to_a_slow_standby_stands_until_it_gets_worse():
+    with running(TWO_SITES, 3) as run:
+        slow_down(run, "b", 50)
+        assert run.cluster.wait(lambda: slow_sites(run) == ["b"], 15, 1)
+        assert run.cluster.switch_site(run.leader.node, "b").started
+        run.cluster.sleep(15)
+        assert (run.leader.site, run.leader.mode, slow_sites(run)) == ("b", "in sync", ["b"])
+        run.cluster.stop(["site:a"])
+        run.cluster.sleep(6)
+        assert run.p50_ms(3) < 1_000
+        run.cluster.start(["site:a"])
+        run.cluster.sleep(15)
+        assert (run.leader_changes, run.leader.mode) == (1, "in sync")
+        slow_down(run, "b", 150)
+        run.assert_masked_within(17)
+        assert run.leader.site == "a"
+
+
+@soak
+@pytest.mark.parametrize(("halted_ms", "working_ms", "site"), [(100, 0, "a"), (0, 100, "b")])
+def test_H4_halted_node_has_no_say_about_its_site(monkeypatch, halted_ms, working_ms, site):
+    monkeypatch.setattr(NodeIncarnation, "_on_halt", lambda *_: None)  # it is not restarted
+    with running(TWO_SITES, 3) as run:
+        halted, working = run.followers
+        run.slow_disk(halted, halted_ms)
+        run.cluster.sleep(8)
+        host = run.world.nodes[halted]
+        host.loop.enter(lambda: host.running.driver.failed("injected", HaltCause.IO_ERROR))
+        run.slow_disk(working, working_ms)
+        run.cluster.sleep(12)
+        if not working_ms:  # the halted node would now be half of its site
+            run.cluster.stop([working])
+            run.cluster.sleep(15)
+        assert run.leader.site == site
 
 
 @soak

@@ -45,6 +45,16 @@ class Sites:
     def restart(self, *names):
         self.nodes.update({name: SlowSiteDetector(name, SITES, 40) for name in names})
 
+    def switch_over_to_a(self):
+        self.nodes["b1"].accept("a")
+        self.active = "a"
+        self.run(1, SLOW, FAST)
+
+    @property
+    def verdicts(self):
+        """The different answers of the nodes to whether the slow site has failed."""
+        return {node.has_failed for node in self.nodes.values()}
+
     @property
     def failed(self):
         return sorted(self.nodes["b1"].find_failed_nodes())
@@ -129,16 +139,61 @@ def test_repair_ends_the_diagnosis_and_the_reports_between_the_sites(failed_over
     assert not any(node.diagnosis or node.is_comparing for node in failed_over.nodes.values())
 
 
-@pytest.mark.parametrize(("after_s", "is_failed"), [(0, True), (1_800, False)])
-def test_H4_site_that_relapses_within_30_minutes_has_failed_again(failed_over, after_s, is_failed):
-    failed_over.run(8, FAST, FAST)
-    assert not failed_over.failed
-    failed_over.now += 1000 * after_s
-    failed_over.run(8, SLOW, FAST)
-    failed_over.run(12, FAST, FAST)  # less than its probation
-    assert bool(failed_over.failed) == is_failed
-    failed_over.run(6, FAST, FAST)
-    assert not failed_over.failed
+def test_H4_site_that_is_slow_again_as_the_standby_has_not_failed_again(failed_over):
+    for _ in range(6):
+        failed_over.run(8, FAST, FAST)
+        assert not failed_over.failed
+        assert (failed_over.run(10, SLOW, FAST), failed_over.failed) == ({"a"}, [])
+
+
+@pytest.fixture
+def switched_over():
+    """Return detectors after an operator's switchover from site b to the slow site a."""
+    sites = Sites()
+    sites.active = "b"
+    sites.run(8, SLOW, FAST)
+    sites.switch_over_to_a()
+    return sites
+
+
+@pytest.mark.parametrize(("sync_ms", "has_failed"), [(100, False), (199, False), (200, True)])
+def test_H4_accepted_site_fails_only_if_it_gets_twice_as_slow(switched_over, sync_ms, has_failed):
+    switched_over.run(10, (sync_ms,) * 3, FAST)
+    assert switched_over.verdicts == {has_failed}
+
+
+@pytest.mark.parametrize("restarted", [["a1", "a2", "a3"], ["b1", "b2", "b3"]])
+def test_accepted_site_stays_accepted_through_restarts(switched_over, restarted):
+    switched_over.restart(*restarted)
+    switched_over.run(15, SLOW, FAST)
+    assert switched_over.verdicts == {False}
+
+
+def test_acceptance_ends_when_the_site_is_fast_again(switched_over):
+    switched_over.run(8, FAST, FAST)
+    switched_over.run(8, SLOW, FAST)
+    assert switched_over.verdicts == {True}
+
+
+def test_switchover_to_a_failed_site_accepts_it(failed_over):
+    failed_over.switch_over_to_a()
+    assert failed_over.verdicts == {False}
+
+
+def test_switchover_away_from_a_slow_site_does_not_accept_it():
+    sites = Sites()
+    sites.run(8, SLOW, FAST)
+    sites.nodes["a1"].accept("b")
+    sites.run(1, SLOW, FAST)
+    assert sites.verdicts == {True}
+
+
+def test_slow_standby_fails_if_a_failover_makes_it_active():
+    sites = Sites()
+    sites.run(8, FAST, SLOW)
+    sites.active = "b"
+    sites.run(1, FAST, SLOW)
+    assert sites.verdicts == {True}
 
 
 def test_report_of_an_earlier_release_has_no_fsync_times():
