@@ -54,7 +54,7 @@ T = TypeVar("T")
 PART_ROWS: Final = 20_000
 """The rows that are planned, archived and deleted together. They are held in memory."""
 
-_SKEW_MAX_MS: Final = 15 * 60_000
+SKEW_MAX_MS: Final = 15 * 60_000
 _PASSES_PER_DATE: Final = 144
 _FAILOVER_S: Final = 60.0
 _RETRY_S: Final = 0.25
@@ -371,7 +371,7 @@ class Archiver:
     def _check_clock(self) -> None:
         """Read the ledger's time. Raises `BackupError` if this machine's clock differs."""
         self._stamp_ms = self._call(lambda: self._source.retain(Order())).stamp_ms
-        if abs(skew_ms := self._stamp_ms - wall_ms()) > _SKEW_MAX_MS:
+        if abs(skew_ms := self._stamp_ms - wall_ms()) > SKEW_MAX_MS:
             raise BackupError(
                 f"the ledger's time is {abs(skew_ms) // 60_000:,} minutes "
                 f"{'ahead of' if skew_ms > 0 else 'behind'} this machine's clock, so nothing is "

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.backup import BackupError, retention
-from deploy.backup.archiver import Archiver
+from deploy.backup.archiver import SKEW_MAX_MS, Archiver
 from deploy.backup.keys import Encryptor
 from deploy.backup.layout import Head, Snapshot, Timeline
 from deploy.backup.metrics import BackupMetrics
@@ -79,6 +79,7 @@ class BackupService:
         """The timeline and time of the last report to the nodes."""
         self._intact: dict[Snapshot, bool] = {}
         self._backoff_s = self._retry_at = self._prune_at = 0.0
+        self._next_snapshot_at = 0.0
         self.has_leader = True
         """Whether the last log upload reached a leader. Without one, the nodes may be behind."""
 
@@ -193,6 +194,9 @@ class BackupService:
         # A later time than this was wrong, and must not put off the next snapshot.
         latest_ms = max(head.at_ms, wall_ms()) + _PEER_UPLOAD_MS
         is_recent = known and known.timeline == timeline and due_ms < known.at_ms <= latest_ms
+        # A clock that is far ahead finds even a new snapshot old, and would fill the target.
+        if self._shipper.clock_ahead_ms > SKEW_MAX_MS and time.monotonic() < self._next_snapshot_at:
+            is_recent = known and known.timeline == timeline
         if known and is_recent and repository.has_all_parts(known):
             return False
         stored = [each for each in repository.snapshots(timeline)[::-1] if each.at_ms <= latest_ms]
@@ -259,6 +263,7 @@ class BackupService:
 
         with closing(SnapshotCheck(self._scratch, header.snapshot_bytes)) as check:
             self._repository.put_snapshot(snapshot, check.copying(parts), self._keys, verify)
+        self._next_snapshot_at = time.monotonic() + self._schedule.snapshot_every_s
         if check.problem:
             self._snapshot = snapshot  # or the target would fill up with further attempts
             raise BackupError(
@@ -280,10 +285,25 @@ class BackupService:
             return
         self._prune_at = time.monotonic() + _PRUNE_RETRY_INTERVALS * self._schedule.interval_s
         keep_ms = int(keep_s * 1000)
-        for each in retention.prune(self._repository, wall_ms(), keep_ms, self._is_intact):
+        # A deletion cannot be undone, so both clocks must agree that a backup is old enough.
+        now_ms = min(wall_ms(), self._shipper.ledger_ms)
+        self._report_clock_difference()
+        for each in retention.prune(self._repository, now_ms, keep_ms, self._is_intact):
             self._log("expired", each.path)
         self._intact.clear()
         self._prune_at = time.monotonic() + _PRUNE_EVERY_S
+
+    def _report_clock_difference(self) -> None:
+        """Log a large difference between this machine's clock and the ledger's, as an error."""
+        ahead_ms = self._shipper.clock_ahead_ms
+        if abs(ahead_ms) > SKEW_MAX_MS:
+            self.metrics.errors.inc()
+            self._log(
+                "clock",
+                f"this machine's clock is {round(abs(ahead_ms) / 60_000):,} minutes "
+                f"{'ahead of' if ahead_ms > 0 else 'behind'} the ledger's time, so backups expire "
+                "by the earlier of the two",
+            )
 
     def _is_intact(self, snapshot: Snapshot) -> bool:
         """Whether a stored snapshot still matches its checksums.

@@ -33,6 +33,10 @@ class LogShipper:
         self._has_uploaded = False
         self.owns_target = False
         """Whether the last `ship` found this cluster's backup there. If not, nothing may expire."""
+        self.ledger_ms = 0
+        """The ledger's time when `ship` last reached the cluster."""
+        self.clock_ahead_ms = 0
+        """How far this machine's clock was ahead of that time."""
 
     def ship(self, source: ClusterSource) -> tuple[Timeline, Head]:
         """Uploads all committed log entries that the backup lacks. Raises `BackupError`."""
@@ -43,6 +47,8 @@ class LogShipper:
             raise BackupError(f"{repository.url} holds backups of {owner}, not {self._cluster}")
         newest = max(repository.timelines(), default=None)
         source.discover()
+        self.ledger_ms = source.ledger_ms
+        self.clock_ahead_ms = wall_ms() - source.ledger_ms
         reason = self._reason_to_fork(newest, source) if newest else "first backup"
         self.owns_target = True
         if newest and not reason:

@@ -77,6 +77,11 @@ def lineage_of(status: pb.NodeStatus) -> tuple[str, int]:
     return status.cluster_id, len(status.given_up) + math.ceil(status.reference_base / FAILOVER_GAP)
 
 
+def _ledger_time(status: pb.NodeStatus) -> int:
+    """Return the ledger's time as a leader reports it, or any other node's wall clock time."""
+    return status.wall_ms + status.ledger_skew_ms
+
+
 class ClusterSource:
     """Connections for one upload. Call `discover` first; `close` cancels calls from any thread.
 
@@ -101,6 +106,8 @@ class ClusterSource:
         """The in-sync replicas: the most advanced first, but the leader last."""
         self.leader: pb.NodeStatus | None = None
         self.lineage = ("", 0)
+        self.ledger_ms = 0
+        """The ledger's time at `discover`. Without a leader, the earliest clock of the nodes."""
 
     def discover(self) -> None:
         """Polls the nodes, and saves the leader and the in-sync nodes to back up from.
@@ -111,6 +118,7 @@ class ClusterSource:
         if writers := {n: s for n, s in statuses.items() if s.role == WRITER and s.serving}:
             self.nodes, self.leader = list(writers), next(iter(writers.values()))  # on PostgreSQL
             self.lineage = lineage_of(self.leader)
+            self.ledger_ms = _ledger_time(self.leader)
             return
         newest = max(statuses.values(), key=lambda s: (len(s.given_up), s.configuration_revision))
         self.lineage, members = lineage_of(newest), {*newest.in_sync, *newest.standby_in_sync}
@@ -124,6 +132,7 @@ class ClusterSource:
         self.nodes = sorted(usable, key=lambda n: (usable[n].serving, -usable[n].applied_index))
         leaders = (status for status in usable.values() if status.serving)
         self.leader = max(leaders, key=lambda status: status.epoch, default=None)
+        self.ledger_ms = min(map(_ledger_time, [self.leader] if self.leader else usable.values()))
 
     def read_log(self, after: Head | None) -> LogBatch:
         """Reads a batch of committed log entries from the first node that can supply it.

@@ -362,6 +362,43 @@ def test_backup_service_takes_a_new_snapshot_when_the_stored_one_disappears(harn
     assert harness.restored_digest() == harness.a1.digest()
 
 
+def set_service_clock(monkeypatch, ahead_days):
+    for module in ("service", "shipping"):
+        name = f"deploy.backup.{module}.wall_ms"
+        monkeypatch.setattr(name, lambda: wall_ms() + ahead_days * DAY_S * 1000)
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+@pytest.mark.parametrize(
+    ("service_days", "ledger_days", "expires"), [(8, 0, False), (0, 8, False), (8, 8, True)]
+)
+def test_backups_expire_only_if_both_clocks_find_them_old(
+    harness, monkeypatch, has_leader, service_days, ledger_days, expires
+):
+    for _ in range(2):
+        harness.pay()
+        harness.service().run_once()
+    (timeline,) = harness.repository.timelines()
+    oldest = harness.repository.snapshots(timeline)[0]
+    set_service_clock(monkeypatch, service_days)
+    harness.a1.facts["serving"] = has_leader
+    for replica in (harness.a1, harness.a2):
+        replica.facts["ledger_skew_ms"] = ledger_days * DAY_S * 1000
+    harness.service(keep_s=7 * DAY_S).run_once()
+    assert (oldest not in harness.repository.snapshots(timeline)) == expires
+    assert any("11,520 minutes" in event for event in harness.events) != expires
+
+
+def test_service_with_a_fast_clock_does_not_upload_one_snapshot_after_another(harness, monkeypatch):
+    set_service_clock(monkeypatch, 8)
+    service = harness.service()
+    (timeline,) = harness.repository.timelines()
+    before = len(harness.repository.snapshots(timeline))
+    for _ in range(3):
+        service._maintain(service._ship_log())
+    assert len(harness.repository.snapshots(timeline)) == before + 1
+
+
 def test_a_nodes_clock_jump_does_not_date_the_backup_in_the_future(harness, monkeypatch):
     for module in ("control", "backup"):
         monkeypatch.setattr(f"node.api.{module}.wall_ms", lambda: wall_ms() + DAY_S * 1000)
