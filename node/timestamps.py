@@ -14,7 +14,7 @@ MAX_CLOCK_AHEAD_MS: Final = 5000
 class TimestampSource:
     """Issues non-decreasing timestamps for log entries, ignoring wall clock jumps.
 
-    While the node is a follower, it tracks the leader's timestamps as a reference.
+    While the node is a follower, it tracks the leader's current time as a reference.
     """
 
     def __init__(
@@ -33,6 +33,11 @@ class TimestampSource:
         self._others: dict[str, float] = {}  # the same by the clocks of others
         self._wall_clock_untrusted = False
         self.last_ms = 0
+
+    @property
+    def has_reference(self) -> bool:
+        """Whether this node has issued a timestamp or learned a leader's time since `reset`."""
+        return self._offset_ms != -inf
 
     def next(self) -> int:
         """Return a new log entry's timestamp, which never decreases and ignores clock jumps."""
@@ -75,7 +80,7 @@ class TimestampSource:
     def _initial_offset(self, own_ms: float) -> float:
         """Return the starting clock offset: ours, or the median with peers' if none is close to it.
 
-        It is used when no leader's timestamp has been observed.
+        It is used when no leader's time has been observed.
 
         The log's last timestamp is no guide, because the cluster may have been down for days.
         """
@@ -85,5 +90,5 @@ class TimestampSource:
         return median_low([own_ms, *others])  # of two the earlier: it expires nothing
 
     def observe_leader(self, stamp_ms: int) -> None:
-        """Move this node's ledger clock forward to a leader's recent timestamp, if it is behind."""
+        """Move this node's ledger clock forward to a leader's current time, if it is behind."""
         self._offset_ms = max(self._offset_ms, stamp_ms - self._steady_ms())

@@ -46,6 +46,7 @@ from node.replication.interface import (
 from node.replication.leader import Leader
 from node.replication.log import Entry
 from node.replication.messages import (
+    Append,
     HealthReport,
     LinkMessage,
     LinkQuery,
@@ -82,7 +83,8 @@ class Driver:
     `send` queues a message for a node, and `readers` runs log reads off the event loop.
 
     `on_abandon` is called when the leader has stepped down, and `on_step` when the role or the
-    indexes may have changed. `on_clock` gets a peer's name and current wall clock.
+    indexes may have changed. `on_clock` gets a peer's name and current wall clock, and
+    `on_ledger_time` each Append that carries its leader's time.
     """
 
     def __init__(
@@ -102,6 +104,7 @@ class Driver:
         on_step: Callable[[], None],
         before_apply: Callable[[], None],
         on_clock: Callable[[str, int], None],
+        on_ledger_time: Callable[[Append], None],
         on_health: Callable[[str, HealthReport | LinkMessage], None],
     ) -> None:
         self.replica = replica
@@ -114,6 +117,7 @@ class Driver:
         self._on_step = on_step
         self._before_apply = before_apply
         self._on_clock = on_clock
+        self._on_ledger_time = on_ledger_time
         self._on_health = on_health
         self._store = store
         self._send = send
@@ -178,6 +182,8 @@ class Driver:
                 continue
             if isinstance(message, Promise):
                 self._on_clock(sender.node, message.wall_ms)
+            elif isinstance(message, Append) and message.ledger_ms:
+                self._on_ledger_time(message)
             received.append(Received(sender, message))
         if not received:
             return

@@ -13,6 +13,8 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
+from msgspec.structs import replace
+
 from coordinator.election.messages import ConfigurationSeen, ElectionEvent
 from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import (
@@ -55,7 +57,7 @@ from node.replication import Replica
 from node.replication import interface as core
 from node.replication.follower import Follower
 from node.replication.leader import Leader
-from node.replication.messages import Promise
+from node.replication.messages import Append, Promise
 from node.replication.replica import Halted
 from node.stages import LogTimer
 from node.storage import Storage, StoreClosed, StoreFailed
@@ -131,6 +133,7 @@ class ReplicatedLedger:
         self._quorum_checked_at = 0.0
         self._settled = 0
         self._next_index = 0  # of the entry after the last one that this process applied
+        self._time_reset_index = 0  # of the last entry that may have corrected the ledger's time
         self._recent_batches: deque[tuple[int, int, int]] = deque(maxlen=RECENT_BATCHES_KEPT)
         self._latency_histogram = latency_histogram
         self._log_timer = log_timer
@@ -415,12 +418,14 @@ class ReplicatedLedger:
             is_correction = corrected_time(answers) is not None
             if is_correction or index != self._next_index:  # a snapshot may have skipped one
                 self.batcher.stamps.reset()
+                self._time_reset_index = index
             self._next_index = index + 1
             stamp_ms = entry_stamp(answers)
             self.batcher.stamps.observe_applied(stamp_ms)
             self._recent_batches.append((index, stamp_ms, settled))
-            if stamp_ms and (self._is_fresh_entry(index) or (is_correction and self._serving)):
-                self.batcher.stamps.observe_leader(stamp_ms)
+            if is_correction and self._serving:
+                # The operator has confirmed this clock. The entry may have waited for a quorum.
+                self.batcher.stamps.observe_leader(self.batcher.stamps.wall_ms())
             if is_control_entry(answers) and self._serving:
                 self._on_control_entry(answers[0].key)
         self.batcher.on_receipts(receipts)
@@ -434,16 +439,22 @@ class ReplicatedLedger:
         before, self.windows = self.windows, self._store.windows()
         self._window_keeper.record_events(self.windows, key, changed=self.windows != before)
 
-    def _is_fresh_entry(self, index: int) -> bool:
-        """Whether this node is an in-sync follower and the current leader wrote entry `index`."""
-        role, state = self._replica.role, self._replica.state
-        if not isinstance(role, Follower) or state.configuration is None:
-            return False
-        return (
-            state.me in state.configuration.members
-            and state.log.holds(index)
-            and state.log.at(index).epoch == role.leader_epoch
-        )
+    def add_ledger_time(self, append: Append) -> Append:
+        """Add the ledger's current time to an outgoing Append, if this leader knows it (C3).
+
+        An entry's timestamp is no substitute: a follower cannot tell how old the entry is.
+        """
+        stamps = self.batcher.stamps
+        if not (self._serving and stamps.has_reference):
+            return append
+        return replace(append, ledger_ms=stamps.peek(), applied_index=self._next_index - 1)
+
+    def on_ledger_time(self, append: Append) -> None:
+        """Take the current leader's time as the reference, unless it predates a correction (C3)."""
+        role = self._replica.role
+        is_from_leader = isinstance(role, Follower) and append.epoch == role.leader_epoch
+        if is_from_leader and append.applied_index >= self._time_reset_index:
+            self.batcher.stamps.observe_leader(append.ledger_ms)
 
     def _needs_padding(self) -> bool:
         """Whether this new leader must first append empty entries, so no log index is reused (N3).

@@ -40,7 +40,7 @@ from node.rebuild.policy import READY
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import Event, HandoverRequested
 from node.replication.leader import Leader
-from node.replication.messages import HealthReport, LinkMessage, PeerMessage, Promise
+from node.replication.messages import Append, HealthReport, LinkMessage, PeerMessage, Promise
 from node.settings import Acquirer, Limits, Settings
 from node.stages import LogTimer
 from node.storage import Recovered, Storage, StoreRefused
@@ -214,7 +214,7 @@ class Wiring:
             replica,
             environment.store,
             self.session,
-            send=self._send_with_wall_clock,
+            send=self._send_with_time,
             log=environment.log,
             fetch_file=environment.fetch_file,
             readers=environment.readers,
@@ -226,6 +226,7 @@ class Wiring:
             # An inline apply must not count as commit time.
             before_apply=lambda: self.engine.advance_stage_timer(),
             on_clock=self._stamps.observe_peer_clock,
+            on_ledger_time=lambda append: self.engine.on_ledger_time(append),
             on_health=self._on_health_message,
         )
 
@@ -360,10 +361,12 @@ class Wiring:
         self.telemetry.metrics.record_takeover()
         self.acquirers.on_serving()
 
-    def _send_with_wall_clock(self, node: str, message: PeerMessage) -> None:
-        """Send a message to a peer, adding this node's wall clock time if it is a `Promise`."""
+    def _send_with_time(self, node: str, message: PeerMessage) -> None:
+        """Send a message to a peer, adding the time to a `Promise` or an `Append`."""
         if isinstance(message, Promise):  # a new leader may have no reference clock yet (C3)
             message = msgspec.structs.replace(message, wall_ms=self._environment.clock_ms())
+        elif isinstance(message, Append):
+            message = self.engine.add_ledger_time(message)
         self._environment.send(node, message)
 
 

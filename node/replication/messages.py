@@ -65,7 +65,9 @@ class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     """The leader's replication message: entries after `prev_index`, or a heartbeat (M3).
 
     Replies echo `round` (R1). `floor` is durable on all members of both sites, and permits pruning.
-    `is_stalled` invites the receiver to replace the leader (T11).
+    `is_stalled` invites the receiver to replace the leader (T11). `ledger_ms` is the ledger's time
+    at the leader, or 0, and `applied_index` the last entry that it had then applied. Both are added
+    on sending (C3).
     """
 
     epoch: Count
@@ -78,6 +80,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     floor: Count = 0
     is_stalled: bool = False
     holds: tuple[LogHold, ...] = ()
+    ledger_ms: Count = 0
+    applied_index: Count = 0
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):

@@ -9,6 +9,8 @@ from deploy.operations.alarms import alarms
 from loadtest.simulator import ledger_time
 from loadtest.simulator.cluster import SimulatedCluster
 from loadtest.simulator.invariants import Violation
+from node.replication.messages import Append
+from tests.node.driver.test_in_flight import make_command
 
 NODES = ["a1", "a2", "a3"]
 
@@ -43,6 +45,56 @@ def correct(cluster):
     assert cluster.wait(lambda: not ledger_time.correct_if_wrong(cluster.world), 20, 0.1)
 
 
+def stop_payments(cluster):
+    for each in cluster.world.terminals:
+        each.stop()
+    for each in cluster.world.probes:
+        each.is_stopped = True
+
+
+def hand_over(cluster, leader, successor):
+    def has_taken_over():
+        if cluster.world.leader() == leader.name:
+            loop = leader.loop
+            loop.enter(lambda: loop.create_task(leader.running.engine.handover(successor.name)))
+        return successor.running and successor.running.engine.is_serving()
+
+    assert cluster.wait(has_taken_over, 60, 0.5)
+
+
+@pytest.mark.parametrize("jump_s", [0, 3600])
+def test_C3_old_entry_does_not_set_the_next_leaders_time(cluster, jump_s):
+    """A member restarts, and applies a payment's entry 9 s late. Then all clocks may jump."""
+    cluster.start()
+    cluster.sleep(1)
+    leader = cluster.world.nodes[cluster.world.leader()]
+    successor, third = (each for each in cluster.world.nodes.values() if each is not leader)
+    cluster.kill([successor.name, third.name])  # without a quorum, neither is evicted
+    stop_payments(cluster)
+    leader.loop.enter(lambda: leader.running.engine.batcher.submit(make_command(1)))
+    cluster.sleep(9)
+    cluster.start([successor.name, third.name])
+    cluster.sleep(2)
+    set_clocks(cluster, jump_s)
+    hand_over(cluster, leader, successor)
+    assert leader_of(cluster.statuses()).ledger_skew_ms == pytest.approx(-1000 * jump_s, abs=1000)
+
+
+def test_C3_time_from_before_a_correction_is_ignored(cluster):
+    start_with_wrong_time(cluster, 3600)
+    leader = cluster.world.nodes[cluster.world.leader()]
+    follower = next(each for each in cluster.world.nodes.values() if each is not leader)
+    heartbeat = Append(leader_of(cluster.statuses()).epoch, 0, 0, 0, b"", (), 0)
+    delayed = leader.running.engine.add_ledger_time(heartbeat)
+    assert delayed.ledger_ms
+    correct(cluster)
+    cluster.sleep(1)
+    follower.running.engine.on_ledger_time(delayed)
+    cluster.set_clock(follower.name, 1800)  # a reference an hour ahead would let this through
+    hand_over(cluster, leader, follower)
+    assert leader_of(cluster.statuses()).ledger_skew_ms == pytest.approx(-1_800_000, abs=1000)
+
+
 @pytest.mark.parametrize("error_s", [3600, -3600])
 @pytest.mark.parametrize("source", ["log", "restart", "snapshot"])
 def test_C3_next_leader_keeps_a_corrected_time(cluster, source, error_s):
@@ -58,19 +110,9 @@ def test_C3_next_leader_keeps_a_corrected_time(cluster, source, error_s):
     if source == "snapshot":
         index = leader.running.engine.status().commit_index
         assert cluster.wait(lambda: leader.running.store.prune_index > index, 60, 0.1)
-    for each in cluster.world.terminals:
-        each.stop()
-    for each in cluster.world.probes:
-        each.is_stopped = True
+    stop_payments(cluster)
     cluster.world.heal()
-
-    def has_taken_over():
-        if cluster.world.leader() == leader.name:
-            loop = leader.loop
-            loop.enter(lambda: loop.create_task(leader.running.engine.handover(successor.name)))
-        return successor.running and successor.running.engine.is_serving()
-
-    assert cluster.wait(has_taken_over, 60, 0.5)
+    hand_over(cluster, leader, successor)
     assert any(event.kind == "snapshot" for _, event in successor.log) == (source == "snapshot")
     assert not has_alarm(cluster)
     ledger_time.check_order(cluster.world)
