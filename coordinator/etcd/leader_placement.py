@@ -2,10 +2,15 @@
 
 The witness is the best place: etcd then keeps its leader whichever site fails. But every write of
 the active site travels to etcd's leader and on to a follower, so a distant witness would slow each
-election within the site. The standby's member leads in that case.
+election within the site. The standby's member leads in that case, and also if the witness has a
+slow disk. If both have, the active site's own member leads.
 
 The place is chosen once for each Raft term. Moves become rarer while they do not last, since a
 member that keeps losing the leadership should not keep getting it back.
+
+A term that began with an operator's move is left alone, unless its leader has a slow disk. etcd
+does not say how a term began, but an election needs a timeout without heartbeats, and a move does
+not. So a new term is a move if a quorum confirmed the old leader too recently for an election.
 
 A move needs no `Status` call, which some versions reserve for `root`: every response names its
 member and the term, and only the leader accepts `MoveLeader`. With authentication, current versions
@@ -16,7 +21,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import grpc.aio
@@ -33,6 +39,10 @@ LONGEST_PAUSE_S: Final = 600.0
 
 DISTANT_S: Final = 0.015
 """A member is passed over if its round trip is this much longer than the shortest."""
+
+WATCH_INTERVAL_S: Final = 0.1
+SHORTEST_ELECTION_S: Final = 0.4
+"""etcd's election timeout less one heartbeat interval, as set in deploy/local/etcd.py."""
 
 _SAMPLES: Final = 5
 
@@ -55,7 +65,8 @@ class LeaderPlacement:
     """Moves the leader of Kessai's own etcd. Never use it on an etcd that the user operates.
 
     `endpoints` starts with the local member, and `key` is any that this process may read.
-    `record` gets the kind and the description of an event.
+    `record` gets the kind and the description of an event. `kept_term` is the latest Raft term that
+    began with someone else's move, or 0.
     """
 
     def __init__(
@@ -66,22 +77,30 @@ class LeaderPlacement:
         tls: ClientCredentials | None,
         record: Callable[[str, str], None],
     ) -> None:
+        self.kept_term = 0
         self._members = {endpoint: Member(endpoint, tls) for endpoint in endpoints}
         self._local = endpoints[0]
         self._key = key.encode()
         self._deadline_s = deadline_ms / 1000
         self._record = record
-        self._decided_for: tuple[int, tuple[str, ...]] | None = None
+        self._decided_for: tuple[int, tuple[str, ...], frozenset[str]] | None = None
         self._last_failure = ""
+        self._term = 0
+        self._term_confirmed_at_s = -math.inf
+        self._term_lock = asyncio.Lock()  # so that no move is judged half-way, or our own at all
 
-    async def run(self, list_wanted: Callable[[], tuple[str, ...]]) -> None:
+    async def run(
+        self,
+        list_wanted: Callable[[], tuple[str, ...]],
+        list_slow: Callable[[], frozenset[str]] = frozenset,
+    ) -> None:
         """Keep the leader at one of the endpoints from `list_wanted`, until cancelled."""
         loop = asyncio.get_running_loop()
         pause_s, moved_at_s = CHECK_INTERVAL_S, -math.inf
         try:
             while True:
                 await asyncio.sleep(CHECK_INTERVAL_S)
-                if await self.place(list_wanted):
+                if await self.place(list_wanted, list_slow()):
                     if loop.time() - moved_at_s > 2 * LONGEST_PAUSE_S:
                         pause_s = CHECK_INTERVAL_S
                     pause_s, moved_at_s = min(2 * pause_s, LONGEST_PAUSE_S), loop.time()
@@ -89,44 +108,81 @@ class LeaderPlacement:
         finally:
             await self.close()
 
+    async def watch(self, is_responsible: Callable[[], bool]) -> None:
+        """Notice the moves of an operator while `is_responsible`, until cancelled."""
+        while True:
+            await asyncio.sleep(WATCH_INTERVAL_S)
+            if is_responsible():
+                with suppress(grpc.aio.AioRpcError):
+                    await self._observe_term()
+
     async def close(self) -> None:
         """Close the channels to all members."""
         await asyncio.gather(*(member.channel.close() for member in self._members.values()))
 
-    async def place(self, list_wanted: Callable[[], tuple[str, ...]]) -> bool:
+    async def place(
+        self, list_wanted: Callable[[], tuple[str, ...]], slow: frozenset[str] = frozenset()
+    ) -> bool:
         """Make a wanted member the leader, preferring the first; return whether etcd was asked.
 
-        Nothing moves unless all of them, and the local member, are in contact with a quorum.
+        The endpoints in `slow` are avoided. Nothing moves unless the remaining ones, and the local
+        member, are in contact with a quorum.
         """
         wanted = list_wanted()
         if not wanted or not self._members.keys() >= set(wanted):
             return False
         try:
-            term = (await self._read(self._local, needs_quorum=False)).raft_term
-            if self._decided_for == (term, wanted):
+            term = await self._observe_term()
+            is_kept = term == self.kept_term
+            if self._decided_for == (term, wanted, slow) or (is_kept and not slow):
                 return False
-            await asyncio.gather(*(self._read(each, needs_quorum=True) for each in wanted))
-            target = choose_leader([await self._measure(each) for each in wanted])
+            fit = self._avoid_slow(wanted, slow)
+            await asyncio.gather(*(self._read(each, needs_quorum=True) for each in fit))
+            target = choose_leader([await self._measure(each) for each in fit])
         except grpc.aio.AioRpcError:
             return False  # `status` reports a member that is down
         if list_wanted() != wanted:
             return False
         try:
-            if await self._move_to(target):
+            async with self._term_lock:
+                self._term_confirmed_at_s = -math.inf
+                has_moved = await self._move_to(target, only_from=slow if is_kept else None)
+            if has_moved:
                 term += 1
                 self._record("etcd-leader-moved", f"to the member at {target.endpoint}")
         except grpc.aio.AioRpcError as problem:
             why = f"{describe_error(problem)}; see {doc_path('etcd.md')}#where-etcds-leader-is"
             if problem.code() is grpc.StatusCode.PERMISSION_DENIED:
-                self._decided_for = (term, wanted)
+                self._decided_for = (term, wanted, slow)
                 if advice := await self._advise_operator(target):
                     self._record("etcd-leader-not-moved", f"{advice}: {why}")
             elif why != self._last_failure:
                 self._record("etcd-leader-not-moved", why)
             self._last_failure = why
         else:
-            self._decided_for, self._last_failure = (term, wanted), ""
+            self._decided_for, self._last_failure = (term, wanted, slow), ""
         return True
+
+    def _avoid_slow(self, wanted: tuple[str, ...], slow: frozenset[str]) -> Sequence[str]:
+        """Return the wanted members with a fast disk, or else the local one if its disk is fast."""
+        fast = [each for each in wanted if each not in slow]
+        return fast or (wanted if self._local in slow else [self._local])
+
+    async def _observe_term(self) -> int:
+        """Return the current Raft term, and keep it if it began with a move."""
+        clock = asyncio.get_running_loop().time
+        async with self._term_lock:
+            began_s = clock()
+            term: int = (await self._read(self._local, needs_quorum=True)).raft_term
+            is_move = (
+                term > self._term and clock() - self._term_confirmed_at_s < SHORTEST_ELECTION_S
+            )
+            self._term, self._term_confirmed_at_s = term, began_s
+            if is_move:
+                # A leader that is shutting down also hands over, after closing its client port.
+                await asyncio.gather(*(self._measure(each) for each in self._members))
+                self.kept_term = term
+        return term
 
     async def _advise_operator(self, target: Candidate) -> str:
         """Say how to make a member the leader; empty if it reports that it leads."""
@@ -155,11 +211,16 @@ class LeaderPlacement:
         reply = await member.kv.Range(request, timeout=self._deadline_s, metadata=member.metadata)
         return reply.header
 
-    async def _move_to(self, target: Candidate) -> bool:
-        """Ask the members in turn to hand over to `target`; return False if it leads already."""
+    async def _move_to(self, target: Candidate, *, only_from: Collection[str] | None) -> bool:
+        """Ask the members in turn to hand over to `target`; return whether the leader has changed.
+
+        With `only_from`, a leader at any other endpoint is not asked, and stays.
+        """
         request = rpc.MoveLeaderRequest(targetID=target.member_id)
         refusals = []
         for endpoint in dict.fromkeys((target.endpoint, *self._members)):
+            if only_from is not None and endpoint not in only_from:
+                continue
             member = self._members[endpoint]
             member.renew()
             try:
@@ -170,4 +231,6 @@ class LeaderPlacement:
                 refusals.append(problem)
             else:
                 return endpoint != target.endpoint
-        raise refusals[-1]
+        if only_from is None:
+            raise refusals[-1]
+        return False

@@ -26,28 +26,42 @@ def place_etcd_leader(topology: Topology, report: Callable[[str], None]) -> None
     with suppress(EtcdRequestError, CertificateError):
         if len(sites) == 1 or not etcd_auth.is_enabled(topology):
             return
-        configuration = cluster_status.read(topology).configuration
+        records = cluster_status.read(topology)
+        configuration = records.configuration
         if configuration is None:
             return
         # The witness comes first. A standby that is out of sync may be unfit to lead.
         places = [member.place for member in topology.etcd if member.place not in sites]
         places += [site for site in sites if not switch_refusal(configuration, site)]
         wanted = [each.client for place in places for each in topology.etcd if each.place == place]
-        asyncio.run(_place(topology, tuple(wanted), report))
+        slow_places = {each.place for each in records.reports if each.etcd_slow_sync_ms}
+        slow = frozenset(each.client for each in topology.etcd if each.place in slow_places)
+        active = (each for each in records.reports if each.place == configuration.active_site)
+        kept_term = next((each.etcd_kept_term for each in active), 0)
+        asyncio.run(
+            _place(topology, configuration.active_site, tuple(wanted), slow, kept_term, report)
+        )
 
 
 async def _place(
-    topology: Topology, wanted: tuple[str, ...], report: Callable[[str], None]
+    topology: Topology,
+    active_site: str,
+    wanted: tuple[str, ...],
+    slow: frozenset[str],
+    kept_term: int,
+    report: Callable[[str], None],
 ) -> None:
     """Make one attempt to give the leadership to a wanted member."""
+    active_first = sorted(topology.etcd, key=lambda member: member.place != active_site)
     placement = LeaderPlacement(
-        [member.client for member in topology.etcd],
+        [member.client for member in active_first],
         Keys(topology.cluster).configuration,
         topology.timings.etcd_deadline_ms,
         topology.credentials(),
         lambda kind, why: report(f"{kind}: {why}"),
     )
+    placement.kept_term = kept_term
     try:
-        await placement.place(lambda: wanted)
+        await placement.place(lambda: wanted, slow)
     finally:
         await placement.close()

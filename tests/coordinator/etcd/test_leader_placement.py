@@ -8,13 +8,16 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
+from coordinator.etcd import leader_placement
 from coordinator.etcd.leader_placement import Candidate, LeaderPlacement, choose_leader
+from deploy.clusters import etcd_health
 from deploy.local.processes import ProcessCluster
 from deploy.operations import etcd_auth
 from deploy.operations.etcd_leader import place_etcd_leader
 from deploy.operations.site_switch import switch
 from deploy.tls import certificates
 from tests.deploy import small
+from tests.etcd_cluster import post
 from tests.waiting import until, until_async
 
 
@@ -55,6 +58,58 @@ async def test_leader_moves_to_the_wanted_member_and_is_then_left_alone(etcd, pl
 
 
 @pytest.mark.asyncio
+@pytest.mark.parametrize(("slow", "leader"), [((2,), 1), ((1,), 2), ((1, 2), 0), ((0, 1, 2), 2)])
+async def test_leader_is_placed_on_a_fast_disk_if_there_is_one(
+    etcd, placement, monkeypatch, slow, leader
+):
+    monkeypatch.setattr(leader_placement, "DISTANT_S", 60)
+    wanted = always((etcd.endpoints[2], etcd.endpoints[1]))
+    assert await placement.place(wanted, frozenset(etcd.endpoints[each] for each in slow))
+    await until_async(lambda: etcd.leader() == leader)
+
+
+async def move_by_hand(etcd, target):
+    member_id = post(etcd.endpoints[target], "maintenance/status")["header"]["member_id"]
+    post(etcd.endpoints[etcd.leader()], "maintenance/transfer-leadership", targetID=member_id)
+    await until_async(lambda: etcd.leader() == target)
+    etcd.wait_until_healthy()
+
+
+@pytest_asyncio.fixture
+async def at_witness(etcd, placement, monkeypatch):
+    """Place the leader on the last member. However slow the test, a new term follows at once."""
+    monkeypatch.setattr(leader_placement, "SHORTEST_ELECTION_S", 600)
+    wanted = always((etcd.endpoints[2],))
+    await placement.place(wanted)
+    await until_async(lambda: etcd.leader() == 2)
+    etcd.wait_until_healthy()
+    assert not await placement.place(wanted)
+    assert not placement.kept_term
+    return wanted
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("target", [0, 1])
+async def test_operators_move_stands_until_that_disk_is_slow(etcd, placement, at_witness, target):
+    await move_by_hand(etcd, target)
+    assert not await placement.place(at_witness)
+    await placement.place(at_witness, frozenset({etcd.endpoints[1 - target]}))
+    assert etcd.leader() == target
+    await placement.place(at_witness, frozenset({etcd.endpoints[target]}))
+    await until_async(lambda: etcd.leader() == 2)
+
+
+@pytest.mark.asyncio
+async def test_new_term_after_a_silence_is_an_election(etcd, placement, at_witness, monkeypatch):
+    monkeypatch.setattr(leader_placement, "SHORTEST_ELECTION_S", 0.4)
+    etcd.kill(2)
+    await until_async(lambda: etcd_health.leader(etcd.members))
+    etcd.heal()
+    assert await placement.place(at_witness)
+    await until_async(lambda: etcd.leader() == 2)
+
+
+@pytest.mark.asyncio
 async def test_leader_that_is_in_place_is_not_moved(etcd, placement, events):
     leader = etcd.leader()
     await placement.place(always((etcd.endpoints[leader],)))
@@ -79,7 +134,7 @@ async def test_move_is_abandoned_if_a_failover_begins_meanwhile(etcd, placement)
 
 @pytest.mark.asyncio
 async def test_refused_move_is_tried_again_but_reported_once(etcd, placement, events, monkeypatch):
-    async def deny(_):
+    async def deny(*_, **__):
         raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, (), (), "timed out")
 
     wanted = (etcd.endpoints[etcd.a_follower()],)
@@ -95,7 +150,7 @@ async def test_refused_move_is_tried_again_but_reported_once(etcd, placement, ev
 async def test_operator_is_asked_once_and_only_if_the_leader_is_out_of_place(
     etcd, placement, events, monkeypatch
 ):
-    async def deny(_):
+    async def deny(*_, **__):
         raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, (), (), "permission denied")
 
     monkeypatch.setattr(placement, "_move_to", deny)
@@ -122,7 +177,7 @@ async def test_moves_that_do_not_last_become_rarer(placement, monkeypatch):
     async def sleep(seconds):
         slept_s.append(seconds)
 
-    async def place(_):
+    async def place(*_):
         moves_s.append(sum(slept_s))
         if len(moves_s) == 14:
             raise asyncio.CancelledError
@@ -144,6 +199,9 @@ def test_coordinators_return_the_leader_to_the_witness_also_after_a_switch(tmp_p
         switch(cluster.topology, "b", by="test")
         cluster.kill(["e3"])
         until(lambda: cluster.etcd_leader() in ("e1", "e2"))
+        cluster.start(["e3"])
+        until(lambda: cluster.etcd_leader() == "e3")
+        cluster.stop(["e3"])  # it hands over, as if an operator had moved the leader
         cluster.start(["e3"])
         until(lambda: cluster.etcd_leader() == "e3")
 
