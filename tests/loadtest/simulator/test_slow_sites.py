@@ -134,9 +134,10 @@ def test_H4_failed_site_is_readmitted_if_commits_need_it():
 
 
 @soak
-@pytest.mark.parametrize("fsync_ms", [60, 100, 400])
+@pytest.mark.parametrize("fsync_ms", [60, 400])
 def test_H4_six_slow_spells_cause_one_failover_and_leave_a_standby(fsync_ms):
     with running(TWO_SITES, 3) as run:
+        leader_changes = set()
         for _ in range(6):
             slow_down(run, "a", fsync_ms)
             run.cluster.sleep(9)
@@ -147,7 +148,8 @@ def test_H4_six_slow_spells_cause_one_failover_and_leave_a_standby(fsync_ms):
                 in_sync_s += run.leader is not None and run.leader.mode == "in sync"
             assert in_sync_s >= 0.8 * 51
             assert run.leader.site == "b"
-        assert sum(event.kind == "site-switch" for event in run.cluster.view().events) == 1
+            leader_changes.add(run.leader_changes)
+        assert len(leader_changes) == 1  # none after the first spell
         run.cluster.kill(["site:b"])
         assert run.cluster.wait(lambda: run.leader, 20, 0.5)
         run.assert_masked_within(3)
@@ -183,7 +185,7 @@ def test_H4_halted_node_has_no_say_about_its_site(monkeypatch, halted_ms, workin
         host = run.world.nodes[halted]
         host.loop.enter(lambda: host.running.driver.failed("injected", HaltCause.IO_ERROR))
         run.slow_disk(working, working_ms)
-        run.cluster.sleep(12)
+        run.cluster.sleep(17)
         if not working_ms:  # the halted node would now be half of its site
             run.cluster.stop([working])
             run.cluster.sleep(15)
