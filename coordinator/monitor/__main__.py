@@ -15,6 +15,7 @@ import uvloop
 
 from coordinator.etcd.client import EtcdClient
 from coordinator.etcd.credentials import EtcdCredentials
+from coordinator.etcd.disk_watch import DiskWatch
 from coordinator.etcd.leader_placement import LeaderPlacement
 from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import UnsupportedVersion
@@ -47,6 +48,22 @@ def main() -> int:
     return uvloop.run(_run(settings, tls))
 
 
+def _start_etcd_upkeep(
+    settings: CoordinatorSettings, tls: Credentials | None, monitor: Monitor
+) -> list[asyncio.Task[None]]:
+    """Start measuring the local etcd member's disk, and placing etcd's leader."""
+    key, deadline_ms = Keys(settings.cluster).configuration, settings.etcd_deadline_ms
+    placement = LeaderPlacement(settings.etcd, key, deadline_ms, tls, monitor.record_event)
+    disk = DiskWatch(settings.etcd[0], tls)
+    monitor.describe_etcd = lambda: {
+        "etcd_slow_sync_ms": disk.slow_sync_ms,
+        "etcd_kept_term": placement.kept_term,
+    }
+    placing = placement.run(monitor.wanted_etcd_leaders, lambda: monitor.slow_etcd_members)
+    watching = placement.watch(monitor.is_in_active_site)
+    return [asyncio.create_task(each) for each in (disk.run(), watching, placing)]
+
+
 async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:
     """Run the coordinator until a signal or a failure, and return the exit code."""
     stopping = asyncio.Event()
@@ -71,9 +88,7 @@ async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:
         for each in (etcd.run_health_checks(), recorder.run(), monitor.run(), certificates)
     ]
     if settings.external_etcd is None:
-        key, deadline_ms = Keys(settings.cluster).configuration, settings.etcd_deadline_ms
-        placement = LeaderPlacement(settings.etcd, key, deadline_ms, tls, monitor.record_event)
-        work.append(asyncio.ensure_future(placement.run(monitor.wanted_etcd_leaders)))
+        work += _start_etcd_upkeep(settings, tls, monitor)
     started = (
         f"in {settings.place}, {settings.switching.mode}, monitoring {len(settings.nodes)} nodes"
     )

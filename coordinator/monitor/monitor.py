@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -108,6 +108,9 @@ class Monitor:
         self._probes: dict[MonitoredNode, Probe] = {}
         self._probe_is_slow = asyncio.Event()
         self._nearest_etcd: dict[str, str] = {}  # by the place of each coordinator that reports
+        self.slow_etcd_members: frozenset[str] = frozenset()
+        self.describe_etcd: Callable[[], dict[str, Any]] = dict
+        """Returns the fields of the report that only a real etcd can supply."""
 
     async def run(self) -> None:
         """Probe nodes, publish reports and fail over if needed, until cancelled.
@@ -121,6 +124,10 @@ class Monitor:
             tasks.create_task(self._poll_clock())
             tasks.create_task(self._detect_vanished_site())
 
+    def is_in_active_site(self) -> bool:
+        """Whether this coordinator is the one that places etcd's leader."""
+        return self._settings.place == self._health.active_site
+
     def wanted_etcd_leaders(self) -> tuple[str, ...]:
         """Return the etcd members that should lead, the witness's before the standby's.
 
@@ -129,7 +136,7 @@ class Monitor:
         standby in sync there is no failover to speed up, and that site may be unfit to lead.
         """
         settings = self._settings
-        if settings.place != self._health.active_site or self._leader_missing.is_set():
+        if not self.is_in_active_site() or self._leader_missing.is_set():
             return ()
         configuration = self._configuration
         sites = {node.site for node in settings.nodes}
@@ -351,6 +358,9 @@ class Monitor:
             self._update_probe_rate()
         reports = self._reports.update(pairs, _now_ms())
         self._nearest_etcd = {each.report.place: each.report.nearest_etcd for each in reports}
+        self.slow_etcd_members = frozenset(
+            each.report.nearest_etcd for each in reports if each.report.etcd_slow_sync_ms
+        )
         mine = self._build_report()
         self._record_outage_change(mine, configuration, seen.epoch)
         revision = seen.configuration_revision
@@ -368,6 +378,7 @@ class Monitor:
             mode="paused" if self._paused else self._switching.mode,
             etcd=self._etcd.endpoint,
             nearest_etcd=self._settings.etcd[0],
+            **self.describe_etcd(),
             says=self._summary,
             proposal=self._proposal,
             switching=msgspec.structs.asdict(self._switching),

@@ -264,6 +264,18 @@ tests:
         eval_time: 5m
         exp_samples: *firing
 
+  - name: KessaiEtcdDiskSlow
+    interval: 1m
+    input_series:
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_sum{cluster="firing", job="kessai-etcd"}', values: 0+11x5}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_sum{cluster="quiet", job="kessai-etcd"}', values: 0+9x5}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_count{cluster="firing", job="kessai-etcd"}', values: 0+100x5}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_count{cluster="quiet", job="kessai-etcd"}', values: 0+100x5}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiEtcdDiskSlow", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: *firing
+
   - name: KessaiCertificateExpiresSoon
     interval: 1m
     input_series:

@@ -199,6 +199,14 @@ groups:
           summary: '{{ $labels.node }} uses over 80% of its quota'
           description: An etcd member has used over 80% of its quota for 5 min
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/etcd-full.md'
+      - alert: KessaiEtcdDiskSlow
+        expr: rate(etcd_disk_wal_fsync_duration_seconds_sum{job=~".*kessai-etcd"}[2m]) / rate(etcd_disk_wal_fsync_duration_seconds_count[2m]) > 0.1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.node }} has a slow disk'
+          description: An etcd member's fsyncs have taken over 100 ms for 2 min
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/etcd-member-lost.md#a-slow-disk'
       # KessaiAlarm warns from 14 days.
       - alert: KessaiCertificateExpiresSoon
         expr: kessai_certificate_expiry_timestamp_seconds - time() < 3 * 86400

@@ -29,6 +29,7 @@ from deploy.operations.alarms.deployment import (
     topology_alarms,
 )
 from deploy.operations.alarms.disk import ballast_alarms, full_disk_alarms, rebuild_space_alarms
+from deploy.operations.alarms.etcd_disk import etcd_disk_alarms
 from deploy.operations.alarms.network import explain_silence, late_acquirer_alarms, network_alarms
 from deploy.operations.alarms.redundancy import redundancy_alarms
 from deploy.operations.alarms.slow_site import slow_site_alarms
@@ -104,6 +105,7 @@ def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_page_checksum_alarms(cluster),
         *redundancy_alarms(cluster),
         *_etcd_member_alarms(cluster, has_link_fault=has_link_fault),
+        *etcd_disk_alarms(cluster),
         *_coordinator_alarms(cluster),
         *clock_skew_alarms(cluster),
         *_certificate_expiry_alarms(cluster),

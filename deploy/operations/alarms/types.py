@@ -73,6 +73,9 @@ ALARM_TYPES: Final = {
     "no-redundancy": AlarmType(
         "warning", "two-nodes-lost", "次の故障で決済停止のおそれ", advisory=True
     ),
+    "etcd-member-slow": AlarmType(
+        "warning", "etcd-member-lost", "etcd {} のディスクが低速", advisory=True
+    ),
     "etcd-member-down": AlarmType("warning", "etcd-member-lost", "etcd {} 停止"),
     "coordinator-down": AlarmType("warning", "coordinator-lost", "監視役 {} が応答なし"),
     "certificate-expiring": AlarmType(
