@@ -36,6 +36,7 @@ _IN_ORDER: Final = (
             "deploy/inputs/",
             "deploy/monitoring/test_default_intervals",
             r"deploy/operations/test_fault_alarms.py::(?!.*\[real-)",
+            "deploy/operations/test_outlook_simulated",
             "deploy/reconciliation/(?!test_reconcile_live)",
             "loadtest/(availability|checkers|model|reports)/",
             "loadtest/load/test_(plain_rows|traffic_files)",

@@ -13,6 +13,7 @@ the start of the outage, and distinguishes a hung site from a busy one, whose he
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Final
 
@@ -89,8 +90,11 @@ def decide(
     if not outages:
         return Decision(_explain_no_vote(mine, active, standby))
     locations = " and ".join(outages)
-    needed = majority(len(configuration.in_sync) + 1)  # of the sites and the witness (X5)
+    needed = votes_needed(configuration)
     if len(outages) < needed:
+        if any(map(cooldown_left_ms, reports.values())):
+            why = f"site {active} is unavailable from {locations}; {needed} must agree"
+            return Decision(f"{why}, but the cooldown holds back the other votes")
         return Decision(f"site {active} is unavailable only from {locations}; {needed} must agree")
     evidence = f"site {active} is unavailable from {locations}"
     refusal = switch_refusal(configuration, standby)
@@ -106,12 +110,25 @@ def decide(
     return Decision(f"{evidence}: kessai site switch --to {standby}", event="switch-proposed")
 
 
+def votes_needed(configuration: Configuration) -> int:
+    """Return how many coordinators must agree: a majority of the sites and the witness (X5)."""
+    return majority(len(configuration.in_sync) + 1)
+
+
+def cooldown_left_ms(report: View) -> int:
+    """Return for how long a coordinator still withholds its vote after the last failover."""
+    return max(0, FAILOVER_COOLDOWN_MS - report.failover_ms) if report.failover_ms >= 0 else 0
+
+
 def _explain_no_vote(mine: View, active: str, standby: str) -> str:
     """Say why no coordinator votes for a failover, which does not always mean that all is well."""
     if any(node.reach is Reach.SERVES and node.site == active for node in mine.nodes):
         return f"site {active} needs no failover"
     if not any(_is_reachable(node) and node.site == standby for node in mine.nodes):
         return f"no site can serve: site {active} does not, and site {standby} is unreachable"
+    if left_ms := cooldown_left_ms(mine):
+        left_s = math.ceil(left_ms / 1000)
+        return f"site {active} does not serve; the cooldown delays a failover for {left_s} s more"
     return f"site {active} does not serve, and is given time to recover before a failover"
 
 
@@ -121,7 +138,7 @@ def describe_outage(report: View, configuration: Configuration, switching: Switc
     silent_ms = site_silence_ms(report, configuration)
     if max(report.unserved_ms, silent_ms) < failover_delay_ms(report, configuration, switching):
         return ""
-    if 0 <= report.failover_ms < FAILOVER_COOLDOWN_MS:
+    if cooldown_left_ms(report):
         return ""
     if not _reaches_standby(report, configuration):
         return ""

@@ -181,6 +181,7 @@ def _print_status(cluster: ClusterStatus, windows: Sequence[Window]) -> None:
 def _render(cluster: ClusterStatus, windows: Sequence[Window]) -> Iterator[Text | Table]:
     """Yield the lines and tables of `kessai status`."""
     yield from view.summary(cluster, windows)
+    yield from view.risks(cluster)
     yield Text()
     yield from view.tables(cluster)
     for line in (*view.etcd_versions(cluster), *view.horizon(cluster), *view.reasons(cluster)):

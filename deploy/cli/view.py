@@ -11,17 +11,20 @@ from rich.text import Text
 
 from coordinator.runtime.installation import doc_path
 from deploy.cli.language import tr
+from deploy.cli.outlook_json import next_failures_document, outage_document
 from deploy.clusters.acquirer_status import UP, AcquirerSummary, summarise_acquirers
 from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
 from deploy.operations.alarms.backup import latest_backup
-from deploy.operations.alarms.causes import group_alarms
+from deploy.operations.alarms.causes import explain_outage, group_alarms
 from deploy.operations.alarms.deployment import describe_free, is_disk_low
 from deploy.operations.alarms.network import is_stopped
 from deploy.operations.etcd_advisories import open_advisories
 from deploy.operations.failovers import recent_failovers
+from deploy.operations.outlook.situation import observe
+from deploy.operations.outlook.text import describe_cause, describe_remedy, describe_risks
 from deploy.operations.service_windows import local
 from deploy.operations.summary import (
     PAYMENT_STATES,
@@ -135,8 +138,11 @@ def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str
 
 
 def summary(cluster: ClusterStatus, open_windows: Sequence[Window]) -> Iterator[Text]:
-    """Yield the lines above the tables: the headline, failovers, the backup and the alarms."""
+    """Yield the headline, the way out of an outage, failovers, the backup and the alarms."""
     yield Text(headline(cluster, open_windows), "bold" if cluster.leader else "bold red")
+    if outlook := explain_outage(cluster):
+        yield Text.assemble((tr("why  ", "理由  "), "red"), tr(*describe_cause(outlook)))
+        yield Text.assemble((tr("remedy  ", "対処  "), "red"), tr(*describe_remedy(outlook)))
     for failover in recent_failovers(cluster):
         yield Text(tr(*describe_failover(failover, cluster.at_ms)), "yellow")
     if backup := describe_backup(cluster):
@@ -150,6 +156,13 @@ def summary(cluster: ClusterStatus, open_windows: Sequence[Window]) -> Iterator[
             style = "red" if each.type.severity == "critical" else "dim"
             yield Text(f"    - {tr(each.sentence, each.summary_ja)}", style)
         label = tr("runbook", "手順書")
+
+
+def risks(cluster: ClusterStatus) -> Iterator[Text]:
+    """Yield the lines about failures that a serving cluster would not survive as designed."""
+    if cluster.leader and (situation := observe(cluster)):
+        for line in describe_risks(situation):
+            yield Text.assemble((tr("risk  ", "注意  "), "yellow"), tr(*line))
 
 
 def _database_headline(cluster: ClusterStatus, database: DatabaseStatus) -> list[str]:
@@ -461,6 +474,8 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
         ],
         "at_ms": cluster.at_ms,
         "payments": payment_state(cluster, open_windows),
+        "outage": outage_document(cluster),
+        "next_failures": next_failures_document(cluster),
         "failovers": recent_failovers(cluster),
         "backup": latest_backup(cluster),
         "health": health(cluster, open_windows),

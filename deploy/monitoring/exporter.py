@@ -53,7 +53,7 @@ class AlarmCollector(Collector):
 def _metrics(status: ClusterStatus) -> Iterator[Metric]:
     """Yield the Prometheus metrics for a cluster's alarms."""
     # Alarms that differ only in their text are one series.
-    raised = {(a.kind, a.about, a.type.severity, a.type.runbook) for a in alarms(status)}
+    raised = {(a.kind, a.about, a.type.severity, a.runbook) for a in alarms(status)}
     each = GaugeMetricFamily(
         "kessai_alarm", "1 for each active alarm", labels=("kind", "about", "severity", "runbook")
     )

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final
 
 from coordinator.configuration import majority
-from coordinator.monitor.settings import Mode
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
-from deploy.operations.alarms import alarms, fresh, tolerates_node_loss
+from deploy.operations.alarms import alarms
+from deploy.operations.outlook.rules import find_new_risks, predict
+from deploy.operations.outlook.situation import Situation, observe
 
 _STANDBY_LOST: Final = ("standby-out-of-sync", "standby-stalled", "database-degraded")
 
@@ -36,23 +37,42 @@ def _missing(cluster: ClusterStatus, leader: NodeStatus) -> Iterator[str]:
     yield from lost_sites
     if database := cluster.database:
         yield from _missing_servers(cluster, database, leader.copies_min)
-    else:
-        yield from _missing_replicas(cluster, leader)
-    is_synchronous = cluster.mode == "in sync"
-    if is_synchronous and (not database or cluster.topology.patroni):
-        yield from _missing_voters(cluster)
+        if cluster.topology.patroni and cluster.mode == "in sync":
+            yield from _missing_patroni_voters(cluster)
+    elif situation := observe(cluster):
+        yield from _missing_replicas(situation.with_healthy_control_plane())
+        # Without a standby, its etcd member and coordinator would only repeat the page.
+        if cluster.mode == "in sync":
+            yield from _missing_voters(situation)
 
 
-def _missing_replicas(cluster: ClusterStatus, leader: NodeStatus) -> Iterator[str]:
-    """Yield the out-of-sync nodes of each site that has too few in sync."""
-    for site in cluster.sites():
-        too_few_alone = majority(len(site.in_sync)) < leader.copies_min
-        if site.role == "active":
-            is_short = too_few_alone or not tolerates_node_loss(leader)
-        else:
-            is_short = too_few_alone and bool(site.in_sync)  # with none, the site itself is named
-        if is_short:
-            yield from (name for name in site.nodes if name not in leader.in_sync_nodes)
+def _missing_replicas(situation: Situation) -> Iterator[str]:
+    """Yield the out-of-sync nodes of each site whose return would remove a risk."""
+    risks = find_new_risks(situation)
+    for site in situation.topology.sites:
+        in_sync = situation.in_sync(site.name)
+        if not in_sync:
+            continue  # the site itself is named
+        missing = situation.nodes(site.name) - in_sync
+        recovered = situation.with_recovered(missing)
+        if any(
+            outlook.recovery.is_worse_than(predict(recovered, failure).recovery)
+            for failure, outlook in risks.items()
+        ):
+            yield from missing
+
+
+def _missing_voters(situation: Situation) -> Iterator[str]:
+    """Yield the failed etcd members and coordinators that the loss of a site would need.
+
+    Each kind is judged with all else healthy, or a failure of the other kind could hide it.
+    """
+    designed = situation.as_designed()
+    for voters in (situation.etcd_members, situation.coordinators):
+        missing = voters & situation.down
+        for failure in find_new_risks(designed.without(missing)):
+            if failure.kind == "site":
+                yield from missing - failure.parts
 
 
 def _missing_servers(
@@ -66,23 +86,10 @@ def _missing_servers(
         yield from (name for name in cluster.statuses if name != cluster.serving[0].node)
 
 
-def _missing_voters(cluster: ClusterStatus) -> Iterator[str]:
-    """Yield the failed etcd members and coordinators that a site failover would need."""
-    topology = cluster.topology
-    outside = [each.name for each in topology.etcd if each.place != cluster.active_site]
-    healthy = {name: cluster.etcd.get(name, True) for name in outside}
-    yield from _needed(healthy, majority(len(topology.etcd)))
-    if cluster.records and not cluster.database and topology.switching.mode is Mode.AUTOMATIC:
-        places = {report.place for report in fresh(cluster)}
-        reporting = {
-            each.name: each.place in places
-            for each in topology.coordinators
-            if each.place != cluster.active_site
-        }
-        yield from _needed(reporting, majority(len(topology.coordinators)))
-
-
-def _needed(healthy: Mapping[str, bool], quorum: int) -> Iterator[str]:
-    """Yield the failed processes if the healthy ones are no quorum, although all would be."""
-    if sum(healthy.values()) < quorum <= len(healthy):
-        yield from (name for name, is_healthy in healthy.items() if not is_healthy)
+def _missing_patroni_voters(cluster: ClusterStatus) -> Iterator[str]:
+    """Yield the failed etcd members that Patroni would need after the loss of the active site."""
+    members = cluster.topology.etcd
+    outside = [member.name for member in members if member.place != cluster.active_site]
+    failed = [name for name in outside if not cluster.etcd.get(name, True)]
+    if len(outside) - len(failed) < majority(len(members)) <= len(outside):
+        yield from failed

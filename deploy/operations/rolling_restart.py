@@ -7,7 +7,9 @@ from collections.abc import Iterable
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
-from deploy.operations.alarms import faults, tolerates_node_loss
+from deploy.operations.alarms import faults
+from deploy.operations.outlook.rules import Recovery, node_failure, predict
+from deploy.operations.outlook.situation import observe
 
 
 def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
@@ -25,7 +27,9 @@ def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
         has_spare = len(status.serving) > needed
         leader = status.statuses.get(database.primary) or leader
     else:
-        has_spare = len(leader.in_sync) > 1 and tolerates_node_loss(leader)
+        situation = observe(status)
+        outlook = situation and predict(situation, node_failure(leader.node))
+        has_spare = outlook is not None and outlook.recovery is Recovery.IN_PLACE
     if not has_spare:
         raise ClusterError("stopping one node would stop payments; use `kessai restart NODE`")
     return by_restart_order(status, names, leader)

@@ -10,7 +10,7 @@ from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.operations.alarms import alarms
 from deploy.operations.alarms.backup import latest_backup
-from deploy.operations.alarms.cluster import hidden_leaders
+from deploy.operations.coordinator_reports import hidden_leaders
 from deploy.operations.failovers import Failover
 from node.ledger.windows import Act, Window
 

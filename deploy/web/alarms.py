@@ -8,10 +8,12 @@ from typing import Any, Final
 from coordinator.records import EventRecord
 from deploy.bilingual import BilingualText
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
-from deploy.operations.alarms.causes import AlarmGroup
+from deploy.operations.alarms.causes import AlarmGroup, explain_outage
+from deploy.operations.alarms.network import is_hung, is_stopped
 from deploy.operations.alarms.types import ALARM_TYPES, Alarm
+from deploy.operations.outlook.text import describe_cause, describe_remedy
 from deploy.operations.service_windows import local
-from deploy.web.redundancy import NONE
+from deploy.web.next_failure import NONE
 
 _PROCESS_ACTIONS: Final = ("stop-requested", "restart-requested", "started")
 """The events whose description is a list of process names."""
@@ -42,9 +44,14 @@ _NEXT_STEPS: Final[dict[str, BilingualText]] = {
         "Next: decide whether to fail over.", "判断して実行します。"
     ),
     "node-unreachable": BilingualText(
-        "Next: find out why it exited.", "次に停止の原因を確認します。"
+        "Next: check its host and the network.", "次にホストとネットワークを確認します。"
     ),
 }
+_EXITED: Final = BilingualText("Next: find out why it exited.", "次に停止の原因を確認します。")
+_HUNG: Final = BilingualText(
+    "Next: look for a stopped process, swapping or a stalled disk, and then restart.",
+    "次にプロセスの一時停止、スワップ、ディスクの停滞を確認し、再起動します。",
+)
 _COMMANDS: Final = {
     "unavailable": "kessai up",
     "cluster-mismatch": "kessai status",
@@ -60,7 +67,7 @@ _COMMANDS: Final = {
     "etcd-full": "kessai etcdctl alarm list",
     "etcd-faulty": "kessai etcdctl alarm list",
     "etcd-member-down": "kessai up",
-    "coordinator-down": "kessai up",
+    "coordinator-down": "kessai restart {}",  # `up` would leave a hung one as it is
     "failover-paused": "kessai resume",
 }
 
@@ -68,15 +75,7 @@ _COMMANDS: Final = {
 def group(cluster: ClusterStatus, alarms: AlarmGroup) -> dict[str, Any]:
     """Build the template data of one cause, with the operator's next step."""
     cause = alarms.cause
-    step = _NEXT_STEPS.get(cause.kind, NONE)
-    command = _COMMANDS.get(cause.kind, "").format(cause.about)
-    if cause.kind == "node-unreachable" and (stop := _find_stop_request(cluster, cause.about)):
-        at = local(stop.at_ms, "%m-%d %H:%M")
-        step = BilingualText(
-            f"{stop.source} stopped it at {at}. Next: start it when that work is done.",
-            f"{stop.source} が {at} に停止しました。作業の終了後に起動します。",
-        )
-        command = f"kessai restart {cause.about}"
+    step, command = _choose_next_step(cluster, alarms)
     return {
         "level": "bad" if alarms.is_critical else "amber",
         "what": _describe(cause),
@@ -85,6 +84,47 @@ def group(cluster: ClusterStatus, alarms: AlarmGroup) -> dict[str, Any]:
         "command": command,
         "runbook": alarms.runbook,
     }
+
+
+def _choose_next_step(cluster: ClusterStatus, alarms: AlarmGroup) -> tuple[BilingualText, str]:
+    """Return the operator's next step for a cause, and the command for it, if any."""
+    cause = alarms.cause
+    is_outage = any(alarm.kind == "unavailable" for alarm in (cause, *alarms.consequences))
+    if is_outage and (outlook := explain_outage(cluster)):
+        why, remedy = describe_cause(outlook), describe_remedy(outlook)
+        step = BilingualText(f"Why: {why.en}. Remedy: {remedy.en}.", f"{why.ja}。{remedy.ja}。")
+        # A command that can lose payments is not offered for copying: its runbook comes first.
+        return step, outlook.command if outlook.is_lossless_failover else ""
+    if cause.kind == "node-unreachable" and (stop := _find_stop_request(cluster, cause.about)):
+        at = local(stop.at_ms, "%m-%d %H:%M")
+        step = BilingualText(
+            f"{stop.source} stopped it at {at}. Next: start it when that work is done.",
+            f"{stop.source} が {at} に停止しました。作業の終了後に起動します。",
+        )
+        return step, f"kessai restart {cause.about}"
+    if hung := _find_hung_processes(cluster, cause):
+        return _HUNG, f"kessai restart {' '.join(hung)}"
+    step = _NEXT_STEPS.get(cause.kind, NONE)
+    if cause.kind == "node-unreachable" and is_stopped(cluster, [cause.about]):
+        step = _EXITED
+    return step, _COMMANDS.get(cause.kind, "").format(cause.about)
+
+
+def _find_hung_processes(cluster: ClusterStatus, cause: Alarm) -> list[str]:
+    """List the subjects of an alarm that still run, so that `kessai up` would not start them."""
+    match cause.kind:
+        case "node-unreachable":
+            return [cause.about] if is_hung(cluster, [cause.about]) else []
+        case "standby-down":
+            nodes = cluster.topology.site(cause.about).nodes
+            return [node.name for node in nodes if is_hung(cluster, [node.name])]
+        case "etcd-member-down":
+            checks = cluster.etcd_checks.items()
+            return [
+                name for name, check in checks if name in cause.subjects and not check.is_refused
+            ]
+        case _:
+            return []
 
 
 def _describe(alarm: Alarm) -> BilingualText:

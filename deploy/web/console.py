@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from coordinator.configuration import majority
 from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from deploy.downtime import OUTAGE_MS
 from deploy.operations.alarms import fresh
 from deploy.operations.alarms.causes import group_alarms
-from deploy.operations.alarms.cluster import hidden_leaders
 from deploy.operations.alarms.network import is_stopped
+from deploy.operations.coordinator_reports import hidden_leaders
 from deploy.operations.failovers import recent_failovers
+from deploy.operations.outlook.rules import Failure, possible_failures, predict
+from deploy.operations.outlook.situation import observe
 from deploy.operations.service_windows import local
 from deploy.operations.summary import (
     PAYMENT_STATES,
@@ -25,15 +28,9 @@ from deploy.operations.summary import (
 from deploy.web import alarms as alarm_view
 from deploy.web import database as database_view
 from deploy.web.charts import TrafficHistory
+from deploy.web.next_failure import NONE, forecast_failure_impact
 from deploy.web.observer import ConsoleSnapshot
 from deploy.web.outages import Outage
-from deploy.web.redundancy import (
-    NONE,
-    ReplicaCounts,
-    can_elect_leader,
-    forecast_failure_impact,
-    tolerates_site_loss,
-)
 
 _MAX_EVENTS: Final = 8
 _UNREACHABLE: Final = BilingualText("unreachable", "応答なし")
@@ -57,7 +54,7 @@ def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
         "failovers": [describe_failover(each, now_ms) for each in recent_failovers(cluster)],
         "backup": describe_backup(cluster),
         "alarms": [alarm_view.group(cluster, each) for each in group_alarms(cluster)],
-        "next": [] if cluster.database else list(forecast_failure_impact(cluster, cluster.events)),
+        "next": list(forecast_failure_impact(cluster)),
         "course": history.plots(now_ms, outage),
         "events": [_event(each) for each in reversed(cluster.events[-_MAX_EVENTS:])],
         "planned": list(_upcoming_window_rows(snapshot)),
@@ -69,14 +66,14 @@ def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
 
 def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
     """The template data of the banner that summarises the cluster's state."""
-    cluster, counts = snapshot.cluster, ReplicaCounts(snapshot.cluster)
+    cluster = snapshot.cluster
     leader = cluster.leader
     if leader is None:
-        return _no_leader_banner(cluster, counts)
+        return _no_leader_banner(cluster)
     if database := cluster.database:
         banner = database_view.banner(cluster, database)
     else:
-        banner = _leader_banner(cluster, leader, counts)
+        banner = _leader_banner(cluster, leader)
     failed = (link.name for node in cluster.serving for link in node.acquirers if link.failed)
     if names := ", ".join(dict.fromkeys(failed)):
         reserve = BilingualText(f"acquirer down: {names}", f"接続先が不通：{names}")
@@ -90,23 +87,13 @@ def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
     return banner
 
 
-def _leader_banner(
-    cluster: ClusterStatus, leader: NodeStatus, counts: ReplicaCounts
-) -> dict[str, Any]:
+def _leader_banner(cluster: ClusterStatus, leader: NodeStatus) -> dict[str, Any]:
     """The banner while a leader serves, with the failures that the cluster can survive."""
-    survives_site_loss = tolerates_site_loss(cluster, counts)
-    node = counts.survives(active=1) and can_elect_leader(cluster)
+    intolerable = _find_intolerable_failures(cluster)
+    survives_site_loss = intolerable == []
+    left, more = _describe_tolerance(intolerable)
     site = leader.active_site
-    left, more = (
-        BilingualText("nothing", "なし"),
-        BilingualText("any failure stops payments", "次の故障で決済停止"),
-    )
-    if survives_site_loss:
-        left = BilingualText("a whole site", "サイト 1 つ全部")
-        more = BilingualText("with no lost payments", "決済は継続し、データも失われません")
-    elif node:
-        left = BilingualText("one node", "ノード 1 台")
-        more = BilingualText(f"not site {site}", f"サイト {site} を失うと決済停止")
+    copies = majority(len(leader.in_sync)) + majority(len(leader.standby_in_sync))
     served = [
         each for each in cluster.events if each.kind == "serving" and each.epoch == leader.epoch
     ]
@@ -132,15 +119,43 @@ def _leader_banner(
             ),
             (
                 _COPIES,
-                BilingualText(f"{counts.copies} disks or more", f"ディスク {counts.copies} 台以上"),
-                BilingualText("in both sites", "両サイトに保存") if counts.standby else where,
+                BilingualText(f"{copies} disks or more", f"ディスク {copies} 台以上"),
+                BilingualText("in both sites", "両サイトに保存")
+                if leader.standby_in_sync
+                else where,
             ),
             (_LEFT, left, more),
         ],
     }
 
 
-def _no_leader_banner(cluster: ClusterStatus, counts: ReplicaCounts) -> dict[str, Any]:
+def _find_intolerable_failures(cluster: ClusterStatus) -> list[Failure] | None:
+    """List the failures that would stop payments now; None if that is not known."""
+    if (situation := observe(cluster)) is None:
+        return None
+    failures = possible_failures(situation)
+    return [failure for failure in failures if not predict(situation, failure).is_prompt]
+
+
+def _describe_tolerance(
+    intolerable: list[Failure] | None,
+) -> tuple[BilingualText, BilingualText]:
+    """Name the largest failure that the cluster survives, and add a note on its limit."""
+    if intolerable is None:
+        return same("?"), NONE
+    if any(failure.kind == "node" for failure in intolerable):
+        note = BilingualText("one more failure can stop payments", "次の故障で決済停止")
+        return BilingualText("nothing", "なし"), note
+    if sites := [failure.name for failure in intolerable if failure.kind == "site"]:
+        note = BilingualText(
+            f"not site {' or '.join(sites)}", f"サイト {'、'.join(sites)} を失うと決済停止"
+        )
+        return BilingualText("one node", "ノード 1 台"), note
+    note = BilingualText("with no lost payments", "決済は継続し、データも失われません")
+    return BilingualText("a whole site", "サイト 1 つ全部"), note
+
+
+def _no_leader_banner(cluster: ClusterStatus) -> dict[str, Any]:
     """The banner when no leader responds: the cluster is down, or unreachable from here."""
     if not cluster.at_ms:
         facts = [(each, same("…"), NONE) for each in (_FROM, _COPIES, _LEFT)]
@@ -169,13 +184,15 @@ def _no_leader_banner(cluster: ClusterStatus, counts: ReplicaCounts) -> dict[str
     leads = [each for each in cluster.statuses.values() if each and each.role == "leader"]
     missing = "no node can commit to the database" if cluster.database else "no leader"
     why = strip_disk_ids(leads[0].reason) if leads else missing
+    configuration = cluster.records.configuration if cluster.records else None
+    copies_min = (configuration or cluster.topology).copies_min
     return {
         "level": "bad",
         "word": BilingualText("Down", "決済停止"),
         "reserve": BilingualText("payments unavailable", "加盟店は決済できません"),
         "facts": [
             (_FROM, BilingualText("none", "なし"), same(why)),
-            (_COPIES, BilingualText(f"{counts.least} required", f"必要数 {counts.least}"), NONE),
+            (_COPIES, BilingualText(f"{copies_min} required", f"必要数 {copies_min}"), NONE),
             (
                 _LEFT,
                 BilingualText("nothing", "なし"),

@@ -9,7 +9,7 @@ from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.database import DatabaseStatus
 from deploy.operations.alarms import faults
 from deploy.topology import Site
-from deploy.web.redundancy import NONE
+from deploy.web.next_failure import NONE
 
 _UNREACHABLE: Final = BilingualText("unreachable", "応答なし")
 _SERVING: Final = BilingualText("serving", "決済中")

@@ -4,7 +4,7 @@
 Each other module covers one topic.
 """
 
-from deploy.operations.alarms.cluster import alarms, faults, fresh
-from deploy.operations.alarms.redundancy import tolerates_node_loss
+from deploy.operations.alarms.cluster import alarms, faults
+from deploy.operations.coordinator_reports import fresh
 
-__all__ = ["alarms", "faults", "fresh", "tolerates_node_loss"]
+__all__ = ["alarms", "faults", "fresh"]

@@ -9,6 +9,7 @@ from deploy.clusters.cluster_status import ClusterStatus
 from deploy.operations.alarms.cluster import alarms
 from deploy.operations.alarms.types import Alarm
 from deploy.operations.failovers import unrecovered_failover
+from deploy.operations.outlook.rules import Outlook, diagnose
 
 
 class Scope(Enum):
@@ -60,6 +61,7 @@ RULES: Final = (
     Rule((*_NOT_KEEPING_UP, *_STANDBY_BEHIND), ("not-in-sync",), Scope.WITHIN),
     Rule(_NODE_ABSENT, ("no-redundancy",), Scope.OVERLAPPING),
     Rule(("standby-out-of-sync",), ("no-redundancy",), Scope.ANYWHERE),
+    Rule(_VOTER_SILENT, ("no-automatic-failover",), Scope.OVERLAPPING),
     Rule(("database-server-down",), ("node-unreachable",), Scope.WITHIN),  # they share a host
     Rule(("acquirer-down",), ("acquirer-unreachable", "acquirer-late"), Scope.WITHIN),
     Rule(("acquirer-down", "acquirer-late"), ("acquirer-backlog",), Scope.WITHIN),
@@ -93,6 +95,17 @@ def group_alarms(cluster: ClusterStatus) -> list[AlarmGroup]:
         if alarm != root:
             groups[root].consequences.append(alarm)
     return sorted(groups.values(), key=_rank)
+
+
+def explain_outage(cluster: ClusterStatus) -> Outlook | None:
+    """Diagnose an outage, unless an alarm such as `ledger-missing` has a better remedy.
+
+    A lossless failover is quicker than any of those remedies.
+    """
+    outlook = diagnose(cluster)
+    if outlook is None or outlook.is_lossless_failover:
+        return outlook
+    return None if any(alarm.kind in _NO_ELECTION for alarm in alarms(cluster)) else outlook
 
 
 def _rank(group: AlarmGroup) -> tuple[bool, bool]:
@@ -151,4 +164,4 @@ def _choose_runbook(cluster: ClusterStatus, cause: Alarm) -> str:
     """Return the cause's runbook, or that of a site failover if the standby was lost in one."""
     if cause.kind in ("standby-down", "standby-out-of-sync") and unrecovered_failover(cluster):
         return "active-site-lost"
-    return cause.type.runbook
+    return cause.runbook

@@ -8,7 +8,7 @@ from itertools import takewhile
 from typing import Final
 
 from coordinator.configuration import majority
-from coordinator.records import NO_RESPONSE, Reach, ReportRecord
+from coordinator.records import NO_RESPONSE, Reach
 from coordinator.tls.identity import EXPIRY_WARNING
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
@@ -31,10 +31,12 @@ from deploy.operations.alarms.deployment import (
 from deploy.operations.alarms.disk import ballast_alarms, full_disk_alarms, rebuild_space_alarms
 from deploy.operations.alarms.etcd_disk import etcd_disk_alarms
 from deploy.operations.alarms.network import explain_silence, late_acquirer_alarms, network_alarms
-from deploy.operations.alarms.redundancy import redundancy_alarms
+from deploy.operations.alarms.next_failure import next_failure_alarms
 from deploy.operations.alarms.slow_site import slow_site_alarms
 from deploy.operations.alarms.types import Alarm
+from deploy.operations.coordinator_reports import QUIET_ALARM_MS, fresh, hidden_leaders
 from deploy.operations.failovers import unrecovered_failover
+from deploy.operations.outlook.rules import diagnose
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
 
@@ -49,9 +51,6 @@ HANDSHAKE_ALARM_COUNT: Final = 200
 
 _MISSED_BATCHES: Final = 3
 _MIN_STANDBY_SILENCE_MS: Final = 5_000
-
-QUIET_ALARM_MS: Final = 5000
-"""A coordinator counts as down after this long without a report."""
 
 
 def faults(cluster: ClusterStatus) -> list[Alarm]:
@@ -103,10 +102,10 @@ def _embedded_alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_nodes(cluster),
         *_slow_node_alarms(cluster),
         *_page_checksum_alarms(cluster),
-        *redundancy_alarms(cluster),
         *_etcd_member_alarms(cluster, has_link_fault=has_link_fault),
         *etcd_disk_alarms(cluster),
         *_coordinator_alarms(cluster),
+        *next_failure_alarms(cluster),
         *clock_skew_alarms(cluster),
         *_certificate_expiry_alarms(cluster),
         *_reference_number_alarms(cluster),
@@ -126,22 +125,6 @@ def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterat
     yield from database_alarms(cluster, database)
     yield from clock_skew_alarms(cluster)
     yield from _certificate_expiry_alarms(cluster)
-
-
-def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
-    """Return the failover coordinators' health reports, leaving out stale ones."""
-    reports = cluster.records.reports if cluster.records else ()
-    return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
-
-
-def hidden_leaders(cluster: ClusterStatus) -> dict[str, str]:
-    """Map each unreachable node that a coordinator sees serving to that coordinator's location."""
-    return {
-        node.node: report.place
-        for report in fresh(cluster)
-        for node in report.nodes
-        if node.reach is Reach.SERVES and not cluster.statuses.get(node.node)
-    }
 
 
 def _lost_data_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
@@ -186,7 +169,9 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
                 f"this host cannot reach {hidden}, which a coordinator saw serving within 5 s; if "
                 "this lasts, payments continue, and either it or this host's network is slow"
             )
-        yield Alarm("unavailable", f"payments unavailable: {text}")
+        outlook = diagnose(cluster)
+        runbook = outlook.runbook if outlook else ""
+        yield Alarm("unavailable", f"payments unavailable: {text}", specific_runbook=runbook)
 
 
 def _cluster_id_mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:

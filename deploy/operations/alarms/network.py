@@ -16,6 +16,7 @@ from deploy.operations.alarms.network_faults import (
     measure_pairs,
 )
 from deploy.operations.alarms.types import Alarm
+from deploy.operations.outlook.situation import nodes_without_etcd
 
 SLOW_LINK_MS: Final = 50
 """How much longer than twice the topology's `rtt_ms` a round trip between the sites may take."""
@@ -60,6 +61,11 @@ def is_stopped(cluster: ClusterStatus, names: Collection[str]) -> bool:
     return _link_states(cluster, names) & {"up", "silent", "refused", "rejected"} == {"refused"}
 
 
+def is_hung(cluster: ClusterStatus, names: Collection[str]) -> bool:
+    """Whether the other nodes have open connections to these unresponsive nodes, but no reply."""
+    return _link_states(cluster, names) & {"up", "silent"} == {"silent"}
+
+
 def _link_states(cluster: ClusterStatus, names: Collection[str]) -> set[str]:
     """Return the states of the responding nodes' links to the named ones."""
     return {
@@ -75,7 +81,7 @@ def explain_silence(cluster: ClusterStatus, names: Collection[str]) -> str:
     states = _link_states(cluster, names)
     if "up" in states:
         return "; other nodes reached it within 5 s: it may only be busy, or cut off from this host"
-    if "silent" in states:
+    if is_hung(cluster, names):
         return "; it is hung: its connections are open, but it does not reply"
     if is_stopped(cluster, names):
         return "; it is not running: its port refuses connections"
@@ -162,16 +168,9 @@ def _relayed_leader_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 def _nodes_without_etcd_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm for each node, or whole site, that runs but has lost its lease in etcd."""
-    if cluster.records is None or not cluster.records.nodes or cluster.etcd_alarms:
-        return  # etcd itself is at fault
-    registered = {record.node for record in cluster.records.nodes}
+    without_etcd = nodes_without_etcd(cluster)
     for site in cluster.sites():
-        # A node that reports no links has only just started.
-        cut_off = [
-            name
-            for name in site.nodes
-            if (node := cluster.statuses.get(name)) and node.links and name not in registered
-        ]
+        cut_off = [name for name in site.nodes if name in without_etcd]
         if len(cut_off) == len(site.nodes) > 1:
             text = f"the nodes of site {site.name} are running, but cannot reach etcd"
             yield Alarm("cut-off-from-etcd", f"{text}, so none can be elected", site.name)

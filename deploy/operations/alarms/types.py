@@ -76,6 +76,9 @@ ALARM_TYPES: Final = {
     "etcd-member-slow": AlarmType(
         "warning", "etcd-member-lost", "etcd {} のディスクが低速", advisory=True
     ),
+    "no-automatic-failover": AlarmType(
+        "warning", "coordinator-lost", "サイト {} を失っても自動切替は不可"
+    ),
     "etcd-member-down": AlarmType("warning", "etcd-member-lost", "etcd {} 停止"),
     "coordinator-down": AlarmType("warning", "coordinator-lost", "監視役 {} が応答なし"),
     "certificate-expiring": AlarmType(
@@ -180,12 +183,14 @@ class Alarm:
 
     `kind` is a key of `ALARM_TYPES`; `about` is the node, site or other subject, if any.
     Several are joined with ", ". `affects` names the nodes or sites concerned, if `about` does not.
+    `specific_runbook` replaces the runbook of its type, where the right one depends on the state.
     """
 
     kind: str
     sentence: str
     about: str = ""
     affects: frozenset[str] | None = None
+    specific_runbook: str = ""
 
     @property
     def subjects(self) -> frozenset[str]:
@@ -203,11 +208,16 @@ class Alarm:
         return self.type.summary_ja.format(self.about)
 
     @property
+    def runbook(self) -> str:
+        """The name of the page in docs/operations that applies."""
+        return self.specific_runbook or self.type.runbook
+
+    @property
     def runbook_path(self) -> str:
         """The runbook's path in the source tree, which is the same in every installation."""
-        return f"docs/operations/{self.type.runbook}.md"
+        return f"docs/operations/{self.runbook}.md"
 
     @property
     def runbook_file(self) -> str:
         """The runbook's path in this installation."""
-        return doc_path(f"operations/{self.type.runbook}.md")
+        return doc_path(f"operations/{self.runbook}.md")

@@ -1,0 +1,27 @@
+"""Selects the coordinators' reports that are recent enough to rely on. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordinator.records import Reach, ReportRecord
+from deploy.clusters.cluster_status import ClusterStatus
+
+QUIET_ALARM_MS: Final = 5000
+"""A coordinator counts as down after this long without a report."""
+
+
+def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
+    """Return the failover coordinators' health reports, leaving out stale ones."""
+    reports = cluster.records.reports if cluster.records else ()
+    return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
+
+
+def hidden_leaders(cluster: ClusterStatus) -> dict[str, str]:
+    """Map each unreachable node that a coordinator sees serving to that coordinator's location."""
+    return {
+        node.node: report.place
+        for report in fresh(cluster)
+        for node in report.nodes
+        if node.reach is Reach.SERVES and not cluster.statuses.get(node.node)
+    }

@@ -1,0 +1,321 @@
+"""Decides how a cluster gets to serve payments, following rule L1 of docs/protocol.md.
+
+The ways are tried from the cheapest, in the order of `Recovery`. Quorums and votes are counted by
+the functions that the nodes and coordinators use.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, Literal, NamedTuple
+
+from coordinator.configuration import is_takeover_quorum, is_write_quorum, majority, switch_refusal
+from coordinator.monitor.failover_policy import votes_needed
+from coordinator.monitor.settings import Mode
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.operations.coordinator_reports import hidden_leaders
+from deploy.operations.outlook.situation import LINK, Situation, observe, replicas
+
+
+class Recovery(StrEnum):
+    """How payments continue, from best to worst. `kessai status --json` prints the values."""
+
+    IN_PLACE = "in-place"  # the active site serves, after an election or an eviction at most
+    FAILOVER = "failover"  # the coordinators make the standby site active
+    CATCH_UP = "catch-up"  # the active site serves once a running replica is in sync again
+    MANUAL_FAILOVER = "manual-failover"
+    FORCED_FAILOVER = "forced-failover"  # the standby lacks payments
+    LAST_SITE = "last-site"  # the standby is alone, and may not know that it lacks payments
+    REPAIR = "repair"
+
+    def is_worse_than(self, other: Recovery) -> bool:
+        """Whether this comes after `other` in the order above."""
+        order = list(Recovery)
+        return order.index(self) > order.index(other)
+
+
+class Obstacle(StrEnum):
+    """Why there is no automatic site failover now. `kessai status --json` prints the values."""
+
+    NO_ETCD = "no-etcd"
+    NO_STANDBY = "no-standby"
+    STANDBY_DOWN = "standby-down"
+    STANDBY_NOT_IN_SYNC = "standby-not-in-sync"
+    MODE = "mode"
+    PAUSED = "paused"
+    TOO_FEW_VOTES = "too-few-votes"
+    COOLDOWN = "cooldown"
+
+
+class Failure(NamedTuple):
+    """Something that can fail, and the processes that stop with it, or `LINK`."""
+
+    kind: Literal["node", "coordinator", "etcd", "site", "witness", "link"]
+    name: str
+    parts: frozenset[str]
+
+
+_RUNBOOKS: Final = {
+    Recovery.FAILOVER: "active-site-lost",
+    Recovery.MANUAL_FAILOVER: "active-site-lost",
+    Recovery.FORCED_FAILOVER: "promotion-with-loss",
+    Recovery.LAST_SITE: "last-site",
+}
+
+_SWITCH_OPTIONS: Final = {
+    Recovery.FAILOVER: "",
+    Recovery.MANUAL_FAILOVER: "",
+    Recovery.FORCED_FAILOVER: " --allow-data-loss",
+    Recovery.LAST_SITE: " --last-site",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Outlook:
+    """How the cluster in `situation` gets to serve payments.
+
+    `wait_ms` is how long the cooldown still delays an automatic failover.
+    """
+
+    situation: Situation
+    recovery: Recovery
+    obstacles: tuple[Obstacle, ...] = ()
+    wait_ms: int = 0
+
+    @property
+    def is_prompt(self) -> bool:
+        """Whether payments continue within seconds, without an operator."""
+        return self.recovery in (Recovery.IN_PLACE, Recovery.FAILOVER) and not self.wait_ms
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether payments stay stopped until someone acts."""
+        return self.recovery.is_worse_than(Recovery.CATCH_UP)
+
+    @property
+    def is_lossless_failover(self) -> bool:
+        """Whether the way out is a site failover that loses no payment, automatic or not."""
+        return self.recovery in (Recovery.FAILOVER, Recovery.MANUAL_FAILOVER)
+
+    @property
+    def command(self) -> str:
+        """The command that restores payments without a repair; empty if there is none."""
+        if self.recovery not in _SWITCH_OPTIONS:
+            return ""
+        to = self.situation.standby_site
+        return f"kessai site switch --to {to}{_SWITCH_OPTIONS[self.recovery]}"
+
+    @property
+    def repairs(self) -> tuple[str, ...]:
+        """The failed parts whose return restores payments without a loss, if no command can.
+
+        A group of parts is left out if the others suffice. It is empty if even all do not.
+        """
+        if not self.recovery.is_worse_than(Recovery.MANUAL_FAILOVER):
+            return ()
+        situation = self.situation
+        if not situation.has_etcd:  # nobody knows which coordinators run, so count on none
+            situation = situation.without(situation.coordinators)
+        needed = situation.down - situation.coordinators
+        if assess(situation.with_restarted(needed)).needs_operator:
+            return ()
+        active = situation.nodes(situation.active_site)
+        standby = needed - active - situation.etcd_members - {LINK}
+        for group in (standby, {LINK}, active, situation.etcd_members):
+            if not assess(situation.with_restarted(needed - group)).needs_operator:
+                needed -= group
+        return tuple(sorted(needed))
+
+    @property
+    def runbook(self) -> str:
+        """The page in docs/operations for an outage with this outlook."""
+        if self.recovery in _RUNBOOKS:
+            return _RUNBOOKS[self.recovery]
+        repairs = set(self.repairs)
+        if repairs == {LINK}:
+            return "network-fault"
+        if self.situation.is_etcd_failing or repairs & self.situation.etcd_members:
+            return "etcd-away"
+        return "two-nodes-lost"
+
+
+def predict(situation: Situation, failure: Failure) -> Outlook:
+    """Say what happens if `failure` occurs now."""
+    return assess(situation.without(failure.parts))
+
+
+def diagnose(cluster: ClusterStatus) -> Outlook | None:
+    """Say why payments are down, and what restores them.
+
+    Return None if they may be served, or if `observe` has no situation.
+    """
+    if cluster.leader or hidden_leaders(cluster) or (situation := observe(cluster)) is None:
+        return None
+    return assess(situation)
+
+
+def possible_failures(situation: Situation) -> list[Failure]:
+    """List each process, site, witness and link of which something still works."""
+    topology = situation.topology
+    sites = [site.name for site in topology.sites]
+    found = [site_failure(situation, site) for site in sites]
+    for place in topology.places()[len(sites) :]:
+        found.append(Failure("witness", place, frozenset(topology.at(place))))
+    if len(sites) > 1:
+        found.append(Failure("link", "-".join(sites), frozenset([LINK])))
+    found += [node_failure(node.name) for node in topology.nodes]
+    found += [Failure("etcd", each.name, frozenset([each.name])) for each in topology.etcd]
+    for coordinator in topology.coordinators:
+        found.append(Failure("coordinator", coordinator.name, frozenset([coordinator.name])))
+    return [failure for failure in found if not failure.parts <= situation.down]
+
+
+def site_failure(situation: Situation, site: str) -> Failure:
+    """Return the loss of a site, with its etcd member and its coordinator."""
+    return Failure("site", site, frozenset(situation.topology.at(site)))
+
+
+def node_failure(node: str) -> Failure:
+    """Return the loss of one node."""
+    return Failure("node", node, frozenset([node]))
+
+
+def find_new_risks(situation: Situation) -> dict[Failure, Outlook]:
+    """Predict the failures that the cluster would survive less well than it is designed to."""
+    designed = situation.as_designed()
+    risks = {}
+    for failure in possible_failures(situation):
+        outlook = predict(situation, failure)
+        if outlook.is_prompt:
+            continue
+        if outlook.wait_ms or outlook.recovery.is_worse_than(predict(designed, failure).recovery):
+            risks[failure] = outlook
+    return risks
+
+
+def assess(situation: Situation) -> Outlook:
+    """Decide how a cluster gets to serve payments from `situation`, if nothing else changes."""
+    active = situation.active_site
+    if _has_write_quorum(situation):
+        return Outlook(situation, Recovery.IN_PLACE)
+    if _can_lead(situation) and _has_enough_copies(situation, active):
+        has_enough = _has_enough_copies(situation, active, in_sync_only=True)
+        return Outlook(situation, Recovery.IN_PLACE if has_enough else Recovery.CATCH_UP)
+    return assess_failover(situation)
+
+
+def assess_failover(situation: Situation) -> Outlook:
+    """Decide how payments resume if the active site does not recover by itself."""
+    obstacles = tuple(_find_switch_obstacles(situation))
+    if not obstacles:
+        return _assess_coordinators(situation)
+    if obstacles == (Obstacle.STANDBY_NOT_IN_SYNC,) and _can_standby_serve_alone(situation):
+        return Outlook(situation, Recovery.FORCED_FAILOVER, obstacles)
+    if _is_standby_last_site(situation):
+        return Outlook(situation, Recovery.LAST_SITE, obstacles)
+    return Outlook(situation, Recovery.REPAIR, obstacles)
+
+
+def list_voters(situation: Situation) -> list[str]:
+    """List the coordinators that can vote for a failover, for which they must reach the standby."""
+    return [
+        coordinator.name
+        for coordinator in situation.topology.coordinators
+        if coordinator.name not in situation.down
+        and not (LINK in situation.down and coordinator.place == situation.active_site)
+    ]
+
+
+def _reachable_sites(situation: Situation, site: str) -> list[str]:
+    """List the sites whose replicas count towards the commits of a leader in `site`."""
+    return [
+        other.name
+        for other in situation.topology.sites
+        if other.name == site or not (LINK in situation.down or other.batch_every_ms)
+    ]
+
+
+def _has_write_quorum(situation: Situation) -> bool:
+    """Whether the leader can commit with the present in-sync sets, which needs no etcd (W1)."""
+    sites = _reachable_sites(situation, situation.active_site)
+    nodes = frozenset().union(*map(situation.in_sync, sites))
+    return (
+        situation.leader in nodes
+        and is_write_quorum(situation.configuration, replicas(nodes))
+        and situation.configuration.copies() >= situation.configuration.copies_min
+    )
+
+
+def _can_lead(situation: Situation) -> bool:
+    """Whether the active site has or can elect a leader that is able to evict replicas."""
+    active = situation.active_site
+    has_leader = situation.leader in situation.in_sync(active) - situation.without_etcd
+    return situation.has_etcd and (has_leader or _can_elect(situation, active))
+
+
+def _can_elect(situation: Situation, site: str) -> bool:
+    """Whether a site has a takeover quorum, and in it a candidate that reaches etcd (T4)."""
+    members = situation.in_sync(site)
+    has_candidate = bool(members - situation.without_etcd)
+    return has_candidate and is_takeover_quorum(situation.configuration, site, replicas(members))
+
+
+def _has_enough_copies(situation: Situation, site: str, *, in_sync_only: bool = False) -> bool:
+    """Whether a leader in `site` keeps `copies_min` after it has evicted the failed nodes (S6)."""
+    nodes_of = situation.in_sync if in_sync_only else situation.running
+    copies = sum(majority(len(nodes_of(each))) for each in _reachable_sites(situation, site))
+    return copies >= situation.configuration.copies_min
+
+
+def _can_standby_serve_alone(situation: Situation) -> bool:
+    """Whether the standby's running nodes can keep `copies_min` copies of a payment."""
+    running = situation.running(situation.standby_site)
+    return majority(len(running)) >= situation.configuration.copies_min
+
+
+def _is_standby_last_site(situation: Situation) -> bool:
+    """Whether etcd has lost its majority, and nothing but a usable standby site is left."""
+    if not situation.standby_site or situation.has_etcd_majority:
+        return False
+    running_etcd = situation.etcd_members - situation.down
+    return (
+        bool(running_etcd)
+        and running_etcd <= set(situation.topology.at(situation.standby_site))
+        and not situation.running(situation.active_site)
+        and _can_standby_serve_alone(situation)
+    )
+
+
+def _find_switch_obstacles(situation: Situation) -> list[Obstacle]:
+    """List what prevents even an operator's lossless failover (E5)."""
+    found = [] if situation.has_etcd else [Obstacle.NO_ETCD]
+    standby = situation.standby_site
+    if not standby:
+        found.append(Obstacle.NO_STANDBY)
+    elif not situation.running(standby):
+        found.append(Obstacle.STANDBY_DOWN)
+    elif switch_refusal(situation.configuration, standby):
+        found.append(Obstacle.STANDBY_NOT_IN_SYNC)
+    elif not (_can_elect(situation, standby) and _has_enough_copies(situation, standby)):
+        found.append(Obstacle.STANDBY_DOWN)
+    return found
+
+
+def _assess_coordinators(situation: Situation) -> Outlook:
+    """Decide whether the coordinators make a failover that is possible, and when."""
+    topology = situation.topology
+    voters = list_voters(situation)
+    needed = votes_needed(situation.configuration)
+    obstacles = []
+    if topology.switching.mode is not Mode.AUTOMATIC or not topology.coordinators:
+        obstacles.append(Obstacle.MODE)
+    elif len(voters) < needed:
+        obstacles.append(Obstacle.TOO_FEW_VOTES)
+    if situation.is_paused:
+        obstacles.append(Obstacle.PAUSED)
+    if obstacles:
+        return Outlook(situation, Recovery.MANUAL_FAILOVER, tuple(obstacles))
+    # A coordinator that has restarted since the last failover has no cooldown.
+    wait_ms = sorted(situation.cooldowns_ms.get(name, 0) for name in voters)[needed - 1]
+    return Outlook(situation, Recovery.FAILOVER, (Obstacle.COOLDOWN,) if wait_ms else (), wait_ms)

@@ -1,0 +1,198 @@
+"""Words an outlook for `kessai status` and the console."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+
+from coordinator.monitor.failover_policy import votes_needed
+from deploy.bilingual import BilingualText
+from deploy.operations.outlook.rules import (
+    Failure,
+    Obstacle,
+    Outlook,
+    Recovery,
+    assess_failover,
+    find_new_risks,
+    list_voters,
+)
+from deploy.operations.outlook.situation import LINK, Situation
+
+
+def describe_risks(situation: Situation) -> Iterator[BilingualText]:
+    """Yield a line for each way in which one more failure would now stop payments.
+
+    A risk that the topology has even when it is healthy gets no line.
+    """
+    by_effect: dict[BilingualText, list[Failure]] = {}
+    for failure, outlook in find_new_risks(situation).items():
+        by_effect.setdefault(_describe_effect(outlook), []).append(failure)
+    for effect, failures in by_effect.items():
+        names = _join(map(_name_failure, failures), " or ")
+        yield BilingualText(
+            f"if {names.en} fails now, payments stop {effect.en}",
+            f"いま {names.ja} が故障すると、{effect.ja}決済が停止します",
+        )
+
+
+def describe_cause(outlook: Outlook) -> BilingualText:
+    """Say during an outage why the cluster has not recovered."""
+    site = outlook.situation.active_site
+    if outlook.recovery is Recovery.IN_PLACE:
+        return BilingualText(
+            f"site {site} has enough nodes in sync, and should resume within seconds",
+            f"サイト {site} には十分な同期済みノードがあり、数秒で再開する見込みです",
+        )
+    if outlook.recovery is Recovery.CATCH_UP:
+        return BilingualText(
+            f"site {site} resumes once a running node has caught up",
+            f"稼働中のノードが追い付くと、サイト {site} は再開します",
+        )
+    state = BilingualText(f"site {site} is down", f"サイト {site} は停止中です")
+    if outlook.situation.running(site):
+        state = BilingualText(f"site {site} has no quorum", f"サイト {site} は定足数不足です")
+    if not outlook.obstacles:
+        return BilingualText(
+            f"{state.en}, and the coordinators should fail over within seconds",
+            f"{state.ja}。数秒で自動的に切り替わる見込みです",
+        )
+    obstacles = describe_obstacles(outlook)
+    return BilingualText(
+        f"{state.en}, and nothing has failed over because {obstacles.en}",
+        f"{state.ja}。切り替わらない理由：{obstacles.ja}",
+    )
+
+
+def describe_remedy(outlook: Outlook) -> BilingualText:
+    """Say during an outage what restores payments."""
+    situation = outlook.situation
+    if outlook.is_lossless_failover:
+        return BilingualText(
+            f"site {situation.standby_site} is in sync: `{outlook.command}` restores payments, "
+            "and loses none",
+            f"サイト {situation.standby_site} は同期済みです。`{outlook.command}` で、"
+            "取引を失わずに再開できます",
+        )
+    if not outlook.needs_operator:
+        # Something that the status does not show may keep the active site from resuming.
+        fallback = assess_failover(situation)
+        if fallback.is_lossless_failover:
+            return BilingualText(
+                f"wait; if the outage lasts, `{fallback.command}` loses no payment",
+                f"待機します。停止が続く場合は `{fallback.command}`（取引は失われません）",
+            )
+        return BilingualText(
+            "wait; if the outage lasts, follow the alarms", "待機します。停止が続く場合は警報を確認"
+        )
+    parts = _name_repairs(outlook)
+    if not outlook.command:
+        return BilingualText(
+            f"only a repair restores payments: bring back {parts.en}",
+            f"再開には修理が必要です。{parts.ja} を復旧します",
+        )
+    return BilingualText(
+        f"bring back {parts.en} to lose nothing; if that cannot be done, `{outlook.command}` "
+        "restores payments, but may lose recent ones",
+        f"{parts.ja} を復旧すれば取引は失われません。できない場合は `{outlook.command}` で"
+        "再開できますが、直近の取引を失うおそれがあります",
+    )
+
+
+def describe_obstacles(outlook: Outlook) -> BilingualText:
+    """Say what stands in the way of an automatic site failover."""
+    texts = (_describe_obstacle(outlook, obstacle) for obstacle in outlook.obstacles)
+    return _join(texts, " and ")
+
+
+def _describe_obstacle(outlook: Outlook, obstacle: Obstacle) -> BilingualText:
+    """Word one obstacle as a clause."""
+    situation = outlook.situation
+    standby = situation.standby_site
+    match obstacle:
+        case Obstacle.NO_ETCD if situation.is_etcd_failing:
+            return BilingualText("etcd is unavailable", "etcd が利用不可")
+        case Obstacle.NO_ETCD:
+            return BilingualText("etcd has no quorum", "etcd が定足数不足")
+        case Obstacle.NO_STANDBY:
+            return BilingualText("there is no standby site", "待機系サイトなし")
+        case Obstacle.STANDBY_DOWN:
+            return BilingualText(
+                f"site {standby} has too few working nodes", f"サイト {standby} の稼働ノードが不足"
+            )
+        case Obstacle.STANDBY_NOT_IN_SYNC:
+            return BilingualText(f"site {standby} is not in sync", f"サイト {standby} が同期外")
+        case Obstacle.MODE:
+            return BilingualText("site failover is manual in this topology", "手動切替の構成")
+        case Obstacle.PAUSED:
+            return BilingualText("automatic failover is paused", "自動切替を一時停止中")
+        case Obstacle.TOO_FEW_VOTES:
+            votes, needed = len(list_voters(situation)), votes_needed(situation.configuration)
+            return BilingualText(
+                f"{needed} coordinators must agree, with {votes or 'none'} left to vote",
+                f"監視役 {needed} 台の合意が必要で、残りは {votes} 台",
+            )
+        case Obstacle.COOLDOWN:
+            wait_s = math.ceil(outlook.wait_ms / 1000)
+            return BilingualText(
+                f"the cooldown after the last failover lasts for {wait_s} s more",
+                f"前回の切替後の待機時間が残り {wait_s} 秒",
+            )
+
+
+def _describe_effect(outlook: Outlook) -> BilingualText:
+    """Say for how long payments would stop, and why."""
+    if outlook.recovery is Recovery.CATCH_UP:
+        return BilingualText("until a node has caught up", "ノードが追い付くまで")
+    if outlook.recovery is Recovery.FAILOVER:
+        until = BilingualText("until a delayed failover", "遅れて切り替わるまで")
+    elif outlook.is_lossless_failover:
+        until = BilingualText(f"until `{outlook.command}`", f"`{outlook.command}` の実行まで")
+    elif outlook.command:
+        until = BilingualText(
+            f"until a repair or `{outlook.command}`", f"復旧か `{outlook.command}` の実行まで"
+        )
+    else:
+        until = BilingualText("until a repair", "復旧まで")
+    if Obstacle.NO_ETCD in outlook.obstacles:  # the standby's state then makes no difference
+        why = _describe_obstacle(outlook, Obstacle.NO_ETCD)
+    elif outlook.command:
+        why = describe_obstacles(outlook)
+    else:
+        why = BilingualText("too few nodes are left", "残るノードが不足")
+    return BilingualText(f"{until.en} ({why.en})", f"{until.ja}（{why.ja}）")
+
+
+def _name_failure(failure: Failure) -> BilingualText:
+    """Name what fails."""
+    match failure.kind:
+        case "site":
+            return BilingualText(f"site {failure.name}", f"サイト {failure.name}")
+        case "witness":
+            return BilingualText("the witness", "第三拠点")
+        case "link":
+            return _name_part(LINK)
+        case _:
+            return _name_part(failure.name)
+
+
+def _name_part(part: str) -> BilingualText:
+    """Name a process or the link."""
+    if part == LINK:
+        return BilingualText("the inter-site link", "サイト間回線")
+    return BilingualText(part, part)
+
+
+def _name_repairs(outlook: Outlook) -> BilingualText:
+    """Name the parts to repair, or refer to the alarms if no restart is enough."""
+    if repairs := outlook.repairs:
+        return _join(map(_name_part, repairs), ", ")
+    return BilingualText("what the alarms name", "警報の対象")
+
+
+def _join(texts: Iterable[BilingualText], last_en: str) -> BilingualText:
+    """Join texts as a list, with `last_en` before the last English one."""
+    listed = list(texts)
+    english = [text.en for text in listed]
+    if len(english) > 1:
+        english = [", ".join(english[:-1]), english[-1]]
+    return BilingualText(last_en.join(english), "、".join(text.ja for text in listed))
