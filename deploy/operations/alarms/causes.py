@@ -9,7 +9,7 @@ from deploy.clusters.cluster_status import ClusterStatus
 from deploy.operations.alarms.cluster import alarms
 from deploy.operations.alarms.types import Alarm
 from deploy.operations.failovers import unrecovered_failover
-from deploy.operations.outlook.rules import Outlook, diagnose
+from deploy.operations.outlook.rules import Outlook, Recovery, diagnose
 
 
 class Scope(Enum):
@@ -20,6 +20,7 @@ class Scope(Enum):
     SLOW_LINKS = auto()  # only those of the cause that report their links as slow
     LOST_SITE = auto()  # only those in sites of which no node responds
     WHILE_SERVING = auto()  # any, as long as a leader serves
+    ENOUGH_NODES = auto()  # any, if the active site has the nodes and the etcd to serve
     ANYWHERE = auto()
 
 
@@ -45,6 +46,7 @@ _NODE_ABSENT: Final = ("node-unreachable", "replica-discarded", "not-in-sync", *
 
 RULES: Final = (
     Rule((*_NO_ELECTION, "failover-proposed"), ("unavailable",), Scope.ANYWHERE),
+    Rule(("link-down", "link-one-way", "link-lossy"), ("unavailable",), Scope.ENOUGH_NODES),
     Rule(("acquirer-down", "slow-site"), ("failover-proposed",), Scope.WHILE_SERVING),
     Rule(_SITE_LOST, _SILENT, Scope.LOST_SITE),
     Rule(("standby-down", "disk-full", "slow-site", *_LINK), _STANDBY_BEHIND, Scope.WITHIN),
@@ -144,6 +146,12 @@ def _is_in_scope(cluster: ClusterStatus, scope: Scope, cause: Alarm, consequence
             return affected <= _processes(cluster, lost)
         case Scope.WHILE_SERVING:
             return cluster.leader is not None
+        case Scope.ENOUGH_NODES:
+            outlook = diagnose(cluster)
+            return outlook is not None and outlook.recovery in (
+                Recovery.IN_PLACE,
+                Recovery.CATCH_UP,
+            )
         case Scope.ANYWHERE:
             return True
 

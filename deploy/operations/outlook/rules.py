@@ -118,6 +118,8 @@ class Outlook:
         if not situation.has_etcd:  # nobody knows which coordinators run, so count on none
             situation = situation.without(situation.coordinators)
         needed = situation.down - situation.coordinators
+        if situation.is_assumed:  # any node may be the one with the newest payments
+            return tuple(sorted(needed))
         if assess(situation.with_restarted(needed)).needs_operator:
             return ()
         active = situation.nodes(situation.active_site)
@@ -135,7 +137,7 @@ class Outlook:
         repairs = set(self.repairs)
         if repairs == {LINK}:
             return "network-fault"
-        if self.situation.is_etcd_failing or repairs & self.situation.etcd_members:
+        if self.situation.is_etcd_failing or (repairs and repairs <= self.situation.etcd_members):
             return "etcd-away"
         return "two-nodes-lost"
 

@@ -42,6 +42,8 @@ class Situation:
     is_etcd_failing: bool = False
     """Whether etcd refuses requests although enough members run, as it does when it is full."""
     is_paused: bool = False
+    is_assumed: bool = False
+    """Whether `configuration` is only the topology's, because neither etcd nor a node responds."""
     cooldowns_ms: Mapping[str, int] = field(default_factory=dict)
     """For how long each coordinator still withholds its vote after the last failover."""
 
@@ -138,6 +140,7 @@ def observe(cluster: ClusterStatus) -> Situation | None:
         down=frozenset(_find_failed_parts(cluster, configuration)),
         without_etcd=nodes_without_etcd(cluster),
         is_paused=cluster.pause is not None,
+        is_assumed=_is_all_silent(cluster),
         cooldowns_ms=_read_cooldowns_ms(cluster),
     )
     if cluster.etcd_alarms or (cluster.records is None and situation.has_etcd_majority):
@@ -165,7 +168,16 @@ def _read_configuration(cluster: ClusterStatus) -> Configuration | None:
         return _configure(cluster, stored.active_site, members, stored.copies_min)
     if node := cluster.leader or newest:
         return _configure(cluster, node.active_site, node.counted, node.copies_min)
+    if _is_all_silent(cluster):
+        topology = cluster.topology
+        members = [str(replica) for replica in replicas(node.name for node in topology.nodes)]
+        return _configure(cluster, topology.active_site, members, topology.copies_min)
     return None
+
+
+def _is_all_silent(cluster: ClusterStatus) -> bool:
+    """Whether neither etcd nor any node responds."""
+    return cluster.records is None and not any(cluster.statuses.values())
 
 
 def _configure(

@@ -17,7 +17,7 @@ from coordinator.event_log import read_events
 from deploy.clusters.directory import directory
 from deploy.clusters.etcd_health import Health
 from deploy.clusters.interface import TERMINALS
-from deploy.clusters.node_client import node_status
+from deploy.clusters.node_client import is_in_sync, node_status
 from deploy.local.open import choose, enter, opened
 from deploy.operations.alarms import alarms
 from deploy.operations.alarms.causes import group_alarms
@@ -51,6 +51,7 @@ class Poll(msgspec.Struct):
     alarms: list[tuple[str, str, str]]
     lost: list[str]
     causes: list[tuple[str, str, str]]
+    in_sync: list[str]
 
 
 class Record(msgspec.Struct):
@@ -83,7 +84,9 @@ def observe(cluster, fault):
         causes = [
             (each.cause.kind, each.cause.about, each.runbook) for each in group_alarms(status)
         ]
-        polls.append(Poll((cluster.now_ms() - began_ms) / 1000, leader, raised, lost, causes))
+        in_sync = [name for name in status.statuses if is_in_sync(status.statuses, name)]
+        at_s = (cluster.now_ms() - began_ms) / 1000
+        polls.append(Poll(at_s, leader, raised, lost, causes, in_sync))
     processes = frozenset().union(*(within(name, cluster.topology) for name in names))
     return Record(names[0], sorted(processes), polls), nemesis
 

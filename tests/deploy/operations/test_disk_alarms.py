@@ -34,7 +34,7 @@ def running(status):
 
 def test_one_full_disk_is_a_warning_in_place_of_a_halt():
     status = with_node(cluster(), "b3", **FULL)
-    assert codes(status) == [("disk-full", "b3")]
+    assert codes(status) == [("disk-full", "b3"), ("no-redundancy", "")]
     assert "1024 MiB on b3" in faults(status)[0].sentence
 
 

@@ -4,6 +4,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from itertools import pairwise
 from typing import NamedTuple
 
 import msgspec
@@ -61,7 +62,8 @@ TABLE = [
     Row("kill follower", "node-unreachable", "{}", NODE, "", SIM),
     Row("kill standby-node", "node-unreachable", "{}", NODE, "", SIM),
     Row("kill leader also=['follower']", "node-unreachable", "{}", NODE, "{all}", SIM),
-    Row("kill leader also=['etcd-leader']", "etcd-member-down", "e1", "etcd-member-lost", "", SIM),
+    Row("kill leader also=['etcd-leader']", "etcd-member-down", "e1", "etcd-member-lost", "e1",
+        SIM),
     Row("kill follower also=['standby-node']", "node-unreachable", "{}", NODE, "", SIM),
     Row("kill active-site", "standby-down", "a", FAILOVER, "a", SIM),
     Row("kill standby-site", "standby-down", "b", STANDBY, "b", SIM),
@@ -74,7 +76,7 @@ TABLE = [
     Row("stop follower", "node-unreachable", "{}", NODE, "", SIM),
     Row("pause leader", "node-unreachable", "{}", NODE, "", SIM),
     Row("pause active-site", "standby-down", "a", FAILOVER, "a", BOTH),
-    Row("pause all-etcd", "etcd-unavailable", "", "etcd-away", "e2 e3", SIM),
+    Row("pause all-etcd", "etcd-unavailable", "", "etcd-away", "e1 e2 e3", SIM),
     Row("lose-disk leader", "node-unreachable", "{}", NODE, "", SIM),
     Row("lose-disk follower", "node-unreachable", "{}", NODE, "", SIM),
     Row("lose-disk standby-node", "node-unreachable", "{}", NODE, "", SIM),
@@ -157,7 +159,9 @@ def test_every_lasting_fault_of_the_catalogue_and_every_type_of_fault_has_a_row(
 
 def test_each_row_names_the_runbook_of_its_alarm():
     for row in TABLE:
-        assert row.runbook in (ALARM_TYPES[row.kind].runbook, FAILOVER)
+        has_failed_over = row.kind == "standby-down" and row.step["target"] == "active-site"
+        usual = ALARM_TYPES[row.kind].runbook
+        assert row.runbook == (FAILOVER if has_failed_over else usual), row
 
 
 def test_network_runbook_restarts_and_replaces_nothing():
@@ -190,10 +194,10 @@ def check(row, record):
     settled = [poll for poll in record.polls if poll.at_s >= RAISED_BY_S]
     assert settled
     if row.step["do"] == "limit-cpu":
-        # As the runbook says, the alarm clears if the quota is enough for a follower.
-        assert any((row.kind, record.target, row.runbook) in poll.causes for poll in record.polls)
-        assert all(poll.leader not in ("", record.target) for poll in settled)
-        settled = [poll for poll in settled if poll.alarms]
+        settled = select_polls_of_a_starved_node(row, record, settled)
+    if row.kind == "link-lossy":
+        # Commits stall until the leader evicts a replica behind the link, but only briefly.
+        assert all(one.leader or other.leader for one, other in pairwise(record.polls))
     for poll in settled:
         expected = (row.kind, row.about.format(record.target, leader=poll.leader))
         assert expected in [alarm[:2] for alarm in poll.alarms], poll
@@ -210,13 +214,23 @@ def check(row, record):
             )
 
 
+def select_polls_of_a_starved_node(row, record, settled):
+    """Return the polls that must name the node. Its alarm may clear only if it keeps up again.
+
+    As the runbook says, a quota that is too small for a leader may be enough for a follower.
+    """
+    for poll in settled:
+        assert poll.leader not in ("", record.target), poll
+        assert poll.alarms or (record.target in poll.in_sync and not poll.lost), poll
+    named = [poll for poll in record.polls if (row.kind, record.target, row.runbook) in poll.causes]
+    assert named
+    return named + [poll for poll in settled if poll.alarms]
+
+
 def check_causes(row, poll, expected):
     """The first alarm shown names the fault. Of several faults, any may come first."""
     faults = 1 + len(row.step.get("also", ()))
-    causes = poll.causes
-    if row.kind == "link-lossy":  # a poll may find no leader, and an outage always comes first
-        causes = [each for each in causes if each[0] != "unavailable"]
-    assert (*expected, row.runbook) in causes[:faults], poll
+    assert (*expected, row.runbook) in poll.causes[:faults], poll
 
 
 @pytest.mark.soak

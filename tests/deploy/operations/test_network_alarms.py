@@ -151,8 +151,8 @@ def test_link_is_slow_only_if_every_round_trip_far_exceeds_the_expected_one():
 def test_unreachable_node_blames_no_link_and_says_what_its_peers_know(state, says):
     statuses = cluster() | {"a3": None}
     status = linked({"state": state}, lambda *link: "a3" in link, statuses=statuses, topology=ONE)
-    (alarm,) = alarms(status)
-    assert alarm.kind == "node-unreachable"
+    (alarm,) = faults(status)
+    assert raised(status) == [("node-unreachable", "a3"), ("no-redundancy", "")]
     assert says in alarm.sentence
 
 
@@ -205,7 +205,8 @@ def test_status_table_calls_a_node_stopped_only_if_its_port_is_closed(state, rol
 )
 def test_etcd_member_is_not_called_down_if_the_network_can_explain_it(check, link, kind, is_unsure):
     checks = {"e1": Health(), "e2": check, "e3": Health()}
-    alarm = alarms(linked(link, crosses).with_etcd_health(checks))[-1]
+    *_, alarm, consequence = alarms(linked(link, crosses).with_etcd_health(checks))
+    assert consequence.kind == "no-automatic-failover"
     assert (alarm.kind, alarm.about, "cannot tell" in alarm.sentence) == (kind, "e2", is_unsure)
 
 

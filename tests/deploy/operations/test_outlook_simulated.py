@@ -28,7 +28,7 @@ MANUAL = replace(AUTOMATIC, switching=Switching(Mode.MANUAL))
 ONE_SITE = find("one-site-3node")
 
 LINK = "a-b"
-SETTLE_S = 8
+SETTLE_S = 7
 """By then, `status` has noticed a silent coordinator or link."""
 RESUME_S = 15
 """The bound of rule L2."""
@@ -85,12 +85,14 @@ def processes(topology, name):
 
 
 def pairs(topology):
-    """Every ordered pair of failures, unless the first includes the second."""
+    """Every ordered pair of failures, unless the first leaves nothing for the second."""
     names = [*topology.programs, *topology.places(), *([LINK] if len(topology.sites) > 1 else [])]
+    only_site = topology.active_site if len(topology.sites) == 1 else None
     return [
         (first, second)
         for first, second in permutations(names, 2)
-        if not set(processes(topology, second)) <= set(processes(topology, first))
+        if first != only_site
+        and not set(processes(topology, second)) <= set(processes(topology, first))
     ]
 
 
@@ -137,17 +139,13 @@ def find_cheapest_way_out(topology, first, second, standby):
 def check_pair(topology, first, second):
     """Compare the prediction with the outcome and with the diagnosis, and return it."""
     with after(topology, first) as cluster:
-        if not cluster.approves_within(1):  # the first failure needed an operator
-            apply_remedy(cluster)
-            cluster.sleep(SETTLE_S)
-            if not set(processes(topology, second)) & {LINK, *cluster.running()}:
-                return None
+        assert cluster.approves_within(5), "one failure alone stopped payments"
         active = cluster.view().active_site
         predicted = cluster.prediction(second)
         cluster.fail(second)
         if cluster.approves_within(RESUME_S):
             cluster.sleep(3)
-            assert cluster.approves_within(1), "payments resumed, and stopped again"
+            assert cluster.approves_within(5), "payments resumed, and stopped again"
             outcome = "in-place" if cluster.view().active_site == active else "failover"
             assert predicted["recovery"] == outcome
             return outcome
@@ -158,7 +156,7 @@ def check_pair(topology, first, second):
         apply_remedy(cluster)
     standby = next((site.name for site in topology.sites if site.name != active), active)
     expected = "repair" if predicted["recovery"] == "last-site" else predicted["recovery"]
-    if expected != "manual-failover" and first != topology.active_site:
+    if expected != "manual-failover":
         assert find_cheapest_way_out(topology, first, second, standby) == expected
     return predicted["recovery"]
 

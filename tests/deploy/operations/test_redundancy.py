@@ -57,15 +57,18 @@ def test_topology_that_never_had_redundancy_does_not_page():
     assert missing(seen(legacy(copies_min=2), topology=LEGACY)) == ""
 
 
-def test_only_voters_outside_the_active_site_are_needed_for_a_site_failover():
-    assert (
-        missing(seen(both(), etcd=(False, True, True), reports=(report("b"), report("witness"))))
-        == ""
-    )
-    assert (
-        missing(seen(both(), etcd=(True, True, False), reports=(report("a"), report("b"))))
-        == "e3 cw"
-    )
+@pytest.mark.parametrize(
+    ("etcd", "reporting", "named"),
+    [
+        ((True, True, True), "b witness", ""),  # it would fail with the active site anyway
+        ((False, True, True), "b witness", "e1"),  # the standby could not be evicted without it
+        ((True, True, True), "a witness", "cb"),
+        ((True, True, False), "a b", "e3 cw"),
+    ],
+)
+def test_voter_is_named_if_the_loss_of_a_site_would_need_it(etcd, reporting, named):
+    reports = tuple(map(report, reporting.split()))
+    assert missing(seen(both(), etcd=etcd, reports=reports)) == named
 
 
 def test_exporter_has_a_series_for_every_site_and_process():

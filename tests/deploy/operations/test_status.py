@@ -105,7 +105,13 @@ BEHIND = PeerStatus("a3", "da3", True, 1000, 3)
             ],
         ),
         ({"a1": status("a1", "leader", peers=(BEHIND,))}, ["a3 is 1000 entries behind"]),
-        ({"a2": status("a2", "halted", reason="disk full")}, ["a2 has halted: disk full"]),
+        (
+            {"a2": status("a2", "halted", reason="disk full")},
+            [
+                "a2 has halted: disk full",
+                "one more failure stops payments: 2 in sync, copies_min 2",
+            ],
+        ),
         (
             {"a3": status("a3", cluster_id="c2")},
             ["nodes of different clusters: c1, c2"],
@@ -254,13 +260,16 @@ def test_silent_coordinators_and_failover_proposals_raise_alarms() -> None:
         "coordinator ca at a has not reported for 12 s; Kessai cannot tell whether it has stopped "
         "or is cut off from etcd",
         "coordinator cw at witness has not reported: is it running?",
+        "automatic site failover is impossible: without site a, 2 coordinators must agree, with 1 "
+        "left to vote",
     ]
     assert text(view.coordinators(sight))[2] == ["cw", "witness", "never"]
 
 
 def test_unreachable_etcd_members_raise_alarms() -> None:
     assert alarms(seen(both(), etcd=(True, False, True))) == [
-        "etcd member down: e2; another failure loses quorum and disables failover"
+        "etcd member down: e2; another failure loses quorum and disables failover",
+        "automatic site failover is impossible: without site a, etcd has no quorum",
     ]
     sight = replace(
         seen(both(), etcd=(False, False, True)), records=None, etcd_problem="no member answers"
