@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import permutations
 from typing import Final, Literal, NamedTuple
 
 from coordinator.configuration import is_takeover_quorum, is_write_quorum, majority, switch_refusal
@@ -26,7 +27,7 @@ class Recovery(StrEnum):
     CATCH_UP = "catch-up"  # the active site serves once a running replica is in sync again
     MANUAL_FAILOVER = "manual-failover"
     FORCED_FAILOVER = "forced-failover"  # the standby lacks payments
-    LAST_SITE = "last-site"  # the standby is alone, and may not know that it lacks payments
+    LAST_SITE = "last-site"  # one site is alone, and cannot know whether it lacks payments
     REPAIR = "repair"
 
     def is_worse_than(self, other: Recovery) -> bool:
@@ -103,7 +104,7 @@ class Outlook:
         """The command that restores payments without a repair; empty if there is none."""
         if self.recovery not in _SWITCH_OPTIONS:
             return ""
-        to = self.situation.standby_site
+        to = _find_last_site(self.situation) or self.situation.standby_site
         return f"kessai site switch --to {to}{_SWITCH_OPTIONS[self.recovery]}"
 
     @property
@@ -212,9 +213,10 @@ def assess_failover(situation: Situation) -> Outlook:
     obstacles = tuple(_find_switch_obstacles(situation))
     if not obstacles:
         return _assess_coordinators(situation)
-    if obstacles == (Obstacle.STANDBY_NOT_IN_SYNC,) and _can_standby_serve_alone(situation):
+    standby = situation.standby_site
+    if obstacles == (Obstacle.STANDBY_NOT_IN_SYNC,) and _can_serve_alone(situation, standby):
         return Outlook(situation, Recovery.FORCED_FAILOVER, obstacles)
-    if _is_standby_last_site(situation):
+    if _find_last_site(situation):
         return Outlook(situation, Recovery.LAST_SITE, obstacles)
     return Outlook(situation, Recovery.REPAIR, obstacles)
 
@@ -270,23 +272,24 @@ def _has_enough_copies(situation: Situation, site: str, *, in_sync_only: bool = 
     return copies >= situation.configuration.copies_min
 
 
-def _can_standby_serve_alone(situation: Situation) -> bool:
-    """Whether the standby's running nodes can keep `copies_min` copies of a payment."""
-    running = situation.running(situation.standby_site)
-    return majority(len(running)) >= situation.configuration.copies_min
+def _can_serve_alone(situation: Situation, site: str) -> bool:
+    """Whether a site's running nodes can keep `copies_min` copies of a payment."""
+    return majority(len(situation.running(site))) >= situation.configuration.copies_min
 
 
-def _is_standby_last_site(situation: Situation) -> bool:
-    """Whether etcd has lost its majority, and nothing but a usable standby site is left."""
+def _find_last_site(situation: Situation) -> str:
+    """Return the one of two sites that could serve alone, if it is all that is left; or "".
+
+    That is usually the standby. The active site is stuck too if it could not evict the standby.
+    """
     if not situation.standby_site or situation.has_etcd_majority:
-        return False
+        return ""
     running_etcd = situation.etcd_members - situation.down
-    return (
-        bool(running_etcd)
-        and running_etcd <= set(situation.topology.at(situation.standby_site))
-        and not situation.running(situation.active_site)
-        and _can_standby_serve_alone(situation)
-    )
+    for site, other in permutations((situation.active_site, situation.standby_site)):
+        has_all_etcd = bool(running_etcd) and running_etcd <= set(situation.topology.at(site))
+        if has_all_etcd and not situation.running(other) and _can_serve_alone(situation, site):
+            return site
+    return ""
 
 
 def _find_switch_obstacles(situation: Situation) -> list[Obstacle]:

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Final
 
+import msgspec
+
 from coordinator.configuration import Configuration, ReplicaId, majority
 from coordinator.monitor.failover_policy import cooldown_left_ms
 from deploy.clusters.cluster_status import ClusterStatus
@@ -134,7 +136,7 @@ def observe(cluster: ClusterStatus) -> Situation | None:
     leaders = [node for node in responding if node.role == "leader"]
     leader = cluster.leader or max(leaders, key=lambda node: node.epoch, default=None)
     situation = Situation(
-        cluster.topology,
+        _without_removed_etcd_members(cluster),
         configuration,
         leader.node if leader and leader.site == configuration.active_site else "",
         down=frozenset(_find_failed_parts(cluster, configuration)),
@@ -156,6 +158,18 @@ def nodes_without_etcd(cluster: ClusterStatus) -> frozenset[str]:
     # A node that reports no links has only just started.
     settled = {name for name, node in cluster.statuses.items() if node and node.links}
     return frozenset(settled - registered)
+
+
+def _without_removed_etcd_members(cluster: ClusterStatus) -> Topology:
+    """Return the topology with only the healthy etcd members, if etcd works with a minority.
+
+    The others cannot be members then. That is so after the last site has taken over.
+    """
+    members = cluster.topology.etcd
+    healthy = tuple(member for member in members if cluster.etcd.get(member.name))
+    if cluster.records and not cluster.etcd_alarms and 0 < len(healthy) < majority(len(members)):
+        return msgspec.structs.replace(cluster.topology, etcd=healthy)
+    return cluster.topology
 
 
 def _read_configuration(cluster: ClusterStatus) -> Configuration | None:

@@ -50,7 +50,7 @@ def describe_cause(outlook: Outlook) -> BilingualText:
         )
     state = BilingualText(f"site {site} is down", f"サイト {site} は停止中です")
     if outlook.situation.running(site):
-        state = BilingualText(f"site {site} has no quorum", f"サイト {site} は定足数不足です")
+        state = BilingualText(f"site {site} cannot commit", f"サイト {site} は書込みできません")
     if not outlook.obstacles:
         return BilingualText(
             f"{state.en}, and the coordinators should fail over within seconds",

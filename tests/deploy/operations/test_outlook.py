@@ -24,16 +24,17 @@ from tests.deploy.operations.test_status import cluster as one_site
 SITE_A = "a1 a2 a3 e1 ca"
 SWITCH = "kessai site switch --to b"
 MANUAL = msgspec.structs.replace(TWO, switching=Switching(Mode.MANUAL))
+DEGRADED = CONFIGURATION.with_set("b", ())
 PLACES = {"ca": "a", "cb": "b", "cw": "witness"}
 
 
-def without(names, *, configuration=CONFIGURATION, topology=TWO, **reported):
+def without(names, *, configuration=CONFIGURATION, topology=TWO, is_serving=True, **reported):
     """The default cluster just after these processes have failed, before any eviction."""
     down = names.split()
     standby = tuple(map(str, sorted(configuration.in_sync["b"])))
     statuses = {
         name: None if name in down else replace(node, standby_in_sync=standby, peers=())
-        for name, node in both().items()
+        for name, node in both(serving=is_serving).items()
     }
     reports = tuple(report(place, **reported) for name, place in PLACES.items() if name not in down)
     cluster = seen(statuses, reports=reports, configuration=configuration, topology=topology)
@@ -109,6 +110,14 @@ def test_coordinator_whose_vote_is_not_needed_is_no_risk(cluster):
     assert not list(view.risks(cluster))
 
 
+def test_last_site_with_an_etcd_of_its_own_can_elect_a_leader():
+    alone = without("b1 b2 b3 e2 cb e3 cw", configuration=DEGRADED)
+    own_etcd = seen(alone.statuses | {"a1": one_site()["a1"]}, etcd=(True, False, False))
+    for cluster, recovery in ((alone, "last-site"), (own_etcd, "in-place")):
+        (leader,) = (each for each in document(cluster)["next_failures"] if each["name"] == "a1")
+        assert leader["recovery"] == recovery
+
+
 def test_cooldown_lasts_until_enough_coordinators_can_vote():
     def wait_ms(witness_ms, standby_ms):
         reports = (report("witness", failover_ms=witness_ms), report("b", failover_ms=standby_ms))
@@ -116,9 +125,6 @@ def test_cooldown_lasts_until_enough_coordinators_can_vote():
 
     assert wait_ms(9500, 19_500) == wait_ms(9500, -1) == 20_000  # the reports are 0.5 s old
     assert wait_ms(-1, -1) == wait_ms(29_900, 60_000) == 0
-
-
-DEGRADED = CONFIGURATION.with_set("b", ())
 
 
 @pytest.mark.parametrize(
@@ -141,6 +147,13 @@ DEGRADED = CONFIGURATION.with_set("b", ())
             "etcd",
             f"{SWITCH} --last-site",
             "a1 a2 a3 e1 e3",
+            "last-site",
+        ),
+        (
+            without("b1 b2 b3 e2 cb e3 cw", is_serving=False),
+            "etcd",
+            "kessai site switch --to a --last-site",
+            "e2 e3",
             "last-site",
         ),
         (without("a1 e2 e3"), "etcd", None, "e2 e3", "etcd-away"),
