@@ -26,10 +26,10 @@ def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
         needed = leader.copies_min if database.members else 1
         has_spare = len(status.serving) > needed
         leader = status.statuses.get(database.primary) or leader
+    elif situation := observe(status):
+        has_spare = predict(situation, node_failure(leader.node)).recovery is Recovery.IN_PLACE
     else:
-        situation = observe(status)
-        outlook = situation and predict(situation, node_failure(leader.node))
-        has_spare = outlook is not None and outlook.recovery is Recovery.IN_PLACE
+        raise ClusterError("a rolling restart needs a topology file that lists the cluster's nodes")
     if not has_spare:
         raise ClusterError("stopping one node would stop payments; use `kessai restart NODE`")
     return by_restart_order(status, names, leader)

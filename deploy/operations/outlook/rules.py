@@ -243,7 +243,7 @@ def _reachable_sites(situation: Situation, site: str) -> list[str]:
 def _has_write_quorum(situation: Situation) -> bool:
     """Whether the leader can commit with the present in-sync sets, which needs no etcd (W1)."""
     sites = _reachable_sites(situation, situation.active_site)
-    nodes = frozenset().union(*map(situation.in_sync, sites))
+    nodes = frozenset[str]().union(*map(situation.in_sync, sites))
     return (
         situation.leader in nodes
         and is_write_quorum(situation.configuration, replicas(nodes))

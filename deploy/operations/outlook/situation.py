@@ -134,7 +134,8 @@ def observe(cluster: ClusterStatus) -> Situation | None:
         return None
     responding = [node for node in cluster.statuses.values() if node]
     leaders = [node for node in responding if node.role == "leader"]
-    leader = cluster.leader or max(leaders, key=lambda node: node.epoch, default=None)
+    newest = max(leaders, key=lambda node: node.epoch, default=None)
+    leader = cluster.leader or newest
     situation = Situation(
         _without_removed_etcd_members(cluster),
         configuration,
