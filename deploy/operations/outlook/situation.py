@@ -198,12 +198,12 @@ def _is_all_silent(cluster: ClusterStatus) -> bool:
 def _configure(
     cluster: ClusterStatus, active_site: str, members: Iterable[str], copies_min: int
 ) -> Configuration | None:
-    """Build a situation's configuration; None if the topology file describes other nodes."""
+    """Build a situation's configuration; None if the topology has no active member."""
     sites = {node.name: site.name for site in cluster.topology.sites for node in site.nodes}
     in_sync: dict[str, set[ReplicaId]] = {site: set() for site in sites.values()}
     for replica in map(ReplicaId.parse, members):
         if replica.node not in sites:
-            return None
+            continue  # the topology file is outdated, which has its own alarm
         node = cluster.statuses.get(replica.node)
         is_replaced = node is not None and node.disk_id not in ("", replica.disk)
         disk = _LOST_DISK if is_replaced else _CURRENT_DISK
