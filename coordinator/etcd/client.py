@@ -6,6 +6,8 @@ move to another.
 
 Errors distinguish a request that was never executed (`Unavailable`) from one that may have been
 (`OutcomeUnknown`). A write that may have been executed is never retried.
+
+A member of an etcd that has been replaced (`superseded`) counts as unhealthy.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from coordinator.etcd.credentials import EtcdCredentials
 from coordinator.etcd.endpoints import STALE_LOGIN, MemberSelector, describe_error, to_request_error
 from coordinator.etcd.external import ExternalEtcd
 from coordinator.etcd.member import Member, RenewalStream, WatchStream
+from coordinator.etcd.superseded import is_superseded
 from coordinator.etcd.version import VERSION_MIN, is_supported_version
 from coordinator.keyvalue import (
     Delete,
@@ -81,6 +84,8 @@ class EtcdClient:
         self._selector = MemberSelector(
             self._members, self._check_health, self._deadline_s * _HEDGE_FRACTION
         )
+        self._is_external = external is not None
+        self._highest_revision = 0
         self._next_full_report = 0.0
         self.on_full: Callable[[str], None] = lambda reason: None
         """Called when etcd rejects a request for lack of space, at most once a minute."""
@@ -106,7 +111,8 @@ class EtcdClient:
     async def check_versions(self) -> None:
         """Raise `UnsupportedVersion` if a reachable member is too old.
 
-        An unreachable member is checked on first use, and skipped if it is too old.
+        An unreachable member is checked on first use, and skipped if it is too old. A process calls
+        this when it starts, so it also runs `find_superseded`.
         """
 
         async def check_if_reachable(member: Member) -> None:
@@ -115,7 +121,42 @@ class EtcdClient:
                 with contextlib.suppress(grpc.aio.AioRpcError):
                     await self._check_version(member)
 
-        await asyncio.gather(*(check_if_reachable(member) for member in self._members))
+        await asyncio.gather(
+            self.find_superseded(self._deadline_s), *map(check_if_reachable, self._members)
+        )
+
+    def note_revision(self, revision: int) -> None:
+        """Record that the cluster's etcd has reached `revision`, so as to avoid an earlier etcd."""
+        self._highest_revision = max(self._highest_revision, revision)
+
+    async def find_superseded(self, within_s: float) -> tuple[str, ...]:
+        """Compare the members' revisions, and return the endpoints of an earlier etcd (X7).
+
+        The client avoids them from now on. Without this, a new client would trust the first member
+        that is healthy. A member that does not respond within `within_s` is left out.
+        """
+        if self._is_external or len(self._members) == 1:
+            return ()
+        revisions: dict[Member, int] = {}
+        # Serializable, because a member without a quorum also tells which etcd is the newest.
+        read = rpc.RangeRequest(key=HEALTH_KEY.encode(), count_only=True, serializable=True)
+
+        async def read_revision(member: Member) -> None:
+            """Record one member's revision, if it responds."""
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                response = await member.kv.Range(read, timeout=within_s)
+                revisions[member] = int(response.header.revision)
+                self.note_revision(revisions[member])
+
+        await asyncio.gather(*map(read_revision, self._members))
+        superseded = [
+            member
+            for member in self._members
+            if member in revisions and is_superseded(revisions[member], self._highest_revision)
+        ]
+        for member in superseded:
+            self._selector.record_failure(member)
+        return tuple(member.endpoint for member in superseded)
 
     async def transact(
         self,
@@ -225,7 +266,10 @@ class EtcdClient:
             raise to_request_error(problem, member.endpoint) from problem
 
     async def _probe(self, member: Member) -> None:
-        """Log in to the member if needed, check its version, and read. Raises `AioRpcError`."""
+        """Log in to the member if needed, check its version, and read.
+
+        Raises `AioRpcError`, or `Unavailable` for a member of an earlier etcd.
+        """
         if self._login is not None and not member.token:
             user, password = self._login.settings.username, self._login.password()
             login = rpc.AuthenticateRequest(name=user, password=password)
@@ -234,7 +278,12 @@ class EtcdClient:
         await self._check_version(member)
         read = rpc.RangeRequest(key=(self._namespace + HEALTH_KEY).encode(), count_only=True)
         # etcd confirms its quorum before it checks permissions.
-        await _unless_denied(member.kv.Range(read, metadata=member.metadata))
+        response = await _unless_denied(member.kv.Range(read, metadata=member.metadata))
+        if response is None:
+            return
+        self.note_revision(int(response.header.revision))
+        if is_superseded(int(response.header.revision), self._highest_revision):
+            raise Unavailable(f"etcd at {member.endpoint} belongs to an etcd that was replaced")
 
     async def _check_version(self, member: Member) -> None:
         """Check the member's version once. Raises `UnsupportedVersion` or `AioRpcError`."""

@@ -9,12 +9,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from coordinator.configuration import Configuration
 from coordinator.election.transactions import state_from_outcome
+from coordinator.etcd.client import EtcdClient
+from coordinator.etcd.superseded import REVISION_JUMP
 from coordinator.event_log import read_events, write_event
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
 from coordinator.records import (
@@ -33,6 +35,9 @@ from deploy.clusters.refusals import diagnose_handshakes
 from deploy.topology import Endpoint, Topology
 
 _Result = TypeVar("_Result")
+
+_COMPARE_MEMBERS_S: Final = 0.3
+"""How long a command waits for an etcd member's revision. A member that hangs costs that much."""
 
 
 class ReconfigurationProgress(msgspec.Struct, frozen=True):
@@ -67,7 +72,7 @@ class EtcdRecords:
 
 def with_etcd(
     topology: Topology,
-    request: Callable[[KeyValueStore], Awaitable[_Result]],
+    request: Callable[[EtcdClient], Awaitable[_Result]],
     role: Role = Role.OPERATOR,
 ) -> _Result:
     """Runs `request` on a temporary etcd connection and returns its result."""
@@ -77,6 +82,7 @@ def with_etcd(
         asyncio.get_running_loop().set_exception_handler(ignore_late_completion)
         etcd = etcd_client.connect(topology, role)
         try:
+            await etcd.find_superseded(_COMPARE_MEMBERS_S)
             return await request(etcd)
         finally:
             await etcd.close()
@@ -322,6 +328,8 @@ def fetch_status(
         except EtcdRequestError as caught:
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
+    if found is not None and found.revision >= REVISION_JUMP:
+        etcd |= _diagnose_superseded(topology, role)
     status = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
     known = {name: check.version for name, check in etcd.items() if check.version}
     status = replace(
@@ -333,6 +341,13 @@ def fetch_status(
         events=events,
     )
     return status.with_etcd_health(etcd)
+
+
+def _diagnose_superseded(topology: Topology, role: Role) -> dict[str, etcd_health.Health]:
+    """Marks the members of an earlier etcd as down, although they pass their own health check."""
+    endpoints = with_etcd(topology, lambda etcd: etcd.find_superseded(_COMPARE_MEMBERS_S), role)
+    down = etcd_health.Health("it belongs to an etcd that was replaced: run `kessai site rejoin`")
+    return {member.name: down for member in topology.etcd if member.client in endpoints}
 
 
 def poll_nodes(endpoints: Mapping[str, Endpoint], timeout_s: float) -> dict[str, NodeStatus | None]:

@@ -121,6 +121,7 @@ class Node:
         # The store reports what it finishes on the way, so the loop must still run.
         cleanup.push_async_callback(asyncio.to_thread, self._store.close)
         etcd = self._runtime.connect_etcd()
+        etcd.note_revision(self._recovered.meta.configuration_revision)
         etcd.on_full = lambda reason: self._log.write("etcd-full", reason)
         self._peers = Peers({peer.node: self._make_peer_link(peer) for peer in settings.others})
         self._wiring: Wiring = Wiring(settings, self._build_environment(etcd, readers))
