@@ -44,6 +44,8 @@ class Keys:
         """Exists while a membership change is unfinished."""
         self.drill = f"{self.prefix}drill"
         """The lock of a running drill."""
+        self.last_site = f"{self.prefix}last-site"
+        """Exists from the last site's takeover until the other site's loss is listed (X7)."""
         self.pause = f"{self.prefix}pause"
         """Exists while automatic site failover is paused."""
         self.events = f"{self.prefix}events/"

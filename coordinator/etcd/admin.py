@@ -62,13 +62,22 @@ class EtcdAdmin:
         """The version of the responding member, such as "3.5.16"."""
         return str(self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest()).version)
 
+    def revision(self) -> int:
+        """The revision of the responding member. It needs no quorum."""
+        return int(self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest()).header.revision)
+
+    def members(self, *, stale: bool = False) -> dict[str, MemberInfo]:
+        """List the etcd members by peer address. A `stale` read needs no quorum."""
+        request = rpc.MemberListRequest(linearizable=not stale)
+        return {
+            url.partition("//")[2]: MemberInfo(each.ID, bool(each.name))
+            for each in self._call(rpc.ClusterStub, "MemberList", request).members
+            for url in each.peerURLs
+        }
+
     def member(self, peers: str, *, stale: bool = False) -> MemberInfo | None:
         """Find the etcd member with this peer address, if any. A `stale` read needs no quorum."""
-        request = rpc.MemberListRequest(linearizable=not stale)
-        for each in self._call(rpc.ClusterStub, "MemberList", request).members:
-            if any(url.endswith(f"//{peers}") for url in each.peerURLs):
-                return MemberInfo(each.ID, bool(each.name))
-        return None
+        return self.members(stale=stale).get(peers)
 
     def add_member(self, peers: str) -> None:
         """Add a voting member. etcd refuses unless all members have been connected for 5 s."""

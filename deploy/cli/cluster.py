@@ -48,6 +48,7 @@ from deploy.operations.damage import (
 from deploy.operations.etcd_advisories import access_control_warning
 from deploy.operations.etcd_leader import place_etcd_leader
 from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
+from deploy.operations.last_site_etcd import missing_members
 from deploy.operations.unapplied_edits import unapplied_edits
 from deploy.topology import DEFAULT, Topology, find, with_certificates
 from deploy.topology.acquirers import likely_mistakes
@@ -140,6 +141,9 @@ def up(
     consent = Consent(new_ledger, after_reference, allow_real_acquirers)
     for warning in likely_mistakes(topology.acquirers, topology.without_acquirer):
         click.echo(f"Warning: {warning}", err=True)
+    if advice := _describe_due_rejoin(topology):
+        # A start would revive the earlier etcd, or create an empty one from the missing members.
+        raise click.ClickException(f"{advice}. `kessai restart NAME` starts a single process")
     if topology.hosts:
         _up_on_hosts(topology, consent, as_json)
         return
@@ -174,6 +178,8 @@ def up(
         place_etcd_leader(cluster.topology, progress_printer(as_json))
         status = cluster.view()
     _warn_about_edits(unapplied_edits(status))
+    if advice := _describe_due_rejoin(cluster.topology):
+        click.echo(f"Warning: {advice}", err=True)
     confirm_copies_min(cluster.root, status)
     options.remember_topology_file("topology", cluster.root)
     if as_json:
@@ -198,6 +204,15 @@ def up(
         click.echo(f"  coordinators  {names}; site failover is {topology.switching.mode}")
     click.echo("")
     click.echo("Next: kessai status, kessai pay, kessai load. To stop: kessai down")
+
+
+def _describe_due_rejoin(topology: Topology) -> str:
+    """Say what to do if a running etcd lacks members after `site switch --last-site`; else ""."""
+    with cli_errors():
+        names = ", ".join(member.name for member in missing_members(topology))
+    if not names:
+        return ""
+    return f"etcd has been without {names} since the last site took over: run `kessai site rejoin`"
 
 
 def _announce_stored_topology(topology: Topology, root: Path) -> None:
@@ -245,6 +260,8 @@ def _up_on_hosts(topology: Topology, consent: Consent, as_json: bool) -> None:
         require_undamaged(cluster, new)
         place_etcd_leader(cluster.topology, progress_printer(as_json))
         _warn_about_edits(unapplied_edits(cluster.view()))
+    if advice := _describe_due_rejoin(topology):
+        click.echo(f"Warning: {advice}", err=True)
     gateway = topology.certificate(Role.GATEWAY)
     print_result(
         as_json,

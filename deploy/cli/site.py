@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from dataclasses import asdict
 
 import click
@@ -11,6 +12,7 @@ from coordinator.configuration import SwitchRefused
 from deploy.cli import actions
 from deploy.cli.actions import operator
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
+from deploy.cli.last_site import explaining_lost_quorum, rejoin, take_over
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.status import status as status_command
 from deploy.clusters.cluster_status import fetch_status
@@ -25,6 +27,9 @@ def site() -> None:
     """Change the active site."""
 
 
+site.add_command(rejoin)
+
+
 @site.command()
 @topology_option
 @click.option("--to", "to", required=True, metavar="SITE", help="The site to make active.")
@@ -32,6 +37,11 @@ def site() -> None:
     "--allow-data-loss",
     is_flag=True,
     help="Force a failover to a site that is not in sync. Shows the loss and asks first.",
+)
+@click.option(
+    "--last-site",
+    is_flag=True,
+    help="Make the only remaining site serve, without etcd's quorum. May lose data; asks first.",
 )
 @click.option(
     "--confirm", metavar="SITE", help="For scripts: confirm the data loss by repeating --to."
@@ -46,6 +56,7 @@ def switch(
     topology: Topology,
     to: str,
     allow_data_loss: bool,
+    last_site: bool,
     confirm: str | None,
     confirm_off: str | None,
     dry_run: bool,
@@ -57,11 +68,16 @@ def switch(
     If there is no leader and the standby is in sync, the switchover is written to etcd directly.
     --yes never confirms a data loss; --confirm does.
     """
-    if not allow_data_loss and (confirm or confirm_off):
-        raise click.UsageError("--confirm and --confirm-off need --allow-data-loss")
-    with cli_errors():
+    if not (allow_data_loss or last_site) and (confirm or confirm_off):
+        raise click.UsageError("--confirm and --confirm-off need --allow-data-loss or --last-site")
+    confirmed = _confirmation(to, confirm, confirm_off, dry_run=dry_run, as_json=as_json)
+    if last_site:
+        with cli_errors():
+            take_over(topology, to, confirmed, as_json=as_json)
+        return
+    with cli_errors(), explaining_lost_quorum(topology, to):
         if allow_data_loss:
-            _force_failover(topology, to, confirm, confirm_off, dry_run=dry_run, as_json=as_json)
+            _force_failover(topology, to, confirmed, as_json=as_json)
         else:
             _switch_over(topology, to, dry_run=dry_run, yes=yes, as_json=as_json)
 
@@ -109,17 +125,10 @@ def _switch_over(topology: Topology, to: str, *, dry_run: bool, yes: bool, as_js
     )
 
 
-def _force_failover(
-    topology: Topology,
-    to: str,
-    confirm: str | None,
-    confirm_off: str | None,
-    *,
-    dry_run: bool,
-    as_json: bool,
-) -> None:
-    """Runs or previews a failover that may lose payments, and prints the result."""
-    report = progress_printer(as_json)
+def _confirmation(
+    to: str, confirm: str | None, confirm_off: str | None, *, dry_run: bool, as_json: bool
+) -> Callable[[str, str], bool]:
+    """Returns the function that puts a forced failover's questions to the operator."""
 
     def confirmed(question: str, site: str) -> bool:
         """Whether the operator accepted data loss by typing the site's name or passing it."""
@@ -133,6 +142,14 @@ def _force_failover(
             )
         return (answer or "").strip() == site
 
+    return confirmed
+
+
+def _force_failover(
+    topology: Topology, to: str, confirmed: Callable[[str, str], bool], *, as_json: bool
+) -> None:
+    """Runs or previews a failover that may lose payments, and prints the result."""
+    report = progress_printer(as_json)
     keep = cluster_of(topology).root / "given-up"
     done = Promotion(topology, to, operator(), confirmed, keep, report=report).run()
     report(

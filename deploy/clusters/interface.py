@@ -221,6 +221,14 @@ class Cluster(Clock, ABC):
         """Archives a stopped node's data, so that it restarts empty."""
         self._lacks(Ability.NEW_DISK)
 
+    def read_etcd_database(self, member: str) -> bytes:
+        """Reads the database file of a stopped etcd member; empty if it has none."""
+        raise NotAble(f"the backend of {self.topology.cluster} cannot read etcd's data")
+
+    def put_data(self, node: str, folder: Path) -> None:
+        """Gives a stopped, empty node or etcd member the files in `folder`, which may be moved."""
+        raise NotAble(f"the backend of {self.topology.cluster} cannot replace a server's data")
+
     def repair_checksums(self, node: str) -> str:
         """Verifies a stopped node's data, rewrites its page checksums, and returns the archive."""
         raise ClusterError("this kind of cluster cannot repair a node's page checksums")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import math
 import os
 import tarfile
@@ -44,7 +45,7 @@ from deploy.operations.initialisation import (
     initialise_etcd,
     refuse_lost_ledger,
 )
-from deploy.topology import Host, Topology
+from deploy.topology import EtcdMember, Host, Topology
 from node.storage.faults import DiskFault, hit_marker
 
 _POLL_INTERVAL_S: Final = 0.1
@@ -201,14 +202,8 @@ class SshCluster(LiveCluster):
         if self._drilling:
             self._for_names("fault", ["repair"], names)
         else:
-            joining = [
-                each.name
-                for each in self.topology.etcd
-                if each.name in names
-                and self.has_empty_disk(each.name)
-                and etcd.awaits_join(self.topology, each)
-            ]
-            self._for_names("admin", ["join"], joining)
+            members = [each for each in self.topology.etcd if each.name in names]
+            joining = [each.name for each in members if self._join_if_added(each)]
             self._for_names("admin", ["start"], [name for name in names if name not in joining])
         nodes = {node.name: node.peers for node in self.topology.nodes if node.name in names}
         if wait_s:
@@ -220,6 +215,18 @@ class SshCluster(LiveCluster):
         crashed = partial(self._describe_crash, services)
         if services and (crash := self.wait(crashed, _SERVICE_WATCH_S, 0.5)):
             raise ClusterError(crash)
+
+    def _join_if_added(self, member: EtcdMember) -> bool:
+        """Starts an empty etcd member if etcd is waiting for it, and returns whether it was."""
+        is_empty = self.has_empty_disk(member.name)
+        joined = etcd.members_to_join(self.topology, member) if is_empty else ()
+        if not joined:
+            return False
+        words = ["join"]
+        if joined != self.topology.etcd:  # only then, because an older agent lacks the option
+            words.append(f"--members={etcd.initial_cluster(self.topology, joined)}")
+        self._for_names("admin", words, [member.name])
+        return True
 
     def _require_possible_quorum(self, clients: Sequence[str]) -> None:
         """Raises `DiskFull` if no leader can serve, after starting the processes that need one."""
@@ -403,6 +410,13 @@ class SshCluster(LiveCluster):
         script = 'echo; [ ! -e "$1" ] || tr -d "\\n" <"$1"'
         words = ["sh", "-c", script, "sh", str(DATA / node / name)]
         return self._ssh.run(self._host(node), words, root=True).rpartition(b"\n")[2]
+
+    def read_etcd_database(self, member: str) -> bytes:
+        """Fetches the database file of a stopped etcd member; empty if it has none."""
+        script = 'echo; [ ! -e "$1" ] || base64 -w0 "$1"'  # the shell may print a greeting first
+        words = ["sh", "-c", script, "sh", str(DATA / member / etcd.DATABASE)]
+        output = self._ssh.run(self._host(member), words, root=True)
+        return base64.b64decode(output.rpartition(b"\n")[2])
 
     def put_data(self, node: str, folder: Path) -> None:
         """Copies a local data directory to a stopped node that has no data."""

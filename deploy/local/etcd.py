@@ -15,7 +15,7 @@ import re
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -37,6 +37,9 @@ SERIES: Final = (3, 5)
 
 LOOKUP_INTERVAL_S: Final = 7 * 86_400
 """The least time between two searches of apt for a release with more security fixes."""
+
+DATABASE: Final = "member/snap/db"
+"""The file that holds a member's keys, within its data directory."""
 
 _LOOKUP_MARK: Final = ".etcd-lookup"
 
@@ -205,9 +208,7 @@ def command(
         "advertise-client-urls": urls(path_addresses(member.client, member.paths)),
         "listen-peer-urls": urls(bind_addresses(member.peers, (), listen)),
         "initial-advertise-peer-urls": f"{scheme}://{member.peers}",
-        "initial-cluster": ",".join(
-            f"{each.name}={scheme}://{each.peers}" for each in topology.etcd
-        ),
+        "initial-cluster": initial_cluster(topology, topology.etcd),
         "initial-cluster-token": f"kessai-{topology.cluster}",
         "initial-cluster-state": "existing" if join else "new",
         "heartbeat-interval": 100,
@@ -229,6 +230,12 @@ def command(
     return [str(etcd), *(f"--{name}={value}" for name, value in options.items())]
 
 
+def initial_cluster(topology: Topology, members: Iterable[EtcdMember]) -> str:
+    """Formats members as the value of etcd's option `--initial-cluster`."""
+    scheme = "https" if topology.secured else "http"
+    return ",".join(f"{each.name}={scheme}://{each.peers}" for each in members)
+
+
 def has_data(data: Path) -> bool:
     """Whether an etcd member's data directory has a write-ahead log, and so needs no bootstrap."""
     return (data / "member" / "wal").exists()
@@ -240,17 +247,20 @@ def archive_data(data: Path) -> None:
         (data / "member").rename(data / f"member.{time.time_ns()}")
 
 
-def awaits_join(topology: Topology, member: EtcdMember) -> bool:
-    """Whether `member` has been added to the etcd cluster but has not started yet.
+def members_to_join(topology: Topology, member: EtcdMember) -> tuple[EtcdMember, ...]:
+    """Return etcd's members if `member` has been added but has not started yet; else nothing.
 
-    A member that lost its data and was not re-added must not join: it has forgotten its votes.
+    A member that lost its data and was not re-added must not join: it has forgotten its votes. One
+    that joins must name exactly the present members, which are fewer while a lost site rejoins.
     """
     others = [other.client for other in topology.etcd if other != member]
     try:
-        listed = EtcdAdmin(others, topology.credentials(), 3.0).member(member.peers, stale=True)
+        listed = EtcdAdmin(others, topology.credentials(), 3.0).members(stale=True)
     except EtcdRequestError:
-        return False
-    return listed is not None and not listed.started
+        return ()
+    if member.peers not in listed or listed[member.peers].started:
+        return ()
+    return tuple(each for each in topology.etcd if each.peers in listed)
 
 
 if __name__ == "__main__":

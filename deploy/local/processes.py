@@ -18,6 +18,7 @@ from typing import IO, ClassVar, Final
 import msgspec
 
 from coordinator.runtime import log_rotation
+from coordinator.runtime.atomic_files import sync_folder
 from coordinator.runtime.installation import doc_path
 from coordinator.runtime.settings import SettingsError
 from deploy.acquirer.settings import change_behaviour, reset_behaviour
@@ -324,6 +325,19 @@ class ProcessCluster(LiveCluster):
         except StoreRefused as problem:
             raise ClusterError(str(problem)) from problem
 
+    def read_etcd_database(self, member: str) -> bytes:
+        """Reads the database file of a stopped etcd member; empty if it has none."""
+        file = self._folder.data(member) / etcd.DATABASE
+        return file.read_bytes() if file.exists() else b""
+
+    def put_data(self, node: str, folder: Path) -> None:
+        """Moves the files in `folder`, on the same file system, to a stopped server's directory."""
+        data = self._folder.data(node)
+        data.mkdir(parents=True, exist_ok=True)
+        for entry in folder.iterdir():
+            entry.rename(data / entry.name)
+        sync_folder(data)
+
     def repair_checksums(self, node: str) -> str:
         """Verifies a stopped node's data, rewrites its page checksums, and returns the archive."""
         try:
@@ -454,9 +468,10 @@ class ProcessCluster(LiveCluster):
             member = self.topology.etcd[self._etcd.index(name)]
             data = self._folder.data(name)
             is_replacement = not bootstrap and not etcd.has_data(data)
-            join = is_replacement and etcd.awaits_join(self.topology, member)
+            joined = etcd.members_to_join(self.topology, member) if is_replacement else ()
+            topology = msgspec.structs.replace(self.topology, etcd=joined or self.topology.etcd)
             command: Sequence[str] = etcd.command(
-                self._etcd_binary, self.topology, member, data, join=join
+                self._etcd_binary, topology, member, data, join=bool(joined)
             )
             if not self._programs[name].running():
                 self._etcd_record.save()

@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -99,7 +100,7 @@ def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
 
 
 _MAX_ATTEMPTS: Final = 3
-_REPORT_TIMEOUT_S: Final = 600.0
+REPORT_TIMEOUT_S: Final = 600.0
 
 Fence = Callable[[int], Awaitable[Mapping[str, FenceReply]]]
 """Makes every node reject epochs below the given one, and returns the replies by node name."""
@@ -226,6 +227,21 @@ async def promote(
     raise AssertionError("the last round returns or raises")
 
 
+async def fence_nodes(endpoints: Mapping[str, Endpoint], epoch: int) -> dict[str, FenceReply]:
+    """Ask these nodes to reject leaders below `epoch`, and return their replies."""
+
+    def fence_node(endpoint: Endpoint) -> FenceReply | None:
+        """Ask one node to reject the old leader; return its reply, or None if unreachable."""
+        with suppress(ControlError), Control(endpoint) as control:
+            return control.fence(epoch, timeout_s=2.0)
+        return None
+
+    answers = await asyncio.gather(
+        *(asyncio.to_thread(fence_node, at) for at in endpoints.values())
+    )
+    return {name: each for name, each in zip(endpoints, answers, strict=True) if each}
+
+
 @dataclass
 class Promotion:
     """An interactive forced promotion of site `to` by the operator `by`.
@@ -277,7 +293,7 @@ class Promotion:
             topology,
             lambda etcd: promote(
                 etcd,
-                self._fence,
+                partial(fence_nodes, topology.control_endpoints),
                 topology.cluster,
                 sites,
                 self.to,
@@ -288,21 +304,6 @@ class Promotion:
                 keep_index=keep_index,
             ),
         )
-
-    async def _fence(self, epoch: int) -> dict[str, FenceReply]:
-        """Ask all nodes to reject leaders below `epoch`, and return their replies."""
-
-        def fence_node(endpoint: Endpoint) -> FenceReply | None:
-            """Ask one node to reject the old leader; return its reply, or None if unreachable."""
-            with suppress(ControlError), Control(endpoint) as control:
-                return control.fence(epoch, timeout_s=2.0)
-            return None
-
-        endpoints = self.topology.control_endpoints
-        answers = await asyncio.gather(
-            *(asyncio.to_thread(fence_node, at) for at in endpoints.values())
-        )
-        return {name: each for name, each in zip(endpoints, answers, strict=True) if each}
 
     def _preview(self, configuration: Configuration) -> tuple[int, int]:
         """Print the payments that a forced failover would lose, as far as the old site responds.
@@ -381,4 +382,4 @@ class Promotion:
         with Control(self.topology.control_endpoints[node]) as control:
             if disk_id and control.status().disk_id != disk_id:
                 raise ClusterError("its disk was replaced")
-            return write(after_index, control.since(after_index, timeout_s=_REPORT_TIMEOUT_S), path)
+            return write(after_index, control.since(after_index, timeout_s=REPORT_TIMEOUT_S), path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -35,6 +36,7 @@ DATA_DIRECTORIES: Final = {"node": "disk", "etcd": "member"}
 
 _POSTGRES_LEDGER_ID: Final = "postgres-ledger-id"  # importing it would load the storage engine
 _JOINING: Final = Path("/run/kessai-join")
+_MEMBER_LIST: Final = re.compile(r"[\w.:/=,\[\]-]*", re.ASCII)
 
 
 def main() -> None:
@@ -53,10 +55,12 @@ def main() -> None:
     add_action("forget-id", help="let the cluster start on an empty ledger")
     for action, text in (
         ("start", "start processes, now and at boot"),
-        ("join", "start etcd members that were added to a running etcd cluster"),
         ("stop", "stop processes until they are started again"),
     ):
         add_action(action, help=text).add_argument("names", nargs="+")
+    join = add_action("join", help="start etcd members that were added to a running etcd cluster")
+    join.add_argument("--members", default="", help="etcd's members, if some are still missing")
+    join.add_argument("names", nargs="+")
     for action, text in (
         ("has-data", "show whether a node or etcd member has data"),
         ("new-disk", "archive the data of a stopped node or etcd member"),
@@ -89,8 +93,10 @@ def _dispatch(arguments: argparse.Namespace) -> object:
             _forget_cluster_id(manifest)
         case "has-data":
             return _has_data(manifest, arguments.name)
-        case "start" | "join":
-            _start(manifest, arguments.names, join=arguments.action == "join")
+        case "start":
+            _start(manifest, arguments.names)
+        case "join":
+            _start(manifest, arguments.names, _join_variables(arguments.members))
         case "stop":
             units = list(map(manifest.unit, arguments.names))
             fault.release(arguments.names)
@@ -126,14 +132,22 @@ def _forget_cluster_id(manifest: Manifest) -> None:
         (DATA / name / _POSTGRES_LEDGER_ID).unlink(missing_ok=True)
 
 
-def _start(manifest: Manifest, names: list[str], *, join: bool) -> None:
+def _join_variables(members: str) -> str:
+    """Returns the environment with which an etcd member joins `members`, or the topology's."""
+    if not _MEMBER_LIST.fullmatch(members):
+        raise AgentError(f"{members!r} is not a list of etcd members")
+    variables = "ETCD_INITIAL_CLUSTER_STATE=existing\n"
+    return f"{variables}ETCD_INITIAL_CLUSTER={members}\n" if members else variables
+
+
+def _start(manifest: Manifest, names: list[str], join_variables: str = "") -> None:
     """Enables and starts the named processes' systemd units."""
     units = list(map(manifest.unit, names))
     fault.repair(manifest, names)
     _JOINING.mkdir(exist_ok=True)
     for name in names:
-        if join:
-            (_JOINING / name).write_text("ETCD_INITIAL_CLUSTER_STATE=existing\n")
+        if join_variables:
+            (_JOINING / name).write_text(join_variables)
         else:
             (_JOINING / name).unlink(missing_ok=True)
     systemctl("enable --no-reload", units)

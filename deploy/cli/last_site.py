@@ -1,0 +1,96 @@
+"""`kessai site switch --last-site` and `kessai site rejoin`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import click
+
+from coordinator.configuration import SwitchRefused
+from coordinator.keyvalue import Unavailable
+from deploy.cli.actions import operator
+from deploy.cli.json_output import json_option, print_result, progress_printer
+from deploy.cli.options import cli_errors, cluster_of, topology_option
+from deploy.cli.processes import started_cluster
+from deploy.clusters.cluster_status import fetch_status
+from deploy.operations.last_site import RUNBOOK, LastSiteTakeover, describe_lost_quorum
+from deploy.operations.site_rejoin import SiteRejoin
+from deploy.operations.site_switch import SwitchTimedOut, check_site
+from deploy.topology import Topology
+
+
+def take_over(
+    topology: Topology, to: str, confirmed: Callable[[str, str], bool], *, as_json: bool
+) -> None:
+    """Make the last site serve alone, and print the result."""
+    report = progress_printer(as_json)
+    cluster = started_cluster(topology, (), as_json)
+    work = cluster_of(topology).root
+    done = LastSiteTakeover(cluster, to, operator(), confirmed, work, report).run()
+    leader = done.leader
+    report(f"{leader.node} leads in site {to}, epoch {leader.epoch}")
+    if done.not_stopped:
+        report(
+            f"{', '.join(done.not_stopped)} could not be stopped, and will start with their hosts: "
+            f"keep site {done.lost_site} off until it can reach site {to}"
+        )
+    report(
+        f"when site {done.lost_site} or the witness is back, run `kessai site rejoin`, which also "
+        f"lists the lost payments ({RUNBOOK})"
+    )
+    result = {
+        "changed": True,
+        "from_site": done.lost_site,
+        "to_site": to,
+        "leader": leader.node,
+        "epoch": leader.epoch,
+        "fenced": False,
+        "lost": None,
+        "last_index": done.last_index,
+        "not_stopped": done.not_stopped,
+    }
+    print_result(as_json, result)
+
+
+@contextmanager
+def explaining_lost_quorum(topology: Topology, to: str) -> Iterator[None]:
+    """Replace the error of a site switch with the remedy, if etcd has no quorum."""
+    check_site(topology, to)
+    try:
+        yield
+    except SwitchTimedOut:
+        raise  # it may still take effect, which its message says
+    except (Unavailable, SwitchRefused) as problem:
+        if explanation := describe_lost_quorum(fetch_status(topology), to):
+            raise SwitchRefused(explanation) from problem
+        raise
+
+
+@click.command()
+@topology_option
+@json_option
+def rejoin(topology: Topology, as_json: bool) -> None:
+    """Bring the other site and the witness back after `site switch --last-site`.
+
+    Their etcd members and nodes restart empty, and their old data is archived. The payments that
+    only they had are listed first. Exits with 1 if some are still missing: run it again later.
+    """
+    with cli_errors():
+        cluster = started_cluster(topology, (), as_json)
+        keep = cluster_of(topology).root / "given-up"
+        work = SiteRejoin(cluster, operator(), keep, progress_printer(as_json))
+        changed = work.run()
+    result = {
+        "changed": changed,
+        "reinitialised": work.reinitialised,
+        "lost": work.lost.words() if work.lost else None,
+        "lost_file": str(work.lost.path) if work.lost else None,
+        "pending": work.pending,
+    }
+    if work.pending:
+        print_result(as_json, result)
+        reasons = "".join(f"\n  {name}: {why}" for name, why in work.pending.items())
+        raise click.ClickException(f"not everything has rejoined; run this again later:{reasons}")
+    text = "everything has rejoined; `kessai status --wait` waits until the nodes are in sync"
+    print_result(as_json, result, text if changed else "there is nothing to rejoin")

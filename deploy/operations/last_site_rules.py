@@ -1,0 +1,252 @@
+"""Makes one site active in an etcd that it has to itself, and finds what was lost (rule X7).
+
+The simulator runs this too. It follows a forced failover (X4), with two differences. The site does
+not know whether it was in sync, so it keeps its newest log and treats everything later as lost.
+And the other site cannot list that loss until it returns, so etcd keeps where the list must begin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from coordinator import site_switch
+from coordinator.configuration import Configuration, ReplicaId, SwitchRefused
+from coordinator.keyvalue import Delete, EtcdRequestError, Get, KeyValueStore, Put, Unchanged
+from coordinator.records import Keys, Record
+from coordinator.runtime.clocks import EventStamp
+from deploy.clusters.cluster_status import read_records
+from deploy.clusters.node_status import NodeStatus
+from deploy.operations.forced_promotion import Fence
+from deploy.operations.promotion_rules import ConcurrentChange, Survivors, choose_survivors
+from kessai_wire.control_pb2 import FenceReply
+
+_TAKEOVER_TIMEOUT_S: Final = 30.0
+_RETRY_DELAY_S: Final = 0.2
+
+
+class LastSiteRecord(Record, frozen=True):
+    """The value of etcd's key `last-site`."""
+
+    site: str
+    configuration: str
+    """The newest configuration that the site knew, as JSON. A repeated command starts from it."""
+    revision: int
+    """The revision of that configuration."""
+    discarded: frozenset[str]
+    """Every `node/disk` that the other site is known to have had."""
+    commit_index: int | None = None
+    """The other site's log is the same up to here. None until the replicas have been fenced."""
+    last_index: int = 0
+    """The end of the log that the site kept."""
+
+
+@dataclass(frozen=True, slots=True)
+class KnownConfiguration:
+    """A configuration that a node or etcd remembers, with its revision."""
+
+    configuration: Configuration
+    revision: int
+
+
+def known_configurations(
+    statuses: Iterable[NodeStatus], sites: Collection[str]
+) -> list[KnownConfiguration]:
+    """Return the nodes' configurations, the newest last. A node restarted without etcd has none."""
+    known = []
+    for status in statuses:
+        if not status.active_site:
+            continue
+        in_sync = dict.fromkeys(sites, _parse_replicas(status.standby_in_sync))
+        in_sync[status.active_site] = _parse_replicas(status.in_sync)
+        configuration = Configuration(
+            cluster_id=status.cluster_id,
+            active_site=status.active_site,
+            in_sync=in_sync,
+            copies_min=status.copies_min,
+            given_up=_parse_replicas(status.given_up),
+            log_format=status.log_format,
+            reference_base=status.reference_base,
+        )
+        known.append(KnownConfiguration(configuration, status.configuration_revision))
+    return sorted(known, key=lambda each: each.revision)
+
+
+def choose_newest_logs(
+    replies: Mapping[str, FenceReply], given_up: frozenset[ReplicaId]
+) -> Survivors:
+    """Select the replicas with the newest log. Raises `SwitchRefused` if all are discarded.
+
+    A forced failover also keeps replicas that only have what is known to be committed. Here the
+    last entries may have been acknowledged too, and the election of such a replica would drop them.
+    """
+    eligible = choose_survivors(replies, given_up)
+    if eligible is None:
+        raise SwitchRefused("an earlier forced failover has discarded all of these replicas")
+    ends = {
+        replica: (replies[replica.node].last_epoch, replies[replica.node].last_index)
+        for replica in eligible.survivors
+    }
+    epoch, index = max(ends.values())
+    newest = frozenset(replica for replica, end in ends.items() if end == (epoch, index))
+    return Survivors(newest, epoch, index, eligible.commit_index)
+
+
+@dataclass(frozen=True, slots=True)
+class SoleTakeover:
+    """Makes site `to` active in `etcd`, which must be the copy that only this site uses.
+
+    `fence` reaches the nodes of that site, and each of `nodes` must answer it: the operator has
+    agreed to lose only what they all lack. `known` is what they remembered before etcd was copied.
+    """
+
+    etcd: KeyValueStore
+    fence: Fence
+    cluster: str
+    to: str
+    nodes: Set[str]
+    known: Collection[KnownConfiguration]
+    by: str
+    stamp: Callable[[], EventStamp]
+
+    async def run(self) -> Survivors:
+        """Take over, and return the replicas that continue. Raises `SwitchRefused`.
+
+        It retries, because etcd has only just started and the nodes need time to find it.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _TAKEOVER_TIMEOUT_S
+        while True:
+            try:
+                return await self._activate(await self._withdraw_configuration())
+            except (ConcurrentChange, EtcdRequestError) as problem:
+                if loop.time() > deadline:
+                    raise SwitchRefused(
+                        f"site {self.to} has not taken over: {problem}. Run the command again"
+                    ) from problem
+            await asyncio.sleep(_RETRY_DELAY_S)
+
+    async def _withdraw_configuration(self) -> LastSiteRecord:
+        """Move the configuration to the key `last-site`, so that nobody can be elected.
+
+        The copy of etcd may be behind the nodes, and its in-sync sets out of date.
+        """
+        keys = Keys(self.cluster)
+        records = await read_records(self.etcd, self.cluster)
+        earlier = await read_last_site(self.etcd, self.cluster)
+        known = list(self.known)
+        if records.configuration is not None:
+            known.append(KnownConfiguration(records.configuration, records.revision))
+        if earlier is not None:
+            stored = Configuration.from_json(earlier.configuration.encode())
+            known.append(KnownConfiguration(stored, earlier.revision))
+        if not known:
+            raise SwitchRefused(f"neither etcd nor a node of site {self.to} has a configuration")
+        newest = max(known, key=lambda each: each.revision)
+        discarded = {f"{node.node}/{node.disk}" for node in records.nodes if node.site != self.to}
+        for each in known:
+            others = each.configuration.members - each.configuration.in_sync[self.to]
+            discarded.update(map(str, others))
+        configuration = newest.configuration.to_json().decode()
+        record = LastSiteRecord(self.to, configuration, newest.revision, frozenset(discarded))
+        if earlier is not None and earlier.site == self.to:
+            # The loss of that takeover has not been listed yet.
+            record = replace(
+                record,
+                discarded=record.discarded | earlier.discarded,
+                commit_index=earlier.commit_index,
+                last_index=earlier.last_index,
+            )
+        outcome = await self.etcd.transact(
+            (Unchanged(keys.configuration, records.revision),),
+            (Put(keys.last_site, record.to_json()), Delete(keys.configuration)),
+        )
+        if not outcome.succeeded:
+            raise ConcurrentChange("the configuration has changed")
+        return record
+
+    async def _activate(self, record: LastSiteRecord) -> Survivors:
+        """Fence the site's replicas, and write the configuration in which they continue alone."""
+        epoch = await site_switch.seize_leader_key(
+            self.etcd, self.cluster, self.to, by=self.by, stamp=self.stamp()
+        )
+        replies = {node: each for node, each in (await self.fence(epoch)).items() if each.promised}
+        if missing := sorted(self.nodes - replies.keys()):
+            raise ConcurrentChange(f"{', '.join(missing)} did not confirm the new epoch")
+        before = Configuration.from_json(record.configuration.encode())
+        chosen = choose_newest_logs(replies, before.given_up)
+        in_sync = dict.fromkeys(before.in_sync, frozenset[ReplicaId]())
+        in_sync[self.to] = chosen.survivors
+        given_up = before.given_up | _parse_replicas(record.discarded)
+        after = replace(before, active_site=self.to, in_sync=in_sync, given_up=given_up)
+        if record.commit_index is None or chosen.commit_index < record.commit_index:
+            record = replace(record, commit_index=chosen.commit_index)
+        record = replace(record, last_index=chosen.index)
+        await self.etcd.put(Keys(self.cluster).last_site, record.to_json())
+        why = (
+            f"{self.by} makes site {self.to} serve alone, from index {chosen.index}; "
+            "the other is confirmed to be off"
+        )
+        try:
+            await site_switch.commit_forced_failover(
+                self.etcd,
+                self.cluster,
+                0,  # the revision of a key that does not exist
+                after,
+                epoch=epoch,
+                by=self.by,
+                why=why,
+                stamp=self.stamp(),
+            )
+        except SwitchRefused as problem:
+            raise ConcurrentChange(str(problem)) from problem
+        return chosen
+
+
+async def read_last_site(etcd: KeyValueStore, cluster: str) -> LastSiteRecord | None:
+    """Read the record of a takeover whose loss has not been listed. Raises `EtcdRequestError`."""
+    key = Keys(cluster).last_site
+    pair = (await etcd.transact((), (Get(key),))).found.get(key)
+    return LastSiteRecord.from_json(pair.value) if pair else None
+
+
+class _Line(msgspec.Struct, frozen=True):
+    """What identifies a line of a node's list of transactions."""
+
+    kind: str
+    key: str
+    index: int
+
+
+def lost_lines(
+    record: LastSiteRecord, kept: Iterable[str], discarded: Iterable[Iterable[str]]
+) -> Iterator[str]:
+    """Yield each transaction that only the discarded replicas have, once.
+
+    All lines are a node's transactions after `record.commit_index`: `kept` from the last site, and
+    `discarded` from each discarded replica. The one that has applied the most must come first,
+    because the others list some of its records only as possible.
+    """
+    decode = msgspec.json.Decoder(_Line).decode
+    survived = {
+        (line.key, line.index)
+        for line in map(decode, kept)
+        if line.kind == "record" and line.index <= record.last_index
+    }
+    listed: set[str] = set()
+    for lines in discarded:
+        for text in lines:
+            line = decode(text)
+            if line.key not in listed and (line.key, line.index) not in survived:
+                listed.add(line.key)
+                yield text
+
+
+def _parse_replicas(written: Iterable[str]) -> frozenset[ReplicaId]:
+    """Parse replica ids that are written as `node/disk`."""
+    return frozenset(map(ReplicaId.parse, written))
