@@ -20,6 +20,8 @@ from deploy.operations import site_switch
 from deploy.operations.cutover import Step, old_system_within
 from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.forced_promotion import Promotion
+from deploy.operations.last_site import LastSiteTakeover
+from deploy.operations.site_rejoin import SiteRejoin
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.evidence.events import CutoverStepDone, EventLog, OperatorCommand
@@ -210,6 +212,23 @@ class ScriptedOperator:
         leader = site_switch.await_leader_in(self._topology, to, site_switch.WAIT_S, None)
         loss_text = lost.words() if lost else "unknown, because the old site is unreachable"
         return f"{leader.node} promoted in site {to}; data loss: {loss_text}"
+
+    def take_over_alone(self, to: str) -> None:
+        """Make the last site serve. Raises `SwitchRefused` unless the other site is off."""
+
+        def confirmed(question: str, site: str) -> bool:
+            """Answer yes to a prompt about the last site, or about a site whose nodes are down."""
+            return site == to or self.is_off(site)
+
+        self._log.add(OperatorCommand(f"kessai site switch --to {to} --last-site"))
+        LastSiteTakeover(self._cluster, to, OPERATOR_NAME, confirmed, self._keep, self._note).run()
+
+    def rejoin(self) -> dict[str, str]:
+        """Bring back what the last site has served without. Return why some could not, by name."""
+        self._log.add(OperatorCommand("kessai site rejoin"))
+        work = SiteRejoin(self._cluster, OPERATOR_NAME, self._keep, self._note)
+        work.run()
+        return work.pending
 
     def _power_off(self, site: str) -> None:
         """Kill the site's nodes that are still running, such as those that hang."""

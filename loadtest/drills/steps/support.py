@@ -6,6 +6,7 @@ from deploy.local.postgres.cluster import NetnsPatroniCluster
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.drills.steps.base import Step
+from loadtest.drills.steps.last_site import LastSite, Rejoin
 from loadtest.drills.steps.leadership import ExpectNoCommits
 from loadtest.drills.steps.load import Rate
 from loadtest.drills.steps.repair import Heal
@@ -40,7 +41,9 @@ def _unsupported_reason(step: Step | Fault, topology: Topology) -> str:
             return found[0] if all(found) else ""
         case Await(active=""):
             return ""
-        case ExpectNoCommits(place=site) | Await(active=site):
+        case LastSite() | Rejoin() if len(sites) == 1 or topology.postgres:
+            return "expected two sites and the embedded engine"
+        case ExpectNoCommits(place=site) | Await(active=site) | LastSite(place=site):
             try:
                 resolve_site(site, topology, topology.active_site)
             except NoTarget as problem:

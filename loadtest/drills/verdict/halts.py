@@ -17,6 +17,7 @@ from loadtest.evidence.events import AnyEvent, Entry, Healed, Injected, Operator
 from node.replication.interface import HaltCause
 
 _CLOCK_ERROR_MS: Final = 2_000.0  # between a node's log and the runner's
+_DISCARDING_FLAGS: Final = frozenset({"--allow-data-loss", "--last-site"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +52,7 @@ def _is_explained(halt: Entry, events: Sequence[AnyEvent]) -> bool:
     if cause_of(reason) is HaltCause.DISCARDED:
         return any(
             isinstance(each, OperatorCommand)
-            and "--allow-data-loss" in each.command
+            and not _DISCARDING_FLAGS.isdisjoint(each.command.split())
             and each.at_ms - error_ms <= halt.at_ms
             for each in events
         )
