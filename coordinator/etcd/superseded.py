@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 REVISION_JUMP: Final = 1_000_000_000
-"""How far the copy's revision is raised. The earlier etcd would need years to cover half of it."""
+"""How far the copy's revision is raised. At 50 writes a second, half of it takes four months."""
 
 
 def is_superseded(revision: int, highest_seen: int) -> bool:

@@ -21,6 +21,7 @@ from coordinator.configuration import (
     is_takeover_quorum,
     majority,
 )
+from coordinator.keyvalue import KeyValueStore
 from coordinator.runtime.clocks import new_event_stamp
 from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError
@@ -174,13 +175,7 @@ class LastSiteTakeover:
         own = [each for each in topology.etcd if each.place == to]
         member = max(own, key=lambda each: status.etcd_checks[each.name].responds)
         stopped = self._stop_others(member)
-        self.report(f"restarting {member.name} as the only member of etcd")
-        try:
-            highest_epoch = max(max(each.epoch, each.configuration_revision) for each in nodes)
-            last_site_etcd.restart_alone(self.cluster, member, etcdutl, highest_epoch, self.work)
-        except OSError as problem:
-            raise ClusterError(f"cannot copy the data of {member.name}: {problem}") from problem
-        last_index = self._take_over(nodes, known_configurations(nodes, sites))
+        last_index = self._take_over(nodes, member, etcdutl)
         for each in topology.etcd:
             if each.name in stopped:
                 with suppress(ClusterError):  # it stays stopped, and `site rejoin` tries again
@@ -223,24 +218,42 @@ class LastSiteTakeover:
             results = pool.map(stop, names)
             return {name for name, stopped in zip(names, results, strict=True) if stopped}
 
-    def _take_over(self, nodes: Sequence[NodeStatus], known: Sequence[KnownConfiguration]) -> int:
-        """Make the site active in its own etcd, and return the end of the log that it keeps."""
-        topology = self.cluster.topology
+    def _take_over(self, nodes: Sequence[NodeStatus], member: EtcdMember, etcdutl: Path) -> int:
+        """Make the site active in an etcd of its own, and return the end of the log that it keeps.
+
+        The nodes are stopped for as long as that etcd has a configuration from before.
+        """
+        cluster, topology = self.cluster, self.cluster.topology
         endpoints = {each.node: topology.control_endpoints[each.node] for each in nodes}
-        survivors = with_etcd(
-            topology,
-            lambda store: SoleTakeover(
+        names = list(endpoints)
+        highest_epoch = max(max(each.epoch, each.configuration_revision) for each in nodes)
+
+        def takeover(store: KeyValueStore) -> SoleTakeover:
+            """Prepare the protocol's steps for one connection to etcd."""
+            return SoleTakeover(
                 etcd=store,
                 fence=partial(fence_nodes, endpoints),
                 cluster=topology.cluster,
                 to=self.to,
                 nodes=endpoints.keys(),
-                known=known,
+                known=known_configurations(nodes, [site.name for site in topology.sites]),
                 by=self.by,
                 stamp=new_event_stamp,
-            ).run(),
-        )
-        return survivors.index
+            )
+
+        self.report(f"restarting {', '.join(names)}, and {member.name} as the only member of etcd")
+        try:
+            cluster.stop(names)
+            last_site_etcd.restart_alone(cluster, member, etcdutl, highest_epoch, self.work)
+            with_etcd(topology, lambda store: takeover(store).block_elections())
+        except BaseException:
+            # The next attempt needs the nodes, which must not find this etcd meanwhile.
+            with suppress(ClusterError):
+                cluster.stop([member.name])
+                cluster.start(names, wait_s=0)
+            raise
+        cluster.start(names)
+        return with_etcd(topology, lambda store: takeover(store).run()).index
 
 
 def _others(topology: Topology, member: EtcdMember) -> list[str]:

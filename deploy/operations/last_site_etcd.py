@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -19,6 +19,7 @@ from coordinator.tls.identity import CertificateError
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.interface import Cluster
 from deploy.environment import child_environment
+from deploy.local import etcd
 from deploy.topology import EtcdMember, Topology
 
 _MEMBER_TIMEOUT_S: Final = 60.0
@@ -33,47 +34,57 @@ def restart_alone(
 
     The source is the member's file, because a member that was restarted without a quorum answers no
     request. A copy stays in the folder `work` until the member runs again, so that an interrupted
-    call can be repeated. Raises `ClusterError` or `OSError`.
+    call can be repeated. Raises `ClusterError`.
     """
     copy = work / f"etcd-{member.name}.db"
-    work.mkdir(parents=True, exist_ok=True)
     cluster.stop([member.name])
-    if database := cluster.read_etcd_database(member.name):
-        write_atomically(copy, database)
-    elif not copy.exists():
-        raise ClusterError(
-            f"etcd member {member.name} has no data: see {doc_path('operations/etcd-restored.md')}"
-        )
-    url = f"{'https' if cluster.topology.secured else 'http'}://{member.peers}"
-    with tempfile.TemporaryDirectory(dir=work) as scratch:
-        restored = Path(scratch) / member.name
-        options = {
-            "name": member.name,
-            "data-dir": restored,
-            "initial-cluster": f"{member.name}={url}",
-            "initial-advertise-peer-urls": url,
-            # A new token gives a new cluster id, so the earlier members are rejected as peers.
-            "initial-cluster-token": f"kessai-{cluster.topology.cluster}-{time.time_ns()}",
+    try:
+        work.mkdir(parents=True, exist_ok=True)
+        if database := cluster.read_etcd_database(member.name):
+            write_atomically(copy, database)
+        elif not copy.exists():
+            runbook = doc_path("operations/etcd-restored.md")
+            raise ClusterError(f"etcd member {member.name} has no data: see {runbook}")
+        with tempfile.TemporaryDirectory(dir=work) as scratch:
+            restored = Path(scratch) / member.name
             # The member's data may be older than an epoch that the nodes have promised.
-            "bump-revision": highest_epoch + REVISION_JUMP,
-            "mark-compacted": "true",
-            "skip-hash-check": "true",  # only a snapshot has that hash
-        }
-        flags = [f"--{name}={value}" for name, value in options.items()]
-        done = subprocess.run(
-            [etcdutl, "snapshot", "restore", copy, *flags],
-            capture_output=True,
-            text=True,
-            env=child_environment(),
-            check=False,
-        )
-        if done.returncode:
-            reason = done.stderr.strip().rpartition("\n")[2]
-            raise ClusterError(f"etcdutl cannot copy the data of {member.name}: {reason}")
-        cluster.replace_disk(member.name)
-        cluster.put_data(member.name, restored)
-    _start(cluster, member)
-    copy.unlink()
+            options = _restore_options(cluster.topology, member, highest_epoch + REVISION_JUMP)
+            _restore(etcdutl, copy, restored, options)
+            cluster.replace_disk(member.name)
+            cluster.put_data(member.name, restored)
+        _start(cluster, member)
+        copy.unlink()
+    except OSError as problem:
+        raise ClusterError(f"cannot copy the data of {member.name}: {problem}") from problem
+
+
+def _restore_options(topology: Topology, member: EtcdMember, bump: int) -> list[str]:
+    """Return etcdutl's options for an etcd that has only `member`, and `bump` more revisions."""
+    alone = etcd.initial_cluster(topology, [member])
+    return [
+        f"--name={member.name}",
+        f"--initial-cluster={alone}",
+        f"--initial-advertise-peer-urls={alone.partition('=')[2]}",
+        # A new token gives a new cluster id, so the earlier members are rejected as peers.
+        f"--initial-cluster-token=kessai-{topology.cluster}-{time.time_ns()}",
+        f"--bump-revision={bump}",
+        "--mark-compacted",
+        "--skip-hash-check",  # only a snapshot has that hash
+    ]
+
+
+def _restore(etcdutl: Path, database: Path, data: Path, options: Sequence[str]) -> None:
+    """Create the data directory `data` from a database file. Raises `ClusterError`."""
+    done = subprocess.run(
+        [etcdutl, "snapshot", "restore", database, f"--data-dir={data}", *options],
+        capture_output=True,
+        text=True,
+        env=child_environment(),
+        check=False,
+    )
+    if done.returncode:
+        reason = done.stderr.strip().rpartition("\n")[2]
+        raise ClusterError(f"etcdutl cannot restore {database}: {reason}")
 
 
 def retire(cluster: Cluster, member: EtcdMember) -> None:

@@ -8,9 +8,9 @@ And the other site cannot list that loss until it returns, so etcd keeps where t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -25,6 +25,8 @@ from deploy.clusters.node_status import NodeStatus
 from deploy.operations.forced_promotion import Fence
 from deploy.operations.promotion_rules import ConcurrentChange, Survivors, choose_survivors
 from kessai_wire.control_pb2 import FenceReply
+
+_Result = TypeVar("_Result")
 
 _TAKEOVER_TIMEOUT_S: Final = 30.0
 _RETRY_DELAY_S: Final = 0.2
@@ -114,16 +116,30 @@ class SoleTakeover:
     by: str
     stamp: Callable[[], EventStamp]
 
-    async def run(self) -> Survivors:
-        """Take over, and return the replicas that continue. Raises `SwitchRefused`.
+    async def block_elections(self) -> None:
+        """Withdraw the configuration. Call it before the nodes start. Raises `SwitchRefused`.
 
-        It retries, because etcd has only just started and the nodes need time to find it.
+        If the copy still calls this site active, a node would otherwise be elected. It would commit
+        entries, and so hide where this site's log and the other's have parted.
         """
+        await self._retry(self._withdraw_configuration)
+
+    async def run(self) -> Survivors:
+        """Take over, and return the replicas that continue. Raises `SwitchRefused`."""
+
+        async def attempt() -> Survivors:
+            """Start from the withdrawal, because a failed attempt may have committed after all."""
+            return await self._activate(await self._withdraw_configuration())
+
+        return await self._retry(attempt)
+
+    async def _retry(self, attempt: Callable[[], Awaitable[_Result]]) -> _Result:
+        """Repeat `attempt` for a while, because etcd and the nodes have only just started."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _TAKEOVER_TIMEOUT_S
         while True:
             try:
-                return await self._activate(await self._withdraw_configuration())
+                return await attempt()
             except (ConcurrentChange, EtcdRequestError) as problem:
                 if loop.time() > deadline:
                     raise SwitchRefused(
@@ -134,7 +150,7 @@ class SoleTakeover:
     async def _withdraw_configuration(self) -> LastSiteRecord:
         """Move the configuration to the key `last-site`, so that nobody can be elected.
 
-        The copy of etcd may be behind the nodes, and its in-sync sets out of date.
+        The copy of etcd may be behind the nodes, so the newest configuration of all is kept.
         """
         keys = Keys(self.cluster)
         records = await read_records(self.etcd, self.cluster)

@@ -1,0 +1,96 @@
+"""The last site takes over, and the other one returns with or without the witness (X7)."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+
+import pytest
+
+from coordinator.etcd import superseded
+from loadtest.checkers import Verdict, run_checkers
+from loadtest.checkers.double_effect import reissued_references
+from loadtest.simulator import final_checks
+from loadtest.simulator.invariants import Violation
+from loadtest.simulator.operators import keys_of
+from tests.loadtest.simulator.last_site import LastSiteSimulation, Past, Reach
+
+RETURNS = [
+    (Reach.ALL, True),
+    (Reach.ETCD, True),
+    (Reach.NODES, True),
+    (Reach.ALL, False),
+    (Reach.NODES, False),
+    (Reach.NOTHING, False),
+]
+"""What the returning site reaches, and whether the witness returns too."""
+
+CASES = [
+    (past, reach, with_witness)
+    for reach, with_witness in RETURNS
+    for past in Past
+    # Only the runbook protects a site that served alone, has the witness and misses the new etcd.
+    if not (past.loses_payments and with_witness and reach is Reach.NODES)
+]
+
+
+def check_seed(seed: int) -> None:
+    past, reach, with_witness = CASES[seed % len(CASES)]
+    with closing(LastSiteSimulation(seed, past)) as simulation:
+        simulation.lose_site_and_witness()
+        simulation.take_over()
+        simulation.bring_back(reach, with_witness=with_witness)
+        listed = simulation.rejoin()
+        simulation.wait_until(lambda: final_checks.why_not_in_sync(simulation))
+        for terminal in simulation.terminals:
+            terminal.stop()
+        simulation.wait_until(
+            lambda: (
+                ", ".join(each.name for each in simulation.terminals if not each.idle)
+                or final_checks.why_not_converged(simulation)
+            )
+        )
+        evidence = final_checks.collect_evidence(simulation)
+    assert not simulation.rivals
+    (loss,) = simulation.operator.losses
+    assert bool(loss.settled) == past.loses_payments
+    assert loss.settled <= {line["key"] for line in listed}
+    discarded = keys_of(simulation.invariants.given_up.values())
+    # A reversal that arrives first is recorded under the key of its original, with the type 0.
+    assert {line["key"] for line in listed if line["type"]} <= discarded
+    findings = run_checkers(evidence)
+    assert [each for each in findings if each.verdict in (Verdict.FAIL, Verdict.UNKNOWN)] == []
+    assert not reissued_references(simulation.history, evidence.restored_ledgers())
+
+
+@pytest.mark.parametrize("seed", [0, 4])
+def test_X7_returning_site_never_commits_and_every_lost_payment_is_listed(seed):
+    check_seed(seed)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(200))
+def test_X7_returning_site_never_commits_in_200_seeds(seed):
+    check_seed(seed)
+
+
+def rivals_after_return(reach: Reach) -> set[str]:
+    """Return a site that had served alone, with the witness, and name its nodes that commit."""
+    with closing(LastSiteSimulation(1, Past.EVICTED_UNAWARE)) as simulation:
+        simulation.lose_site_and_witness()
+        simulation.take_over()
+        with suppress(Violation):  # the simulator notices the second ledger too
+            simulation.bring_back(reach, with_witness=True)
+    return simulation.rivals
+
+
+@pytest.mark.soak(ci=True)
+def test_X7_returning_site_commits_if_clients_accept_the_earlier_etcd(monkeypatch):
+    assert not rivals_after_return(Reach.ETCD)
+    monkeypatch.setattr(superseded, "is_superseded", lambda *revisions: False)
+    assert rivals_after_return(Reach.ETCD)
+
+
+@pytest.mark.soak(ci=True)
+def test_X7_site_that_returns_with_the_witness_and_reaches_nothing_commits():
+    """This is what the operator's fencing must prevent: to that site, the standby is just down."""
+    assert rivals_after_return(Reach.NOTHING)
