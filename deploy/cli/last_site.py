@@ -91,6 +91,7 @@ def rejoin(topology: Topology, as_json: bool) -> None:
     if work.pending:
         print_result(as_json, result)
         reasons = "".join(f"\n  {name}: {why}" for name, why in work.pending.items())
-        raise click.ClickException(f"not everything has rejoined; run this again later:{reasons}")
+        click.echo(f"not everything has rejoined; run this again later:{reasons}", err=True)
+        click.get_current_context().exit(1)
     text = "everything has rejoined; `kessai status --wait` waits until the nodes are in sync"
     print_result(as_json, result, text if changed else "there is nothing to rejoin")

@@ -114,6 +114,10 @@ def rejoin_members(cluster: Cluster, report: Callable[[str], None]) -> dict[str,
         try:
             retire(cluster, member)
         except ClusterError as problem:
+            if etcd_health.diagnose(member.client, topology.credentials()).responds:
+                raise ClusterError(
+                    f"{member.name} runs, and must be stopped: {problem}"
+                ) from problem
             problems[member.name] = str(problem)
     inside = [each.client for each in topology.etcd if each.peers in started]
     admin = EtcdAdmin(inside, topology.credentials())

@@ -14,6 +14,7 @@ import pytest
 
 from coordinator.configuration import Configuration
 from coordinator.keyvalue import OutcomeUnknown, QuotaExceeded, Unavailable
+from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Ability
 from deploy.local.folder import Folder
@@ -291,6 +292,56 @@ def test_runbook_forces_a_failover_and_rejoins_the_old_site(book, cluster, check
     book.run(3)
     assert await_healthy(cluster).active_site == "b"
     book.run(4)
+
+
+@covers("last-site", 1, 2, 3)
+def test_X7_last_site_serves_alone_and_the_returning_site_only_rejoins(book, cluster, checkout):
+    """Site b misses a payment, and has been restarted, so it knows nothing of its eviction."""
+    site_a, forced = ["a1", "a2", "a3"], "./kessai site switch --to b --last-site"
+    assert "serves payments" in checkout.shell(forced, status=1)
+    kept = json.loads(checkout.shell(f"set +x; {PAY} --json 2>/dev/null").partition("\n")[2])
+    cluster.kill(["site:b"])
+    await_state(cluster, lambda sight: sight.mode == "degraded")
+    lost = json.loads(checkout.shell(f"set +x; {PAY} --json 2>/dev/null").partition("\n")[2])
+    cluster.kill(["site:witness", "site:a"])
+    cluster.start(["site:b"])
+    for flags in ("", "--dry-run", "--allow-data-loss"):
+        assert forced[2:] in checkout.shell(f"./kessai site switch --to b {flags}", status=1)
+    assert "not confirmed that site a is off" in checkout.shell(f"{forced} --confirm b", status=1)
+    book.run(1, typed="b\na\n")
+    checkout.shell(PAY)
+
+    # On hosts that the command could not reach, the members would have kept their data.
+    for member in ("e1", "e3"):
+        archive = max((cluster.root / "data" / member).glob("member.*"))
+        archive.rename(archive.with_name("member"))
+    earlier_etcd = [each.client for each in cluster.topology.etcd if each.name != "e2"]
+
+    def return_site_a():
+        cluster.start(site_a)
+        sight = await_state(
+            cluster, lambda sight: all(sight.statuses[name].role == "halted" for name in site_a)
+        )
+        assert {sight.statuses[name].settled for name in site_a} <= {0, 1}  # only the log's replay
+        assert sight.leader.site == "b"
+        assert [name for name, is_healthy in sight.etcd.items() if is_healthy] == ["e2"]
+
+    cluster.start(["e1", "ca"])
+    return_site_a()
+    cluster.kill(site_a)
+    cluster.start(["site:witness"])
+    tls = cluster.topology.credentials()
+    until(lambda: all(etcd_health.healthy(each, tls) for each in earlier_etcd))
+    return_site_a()
+    assert "kessai site rejoin" in checkout.shell("./kessai up", status=1)
+    checkout.shell(f"./kessai restart {cluster.view().leader.node} && {PAY}")
+
+    book.run(2)
+    listing = max((cluster.root / "given-up").glob("a-to-b-*"), key=lambda f: f.stat().st_mtime)
+    assert [json.loads(line)["key"] for line in listing.read_text().splitlines()] == [lost["key"]]
+    assert "all 6 agree" in book.run(3)
+    checkout.shell(f"./kessai inquire {kept['key']}")
+    assert "nothing to rejoin" in checkout.shell("./kessai site rejoin")
 
 
 @covers("etcd-away", 1, 2)

@@ -313,6 +313,8 @@ class LastSiteSimulation(World):
         """Leave a halted node alone: its data must be listed first."""
 
     def _watch_rivals(self, observed: Observation) -> None:
-        if isinstance(observed, Step) and observed.after.role == "leader" and observed.output.apply:
-            if (observed.node, self.nodes[observed.node].disk.disk_id) in self._old_disks:
-                self.rivals.add(observed.node)
+        if not isinstance(observed, Step) or observed.after.role != "leader":
+            return
+        disk = (observed.node, self.nodes[observed.node].disk.disk_id)
+        if observed.output.apply and disk in self._old_disks:
+            self.rivals.add(observed.node)
