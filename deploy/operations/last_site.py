@@ -28,7 +28,6 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus
-from deploy.local import etcd
 from deploy.operations import last_site_etcd
 from deploy.operations.forced_promotion import fence_nodes
 from deploy.operations.last_site_rules import KnownConfiguration, SoleTakeover, known_configurations
@@ -148,6 +147,7 @@ class LastSiteTakeover:
     to: str
     by: str
     confirmed: Callable[[str, str], bool]
+    etcdutl: Path
     work: Path
     report: Callable[[str], None]
 
@@ -160,7 +160,6 @@ class LastSiteTakeover:
         sites = [site.name for site in topology.sites]
         previewed = check_alone(self.cluster.view(), to)
         other = next(site for site in sites if site != to)
-        etcdutl = etcd.admin_tool("etcdutl").find(report=self.report)
         for line in describe_risk(previewed, known_configurations(previewed, sites), to, other):
             self.report(line)
         self._confirm(other)
@@ -175,7 +174,7 @@ class LastSiteTakeover:
         own = [each for each in topology.etcd if each.place == to]
         member = max(own, key=lambda each: status.etcd_checks[each.name].responds)
         stopped = self._stop_others(member)
-        last_index = self._take_over(nodes, member, etcdutl)
+        last_index = self._take_over(nodes, member)
         for each in topology.etcd:
             if each.name in stopped:
                 with suppress(ClusterError):  # it stays stopped, and `site rejoin` tries again
@@ -218,7 +217,7 @@ class LastSiteTakeover:
             results = pool.map(stop, names)
             return {name for name, stopped in zip(names, results, strict=True) if stopped}
 
-    def _take_over(self, nodes: Sequence[NodeStatus], member: EtcdMember, etcdutl: Path) -> int:
+    def _take_over(self, nodes: Sequence[NodeStatus], member: EtcdMember) -> int:
         """Make the site active in an etcd of its own, and return the end of the log that it keeps.
 
         The nodes are stopped for as long as that etcd has a configuration from before.
@@ -244,7 +243,7 @@ class LastSiteTakeover:
         self.report(f"restarting {', '.join(names)}, and {member.name} as the only member of etcd")
         try:
             cluster.stop(names)
-            last_site_etcd.restart_alone(cluster, member, etcdutl, highest_epoch, self.work)
+            last_site_etcd.restart_alone(cluster, member, self.etcdutl, highest_epoch, self.work)
             with_etcd(topology, lambda store: takeover(store).block_elections())
         except BaseException:
             # The next attempt needs the nodes, which must not find this etcd meanwhile.

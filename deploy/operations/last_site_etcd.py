@@ -19,7 +19,6 @@ from coordinator.tls.identity import CertificateError
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.interface import Cluster
 from deploy.environment import child_environment
-from deploy.local import etcd
 from deploy.topology import EtcdMember, Topology
 
 _MEMBER_TIMEOUT_S: Final = 60.0
@@ -60,11 +59,11 @@ def restart_alone(
 
 def _restore_options(topology: Topology, member: EtcdMember, bump: int) -> list[str]:
     """Return etcdutl's options for an etcd that has only `member`, and `bump` more revisions."""
-    alone = etcd.initial_cluster(topology, [member])
+    url = f"{'https' if topology.secured else 'http'}://{member.peers}"
     return [
         f"--name={member.name}",
-        f"--initial-cluster={alone}",
-        f"--initial-advertise-peer-urls={alone.partition('=')[2]}",
+        f"--initial-cluster={member.name}={url}",
+        f"--initial-advertise-peer-urls={url}",
         # A new token gives a new cluster id, so the earlier members are rejected as peers.
         f"--initial-cluster-token=kessai-{topology.cluster}-{time.time_ns()}",
         f"--bump-revision={bump}",

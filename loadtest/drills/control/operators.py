@@ -16,6 +16,7 @@ from coordinator.monitor.settings import Mode
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.interface import NETWORK, Cluster
 from deploy.clusters.node_client import ControlError, is_in_sync
+from deploy.local import etcd
 from deploy.operations import site_switch
 from deploy.operations.cutover import Step, old_system_within
 from deploy.operations.cutover_steps import CutoverRunner
@@ -221,7 +222,10 @@ class ScriptedOperator:
             return site == to or self.is_off(site)
 
         self._log.add(OperatorCommand(f"kessai site switch --to {to} --last-site"))
-        LastSiteTakeover(self._cluster, to, OPERATOR_NAME, confirmed, self._keep, self._note).run()
+        etcdutl = etcd.admin_tool("etcdutl").find()
+        LastSiteTakeover(
+            self._cluster, to, OPERATOR_NAME, confirmed, etcdutl, self._keep, self._note
+        ).run()
 
     def rejoin(self) -> dict[str, str]:
         """Bring back what the last site has served without. Return why some could not, by name."""

@@ -141,7 +141,13 @@ class RecordingCluster:
 def take_over(tmp_path):
     def run(cluster, confirmed="ab"):
         LastSiteTakeover(
-            cluster, "b", "me", lambda _, site: site in confirmed, tmp_path, print
+            cluster,
+            "b",
+            "me",
+            lambda _, site: site in confirmed,
+            tmp_path / "etcdutl",
+            tmp_path,
+            print,
         ).run()
 
     return run
