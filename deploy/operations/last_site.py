@@ -225,7 +225,6 @@ class LastSiteTakeover:
         cluster, topology = self.cluster, self.cluster.topology
         endpoints = {each.node: topology.control_endpoints[each.node] for each in nodes}
         names = list(endpoints)
-        highest_epoch = max(max(each.epoch, each.configuration_revision) for each in nodes)
 
         def takeover(store: KeyValueStore) -> SoleTakeover:
             """Prepare the protocol's steps for one connection to etcd."""
@@ -243,7 +242,7 @@ class LastSiteTakeover:
         self.report(f"restarting {', '.join(names)}, and {member.name} as the only member of etcd")
         try:
             cluster.stop(names)
-            last_site_etcd.restart_alone(cluster, member, self.etcdutl, highest_epoch, self.work)
+            last_site_etcd.restart_alone(cluster, member, self.etcdutl, self.work)
             with_etcd(topology, lambda store: takeover(store).block_elections())
         except BaseException:
             # The next attempt needs the nodes, which must not find this etcd meanwhile.

@@ -26,9 +26,7 @@ _STATUS_TIMEOUT_S: Final = 1.0
 _POLL_S: Final = 0.1
 
 
-def restart_alone(
-    cluster: Cluster, member: EtcdMember, etcdutl: Path, highest_epoch: int, work: Path
-) -> None:
+def restart_alone(cluster: Cluster, member: EtcdMember, etcdutl: Path, work: Path) -> None:
     """Restart `member` as a new etcd of one member, with its keys and a much higher revision.
 
     The source is the member's file, because a member that was restarted without a quorum answers no
@@ -46,9 +44,7 @@ def restart_alone(
             raise ClusterError(f"etcd member {member.name} has no data: see {runbook}")
         with tempfile.TemporaryDirectory(dir=work) as scratch:
             restored = Path(scratch) / member.name
-            # The member's data may be older than an epoch that the nodes have promised.
-            options = _restore_options(cluster.topology, member, highest_epoch + REVISION_JUMP)
-            _restore(etcdutl, copy, restored, options)
+            _restore(etcdutl, copy, restored, _restore_options(cluster.topology, member))
             cluster.replace_disk(member.name)
             cluster.put_data(member.name, restored)
         _start(cluster, member)
@@ -57,8 +53,8 @@ def restart_alone(
         raise ClusterError(f"cannot copy the data of {member.name}: {problem}") from problem
 
 
-def _restore_options(topology: Topology, member: EtcdMember, bump: int) -> list[str]:
-    """Return etcdutl's options for an etcd that has only `member`, and `bump` more revisions."""
+def _restore_options(topology: Topology, member: EtcdMember) -> list[str]:
+    """Return etcdutl's options for an etcd that has only `member`."""
     url = f"{'https' if topology.secured else 'http'}://{member.peers}"
     return [
         f"--name={member.name}",
@@ -66,7 +62,8 @@ def _restore_options(topology: Topology, member: EtcdMember, bump: int) -> list[
         f"--initial-advertise-peer-urls={url}",
         # A new token gives a new cluster id, so the earlier members are rejected as peers.
         f"--initial-cluster-token=kessai-{topology.cluster}-{time.time_ns()}",
-        f"--bump-revision={bump}",
+        # Every new epoch must be above those of the earlier etcd, which may have gone on.
+        f"--bump-revision={REVISION_JUMP}",
         "--mark-compacted",
         "--skip-hash-check",  # only a snapshot has that hash
     ]

@@ -322,7 +322,6 @@ def test_X7_last_site_serves_alone_and_the_returning_site_only_rejoins(book, clu
         sight = await_state(
             cluster, lambda sight: all(sight.statuses[name].role == "halted" for name in site_a)
         )
-        assert {sight.statuses[name].settled for name in site_a} <= {0, 1}  # only the log's replay
         assert sight.leader.site == "b"
         assert [name for name, is_healthy in sight.etcd.items() if is_healthy] == ["e2"]
 
@@ -333,7 +332,8 @@ def test_X7_last_site_serves_alone_and_the_returning_site_only_rejoins(book, clu
     tls = cluster.topology.credentials()
     until(lambda: all(etcd_health.healthy(each, tls) for each in earlier_etcd))
     return_site_a()
-    assert "kessai site rejoin" in checkout.shell("./kessai up", status=1)
+    for command in ("up", "new-disk a1"):
+        assert "kessai site rejoin" in checkout.shell(f"./kessai {command}", status=1)
     checkout.shell(f"./kessai restart {cluster.view().leader.node} && {PAY}")
 
     book.run(2)

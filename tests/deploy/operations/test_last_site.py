@@ -189,7 +189,7 @@ def test_missing_or_damaged_etcd_data_is_reported_before_it_is_replaced(tmp_path
     cluster.read_etcd_database = lambda member: database
     etcdutl = etcd.admin_tool("etcdutl").find()
     with pytest.raises(ClusterError, match=named):
-        last_site_etcd.restart_alone(cluster, TOPOLOGY.etcd[1], etcdutl, 0, tmp_path)
+        last_site_etcd.restart_alone(cluster, TOPOLOGY.etcd[1], etcdutl, tmp_path)
 
 
 def test_X7_only_replicas_with_the_newest_log_continue():

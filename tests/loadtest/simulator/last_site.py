@@ -183,7 +183,7 @@ class LastSiteSimulation(World):
         self._old_disks = {(name, self.nodes[name].disk.disk_id) for name in SITES[self.lost]}
         for name in nodes:
             self.nodes[name].crash()
-        self._start_copy(max(each.epoch for each in statuses))
+        self._start_copy()
         operator = self.operator
         takeover = SoleTakeover(
             etcd=self._operator_client(),
@@ -275,13 +275,13 @@ class LastSiteSimulation(World):
         keyspace = self.etcd.keyspace
         return dict(keyspace._pairs), keyspace.revision, copy.copy(self.etcd.leases._leases)
 
-    def _start_copy(self, highest_epoch: int) -> None:
+    def _start_copy(self) -> None:
         """Start the last site's etcd from its member's data, as `etcdutl` restores it."""
         pairs, revision, leases = self._member_data
         etcd = CopiedEtcd(self.timeline, self.rngs, self.emit, self.setup.etcd)
         etcd.name = "etcd-copy"
         etcd.keyspace._pairs = pairs
-        etcd.keyspace.revision = revision + highest_epoch + superseded.REVISION_JUMP
+        etcd.keyspace.revision = revision + superseded.REVISION_JUMP
         etcd.keyspace.compact()
         etcd.leases._last = superseded.REVISION_JUMP
         etcd.leases._leases = {number: copy.copy(lease) for number, lease in leases.items()}
