@@ -73,7 +73,7 @@ def explaining_lost_quorum(topology: Topology, to: str) -> Iterator[None]:
 @topology_option
 @json_option
 def rejoin(topology: Topology, as_json: bool) -> None:
-    """Bring the other site and the witness back after `site switch --last-site`.
+    """Bring back the other site and the witness after --last-site.
 
     Their etcd members and nodes restart empty, and their old data is archived. The payments that
     only they had are listed first. Exits with 1 if some are still missing: run it again later.

@@ -1,10 +1,16 @@
 """The last site takes over on installed hosts, and systemd starts the lost ones again (X7)."""
 
 import json
+import subprocess
 
 import pytest
 
+from deploy.hosts.agent import admin
+from deploy.hosts.agent.system import AgentError
+from deploy.hosts.cluster import SshCluster
 from deploy.local import etcd
+from deploy.topology import load
+from tests.deploy.hosts.lab import STAGING
 from tests.deploy.hosts.runbooks import SITE_A, HostRunbook, RunbookLab, topology_text
 
 PAY = "./kessai pay --deadline 120"
@@ -48,3 +54,45 @@ def test_hosts_that_boot_after_the_takeover_approve_nothing_and_rejoin_in_turn(t
         book.run(2)
         assert "all 6 agree" in book.run(3)
         lab.shell(PAY)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with SshCluster(load(STAGING), tmp_path) as made:
+        yield made
+
+
+@pytest.mark.parametrize("content", [bytes(range(256)) * 99, None], ids=["data", "no data"])
+def test_etcd_database_arrives_whole_after_a_greeting(cluster, tmp_path, monkeypatch, content):
+    def run_here(host, words, root):
+        return b"welcome" + subprocess.run(words, capture_output=True, check=True).stdout
+
+    monkeypatch.setattr("deploy.hosts.cluster.DATA", tmp_path)
+    monkeypatch.setattr(cluster._ssh, "run", run_here)
+    if content:
+        file = tmp_path / "e2" / etcd.DATABASE
+        file.parent.mkdir(parents=True)
+        file.write_bytes(content)
+    assert cluster.read_etcd_database("e2") == (content or b"")
+
+
+@pytest.mark.parametrize(
+    ("count", "options"),
+    [(2, ["--members=e1=https://tokyo-3:7501,e2=https://osaka-3:7501"]), (3, [])],
+)
+def test_joining_member_is_told_the_members_only_if_some_are_missing(
+    cluster, monkeypatch, count, options
+):
+    calls = []
+    monkeypatch.setattr(cluster, "_call", lambda host, program, *words: calls.append(words))
+    monkeypatch.setattr(etcd, "members_to_join", lambda topology, member: topology.etcd[:count])
+    cluster.start(["e1"], wait_s=0)
+    assert calls == [("has-data", "e1"), ("join", *options, "e1")]
+
+
+def test_agent_passes_on_a_member_list_but_no_other_variable():
+    members = "e1=https://[::1]:7501,e2=https://osaka-3:7501"
+    assert f"\nETCD_INITIAL_CLUSTER={members}\n" in admin._join_variables(members)
+    assert "ETCD_INITIAL_CLUSTER=" not in admin._join_variables("")
+    with pytest.raises(AgentError):
+        admin._join_variables(f"{members}\nETCD_NAME=e2")
