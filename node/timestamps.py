@@ -32,6 +32,7 @@ class TimestampSource:
         self._offset_ms = -inf  # from the steady clock to the right time
         self._others: dict[str, float] = {}  # the same by the clocks of others
         self._wall_clock_untrusted = False
+        self._proposed_at: dict[int, float] = {}  # by the time of a correction that is in flight
         self.last_ms = 0
 
     @property
@@ -72,6 +73,18 @@ class TimestampSource:
         """Forget the ledger's time as a restart would, because it may have been corrected."""
         self._offset_ms = -inf
         self.last_ms = 0
+
+    def propose_correction(self, stamp_ms: int) -> None:
+        """Note that an operator has confirmed `stamp_ms` as the current time."""
+        self._proposed_at[stamp_ms] = self._steady_ms()
+
+    def adopt_correction(self, stamp_ms: int) -> None:
+        """Take a committed correction as the reference, plus the time that it waited for a quorum.
+
+        The wall clock is no guide: it may have jumped since the operator confirmed it.
+        """
+        now_ms = self._steady_ms()
+        self._offset_ms = stamp_ms - self._proposed_at.pop(stamp_ms, now_ms)
 
     def observe_peer_clock(self, source: str, wall_ms: int) -> None:
         """Record the current wall clock of another process."""

@@ -85,7 +85,10 @@ class Batcher(CommandQueue):
     def _prepare(self, batch: Batch) -> None:
         """Answer a batch's duplicate and invalid commands, and queue the rest for replication."""
         submitted = [pending.command for pending in batch.pending]
-        stamp_ms = corrected_time(submitted) or self.stamps.next()
+        if stamp_ms := corrected_time(submitted):
+            self.stamps.propose_correction(stamp_ms)
+        else:
+            stamp_ms = self.stamps.next()
         try:
             answers = self._admit(submitted, stamp_ms)
         except Exception as problem:  # any error must reach the callers

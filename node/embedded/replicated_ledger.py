@@ -424,8 +424,7 @@ class ReplicatedLedger:
             self.batcher.stamps.observe_applied(stamp_ms)
             self._recent_batches.append((index, stamp_ms, settled))
             if is_correction and self._serving:
-                # The operator has confirmed this clock. The entry may have waited for a quorum.
-                self.batcher.stamps.observe_leader(self.batcher.stamps.wall_ms())
+                self.batcher.stamps.adopt_correction(stamp_ms)
             if is_control_entry(answers) and self._serving:
                 self._on_control_entry(answers[0].key)
         self.batcher.on_receipts(receipts)

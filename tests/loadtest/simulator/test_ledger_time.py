@@ -10,6 +10,7 @@ from loadtest.simulator import ledger_time
 from loadtest.simulator.cluster import SimulatedCluster
 from loadtest.simulator.invariants import Violation
 from node.replication.messages import Append
+from node.timestamps import TimestampSource
 from tests.node.driver.test_in_flight import make_command
 
 NODES = ["a1", "a2", "a3"]
@@ -78,6 +79,16 @@ def test_C3_old_entry_does_not_set_the_next_leaders_time(cluster, jump_s):
     set_clocks(cluster, jump_s)
     hand_over(cluster, leader, successor)
     assert leader_of(cluster.statuses()).ledger_skew_ms == pytest.approx(-1000 * jump_s, abs=1000)
+
+
+def test_C3_clock_that_jumps_while_a_correction_commits_is_not_adopted():
+    clocks = {"wall": 1_000_000, "steady": 0}
+    stamps = TimestampSource(lambda: clocks["wall"], lambda: clocks["steady"], print)
+    stamps.propose_correction(1_000_000)
+    clocks.update(wall=10**10, steady=9000)
+    stamps.reset()
+    stamps.adopt_correction(1_000_000)
+    assert stamps.next() == 1_009_000
 
 
 def test_C3_time_from_before_a_correction_is_ignored(cluster):
