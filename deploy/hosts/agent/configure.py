@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import shutil
 import tarfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -83,6 +83,7 @@ def configure(
     changed += _remove_stale_files(manifest, files)
     if any(path.is_relative_to(_UNITS) for path in changed):
         run("systemctl", "daemon-reload")
+    _load_firewall_rules(manifest, [path for path in changed if path in files])
     return list(map(str, changed))
 
 
@@ -114,6 +115,17 @@ def _check_firewall_rules(files: Mapping[Path, bytes]) -> None:
             if shutil.which("nft") is None:
                 raise AgentError("[firewall] needs nftables on this host: apt install nftables")
             run("nft", "--check", "-f", "-", stdin=rules.decode())
+
+
+def _load_firewall_rules(manifest: Manifest, written: Iterable[Path]) -> None:
+    """Loads the connection limits among `written`, unless their nodes are stopped.
+
+    A reconfiguration moves a node or coordinator without restarting the other nodes, which would
+    go on limiting the probes and relays from its new address.
+    """
+    for path in written:
+        if path.name == FIREWALL and states(manifest).get(path.parent.name) != "stopped":
+            run("nft", "-f", path)
 
 
 def _refuse_foreign_ca(files: Mapping[Path, bytes]) -> None:

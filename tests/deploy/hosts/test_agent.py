@@ -70,6 +70,18 @@ def test_connection_limit_is_installed_only_if_the_host_can_load_it(systemd, tmp
     assert configure.configure("c", limited) == [str(tmp_path / "etc/a1/firewall.nft")]
 
 
+@pytest.mark.parametrize(("state", "loads"), [("running", 2), ("paused", 2), ("stopped", 0)])
+def test_changed_connection_limit_is_loaded_unless_its_node_is_stopped(
+    systemd, tmp_path, monkeypatch, state, loads
+):
+    """A reconfiguration moves a coordinator without restarting the nodes that must exempt it."""
+    monkeypatch.setattr(shutil, "which", lambda name: name)
+    monkeypatch.setattr(configure, "states", lambda _: {"a1": state})
+    for rules in ("old address", "old address", "new address"):
+        configure.configure("c", archive({"a1/firewall.nft": rules}, a1="node", extra="service"))
+    assert systemd.commands.count(f"nft -f {tmp_path}/etc/a1/firewall.nft") == loads
+
+
 def test_process_with_a_pending_stop_signal_is_resumed(systemd):
     """Undoing a pause fault sends SIGCONT, even if the process does not show as stopped yet."""
     fault._interrupt(Manifest.installed("c"), "pause", ["a1"], 5)  # it may be inside fsync
