@@ -196,10 +196,13 @@ def _firewall_errors(topology: Topology) -> Iterator[str]:
     if topology.firewall is None or topology.firewall.exempt:
         return
     callers = {each.name for group in (topology.nodes, topology.coordinators) for each in group}
+    # A host calls payment ports from its own payment address, whatever other addresses it has.
+    named = {node.name for node in topology.nodes if is_host_name(split_address(node.terminals)[0])}
     unknown = [
         host.name
         for host in topology.hosts
-        if callers.intersection(host.programs) and not topology.ip_addresses(host.programs)
+        if named.intersection(host.programs)
+        or (callers.intersection(host.programs) and not topology.ip_addresses(host.programs))
     ]
     if unknown:
         yield (

@@ -16,6 +16,7 @@ TLS_OFF: Final = "off"
 
 _TLS: Final = '"off" or a certificate folder, such as "./certificates"'
 _NETWORK: Final = 'an IP address or a range without host bits, such as "198.18.0.0/24"'
+_IPV4_MAPPED_PREFIX_BITS: Final = 96
 _SWITCH_WORDS: Final = ("on", "true", "yes", "enabled", "false", "no", "none", "disabled")
 # The last label starts with a letter, so that a mistyped IP address is not taken for a name.
 _HOST_NAME: Final = re.compile(r"((?!-)[a-z0-9-]{1,63}(?<!-)\.)*[a-z][a-z0-9-]{0,62}(?<!-)")
@@ -38,7 +39,11 @@ def _parse_network(text: str) -> str:
     """Parse an IP address or a CIDR range into its canonical spelling. Raises `InputError`."""
     if "%" not in text:
         with suppress(ValueError):
-            return str(ipaddress.ip_network(clean(text)))
+            network = ipaddress.ip_network(clean(text).removeprefix("[").removesuffix("]"))
+            # `ss` shows gRPC's IPv4 clients as [::ffff:a.b.c.d], but no packet has that address.
+            if network.version == 6 and (ipv4 := network.network_address.ipv4_mapped):
+                return f"{ipv4}/{network.prefixlen - _IPV4_MAPPED_PREFIX_BITS}"
+            return str(network)
     raise InputError(f"expected {_NETWORK}, not {quote(text)}")
 
 

@@ -9,7 +9,7 @@ import pytest
 from deploy import topology
 from deploy.local.tools import nft
 from deploy.topology import Firewall, TopologyError
-from tests.deploy.hosts.lab import STAGING
+from tests.deploy.hosts.lab import STAGING, one_site
 
 LIMIT = "\n[firewall]\nnew_connections_per_s = 200\n"
 
@@ -24,6 +24,19 @@ def test_exempt_addresses_are_normalised(tmp_path):
     assert loaded.firewall == Firewall(200, ("198.18.0.7/32", "198.18.1.0/24", "::1/128"))
 
 
+@pytest.mark.parametrize(
+    ("text", "network"),
+    [
+        ("::ffff:198.18.0.7", "198.18.0.7/32"),
+        ("[::ffff:198.18.0.7]", "198.18.0.7/32"),
+        ("::ffff:198.18.1.0/120", "198.18.1.0/24"),
+        ("[::1]", "::1/128"),
+    ],
+)
+def test_exempt_address_may_be_spelled_as_ss_prints_it(tmp_path, text, network):
+    assert load(tmp_path, LIMIT + f'exempt = ["{text}"]').firewall.exempt == (network,)
+
+
 @pytest.mark.parametrize("text", ["gateway", "198.18.0.1/24", "::1%lo", "::1 } accept #", ""])
 def test_exempt_takes_nothing_but_addresses(tmp_path, text):
     with pytest.raises(TopologyError, match=r"exempt.*expected an IP address"):
@@ -34,6 +47,17 @@ def test_hosts_that_are_known_only_by_name_must_be_exempted(tmp_path):
     with pytest.raises(TopologyError, match=r"firewall.exempt.*tokyo-1.*nagoya-1"):
         load(tmp_path, LIMIT, STAGING)
     assert load(tmp_path, LIMIT + 'exempt = ["198.18.77.0/24"]', STAGING).firewall
+
+
+@pytest.mark.parametrize("terminals", ["h1", "198.18.0.1"])
+def test_further_path_does_not_stand_for_a_hosts_main_address(tmp_path, terminals):
+    text = one_site(["h1"]).replace('"h1:7101"', f'"{terminals}:7101"\npaths = ["198.18.1.1"]')
+    (tmp_path / "base.toml").write_text(text)
+    if terminals == "h1":
+        with pytest.raises(TopologyError, match=r"firewall.exempt.*h1"):
+            load(tmp_path, LIMIT, tmp_path / "base.toml")
+    else:
+        assert load(tmp_path, LIMIT, tmp_path / "base.toml").firewall
 
 
 DIAL = """
