@@ -16,6 +16,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
+import psutil
+
 from deploy.clusters.interface import Cluster
 
 RECOVERY_S: Final = 4.0
@@ -69,9 +71,13 @@ class RecoveryCores:
         return bool(new)
 
     def _restore(self) -> None:
-        """Undo the confinement."""
+        """Undo the confinement, which the workers that were started meanwhile have inherited."""
         while self._former_cores:
-            _set_cores(*self._former_cores.popitem())
+            pid, cores = self._former_cores.popitem()
+            _set_cores(pid, cores)
+            with suppress(psutil.NoSuchProcess):
+                for worker in psutil.Process(pid).children(recursive=True):
+                    _set_cores(worker.pid, cores)
 
 
 def _set_cores(pid: int, cores: Collection[int]) -> None:

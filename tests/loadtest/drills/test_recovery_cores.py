@@ -38,6 +38,19 @@ def test_process_is_confined_once_it_has_started_and_until_its_release(pids, mon
     assert os.sched_getaffinity(returning) == ALL
 
 
+def test_worker_that_inherited_the_confinement_is_released_too(monkeypatch):
+    monkeypatch.setattr(recovery_cores, "RECOVERY_S", LIMIT_S)
+    command = ["sh", "-c", "read go; sh -c 'echo $$; read end'; true"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
+        cores = RecoveryCores(SimpleNamespace(names_by_pid=lambda: {node.pid: "a1"}))
+        cores.confine({"a1"})
+        os.write(node.stdin.fileno(), b"\n")
+        worker = int(node.stdout.readline())
+        assert os.sched_getaffinity(worker) < ALL
+        cores.release()
+        assert os.sched_getaffinity(worker) == ALL
+
+
 def test_confinement_ends_by_itself(pids, monkeypatch):
     monkeypatch.setattr(recovery_cores, "RECOVERY_S", 0)
     RecoveryCores(SimpleNamespace(names_by_pid=lambda: {pids[1]: "a1"})).confine({"a1"})
