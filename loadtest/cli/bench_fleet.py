@@ -144,6 +144,11 @@ def _conclude(results: Sequence[FleetRound], plan: FleetPlan, connection_rate: i
         cause = "a second failover ended a round"
     elif any(result.paid < plan.terminals for result in results):
         cause = f"not all had paid after {plan.timeout_s:g} s (--timeout)"
+        if 0 < connection_rate * plan.timeout_s < plan.terminals:
+            return (
+                f"The firewall cannot admit {fleet} in {plan.timeout_s:g} s at "
+                f"{connection_rate:,} a second. Raise --timeout or --connection-rate."
+            )
     else:
         slowest_s = max(result.all_paid_s or 0.0 for result in results)
         return f"The new leader took {fleet} within {slowest_s:.1f} s."

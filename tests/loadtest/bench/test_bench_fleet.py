@@ -6,14 +6,16 @@ import ssl
 import subprocess
 import sys
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
 
 from deploy.state import PROJECT
 from loadtest.bench import clusters
+from loadtest.bench.fleet import FleetPlan
 from loadtest.bench.light_terminal import Dialling, LightTerminal, RedialPacer
-from loadtest.cli.bench_fleet import bench_fleet
+from loadtest.cli.bench_fleet import _conclude, bench_fleet
 from loadtest.stress.closed_loop import requests
 from tests.waiting import until_async
 
@@ -52,6 +54,23 @@ async def test_terminal_abandons_an_unanswered_handshake_and_dials_again():
             await asyncio.wait([payment])
     assert terminal.dials >= 2
     assert terminal.handshakes == 0
+
+
+@pytest.mark.parametrize(
+    ("rate", "timeout_s", "second_failover", "advice"),
+    [
+        (10, 30, False, "Raise --timeout"),
+        (10, 30, True, "Lower --connection-rate"),
+        (10, 160, False, "Lower --connection-rate"),
+        (0, 30, False, "Lower --terminals"),
+    ],
+)
+def test_rate_is_not_blamed_for_a_timeout_that_it_cannot_meet(
+    rate, timeout_s, second_failover, advice
+):
+    plan = FleetPlan(1000, Dialling(1, 1), None, timeout_s)
+    result = SimpleNamespace(paid=300, second_failover=second_failover)
+    assert advice in _conclude([result], plan, rate)
 
 
 def test_topology_without_a_leader_to_kill_is_refused():
