@@ -35,7 +35,9 @@ def cpu_limit(pids: Iterable[int], cores: float | None) -> Iterator[Callable[[],
     command = [sys.executable, "-P", __file__, str(cores), *map(str, pids)]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, start_new_session=True) as limiter:
-        yield lambda: bool(select.select([limiter.stdout], [], [], 0)[0]) and limiter.poll() is None
+        output = limiter.stdout
+        assert output is not None
+        yield lambda: bool(select.select([output], [], [], 0)[0]) and limiter.poll() is None
 
 
 class _Budget:
