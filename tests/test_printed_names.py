@@ -102,6 +102,9 @@ def test_a_scenario_and_the_drill_with_its_faults_take_each_others_name(name):
         return
     found = drill.find(name)
     faults = tuple(step for step in found.steps if isinstance(step, Fault))
+    if name == "site-fleet":  # only the drill's larger fleet needs a slower leader
+        limit, faults = faults[0], faults[1:]
+        assert limit.__struct_config__.tag == "limit-cpu"
     assert SCENARIOS[name].faults in ((), faults)
     assert parse_scenarios(found.name) == (name,)
 
