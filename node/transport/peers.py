@@ -292,7 +292,7 @@ class Connection(asyncio.Protocol):
             except ssl.SSLError as problem:
                 self._problem = f"{self.address} failed the TLS handshake: {problem}"
             except TimeoutError:
-                if self._number and pause_s >= RETRY_MAX_S and not self._link.connected:
+                if self._number and not self._link.connected:
                     pause_s = random.uniform(RETRY_MAX_S, STANDBY_PATH_S)
             except OSError:
                 pass

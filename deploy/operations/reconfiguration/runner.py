@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from coordinator.keyvalue import Delete, Get, KeyValue, Put, Unchanged
 from coordinator.records import Keys
+from coordinator.runtime.settings import dump
 from deploy.clusters import ClusterError, etcd_client, etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, with_etcd
 from deploy.operations.cutover import Cutover
@@ -124,7 +125,7 @@ class Reconfiguration:
     ) -> None:
         """Run the remaining reconfiguration steps, then delete the progress record from etcd."""
         for number, step in enumerate(plan.steps[plan.done :], plan.done + 1):
-            self._write(Put(self._keys.reconfiguration, msgspec.json.encode(plan)))
+            self._write(Put(self._keys.reconfiguration, dump(plan)))
             report(f"[{number}/{len(plan.steps)}] {step}")
             run_step(step)
             plan = replace(plan, done=number)

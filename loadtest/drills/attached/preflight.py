@@ -37,6 +37,13 @@ _SELF_REPAIRING: Final = frozenset(
 _ALARMS_CLEAR_WITHIN_S: Final = 20.0  # those of the previous drill
 
 
+def _is_local_only(step: object) -> bool:
+    """Whether a step needs processes on this machine, or a cluster that it may ruin."""
+    if isinstance(step, LimitCpu):
+        return not step.if_local
+    return isinstance(step, KillPatroni | Overload | PeakMemory | Renewal)
+
+
 def require_supported(drill: Drill, topology: Topology) -> None:
     """Raise `NotAble` if the drill cannot run safely on a live cluster over SSH."""
     # Of the disk faults, hosts have only this one.
@@ -44,8 +51,7 @@ def require_supported(drill: Drill, topology: Topology) -> None:
     needs = sorted({str(need) for step in others for need in step.needs - _SELF_REPAIRING})
     if drill.begins_as or drill.changed(topology) != topology:
         needs.append("other cluster settings")
-    local_only = KillPatroni | LimitCpu | Overload | PeakMemory | Renewal
-    if drill.settled or any(isinstance(step, local_only) for step in drill.steps):
+    if drill.settled or any(map(_is_local_only, drill.steps)):
         needs.append("a cluster of its own")
     if topology.postgres and drill.needs & {Ability.CLOCK, Ability.DISK_FAULTS}:
         needs.append("the embedded engine")

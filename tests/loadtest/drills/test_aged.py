@@ -46,6 +46,13 @@ def test_settled_is_refused_where_no_ledger_can_be_preloaded(arguments, need):
     assert need in result.output
 
 
+def test_cpu_limit_is_refused_on_hosts_unless_it_is_optional():
+    topology = find_topology("renewed-3node")
+    require_supported(find("site-loss-fleet"), topology)
+    with pytest.raises(NotAble, match="a cluster of its own"):
+        require_supported(find("leader-starved-cpu"), topology)
+
+
 def test_settled_is_refused_on_hosts():
     drill = find("leader-crash")
     require_supported(drill, find_topology(drill.topology))

@@ -578,3 +578,26 @@ def test_log_rate_limiter_allows_each_subject_once_per_interval() -> None:
     now[0] = 5
     assert sparingly.allow("a")
     assert all(sparingly.allow(number) for number in range(1000))
+
+
+async def test_second_path_to_a_silent_peer_is_retried_later_than_the_first(monkeypatch):
+    pauses_s = {}
+
+    async def time_out(connection):
+        asyncio.current_task().set_name(connection.address)
+        raise TimeoutError
+
+    async def note_pause(pause_s):
+        pauses_s[asyncio.current_task().get_name()] = pause_s
+        if len(pauses_s) == 2:
+            both_paused.set()
+        await asyncio.Event().wait()
+
+    both_paused = asyncio.Event()
+    monkeypatch.setattr("node.transport.peers.Connection._open", time_out)
+    monkeypatch.setattr(asyncio, "sleep", note_pause)
+    link = PeerLink("a2", ["127.0.0.1:1", "127.0.0.2:1"], lambda: A1, print)
+    link.start()
+    await both_paused.wait()
+    await link.stop()
+    assert pauses_s["127.0.0.1:1"] < RETRY_MAX_S <= pauses_s["127.0.0.2:1"]
