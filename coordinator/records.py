@@ -46,6 +46,8 @@ class Keys:
         """The lock of a running drill."""
         self.last_site = f"{self.prefix}last-site"
         """Exists from the last site's takeover until the other site's loss is listed (X7)."""
+        self.left_out = f"{self.prefix}left-out"
+        """Exists from the last site's takeover until all of etcd's members have rejoined (X7)."""
         self.pause = f"{self.prefix}pause"
         """Exists while automatic site failover is paused."""
         self.events = f"{self.prefix}events/"
@@ -163,6 +165,30 @@ class RebuildRecord(Record, frozen=True):
 
     holder: str
     damaged_disk: str
+
+
+class LastSiteRecord(Record, frozen=True):
+    """The value of etcd's key `last-site`."""
+
+    site: str
+    configuration: str
+    """The newest configuration that the site knew, as JSON. A repeated command starts from it."""
+    revision: int
+    """The revision of that configuration."""
+    discarded: frozenset[str]
+    """Every `node/disk` that the other site is known to have had."""
+    commit_index: int | None = None
+    """The other site's log is the same up to here. None until the replicas have been fenced."""
+    last_index: int = 0
+    """The end of the log that the site kept."""
+    rejoined: frozenset[str] = frozenset()
+    """The other site's nodes that have rejoined. What they hold from then on is not lost."""
+
+
+class LeftOutRecord(Record, frozen=True):
+    """The value of etcd's key `left-out`: the names of the members that have yet to rejoin."""
+
+    members: frozenset[str]
 
 
 class PauseRecord(Record, frozen=True):

@@ -15,14 +15,15 @@ import msgspec
 
 from coordinator.configuration import Configuration
 from coordinator.election.transactions import state_from_outcome
-from coordinator.etcd.client import EtcdClient
-from coordinator.etcd.superseded import REVISION_JUMP
+from coordinator.etcd.superseded import is_superseded
 from coordinator.event_log import read_events, write_event
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
 from coordinator.records import (
     EventRecord,
     Keys,
+    LastSiteRecord,
     LeaderRecord,
+    LeftOutRecord,
     NodeRecord,
     PauseRecord,
     ReportRecord,
@@ -68,11 +69,17 @@ class EtcdRecords:
     pause: PauseRecord | None = None
     reconfiguration: ReconfigurationProgress | None = None
     cutover: bytes = b""
+    last_site: LastSiteRecord | None = None
+    """The last site's takeover, until its loss has been listed (X7)."""
+    left_out: frozenset[str] = frozenset()
+    """The etcd members that have not rejoined since that takeover."""
+    awaits_configuration: bool = False
+    """Whether this etcd is a copy of an earlier one, and has no configuration of its own yet."""
 
 
 def with_etcd(
     topology: Topology,
-    request: Callable[[EtcdClient], Awaitable[_Result]],
+    request: Callable[[KeyValueStore], Awaitable[_Result]],
     role: Role = Role.OPERATOR,
 ) -> _Result:
     """Runs `request` on a temporary etcd connection and returns its result."""
@@ -109,7 +116,9 @@ async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
     """Reads the cluster's records over an existing etcd connection. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
     wanted = (keys.configuration, keys.leader, keys.pause, keys.reconfiguration, keys.cutover)
-    outcome = await etcd.transact((), tuple(map(Get, wanted)))
+    outcome = await etcd.transact((), tuple(map(Get, (*wanted, keys.last_site, keys.left_out))))
+    values = {key: pair.value for key, pair in outcome.found.items()}
+    left_out = LeftOutRecord.from_json(values.get(keys.left_out, b""))
     pause, change = outcome.found.get(keys.pause), outcome.found.get(keys.reconfiguration)
     seen = state_from_outcome(keys, outcome)
     nodes = [NodeRecord.from_json(pair.value) for pair in (await etcd.list(keys.nodes)).pairs]
@@ -122,7 +131,10 @@ async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
         reports=tuple(report for report in reports if report is not None),
         pause=(PauseRecord.from_json(pause.value) or PauseRecord("unknown", 0)) if pause else None,
         reconfiguration=ReconfigurationProgress.from_json(change.value) if change else None,
-        cutover=cutover.value if (cutover := outcome.found.get(keys.cutover)) else b"",
+        cutover=values.get(keys.cutover, b""),
+        last_site=LastSiteRecord.from_json(values.get(keys.last_site, b"")),
+        left_out=left_out.members if left_out else frozenset(),
+        awaits_configuration=is_superseded(seen.configuration_revision, outcome.revision),
     )
 
 
@@ -186,12 +198,31 @@ class ClusterStatus:
 
     def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> ClusterStatus:
         """Returns a copy of the status with the health check result of each etcd member."""
+        # Members of the earlier etcd pass their own health check once two of them are back.
+        absent = etcd_health.Health("it has not rejoined etcd: run `kessai site rejoin`")
+        checks = {name: absent if name in self.left_out else each for name, each in checks.items()}
         return replace(
             self,
             etcd={name: check.ok for name, check in checks.items()},
             etcd_alarms={name: check.alarm for name, check in checks.items() if check.alarm},
             etcd_checks=checks,
         )
+
+    @property
+    def left_out(self) -> frozenset[str]:
+        """The etcd members that have not rejoined since the last site took over (X7)."""
+        return self.records.left_out if self.records else frozenset()
+
+    def awaits_loss_listing(self, node: str) -> bool:
+        """Whether a node may hold payments that the last site lost, and has not listed yet (X7)."""
+        record = self.records.last_site if self.records else None
+        if record is None or node in record.rejoined or node in self.topology.at(record.site):
+            return False
+        status = self.statuses.get(node)
+        if status is None or status.replica in record.discarded:
+            return True
+        # A disk that the last site did not know of halts when its log conflicts with the leader's.
+        return status.role == "halted" and not (status.damaged or status.disk_full)
 
     @property
     def is_locked_out(self) -> bool:
@@ -328,8 +359,6 @@ def fetch_status(
         except EtcdRequestError as caught:
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
-    if found is not None and found.revision >= REVISION_JUMP:
-        etcd |= _diagnose_superseded(topology, role)
     status = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
     known = {name: check.version for name, check in etcd.items() if check.version}
     status = replace(
@@ -341,13 +370,6 @@ def fetch_status(
         events=events,
     )
     return status.with_etcd_health(etcd)
-
-
-def _diagnose_superseded(topology: Topology, role: Role) -> dict[str, etcd_health.Health]:
-    """Marks the members of an earlier etcd as down, although they pass their own health check."""
-    endpoints = with_etcd(topology, lambda etcd: etcd.find_superseded(_COMPARE_MEMBERS_S), role)
-    down = etcd_health.Health("it belongs to an etcd that was replaced: run `kessai site rejoin`")
-    return {member.name: down for member in topology.etcd if member.client in endpoints}
 
 
 def poll_nodes(endpoints: Mapping[str, Endpoint], timeout_s: float) -> dict[str, NodeStatus | None]:

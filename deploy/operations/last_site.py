@@ -75,17 +75,16 @@ def check_alone(status: ClusterStatus, to: str) -> list[NodeStatus]:
         raise SwitchRefused("Kessai does not administer an external etcd: restore its quorum")
     if status.leader:
         raise SwitchRefused(f"{status.leader.node} serves payments, so nothing has to be forced")
-    responding = [
-        member
-        for member in topology.etcd
-        if (check := status.etcd_checks.get(member.name)) and check.responds
-    ]
-    outside = [member.name for member in responding if member.place != to]
-    # If only this site's member responds, the quorum is that of an earlier run of this command.
-    if status.records is not None and (outside or not responding):
-        raise SwitchRefused(
-            f"etcd has a quorum: use `kessai site switch --to {to}` without the flag"
-        )
+    elsewhere = [member.name for member in topology.etcd if member.place != to]
+    checks = status.etcd_checks
+    outside = [name for name in elsewhere if name in checks and checks[name].responds]
+    if status.records is not None:
+        # Silence proves nothing here: the site's member may reach others that this host cannot.
+        is_earlier_run = status.records.awaits_configuration or status.left_out >= set(elsewhere)
+        if not is_earlier_run:
+            raise SwitchRefused(
+                f"etcd has a quorum: use `kessai site switch --to {to}` without the flag"
+            )
     outside += [
         node.name
         for node in topology.nodes
@@ -104,6 +103,8 @@ def check_alone(status: ClusterStatus, to: str) -> list[NodeStatus]:
             f"site {to} has {len(nodes)} working nodes, which cannot keep {copies_min} copies of "
             "a payment (copies_min): start its other nodes first"
         )
+    if not any(each.last_index for each in nodes):
+        raise SwitchRefused(f"the working nodes of site {to} are empty: all payments would be lost")
     return nodes
 
 
@@ -244,6 +245,8 @@ class LastSiteTakeover:
             cluster.stop(names)
             last_site_etcd.restart_alone(cluster, member, self.etcdutl, self.work)
             with_etcd(topology, lambda store: takeover(store).block_elections())
+            left_out = [each.name for each in topology.etcd if each != member]
+            last_site_etcd.record_left_out(topology, left_out)
         except BaseException:
             # The next attempt needs the nodes, which must not find this etcd meanwhile.
             with suppress(ClusterError):

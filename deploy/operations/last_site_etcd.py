@@ -5,18 +5,20 @@ from __future__ import annotations
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from coordinator.etcd.admin import EtcdAdmin, MemberInfo
 from coordinator.etcd.superseded import REVISION_JUMP
-from coordinator.keyvalue import EtcdRequestError, Unavailable
+from coordinator.keyvalue import Delete, EtcdRequestError, Put, Unavailable
+from coordinator.records import Keys, LeftOutRecord
 from coordinator.runtime.atomic_files import write_atomically
 from coordinator.runtime.installation import doc_path
 from coordinator.tls.identity import CertificateError
 from deploy.clusters import ClusterError, etcd_health
+from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.environment import child_environment
 from deploy.topology import EtcdMember, Topology
@@ -87,6 +89,13 @@ def retire(cluster: Cluster, member: EtcdMember) -> None:
     """Stop a member of the earlier etcd and archive its data. Raises `ClusterError`."""
     cluster.stop([member.name])
     cluster.replace_disk(member.name)
+
+
+def record_left_out(topology: Topology, members: Collection[str]) -> None:
+    """Store which members have yet to rejoin, for `kessai status`. Raises `EtcdRequestError`."""
+    key = Keys(topology.cluster).left_out
+    change = Put(key, LeftOutRecord(frozenset(members)).to_json()) if members else Delete(key)
+    with_etcd(topology, lambda etcd: etcd.transact((), (change,)))
 
 
 def missing_members(topology: Topology) -> list[EtcdMember]:

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from coordinator import site_switch
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused
-from coordinator.keyvalue import Delete, EtcdRequestError, Get, KeyValueStore, Put, Unchanged
-from coordinator.records import Keys, Record
+from coordinator.keyvalue import Delete, EtcdRequestError, KeyValueStore, Put, Unchanged
+from coordinator.records import Keys, LastSiteRecord
 from coordinator.runtime.clocks import EventStamp
 from deploy.clusters.cluster_status import read_records
 from deploy.clusters.node_status import NodeStatus
@@ -30,22 +30,6 @@ _Result = TypeVar("_Result")
 
 _TAKEOVER_TIMEOUT_S: Final = 30.0
 _RETRY_DELAY_S: Final = 0.2
-
-
-class LastSiteRecord(Record, frozen=True):
-    """The value of etcd's key `last-site`."""
-
-    site: str
-    configuration: str
-    """The newest configuration that the site knew, as JSON. A repeated command starts from it."""
-    revision: int
-    """The revision of that configuration."""
-    discarded: frozenset[str]
-    """Every `node/disk` that the other site is known to have had."""
-    commit_index: int | None = None
-    """The other site's log is the same up to here. None until the replicas have been fenced."""
-    last_index: int = 0
-    """The end of the log that the site kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +138,7 @@ class SoleTakeover:
         """
         keys = Keys(self.cluster)
         records = await read_records(self.etcd, self.cluster)
-        earlier = await read_last_site(self.etcd, self.cluster)
+        earlier = records.last_site
         known = list(self.known)
         if records.configuration is not None:
             known.append(KnownConfiguration(records.configuration, records.revision))
@@ -222,13 +206,6 @@ class SoleTakeover:
         except SwitchRefused as problem:
             raise ConcurrentChange(str(problem)) from problem
         return chosen
-
-
-async def read_last_site(etcd: KeyValueStore, cluster: str) -> LastSiteRecord | None:
-    """Read the record of a takeover whose loss has not been listed. Raises `EtcdRequestError`."""
-    key = Keys(cluster).last_site
-    pair = (await etcd.transact((), (Get(key),))).found.get(key)
-    return LastSiteRecord.from_json(pair.value) if pair else None
 
 
 class _Line(msgspec.Struct, frozen=True):

@@ -6,12 +6,11 @@ from typing import Final
 
 from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import ClusterStatus, fetch_status, with_etcd
+from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, leader_of
 from deploy.operations.alarms.disk import describe_full_disks
 from deploy.operations.damage import DiskFull
-from deploy.operations.last_site_rules import read_last_site
 
 _OUTAGE_RUNBOOK: Final = doc_path("operations/two-nodes-lost.md")
 _DISK_RUNBOOK: Final = doc_path("operations/disk-lost.md")
@@ -38,7 +37,7 @@ def check_discardable(cluster: Cluster, node: str, *, force: bool, election_wait
             f"`kessai stop {node}`"
             + ("" if current.leader else f". But no leader serves: see {_OUTAGE_RUNBOOK}")
         )
-    if not force and _awaits_loss_listing(current, node):
+    if not force and current.awaits_loss_listing(node):
         raise ClusterError(
             f"{node} may hold payments that were lost when the last site took over: "
             "`kessai site rejoin` lists them, and then replaces its disk. "
@@ -86,17 +85,6 @@ def repair_checksums(cluster: Cluster, node: str) -> tuple[NodeStatus | None, st
         raise ClusterError(f"{problem}. {node} stays stopped: see {_DISK_RUNBOOK}") from problem
     cluster.start([node])
     return cluster.statuses()[node], archive
-
-
-def _awaits_loss_listing(current: ClusterStatus, node: str) -> bool:
-    """Whether the node may be on a disk that the last site discarded and has not listed (X7)."""
-    topology, status = current.topology, current.statuses.get(node)
-    if not current.given_up() or current.records is None:
-        return False
-    record = with_etcd(topology, lambda etcd: read_last_site(etcd, topology.cluster))
-    if record is None or node in topology.at(record.site):
-        return False
-    return status is None or status.replica in record.discarded
 
 
 def _may_hold_only_copy(cluster: Cluster, current: ClusterStatus, node: str) -> bool:

@@ -8,15 +8,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from coordinator.keyvalue import Delete
-from coordinator.records import Keys
+from msgspec.structs import replace
+
+from coordinator.keyvalue import Delete, EtcdRequestError, Operation, Put
+from coordinator.records import Keys, LastSiteRecord
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import record_event, with_etcd
+from deploy.clusters.cluster_status import read, record_event, with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, NodeStatus, leader_of
 from deploy.operations import forced_promotion, last_site_etcd
 from deploy.operations.forced_promotion import LossReport
-from deploy.operations.last_site_rules import LastSiteRecord, lost_lines, read_last_site
+from deploy.operations.last_site_rules import lost_lines
 from deploy.operations.new_disk import reinitialise
 
 _LEADER_TIMEOUT_S: Final = 20.0
@@ -48,22 +50,44 @@ class SiteRejoin:
         """
         topology = self.cluster.topology
         was_incomplete = bool(last_site_etcd.missing_members(topology))
-        self.pending |= last_site_etcd.rejoin_members(self.cluster, self.report)
-        record = with_etcd(topology, lambda etcd: read_last_site(etcd, topology.cluster))
-        if record is None and not was_incomplete:
+        if was_incomplete:
+            self._require_finished_takeover()
+        left_out = last_site_etcd.rejoin_members(self.cluster, self.report)
+        self.pending |= left_out
+        records = read(topology)
+        if not (was_incomplete or records.left_out or records.last_site):
             return False
-        if record is not None:
-            self._rejoin_nodes(record)
+        last_site_etcd.record_left_out(topology, left_out)
+        if records.last_site is not None:
+            self._rejoin_nodes(records.last_site)
         self._start([each.name for each in topology.coordinators])
         return True
+
+    def _require_finished_takeover(self) -> None:
+        """Raise `ClusterError` if the takeover has replaced etcd, but written no configuration.
+
+        More members would keep it from being repeated. And the copied configuration may call an
+        evicted site in sync, so that a failover to it would lose payments without listing them.
+        """
+        try:
+            records = read(self.cluster.topology)
+        except EtcdRequestError:
+            return  # an interrupted rejoin has added a member, and so has passed this check
+        if records.awaits_configuration:
+            raise ClusterError(
+                "the last site's takeover is unfinished, so nothing can rejoin yet: run "
+                "`kessai site switch --last-site` for that site again"
+            )
 
     def _rejoin_nodes(self, record: LastSiteRecord) -> None:
         """List what the other site's discarded replicas hold, and only then archive their data."""
         cluster, topology = self.cluster, self.cluster.topology
         self._await_leader()
-        names = [node.name for node in topology.nodes if node.name not in topology.at(record.site)]
+        done = record.rejoined.union(topology.at(record.site))
+        names = [node.name for node in topology.nodes if node.name not in done]
         self._start(names)
-        discarded = self._await_halts([name for name in names if name not in self.pending])
+        started = [name for name in names if name not in self.pending]
+        discarded = self._await_halts(record, started)
         if discarded:
             self.lost = self._list_loss(record, discarded)
             sources = ", ".join(each.node for each in discarded)
@@ -74,9 +98,12 @@ class SiteRejoin:
             reinitialise(cluster, status.node)
             self.reinitialised.append(status.node)
             self.report(f"{status.node} has an empty disk, and its old data is archived")
-        if self.pending.keys().isdisjoint(names):
-            forget = (Delete(Keys(topology.cluster).last_site),)
-            with_etcd(topology, lambda etcd: etcd.transact((), forget))
+        key = Keys(topology.cluster).last_site
+        change: Operation = Delete(key)
+        if not self.pending.keys().isdisjoint(names):
+            rejoined = record.rejoined.union(name for name in names if name not in self.pending)
+            change = Put(key, replace(record, rejoined=rejoined).to_json())
+        with_etcd(topology, lambda etcd: etcd.transact((), (change,)))
 
     def _start(self, names: Sequence[str]) -> None:
         """Start each of these processes that can be started."""
@@ -94,8 +121,8 @@ class SiteRejoin:
             raise ClusterError("no leader serves, so no node can rejoin: see `kessai status`")
         return leader
 
-    def _await_halts(self, names: Sequence[str]) -> list[NodeStatus]:
-        """Wait until each node has halted or is in sync, and return the discarded ones.
+    def _await_halts(self, record: LastSiteRecord, names: Sequence[str]) -> list[NodeStatus]:
+        """Wait until each node has halted or follows the leader, and return the discarded ones.
 
         Only a replica that has halted is sure to settle nothing after it has been listed. One whose
         disk the last site did not know of halts only when its log conflicts with the leader's.
@@ -111,7 +138,7 @@ class SiteRejoin:
                 status = statuses[name]
                 if leader is None or status is None:
                     continue
-                if status.replica in leader.counted:
+                if _has_rejoined(status, leader, record):
                     unsettled.remove(name)
                 elif status.role == "halted":
                     unsettled.remove(name)
@@ -144,3 +171,15 @@ class SiteRejoin:
             return forced_promotion.write(after_index, lines, path)
         except OSError as problem:
             raise ClusterError(f"cannot write {path}: {problem.strerror}") from problem
+
+
+def _has_rejoined(node: NodeStatus, leader: NodeStatus, record: LastSiteRecord) -> bool:
+    """Whether a node's log is known to agree with the leader's.
+
+    An asynchronous standby is never in sync. It is enough that it has acknowledged an entry which
+    the last site has written since the takeover.
+    """
+    return node.replica in leader.counted or any(
+        peer.replica == node.replica and leader.last_index - peer.lag > record.last_index
+        for peer in leader.peers
+    )

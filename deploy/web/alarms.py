@@ -9,6 +9,7 @@ from coordinator.records import EventRecord
 from deploy.bilingual import BilingualText
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.operations.alarms.causes import AlarmGroup, explain_outage
+from deploy.operations.alarms.cluster import LAST_SITE_RUNBOOK
 from deploy.operations.alarms.network import is_hung, is_stopped
 from deploy.operations.alarms.types import ALARM_TYPES, Alarm
 from deploy.operations.outlook.text import describe_cause, describe_remedy
@@ -51,6 +52,9 @@ _EXITED: Final = BilingualText("Next: find out why it exited.", "次に停止の
 _HUNG: Final = BilingualText(
     "Next: look for a stopped process, swapping or a stalled disk, and then restart.",
     "次にプロセスの一時停止、スワップ、ディスクの停滞を確認し、再起動します。",
+)
+_REJOIN: Final = BilingualText(
+    "Next: rejoin the lost hosts when they are back.", "失ったホストの復旧後に再参加させます。"
 )
 _COMMANDS: Final = {
     "unavailable": "kessai up",
@@ -95,6 +99,8 @@ def _choose_next_step(cluster: ClusterStatus, alarms: AlarmGroup) -> tuple[Bilin
         step = BilingualText(f"Why: {why.en}. Remedy: {remedy.en}.", f"{why.ja}。{remedy.ja}。")
         # A command that can lose payments is not offered for copying: its runbook comes first.
         return step, outlook.command if outlook.is_lossless_failover else ""
+    if alarms.runbook == LAST_SITE_RUNBOOK and not is_outage:
+        return _REJOIN, "kessai site rejoin"
     if cause.kind == "node-unreachable" and (stop := _find_stop_request(cluster, cause.about)):
         at = local(stop.at_ms, "%m-%d %H:%M")
         step = BilingualText(

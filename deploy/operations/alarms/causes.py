@@ -6,7 +6,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from deploy.clusters.cluster_status import ClusterStatus
-from deploy.operations.alarms.cluster import alarms
+from deploy.operations.alarms.cluster import LAST_SITE_RUNBOOK, alarms
 from deploy.operations.alarms.types import Alarm
 from deploy.operations.failovers import unrecovered_failover
 from deploy.operations.outlook.rules import Outlook, Recovery, diagnose
@@ -169,7 +169,10 @@ def _processes(cluster: ClusterStatus, names: frozenset[str]) -> set[str]:
 
 
 def _choose_runbook(cluster: ClusterStatus, cause: Alarm) -> str:
-    """Return the cause's runbook, or that of a site failover if the standby was lost in one."""
-    if cause.kind in ("standby-down", "standby-out-of-sync") and unrecovered_failover(cluster):
-        return "active-site-lost"
+    """Return the cause's runbook, or that of the failover in which the standby was lost."""
+    if cause.kind in ("standby-down", "standby-out-of-sync"):
+        if cluster.records and cluster.records.last_site:
+            return LAST_SITE_RUNBOOK
+        if unrecovered_failover(cluster):
+            return "active-site-lost"
     return cause.runbook

@@ -49,6 +49,8 @@ EVICTIONS_ALARM: Final = 3
 HANDSHAKE_ALARM_COUNT: Final = 200
 """Connections that wait for their TLS handshake with one node."""
 
+LAST_SITE_RUNBOOK: Final = "last-site"
+
 _MISSED_BATCHES: Final = 3
 _MIN_STANDBY_SILENCE_MS: Final = 5_000
 
@@ -140,6 +142,13 @@ def _lost_data_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             yield Alarm("ledger-missing", f"no node has one of the in-sync disks: {restore}")
     elif cluster.records.revision:
         return  # the configuration exists, but this release cannot read it
+    elif takeover := cluster.records.last_site:
+        yield Alarm(
+            "configuration-missing",
+            f"etcd has no configuration, because the takeover by site {takeover.site} is "
+            f"unfinished: run `kessai site switch --to {takeover.site} --last-site` again",
+            specific_runbook=LAST_SITE_RUNBOOK,
+        )
     elif holders := ", ".join(each.node for each in nodes if each.cluster_id):
         yield Alarm(
             "configuration-missing",
@@ -305,6 +314,14 @@ def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
             also = ", and is not in sync" if out else ""
             why = explain_silence(cluster, [name])
             yield Alarm("node-unreachable", f"{name} is unreachable{since}{also}{why}", name)
+        elif cluster.awaits_loss_listing(name):
+            yield Alarm(
+                "replica-discarded",
+                f"the data of {name} was discarded when the last site took over: "
+                "`kessai site rejoin` lists its lost payments and rejoins the node",
+                name,
+                specific_runbook=LAST_SITE_RUNBOOK,
+            )
         elif each.replica in given_up:
             yield Alarm(
                 "replica-discarded",
@@ -377,8 +394,18 @@ def _etcd_member_alarms(cluster: ClusterStatus, *, has_link_fault: bool = False)
             text = "etcd is unreachable, so failover is impossible now"
             yield Alarm("etcd-unavailable", f"{text}: {cluster.etcd_problem}")
         return
-    failed = [n for n, ok in cluster.etcd.items() if not ok and n not in cluster.etcd_alarms]
-    spare, risk = len(cluster.etcd) - len(failed) - majority(len(cluster.etcd)), ""
+    if left_out := ", ".join(sorted(cluster.left_out)):
+        yield Alarm(
+            "etcd-member-down",
+            f"etcd has been without {left_out} since the last site took over: "
+            "run `kessai site rejoin` when a lost host is back",
+            left_out,
+            specific_runbook=LAST_SITE_RUNBOOK,
+        )
+    members = [name for name in cluster.etcd if name not in cluster.left_out]
+    failed = [name for name in members if not (cluster.etcd[name] or name in cluster.etcd_alarms)]
+    spare = len(members) - len(failed) - majority(len(members))
+    risk = ""
     if spare < 0:
         risk = "; without a quorum, failover is impossible now"
     elif spare == 0 and not cluster.etcd_alarms:

@@ -287,7 +287,9 @@ def _find_last_site(situation: Situation) -> str:
     running_etcd = situation.etcd_members - situation.down
     for site, other in permutations((situation.active_site, situation.standby_site)):
         has_all_etcd = bool(running_etcd) and running_etcd <= set(situation.topology.at(site))
-        if has_all_etcd and not situation.running(other) and _can_serve_alone(situation, site):
+        # The command refuses while any node there answers, because that site is then not off.
+        is_other_off = situation.nodes(other) <= situation.down - situation.still_answering
+        if has_all_etcd and is_other_off and _can_serve_alone(situation, site):
             return site
     return ""
 
@@ -301,7 +303,9 @@ def _find_switch_obstacles(situation: Situation) -> list[Obstacle]:
     elif not situation.running(standby):
         found.append(Obstacle.STANDBY_DOWN)
     elif switch_refusal(situation.configuration, standby):
-        found.append(Obstacle.STANDBY_NOT_IN_SYNC)
+        # Even a site that is wholly in sync may be too small for `copies_min`.
+        is_whole = situation.in_sync(standby) == situation.nodes(standby)
+        found.append(Obstacle.STANDBY_DOWN if is_whole else Obstacle.STANDBY_NOT_IN_SYNC)
     elif not (_can_elect(situation, standby) and _has_enough_copies(situation, standby)):
         found.append(Obstacle.STANDBY_DOWN)
     return found

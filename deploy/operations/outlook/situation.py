@@ -39,6 +39,8 @@ class Situation:
     """The node that holds the leadership, even if it cannot serve; empty if none does."""
     down: frozenset[str] = frozenset()
     """The nodes, etcd members and coordinators that do not work, and `LINK` if that is down."""
+    still_answering: frozenset[str] = frozenset()
+    """The nodes in `down` whose process answers, such as halted ones."""
     without_etcd: frozenset[str] = frozenset()
     """The nodes that run, but have lost their lease because they do not reach etcd."""
     is_etcd_failing: bool = False
@@ -102,7 +104,8 @@ class Situation:
 
     def without(self, parts: Iterable[str]) -> Situation:
         """Return the situation just after these processes, or `LINK`, have failed."""
-        return replace(self, down=self.down.union(parts))
+        failed = frozenset(parts)
+        return replace(self, down=self.down | failed, still_answering=self.still_answering - failed)
 
     def with_restarted(self, parts: Set[str]) -> Situation:
         """Return the situation just after these processes, or `LINK`, have come back."""
@@ -136,11 +139,13 @@ def observe(cluster: ClusterStatus) -> Situation | None:
     leaders = [node for node in responding if node.role == "leader"]
     newest = max(leaders, key=lambda node: node.epoch, default=None)
     leader = cluster.leader or newest
+    down = frozenset(_find_failed_parts(cluster, configuration))
     situation = Situation(
         _without_removed_etcd_members(cluster),
         configuration,
         leader.node if leader and leader.site == configuration.active_site else "",
-        down=frozenset(_find_failed_parts(cluster, configuration)),
+        down=down,
+        still_answering=down & {*cluster.refusals, *(node.node for node in responding)},
         without_etcd=nodes_without_etcd(cluster),
         is_paused=cluster.pause is not None,
         is_assumed=_is_all_silent(cluster),

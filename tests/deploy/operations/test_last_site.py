@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.configuration import ReplicaId, SwitchRefused
+from coordinator.records import LastSiteRecord
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health
@@ -21,7 +22,6 @@ from deploy.operations.last_site import (
     describe_risk,
 )
 from deploy.operations.last_site_rules import (
-    LastSiteRecord,
     choose_newest_logs,
     known_configurations,
     lost_lines,
@@ -61,12 +61,18 @@ def cluster_status(answering, *, has_quorum=False, **nodes):
     return ClusterStatus(TOPOLOGY, statuses | nodes, records).with_etcd_health(checks)
 
 
+def after_earlier_run(**found):
+    """Site b with an etcd of its own."""
+    return replace(cluster_status(SITE_B), records=EtcdRecords(None, 0, None, (), (), **found))
+
+
 @pytest.mark.parametrize(
     "status",
     [
         cluster_status(SITE_B),
         cluster_status("b1 b2"),  # its etcd member was restarted, and so answers nothing
-        cluster_status(SITE_B, has_quorum=True),  # an earlier run was interrupted
+        after_earlier_run(awaits_configuration=True),
+        after_earlier_run(left_out=frozenset(["e1", "e3"])),
     ],
 )
 def test_site_that_is_alone_may_take_over(status):
@@ -81,6 +87,8 @@ def test_site_that_is_alone_may_take_over(status):
         (cluster_status(f"{SITE_B} e1"), "e1"),
         (replace(cluster_status(SITE_B), refusals={"a2": "a wrong certificate"}), "a2"),
         (cluster_status(f"{SITE_B} e3", has_quorum=True), "quorum: use"),
+        (cluster_status(SITE_B, has_quorum=True), "quorum: use"),  # only this host is cut off
+        (after_earlier_run(left_out=frozenset(["e3"])), "quorum: use"),
         (cluster_status(SITE_B, b1=node("b1", role="leader", serving=True)), "b1 serves"),
     ],
 )
@@ -96,6 +104,13 @@ def test_X7_takeover_is_refused_while_anything_outside_the_site_answers(status, 
 def test_takeover_is_refused_without_enough_working_nodes(status):
     with pytest.raises(SwitchRefused, match="copies_min"):
         check_alone(status, "b")
+
+
+def test_site_with_only_empty_nodes_does_not_take_over():
+    empty = {name: node(name, last_index=0) for name in ("b1", "b2")}
+    assert check_alone(cluster_status(SITE_B, **empty), "b")
+    with pytest.raises(SwitchRefused, match="empty"):
+        check_alone(cluster_status("e2", **empty), "b")
 
 
 def test_lost_quorum_names_the_way_out_only_if_payments_have_stopped():

@@ -14,12 +14,12 @@ from functools import partial
 from coordinator.etcd import superseded
 from coordinator.keyvalue import Unavailable
 from coordinator.monitor.settings import Mode, Switching
+from deploy.clusters.cluster_status import read_records
 from deploy.clusters.node_client import node_status
 from deploy.operations.last_site_rules import (
     SoleTakeover,
     known_configurations,
     lost_lines,
-    read_last_site,
 )
 from loadtest.simulator.etcd_client import SimEtcdClient
 from loadtest.simulator.etcd_server import SimEtcd
@@ -238,7 +238,8 @@ class LastSiteSimulation(World):
             lambda: ", ".join(n.name for n in lost if n.running.replica.role.role != "halted")
         )
         self.wait_until(lambda: self._why_not_alone(self.last))
-        record = self._as_operator(partial(read_last_site, self._operator_client(), CLUSTER))
+        records = self._as_operator(partial(read_records, self._operator_client(), CLUSTER))
+        record = records.last_site
         lost.sort(key=lambda node: node.running.replica.state.applied, reverse=True)
         kept, *discarded = (
             self._as_operator(partial(self._list, name, record.commit_index))
