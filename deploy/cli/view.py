@@ -267,7 +267,7 @@ def sites(cluster: ClusterStatus) -> Table:
             site.name,
             _translate_term(site.role) or "?",
             _replication_state_cell(cluster, site),
-            f"{len(site.in_sync)} of {len(site.nodes)}",
+            f"{len(site.in_sync) if site.role else '?'} of {len(site.nodes)}",
             " ".join(_member(cluster, replica) for replica in site.in_sync) or "-",
         )
     return result
@@ -358,7 +358,9 @@ def coordinators(cluster: ClusterStatus) -> Table:
     for each in cluster.topology.coordinators:
         report = cluster.report_of(each.place)
         if report is None:
-            result.add_row(each.name, each.place, Text(_translate_term("never"), "red"))
+            # The reports are kept in etcd, so without it nothing is known about them.
+            missing = _translate_term("never") if cluster.records else "?"
+            result.add_row(each.name, each.place, Text(missing, "red"))
             continue
         result.add_row(
             each.name,

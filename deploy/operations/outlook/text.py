@@ -12,6 +12,7 @@ from deploy.operations.outlook.rules import (
     Obstacle,
     Outlook,
     Recovery,
+    assess,
     assess_failover,
     find_new_risks,
     list_voters,
@@ -90,11 +91,32 @@ def describe_remedy(outlook: Outlook) -> BilingualText:
             f"only a repair restores payments: bring back {parts.en}",
             f"再開には修理が必要です。{parts.ja} を復旧します",
         )
+    shortcut = _describe_smaller_repair(situation)
     return BilingualText(
-        f"bring back {parts.en} to lose nothing; if that cannot be done, `{outlook.command}` "
-        "restores payments, but may lose recent ones",
-        f"{parts.ja} を復旧すれば取引は失われません。できない場合は `{outlook.command}` で"
-        "再開できますが、直近の取引を失うおそれがあります",
+        f"bring back {parts.en} to lose nothing{shortcut.en}; if that cannot be done, "
+        f"`{outlook.command}` restores payments, but may lose recent ones",
+        f"{parts.ja} を復旧すれば取引は失われません{shortcut.ja}。できない場合は "
+        f"`{outlook.command}` で再開できますが、直近の取引を失うおそれがあります",
+    )
+
+
+def _describe_smaller_repair(situation: Situation) -> BilingualText:
+    """Name the etcd members of which one would allow a recovery without a loss, if there are any.
+
+    An operator who thinks that a whole site must return would choose the lossy command too soon.
+    """
+    enough = [
+        member
+        for member in sorted(situation.etcd_members & situation.down)
+        if not assess(situation.with_restarted({member})).recovery.is_worse_than(
+            Recovery.MANUAL_FAILOVER
+        )
+    ]
+    if not enough:
+        return BilingualText("", "")
+    return BilingualText(
+        f" ({' or '.join(enough)} alone restores etcd; `kessai status` then gives the next step)",
+        f"（{' か '.join(enough)} だけでも etcd は復旧し、`kessai status` が次の手順を示します）",
     )
 
 

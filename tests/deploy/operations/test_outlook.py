@@ -118,6 +118,14 @@ def test_last_site_with_an_etcd_of_its_own_can_elect_a_leader():
         assert leader["recovery"] == recovery
 
 
+def test_remedy_names_one_etcd_member_only_if_that_avoids_a_loss():
+    def remedy(**more):
+        return document(without(f"{SITE_A} e3 cw", **more))["outage"]["remedy"]
+
+    assert "e1 or e3 alone" in remedy()
+    assert "alone" not in remedy(configuration=DEGRADED)
+
+
 def test_cooldown_lasts_until_enough_coordinators_can_vote():
     def wait_ms(witness_ms, standby_ms):
         reports = (report("witness", failover_ms=witness_ms), report("b", failover_ms=standby_ms))
