@@ -214,8 +214,13 @@ def _compare_with_log(
     from the first that holds its result.
     """
     first: dict[str, _Logged] = {}
+    # A reversal from before the horizon is refused while its payment is still pending, and stores
+    # nothing. Its retry is executed once that payment has a record (A2).
+    late_reversals: set[tuple[str, int]] = set()
     for logged_at, command in logged:
         index, known = first.setdefault(command.key, (logged_at, command))
+        if command.type == Type.REVERSAL and ledger.horizon.covers(command.original_key):
+            late_reversals.add((command.key, logged_at))
         if not _has_content(command, known.fingerprint):
             yield f"{command.key} is logged with two contents, at {index} and {logged_at}"
     by_key = {record.key: record for record in records}
@@ -237,7 +242,8 @@ def _compare_with_log(
             yield f"{key} is approved at {record.index}, which is not its acquirer's first result"
         # If the entry that made a payment pending was pruned, this one is a retry.
         elif record.index != index and not (
-            key in resolved and (is_pruned or index < record.index)
+            (key in resolved and (is_pruned or index < record.index))
+            or (key, record.index) in late_reversals
         ):
             yield f"{key} is recorded at {record.index}, but first logged at {index}"
         elif record.type != command.type or not _has_content(command, record.fingerprint):

@@ -6,11 +6,12 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from loadtest.checkers import Verdict, acquirer_books, conservation, run_checkers
+from loadtest.checkers import Verdict, acquirer_books, conservation, double_effect, run_checkers
 from loadtest.client.history import Result, gathered
+from loadtest.client.request import Type
 from loadtest.evidence import bundle
 from loadtest.evidence.books import AcquirerBooks, BookEntry
-from loadtest.evidence.ledger import APPROVED, Archive
+from loadtest.evidence.ledger import APPROVED, Archive, Command
 from loadtest.evidence.scope import RunScope
 from loadtest.load.traffic import TrafficGenerator
 from node.ledger.horizon import Calendar, add_days, read_horizon
@@ -155,3 +156,26 @@ def test_charge_without_a_record_is_reported_unless_it_may_be_archived(runs, off
     at = datetime.fromtimestamp((ledger.horizon.start_ms + offset_ms) / 1000, UTC)
     books = AcquirerBooks("bank", (), entries=(BookEntry("ABC", "", "SALE", 5, "00", "", "", at),))
     assert [each.rrn for each in acquirer_books.compare_books([books], ledger, history)] == expected
+
+
+@pytest.mark.parametrize(
+    ("type_", "date", "is_reported"),
+    [
+        (Type.REVERSAL, OLD_DATE, False),
+        (Type.REVERSAL, 20300101, True),
+        (Type.VOID, OLD_DATE, True),
+    ],
+)
+def test_only_a_reversal_from_before_the_horizon_may_take_effect_at_its_retry(
+    runs, type_, date, is_reported
+):
+    """Its first attempt is refused if the payment is still pending (A2)."""
+    ledger = runs["archive"].ledgers[0]
+    first, retry = ledger.meta.index + 1, ledger.meta.index + 2
+    fields = {"key": f"T1.{date}.000002.0400", "original_key": f"T1.{date}.000001.0200"}
+    record = edit(ledger.records[0], **fields, type=type_, index=retry)
+    command = Command(**{name: getattr(record, name) for name in Command.__struct_fields__})
+    logged = [(first, command), (retry, command)]
+    assert (
+        bool(list(double_effect._compare_with_log(ledger, [record], logged, set()))) == is_reported
+    )
