@@ -30,7 +30,6 @@ ALLOWED = {
     "loadtest/load/system/file.py": " -m pip install PACKAGE",  # after this interpreter's path
     "deploy/ownership.py": ".venv",  # not a message
     "deploy/state.py": ".kessai",
-    "deploy/cli/view.py": "docs/operations/",  # a stable JSON value
     "deploy/operations/alarms/types.py": "docs/operations/",  # a stable JSON value
     "loadtest/reports/page.py": "deploy/web/static",  # not a message
     "loadtest/cli/main.py": "Development: ./kessai",  # shown only in a checkout

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.operations.alarms.causes import explain_outage
+from deploy.operations.alarms.types import runbook_path
 from deploy.operations.outlook.rules import Outlook, possible_failures, predict
 from deploy.operations.outlook.situation import LINK, observe
 from deploy.operations.outlook.text import describe_cause, describe_remedy
@@ -18,7 +19,7 @@ def outage_document(cluster: ClusterStatus) -> dict[str, object] | None:
         "repairs": ["link" if part == LINK else part for part in outlook.repairs],
         "why": describe_cause(outlook).en,
         "remedy": describe_remedy(outlook).en,
-        "runbook": f"docs/operations/{outlook.runbook}.md",
+        "runbook": runbook_path(outlook.runbook),
     }
 
 

@@ -21,6 +21,7 @@ from deploy.operations.alarms.backup import latest_backup
 from deploy.operations.alarms.causes import explain_outage, group_alarms
 from deploy.operations.alarms.deployment import describe_free, is_disk_low
 from deploy.operations.alarms.network import is_stopped
+from deploy.operations.alarms.types import runbook_path
 from deploy.operations.etcd_advisories import open_advisories
 from deploy.operations.failovers import recent_failovers
 from deploy.operations.outlook.situation import observe
@@ -470,7 +471,7 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
             {
                 "cause": raised.index(group.cause),
                 "consequences": [raised.index(each) for each in group.consequences],
-                "runbook": f"docs/operations/{group.runbook}.md",
+                "runbook": runbook_path(group.runbook),
             }
             for group in group_alarms(cluster)
         ],

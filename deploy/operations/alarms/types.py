@@ -8,6 +8,11 @@ from typing import Final, Literal, NamedTuple
 from coordinator.runtime.installation import doc_path
 
 
+def runbook_path(name: str) -> str:
+    """Return a runbook's path in the source tree, which is the same in every installation."""
+    return f"docs/operations/{name}.md"
+
+
 class AlarmType(NamedTuple):
     """The severity, runbook and summary of one kind of alarm.
 
@@ -214,8 +219,8 @@ class Alarm:
 
     @property
     def runbook_path(self) -> str:
-        """The runbook's path in the source tree, which is the same in every installation."""
-        return f"docs/operations/{self.runbook}.md"
+        """The runbook's path in the source tree."""
+        return runbook_path(self.runbook)
 
     @property
     def runbook_file(self) -> str:

@@ -12,7 +12,7 @@ from loadtest.drills.control.recovery_cores import RecoveryCores
 from tests.waiting import LIMIT_S, until
 
 ALL = os.sched_getaffinity(0)
-pytestmark = pytest.mark.skipif(len(ALL) < 2, reason="one core cannot be divided")
+HALF = set(sorted(ALL)[len(ALL) // 2 :])
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def test_process_is_confined_once_it_has_started_and_until_its_release(pids, mon
     cores = RecoveryCores(SimpleNamespace(names_by_pid=running.copy))
     cores.confine({"a1"})
     running[returning] = "a1"
-    until(lambda: os.sched_getaffinity(returning) < ALL)
+    until(lambda: os.sched_getaffinity(returning) == HALF)
     assert os.sched_getaffinity(serving) == ALL
     cores.release()
     assert os.sched_getaffinity(returning) == ALL
@@ -46,7 +46,7 @@ def test_worker_that_inherited_the_confinement_is_released_too(monkeypatch):
         cores.confine({"a1"})
         os.write(node.stdin.fileno(), b"\n")
         worker = int(node.stdout.readline())
-        assert os.sched_getaffinity(worker) < ALL
+        assert os.sched_getaffinity(worker) == HALF
         cores.release()
         assert os.sched_getaffinity(worker) == ALL
 
