@@ -81,7 +81,7 @@ def status(
         raise
     record_observed_id(topology, cluster.leader)
     if as_json:
-        click.echo(view.document(cluster, windows).decode())
+        click.echo(view.document(cluster, windows))
     else:
         _print_status(cluster, windows)
     timed_out = wait_s is not None and faults(cluster)
