@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -81,7 +82,8 @@ class Master:
         """Act on a worker's message: a clock or plan request, history, progress or a result."""
         match kind:
             case messages.CLOCK:
-                self._runner.send_message(messages.REPLY, monotonic_ms(), worker)
+                clocks_ms = (monotonic_ms(), time.time() * 1000)
+                self._runner.send_message(messages.REPLY, clocks_ms, worker)
             case messages.PLAN:
                 plan = msgspec.structs.replace(self._plan, worker_index=len(self._members))
                 self._members.append(worker)

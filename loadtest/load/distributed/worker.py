@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import tempfile
+import time
 from typing import Any, Final
 
 import gevent
@@ -37,7 +38,8 @@ class _RemoteHistory:
         times = _TIMES.intersection(line.__struct_fields__)
         changes = {name: round(getattr(line, name) + self._offset_ms, 3) for name in times}
         if isinstance(line, Header):
-            changes["unix_at_zero_ms"] = line.unix_at_zero_ms - self._offset_ms
+            # The terminals' process has this machine's wall clock, and this one the master's.
+            changes["unix_at_zero_ms"] = time.time() * 1000 - monotonic_ms() - self._offset_ms
         self._lines.append(replace(line, **changes))
 
     def flush(self) -> None:
@@ -104,7 +106,8 @@ class Worker:
             problem := network_problem(endpoints) or certificate_problem(tls, endpoints)
         ):
             raise ValueError(problem)
-        _, offset_ms = min(self._sample_clock() for _ in range(_CLOCK_SAMPLES))
+        _, offset_ms, unix_at_zero_ms = min(self._sample_clock() for _ in range(_CLOCK_SAMPLES))
+        self._adopt_wall_clock(unix_at_zero_ms + offset_ms)
         history = _RemoteHistory(self._runner, offset_ms)
 
         def on_progress(progress: Progress) -> None:
@@ -128,15 +131,26 @@ class Worker:
             self._runner.send_message(messages.SCENARIO_FAILED, run.pool.scenario_error)
         self._runner.send_message(messages.DONE, history.sent_bytes)
 
-    def _sample_clock(self) -> tuple[float, float]:
-        """Measure the round-trip time to the master, and the offset of the master's clock.
+    def _adopt_wall_clock(self, unix_at_zero_ms: float) -> None:
+        """Give Locust the master's wall clock, whose time at our monotonic zero is passed.
+
+        Locust divides the requests by the time from any process's start to any process's last
+        request, so a difference between their clocks would count as part of the run.
+        """
+        time.time = lambda: (unix_at_zero_ms + monotonic_ms()) / 1000
+        # Locust has read the old clock for these. The heartbeat could now look overdue.
+        self._runner.last_heartbeat_timestamp = time.time()
+        self._environment.stats.clear_all()
+
+    def _sample_clock(self) -> tuple[float, float, float]:
+        """Return the round-trip time to the master, its clock's offset, and that clock's Unix zero.
 
         The offset is accurate to half the round-trip time.
         """
         sent_ms = monotonic_ms()
-        master_ms = self._request(messages.CLOCK)
+        master_ms, master_unix_ms = self._request(messages.CLOCK)
         round_trip_ms = monotonic_ms() - sent_ms
-        return round_trip_ms, master_ms - sent_ms - round_trip_ms / 2
+        return round_trip_ms, master_ms - sent_ms - round_trip_ms / 2, master_unix_ms - master_ms
 
     def _request(self, kind: str, data: object = None) -> Any:
         """Send a message to the master, and wait for its reply."""

@@ -172,6 +172,26 @@ def test_distributed_load_sends_the_same_amounts_as_one_process_despite_clock_sk
     assert f",Aggregated,{len(merged.intents)}," in (cli_harness.home / "out_stats.csv").read_text()
 
 
+@pytest.mark.parametrize("ahead_s", [30, -300])
+def test_csv_rate_does_not_depend_on_the_wall_clock_of_a_worker(cli_harness, ahead_s):
+    port, home = free_port(), cli_harness.home
+    python, _, _, *arguments = worker_command(Workers(0, 1, "127.0.0.1", port))
+    shifted_locust = (
+        f"import runpy, time; now = time.time; time.time = lambda: now() + {ahead_s}; "
+        "runpy.run_module('locust', run_name='__main__')"
+    )
+    with running([python, "-c", shifted_locust, *arguments], home) as remote:
+        options = ("--remote-workers=1", f"--master-port={port}", f"--csv={home}/out")
+        done = cli_harness.run("load", *LIGHT, "--duration=4", *options)
+        assert done.exit_code == 0, done.output
+        remote.wait(LIMIT_S)
+    (history,) = cli_harness.histories()
+    began_ms = next(mark.at_ms for mark in history.marks if mark.name == "load began")
+    elapsed_s = (max(each.heard_ms for each in history.heard) - began_ms) / 1000
+    *_, total = csv.DictReader((home / "out_stats.csv").read_text().splitlines())
+    assert float(total["Requests/s"]) == pytest.approx(len(history.intents) / elapsed_s, rel=0.5)
+
+
 @pytest.mark.parametrize(("victim", "code"), [("worker", 2), ("command", -9), ("nobody", 130)])
 def test_distributed_load_test_that_ends_early_leaves_no_process(cli_harness, victim, code):
     with running(
