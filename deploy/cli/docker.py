@@ -51,7 +51,7 @@ def compose(topology: Topology, name: str, new_ledger: bool) -> None:
         made = document(
             topology, CLUSTERS / f"{topology.cluster}-compose", name, new_ledger=new_ledger
         )
-    click.echo(msgspec.json.format(msgspec.json.encode(made)).decode())
+    click.echo(msgspec.json.format(msgspec.json.encode(made)))
 
 
 def _print_progress(line: str) -> None:

@@ -92,7 +92,7 @@ def print_json(
             document["state_now_name"] = _state_name(answer.state_now)
             document["captured_minor"] = answer.captured_minor
             document["refunded_minor"] = answer.refunded_minor
-    click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2).decode())
+    click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2))
 
 
 def _outcome_name(outcome: int) -> str:

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from deploy.cli.language import language_option, tr
+from deploy.cli.streams import substitute_unencodable
 from deploy.ownership import permission_advice
 
 _FIRST_TITLE: Final = ("Start here", "はじめに")
@@ -70,6 +71,11 @@ class RootGroup(click.Group):
         by_name = {entry.name: entry for entries in sections.values() for entry in entries}
         self._first_section = {_FIRST_TITLE: [by_name[name] for name in first_commands]}
         self.commands = LazyCommands({name: entry.module for name, entry in by_name.items()})
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Prepare standard output before anything is printed, which may be the help."""
+        substitute_unencodable()
+        return super().parse_args(ctx, args)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands before the options."""

@@ -77,7 +77,7 @@ def availability(
     failover times come from a stored review.
     """
     if template:
-        click.echo(DEFAULTS.read_text(encoding="utf-8"), nl=False)
+        click.echo(DEFAULTS.read_bytes(), nl=False)
         return
     require("review")
     from loadtest.availability import text

@@ -58,7 +58,7 @@ def _unfinished_junit_xml(context: click.Context) -> str:
 drill_junit_option: Final = junit_option(_unfinished_junit_xml)
 
 
-def write_junit(path: Path, runs_json: str, elapsed_s: float) -> None:
+def write_junit(path: Path, runs_json: bytes, elapsed_s: float) -> None:
     """Convert one drill's JSON result to JUnit XML, and write it to `path`."""
     document = {**json.loads(runs_json), "elapsed_s": elapsed_s}
     path.write_text(junit_xml([document]), encoding="utf-8")

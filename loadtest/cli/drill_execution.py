@@ -37,8 +37,8 @@ _ROOT: Final = STATE / "runs" / "drill"
 
 def runs_as_json(
     drill: Drill, results: Sequence[DrillResult], ruling: Ruling, **extra: object
-) -> str:
-    """Return a JSON string with each run's verdict and the downtime range over all runs.
+) -> bytes:
+    """Return UTF-8 JSON with each run's verdict and the downtime range over all runs.
 
     `ruling` is the worst of the runs' results. `extra` adds keys.
     """
@@ -62,7 +62,7 @@ def runs_as_json(
         "longest_wait_ms": _spread([each.longest_wait_ms for each in figures]),
         **extra,
     }
-    return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
+    return msgspec.json.format(msgspec.json.encode(document), indent=2)
 
 
 def _spread(values: Sequence[float]) -> dict[str, float] | None:

@@ -117,7 +117,7 @@ def check(name: str) -> None:
 def show_(name: str) -> None:
     """Print the source of the drill NAME."""
     try:
-        click.echo(read_text(path_of(name)), nl=False)
+        click.echo(read_text(path_of(name)).encode(), nl=False)
     except (DrillError, InputError) as problem:
         raise click.ClickException(str(problem)) from problem
 

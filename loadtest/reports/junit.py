@@ -27,17 +27,14 @@ def junit_xml(drills: Sequence[Document]) -> str:
         suite = SubElement(root, "testsuite", name=name)
         if "error" in drill:
             case = SubElement(suite, "testcase", classname="drills", name=name, time="0")
-            SubElement(case, "error", type="not-run", message=drill["error"]["message"])
+            _add_problem(case, "not-run", [drill["error"]["message"]])
         runs = drill.get("runs", ())
         for number, run in enumerate(runs, 1):
             title = f"{name} (run {number})" if len(runs) > 1 else name
             mean_s = f"{drill['elapsed_s'] / len(runs):.3f}"
             case = SubElement(suite, "testcase", classname="drills", name=title, time=mean_s)
             if run["ruling"] != "pass":
-                reasons = list(_failure_reasons(run)) or [run["ruling"]]
-                tag = "failure" if run["ruling"] == "fail" else "error"
-                problem = SubElement(case, tag, type=run["ruling"], message=reasons[0])
-                problem.text = "\n".join(reasons)
+                _add_problem(case, run["ruling"], list(_failure_reasons(run)) or [run["ruling"]])
             metrics = [f"{row_label(row['what'])}: {row['value']}" for row in run["rows"]]
             output = SubElement(case, "system-out")
             output.text = "\n".join([*metrics, f"evidence: {run['evidence']}"])
@@ -51,11 +48,16 @@ def load_junit_xml(checks: Sequence[Check], summary: str = "", elapsed_s: float 
     for check in checks:
         case = SubElement(suite, "testcase", classname="load", name=check.name, time="0")
         if check.ruling is not Ruling.PASS:
-            tag = "failure" if check.ruling is Ruling.FAIL else "error"
-            SubElement(case, tag, type=check.ruling, message=check.text)
+            _add_problem(case, check.ruling, [check.text])
         SubElement(case, "system-out").text = check.text
     SubElement(suite, "system-out").text = summary
     return _serialise(root)
+
+
+def _add_problem(case: Element, ruling: str, reasons: Sequence[str]) -> None:
+    """Mark a test case as not passed. Some CI servers show only the message, and some the text."""
+    tag = "failure" if ruling == Ruling.FAIL else "error"
+    SubElement(case, tag, type=ruling, message=reasons[0]).text = "\n".join(reasons)
 
 
 def _serialise(root: Element) -> str:
