@@ -99,10 +99,18 @@ def run_batch(
         as_json,
         {"ruling": ruling, "drills": results},
         "",
-        *(f"{result['ruling'].upper():13} {result['drill']}" for result in results),
+        *map(_summary_line, results),
         f"{rulings.count('pass')} of {len(results)} passed" + (f"; wrote {junit}" if junit else ""),
     )
     return EXIT_CODES[ruling]
+
+
+def _summary_line(result: Mapping[str, Any]) -> str:
+    """Format a drill's ruling and name, with its lowest rate if that was reduced."""
+    line = f"{result['ruling'].upper():13} {result['drill']}"
+    runs = result.get("runs", ())
+    rates = [run["course"]["fit"]["played"] for run in runs if run.get("rate_reduced")]
+    return f"{line} (load reduced to {min(rates):,.0f} requests/s)" if rates else line
 
 
 def _run_child(arguments: Sequence[str]) -> dict[str, Any]:

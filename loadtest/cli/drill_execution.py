@@ -54,6 +54,7 @@ def runs_as_json(
                 **msgspec.to_builtins(each.verdict),
                 "broken": each.verdict.course.broken,
                 "unplayed": each.verdict.course.unplayed,
+                "rate_reduced": each.verdict.course.reduction is not None,
                 "evidence": str(each.folder.resolve()),
             }
             for each in results

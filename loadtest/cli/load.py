@@ -281,6 +281,9 @@ def _report(
     if result.unfinished:  # its last requests were cut off, which is no outage of the cluster
         figures = replace(figures, downtime_ongoing=False)
     summary = f"{_summary(figures)}\nsent by {plan.describe_terminals()}"
+    tested = result.cluster.describe() if result.cluster else ""
+    if tested:
+        summary += f"\n{tested}"
     if explanation := explain(result):
         summary += f"\n\n{explanation}\n"
     if result.listing:
@@ -293,7 +296,8 @@ def _report(
         _write_not_run(junit, "interrupted")
     elif junit:
         elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
-        junit.write_text(load_junit_xml(result.checks, summary, elapsed_s), encoding="utf-8")
+        xml = load_junit_xml(result.checks, summary, elapsed_s, cluster=tested)
+        junit.write_text(xml, encoding="utf-8")
     if as_json:
         paths = {"history": str(history), "evidence": str(history.parent)}
         sent = {"input": traffic.summary, "connections": plan.connection_count}

@@ -280,6 +280,11 @@ threshold_options: Final = option_group(
         help=f"Tolerance of --baseline.  [default: {DEFAULT_REGRESSION_PERCENT:g}]",
     ),
     strict_option,
+    click.option(
+        "--require-healthy",
+        is_flag=True,
+        help="Fail unless every process is up and in sync, before and after the load.",
+    ),
 )
 
 

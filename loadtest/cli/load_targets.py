@@ -36,8 +36,10 @@ from loadtest.cli.system_option import NEEDS_CLUSTER
 from loadtest.client.request import Type
 from loadtest.client.services import Service
 from loadtest.evidence.charges import LISTING, SYSTEM, Listing
+from loadtest.evidence.cluster_health import CLUSTER_HEALTH, ClusterHealth, ClusterState
 from loadtest.evidence.events import EventLog
 from loadtest.gate.disk_space import check_disk_space
+from loadtest.gate.health import observe
 from loadtest.gate.ramp import RAMP
 from loadtest.gate.result import Criteria
 from loadtest.gate.run import LoadTarget
@@ -55,8 +57,11 @@ from loadtest.runs.system.listing import save_charges
 _Log = Callable[[str], None]
 _CLUSTER_OPTIONS: Final = {
     *("topology", "mix", "replay", "scenario", "connections", "no_hedge", "web"),
-    *("allow_real_acquirers", "remote_workers"),
+    *("allow_real_acquirers", "remote_workers", "require_healthy"),
 }
+_START_UP_S: Final = 10.0
+"""How long `--require-healthy` waits for a cluster that was just started to become whole."""
+
 _REPEATED_SHARE: Final = 0.02
 _SALES: Final = Mix((Share(Service.CREDIT, Type.SALE, 1.0, *Service.CREDIT.facts.amounts),))
 
@@ -97,6 +102,7 @@ class ClusterTarget:
         self._topology = topology
         self._allow_real_acquirers = allow_real_acquirers
         self._start_index: int | None = None
+        self._before = ClusterState(unknown="not observed")
 
     def accept(self, traffic: Traffic, sending: TrafficOptions) -> Traffic:
         """Refuse card payments that would reach a real acquirer."""
@@ -105,7 +111,7 @@ class ClusterTarget:
         return traffic
 
     def prepare(self, plan: LoadPlan, criteria: Criteria, log: _Log) -> LoadPlan:
-        """Check the nodes, the machine and the disk space."""
+        """Check the nodes, the machine and the disk space, and note the cluster's health."""
         topology = self._topology
         plan = msgspec.structs.replace(plan, nodes=reachable_nodes(topology))
         if criteria.is_ramp:
@@ -113,10 +119,15 @@ class ClusterTarget:
         ledgers = len(topology.nodes) if criteria.verify else 0
         folder = Path(plan.history).parent
         check_disk_space(folder, criteria.profile, ledgers, log, _local_replicas(topology))
+        wait_s = _START_UP_S if criteria.thresholds.require_healthy else 0.0
+        self._before = observe(self._open(), wait_s)
         return plan
 
     def describe(self, folder: Path, log: _Log) -> None:
-        """List the cluster's acquirers in the evidence, and warn about each real one."""
+        """Record the cluster's health and acquirers, and warn of faults and real acquirers."""
+        write_json(folder / CLUSTER_HEALTH, ClusterHealth(self._before))
+        if self._before.faults:
+            log(f"warning: the cluster is {self._before.describe()}")
         save_acquirers(folder, self._topology)
         for name in (each.name for each in self._topology.acquirers if not each.simulated):
             log(f"warning: {name} is a real acquirer, and will receive this test's card payments")
@@ -128,8 +139,10 @@ class ClusterTarget:
         return cluster
 
     def collect(self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter) -> None:
-        """Resolve unknown outcomes, and export the ledgers."""
+        """Record the cluster's health, resolve unknown outcomes, and export the ledgers."""
         folder = Path(plan.history).parent
+        # First, because the export waits for the cluster to recover.
+        write_json(folder / CLUSTER_HEALTH, ClusterHealth(self._before, observe(self._open())))
         if criteria.verify:
             log = EventLog(folder / EVENTS, reporter.log)
             log.note("exporting and auditing the ledgers")

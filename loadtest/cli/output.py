@@ -112,7 +112,8 @@ def explain(
     if breakdown := result.latency_breakdown:
         has_raised = any(each.metric is Metric.SCENARIO_ERRORS for each in result.measured_checks)
         unmet = {e.metric for e in result.measured_checks if e.status.ruling is not Ruling.PASS}
-        may_be_slow = result.ruling is not Ruling.PASS and unmet != {Metric.VIOLATIONS}
+        is_unrelated = bool(unmet) and unmet <= {Metric.VIOLATIONS, Metric.CLUSTER_FAULTS}
+        may_be_slow = result.ruling is not Ruling.PASS and not is_unrelated
         causes = is_explaining() or (may_be_slow and not has_raised)
         parts.append(latency_text.as_text(breakdown, translate, causes=causes))
     if result.usage:
@@ -155,6 +156,7 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     missed = [e for e in checks if e.status is Status.MISSED and e.metric is not Metric.VIOLATIONS]
     if result.listing and missed:
         reason = f"missed {', '.join(map(label_check, missed))}; {reason}"
+    reason = "; ".join(filter(None, (reason, result.degradation)))
     return [*lines, result.ruling.name + (f": {reason}" if reason else "")]
 
 

@@ -5,6 +5,7 @@
 | `history-*.ndjson` | requests, responses and samples of CPU use (loadtest/client/history.py) |
 | `ledger-NODE.ndjson` | one replica's log and ledger as of one index (node/storage/export.py) |
 | `replicas.json` | each replica's status and audit at the end, and which were in sync |
+| `cluster-health.json` | a load test's cluster, before and after the load |
 | `acquirers.json`, `acquirer-NAME.csv` | the acquirers, and each test acquirer's books |
 | `system.json`, `listing.json`, `charges.ndjson` | a user's own system, and its bookings |
 | `events.ndjson` | what the runner did and saw, and when |

@@ -16,6 +16,7 @@ from loadtest.evidence import bundle, events
 from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import Listing
+from loadtest.evidence.cluster_health import ClusterHealth, read_cluster_health
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.ruling import Ruling
@@ -60,7 +61,7 @@ class LoadResult:
     `reason` says why the test is inconclusive. `limited_by` is what limited it instead of the
     cluster; a ramp's `sustained_rate` is then a lower bound. `checks` displays `measured_checks`.
     `unfinished` is what ended the run early, unless it was `interrupted`. `listing` is set for a
-    user's own system.
+    user's own system, and `cluster` for a Kessai cluster from format 7 on.
     """
 
     ruling: Ruling
@@ -83,6 +84,12 @@ class LoadResult:
     latency_ranges: Ranges = field(default_factory=dict)
     unfinished: str = ""
     listing: Listing | None = None
+    cluster: ClusterHealth | None = None
+
+    @property
+    def degradation(self) -> str:
+        """What the cluster is known to have lacked, for the conclusion; otherwise empty."""
+        return self.cluster.describe() if self.cluster and self.cluster.fault_count else ""
 
 
 def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
@@ -116,6 +123,9 @@ def _evaluate_history(
         checks, limit = delays.decide_checks(history, measured, criteria, usage, rules)
     else:
         checks, limit = old_formats.decide_checks(history, measured, criteria, acquirers, rules)
+    cluster = read_cluster_health(folder)
+    if criteria.thresholds.require_healthy:
+        checks.append(_check_health(cluster))
     if criteria.scenario_error:  # it cut the load short, so the thresholds say nothing
         checks = [compare(Metric.SCENARIO_ERRORS, 1, 0, detail=criteria.scenario_error)]
     elif criteria.unfinished:
@@ -146,6 +156,7 @@ def _evaluate_history(
         interrupted=criteria.interrupted,
         unfinished=criteria.unfinished,
         listing=bundle.read_listing(folder),
+        cluster=cluster,
         latency_breakdown=name_rows(break_down(history, figures.began_ms, None, acquirers), folder),
         reason=_explain(checks, limit, usage) if is_inconclusive else "",
         limited_by=limit,
@@ -153,6 +164,13 @@ def _evaluate_history(
         measured_checks=tuple(checks),
         latency_ranges=measured.ranges or {},
     )
+
+
+def _check_health(cluster: ClusterHealth | None) -> MeasuredCheck:
+    """Check that the cluster was whole. An unknown state misses the limit."""
+    if cluster is None:
+        return compare(Metric.CLUSTER_FAULTS, None, 0, detail="it was not recorded")
+    return compare(Metric.CLUSTER_FAULTS, cluster.fault_count, 0, detail=cluster.describe())
 
 
 def _explain(checks: Sequence[MeasuredCheck], limit: Limit | None, usage: Usage | None) -> str:
@@ -220,9 +238,12 @@ def recheck(folder: Path) -> VerificationResult:
         if not found.altered:
             raise
         return replace(found, notes=(str(problem),))
+    notes = [again.degradation] if again.degradation else []
+    if not again.findings:
+        notes.append("no ledger was checked in this load test (--verify)")
     return replace(
         found,
-        notes=() if again.findings else ("no ledger was checked in this load test (--verify)",),
+        notes=tuple(notes),
         sealed=sealed.ruling,
         now=again.ruling,
         findings=again.findings,

@@ -36,7 +36,8 @@ _PEAK_SPANS_MS: Final = (5_000, 60_000, math.inf)
 class LoadThresholds:
     """The inclusive thresholds that the user gave; None selects the default.
 
-    `strict`: a miss fails even if measured delay explains it.
+    `strict`: a miss fails even if measured delay explains it. `require_healthy`: a cluster that
+    is degraded, or whose state is unknown, fails.
     """
 
     max_p99_ms: float | None = None
@@ -53,6 +54,7 @@ class LoadThresholds:
     min_rate: float | None = None
     max_declined_percent: float | None = None
     strict: bool = False
+    require_healthy: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,10 +41,17 @@ def junit_xml(drills: Sequence[Document]) -> str:
     return _serialise(root)
 
 
-def load_junit_xml(checks: Sequence[Check], summary: str = "", elapsed_s: float = 0.0) -> str:
-    """Format a load test's checks as JUnit XML, with an `error` for an inconclusive one."""
+def load_junit_xml(
+    checks: Sequence[Check], summary: str = "", elapsed_s: float = 0.0, *, cluster: str = ""
+) -> str:
+    """Format a load test's checks as JUnit XML, with an `error` for an inconclusive one.
+
+    `cluster` describes the health of the tested cluster, and becomes a property of the suite.
+    """
     root = Element("testsuites", name="kessai")
     suite = SubElement(root, "testsuite", name="load", time=f"{elapsed_s:.3f}")
+    if cluster:
+        SubElement(SubElement(suite, "properties"), "property", name="cluster", value=cluster)
     for check in checks:
         case = SubElement(suite, "testcase", classname="load", name=check.name, time="0")
         if check.ruling is not Ruling.PASS:

@@ -19,6 +19,10 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     `is_sampled` is false for old evidence, which has no samples of the load generator.
     """
     text = _describe_result(verdict, is_sampled=is_sampled)
+    reduction = verdict.course.reduction
+    if reduction and not verdict.course.carried:  # a capacity search sets its own rates
+        rates = f"{reduction.played:,.0f}", f"{reduction.asked:,.0f}"
+        text = paragraph([text, filled("rate_reduced", *rates)])
     if verdict.listing is None or verdict.ruling is Ruling.INCONCLUSIVE:
         return text
     remarks = [word("needed_repair")] if verdict.course.needed_repair else []

@@ -37,6 +37,7 @@ class Metric(enum.StrEnum):
     REPLAY_DIFFERENCE = "replay_difference"
     VIOLATIONS = "violations"
     SCENARIO_ERRORS = "scenario_errors"
+    CLUSTER_FAULTS = "cluster_faults"
     # Only drills have these.
     FAILED_STEPS = "failed_steps"
     HALTS = "halts"

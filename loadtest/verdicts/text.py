@@ -34,6 +34,7 @@ LABELS: Final = {
     Metric.REPLAY_DIFFERENCE: "replayed {}",
     Metric.VIOLATIONS: "{}",
     Metric.SCENARIO_ERRORS: "scenario",
+    Metric.CLUSTER_FAULTS: "cluster health",
     Metric.COMPLETED: "load test",
     Metric.EVIDENCE: "evidence",
     Metric.LEDGER_CHECK: "ledger check",

@@ -80,6 +80,11 @@ class RunSummary:
     needed_repair: bool = False
 
     @property
+    def reduction(self) -> LoadFitted | None:
+        """The requested and the actual rate, if the drill had to run at a lower one."""
+        return self.fit if self.fit and self.fit.played < self.fit.asked else None
+
+    @property
     def disturbed(self) -> tuple[float, float]:
         """Return the times (ms) of the first fault and the final recovery; infinity if unknown."""
         first_ms, last_ms = self.disturbed_from_ms, self.disturbed_to_ms

@@ -16,6 +16,7 @@ from loadtest.drills.verdict import record
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.events import sentence
 from loadtest.runs.seal import Difference, VerificationResult, check_seal, differing
 from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.verify import Shown, list_facts
@@ -37,9 +38,12 @@ def verify(folder: Path) -> VerificationResult:
         if not found.altered:
             raise
         return replace(found, notes=(str(problem),))
+    notes = [] if again.findings else [again.course.unplayed]
+    if again.course.reduction:
+        notes.append(sentence(again.course.reduction))
     return replace(
         found,
-        notes=() if again.findings else (again.course.unplayed,),
+        notes=tuple(notes),
         sealed=sealed.ruling,
         now=again.ruling,
         findings=again.findings,

@@ -10,10 +10,17 @@ import msgspec
 import pytest
 
 from deploy.inputs.values import InputError
+from loadtest.cli.output import load_verdict_lines
 from loadtest.client.history import Intent, Mark, Reply, Result, ResultRecord, gathered
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.evidence import bundle
+from loadtest.evidence.cluster_health import (
+    CLUSTER_HEALTH,
+    ClusterFault,
+    ClusterHealth,
+    ClusterState,
+)
 from loadtest.evidence.events import EventLog, Stopped
 from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
@@ -23,6 +30,8 @@ from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds, display
+from loadtest.reports import load_test
+from loadtest.runs.seal import write_json
 from tests.loadtest.load.test_load_results import queued
 from tests.loadtest.load.test_traffic_files import EXAMPLES
 
@@ -67,6 +76,44 @@ def run(tmp_path):
         return outcome
 
     return run
+
+
+HEALTHY = ClusterState("in sync", ("a1", "b1"), revision=5)
+NO_STANDBY = ClusterState("degraded", ("a1",), (ClusterFault("standby-down", "b"),), revision=6)
+UNKNOWN = ClusterState(unknown="no access")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "if_required", "remark"),
+    [
+        (HEALTHY, HEALTHY, Ruling.PASS, ""),
+        (NO_STANDBY, NO_STANDBY, Ruling.FAIL, "standby-down (b)"),
+        (HEALTHY, NO_STANDBY, Ruling.FAIL, "after it, degraded"),
+        (NO_STANDBY, HEALTHY, Ruling.FAIL, "after it, healthy"),
+        (HEALTHY, replace(HEALTHY, revision=7), Ruling.FAIL, "changed during the load"),
+        (UNKNOWN, HEALTHY, Ruling.FAIL, ""),
+        (HEALTHY, UNKNOWN, Ruling.FAIL, ""),
+        (HEALTHY, None, Ruling.FAIL, ""),
+    ],
+)
+def test_degraded_cluster_is_stated_everywhere_and_fails_only_on_request(
+    run, tmp_path, before, after, if_required, remark
+):
+    write_json(tmp_path / CLUSTER_HEALTH, ClusterHealth(before, after))
+    assert run(limits={"require_healthy": True}).ruling is if_required
+    result = run()
+    assert result.ruling is Ruling.PASS
+    assert remark in result.degradation
+    assert load_verdict_lines(result)[-1] == (f"PASS: {result.degradation}" if remark else "PASS")
+    assert (result.degradation in recheck(tmp_path).notes) is bool(remark)
+    load_test.write(load_test.read(tmp_path), out := tmp_path / "report.html")
+    assert result.cluster.describe() in out.read_text()
+
+
+def test_required_health_fails_without_a_record_but_not_an_unfinished_run(run):
+    limits = {"require_healthy": True}
+    assert run(limits=limits).ruling is Ruling.FAIL
+    assert run(limits=limits, unfinished="disk full").ruling is Ruling.INCONCLUSIVE
 
 
 def test_load_ramp_reports_the_highest_rate_within_the_limits(run):

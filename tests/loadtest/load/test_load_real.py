@@ -8,6 +8,7 @@ from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
+from xml.etree import ElementTree
 
 import msgspec
 import psutil
@@ -113,6 +114,21 @@ def test_load_verify_passes_despite_a_leader_kill_and_other_clients_traffic(tmp_
             keys = {each.key for each in ledger.records}
             assert keys >= {each.key for each in approved}
             assert not any("OTHER" in key for key in keys)
+
+
+def test_require_healthy_passes_a_whole_cluster_and_fails_one_without_a_node(tmp_path):
+    junit = tmp_path / "load.xml"
+    options = (*LIGHT, "--duration=2", "--require-healthy", f"--junit={junit}")
+    with started(tmp_path) as cluster:
+        code, result = verified_load(tmp_path, *options)
+        assert (code, len(result["cluster"]["after"]["in_sync"])) == (0, 3)
+        follower = min({"a1", "a2", "a3"} - {leader_of(cluster.statuses()).node})
+        psutil.Process(cluster.pid(follower)).kill()
+        code, result = verified_load(tmp_path, *options)
+    missed = [each["metric"] for each in result["measured_checks"] if each["status"] != "met"]
+    assert (code, missed) == (1, ["cluster_faults"])
+    assert follower in [fault["subject"] for fault in result["cluster"]["before"]["faults"]]
+    assert follower in ElementTree.parse(junit).find(".//property").get("value")
 
 
 def test_a_replay_settles_exactly_the_totals_of_its_file_in_every_ledger(tmp_path):

@@ -16,13 +16,14 @@ from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.result import compute_verdict
 from loadtest.evidence.breakdown import break_down
-from loadtest.evidence.events import CapacityMeasured
+from loadtest.evidence.events import CapacityMeasured, LoadFitted
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES, Limit
+from loadtest.load.verdict import Check
 from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
-from loadtest.reports.junit import junit_xml
+from loadtest.reports.junit import junit_xml, load_junit_xml
 from tests.loadtest.sample_drill import write_sample_drill
 from tests.loadtest.timed_history import timed_history
 
@@ -143,3 +144,18 @@ def test_pass_without_a_threshold_does_not_hide_that_payments_never_resumed(evid
     sentence = build(replace(evidence, verdict=verdict)).sentence
     assert verdict.ruling is Ruling.PASS
     assert ("at least 1.20 s and did not resume" in sentence.en) is is_ongoing
+
+
+@pytest.mark.parametrize(("played", "is_reduced"), [(20, True), (30, False)])
+def test_conclusion_of_a_drill_states_a_reduced_rate(evidence, played, is_reduced):
+    report = build(with_verdict(evidence, {"fit": LoadFitted(30, played, 60)}))
+    assert ("reduced to 20 requests/s" in banner(page.html(compare([report])))) is is_reduced
+    assert ("毎秒 20 件" in report.sentence.ja) is is_reduced
+
+
+def test_every_junit_problem_has_its_reason_as_text():
+    checks = [Check(Ruling.FAIL, "p99: 412 ms"), Check(Ruling.INCONCLUSIVE, "p50: late")]
+    not_run = {"drill": "demo", "error": {"message": "no etcd"}}
+    roots = map(ElementTree.fromstring, (load_junit_xml(checks), junit_xml([not_run])))
+    problems = [each for root in roots for each in root.iterfind(".//testcase/*[@message]")]
+    assert [each.text for each in problems] == ["p99: 412 ms", "p50: late", "no etcd"]

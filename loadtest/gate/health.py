@@ -1,0 +1,67 @@
+"""Observes whether a running cluster is whole, with the alarms that `kessai status` raises."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordinator.tls.connections import CertificateError
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus, fetch_status
+from deploy.clusters.interface import Cluster
+from deploy.operations.alarms import faults
+from loadtest.evidence.cluster_health import ClusterFault, ClusterState
+from loadtest.runs.watch import replication_gaps
+
+_CAUSED_BY_LOAD: Final = "overloaded"
+"""This alarm is a result of the test, which its thresholds judge. A ramp provokes it."""
+
+_STATUS_TIMEOUT_S: Final = 2.0
+"""Longer than for `status`: a node that is still working off the load is not down."""
+
+_POLL_INTERVAL_S: Final = 0.5
+
+
+def observe(cluster: Cluster, wait_s: float = 0.0) -> ClusterState:
+    """Return the cluster's state, after waiting up to `wait_s` for its faults to clear.
+
+    A load test needs only the payment ports, so a lack of access is not an error.
+    """
+    until_ms = cluster.now_ms() + wait_s * 1000
+    while True:
+        state = _fetch_state(cluster)
+        if not state.faults or cluster.now_ms() >= until_ms:
+            return state
+        cluster.sleep(_POLL_INTERVAL_S)
+
+
+def _fetch_state(cluster: Cluster) -> ClusterState:
+    """Query the cluster once."""
+    try:
+        # Without access, every process would look dead, and only after etcd's long timeout.
+        if not any(cluster.statuses(timeout_s=_STATUS_TIMEOUT_S).values()):
+            return ClusterState(unknown="no node answers on its control port")
+        return summarise(fetch_status(cluster.topology, _STATUS_TIMEOUT_S))
+    except (CertificateError, ClusterError, OSError) as problem:
+        return ClusterState(unknown=str(problem))
+
+
+def summarise(status: ClusterStatus) -> ClusterState:
+    """Reduce a cluster's status to what a load test records."""
+    found = [
+        ClusterFault(alarm.kind, alarm.about, alarm.sentence)
+        for alarm in faults(status)
+        if alarm.kind != _CAUSED_BY_LOAD
+    ]
+    if not found and status.leader and not status.topology.postgres:
+        # A node can be out of the in-sync set with only an advisory alarm.
+        gaps = replication_gaps(status.leader, status.topology)
+        if gaps:
+            found.append(ClusterFault("replication-incomplete", f"expected {gaps}"))
+    replicas = (replica for site in status.sites() for replica in site.in_sync)
+    records = status.records
+    return ClusterState(
+        mode=status.mode,
+        in_sync=tuple(replica.partition("/")[0] for replica in replicas),
+        faults=tuple(found),
+        revision=records.revision if records and records.configuration else None,
+    )
