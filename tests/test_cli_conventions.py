@@ -12,6 +12,7 @@ import pytest
 
 from deploy.state import PROJECT
 from kessai import main
+from loadtest.cli.guesses import GUESSES
 from tests.compatibility.command_line import kessai
 
 # These print a file, serve pages or run another program.
@@ -76,6 +77,39 @@ def test_help_starts_with_a_dozen_commands_and_says_how_to_list_all():
     names = re.findall(r"^  ([a-z-]+)  +[A-Z]", commands, re.MULTILINE)
     assert (names[0], len(names)) == ("demo", 12)
     assert "--help-all" in commands
+
+
+def test_help_names_the_two_ways_to_compare_designs():
+    assert re.search(r"(?s)demo --compare.*review --published", kessai("--help").output)
+
+
+@pytest.mark.parametrize(
+    ("guess", "real"),
+    [
+        ("failover", "site switch"),
+        ("switchover --to b", "site switch"),
+        ("site failover", "site switch"),
+        ("restore", "backup restore"),
+        ("kill a1", "stop"),
+        ("start", "up"),
+        ("list", "status"),
+        ("history", "events"),
+        ("run", "drill run"),
+        ("version", "--version"),
+        ("stauts", "status"),
+    ],
+)
+def test_wrong_guess_is_a_usage_error_that_names_the_real_command(guess, real):
+    result = kessai(*guess.split())
+    assert result.exit_code == 2
+    assert re.search(rf"[ ']{real}\b", result.stderr.partition("Error:")[2])
+
+
+@pytest.mark.parametrize("guess", GUESSES)
+def test_every_suggestion_exists_and_no_guess_does(guess):
+    assert guess not in COMMANDS
+    for suggestion in GUESSES[guess]:
+        assert kessai(*suggestion.arguments.split(), "--help").exit_code == 0
 
 
 def test_every_visible_option_has_help():

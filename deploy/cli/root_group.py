@@ -19,6 +19,7 @@ from deploy.cli.streams import substitute_unencodable
 from deploy.ownership import permission_advice
 
 _FIRST_TITLE: Final = ("Start here", "はじめに")
+_EXAMPLES_TITLE: Final = ("To compare designs", "構成を比較するには")
 _LISTS_ALL: Final = "kessai.lists_all"
 
 
@@ -29,6 +30,14 @@ class Entry(NamedTuple):
     module: str
     summary: str = ""
     summary_ja: str = ""
+
+
+class Suggestion(NamedTuple):
+    """A command line, without the program's name, and what it does."""
+
+    arguments: str
+    purpose: str
+    purpose_ja: str = ""
 
 
 class LazyCommands(UserDict[str, Any]):
@@ -58,16 +67,21 @@ class RootGroup(click.Group):
     """Lists commands without importing them. `sections` is keyed by English and Japanese title.
 
     `--help` lists only the `first_commands`, and `help_all_option` lists every section.
+    Both end with the `examples`. `guesses` has the suggestions for commands that do not exist.
     """
 
     def __init__(
         self,
         sections: Mapping[tuple[str, str], Sequence[Entry]],
         first_commands: Sequence[str],
+        examples: Sequence[Suggestion],
+        guesses: Mapping[str, Sequence[Suggestion]],
         **options: Any,
     ) -> None:
         super().__init__(**options)
         self._sections = sections
+        self._examples = examples
+        self._guesses = guesses
         by_name = {entry.name: entry for entries in sections.values() for entry in entries}
         self._first_section = {_FIRST_TITLE: [by_name[name] for name in first_commands]}
         self.commands = LazyCommands({name: entry.module for name, entry in by_name.items()})
@@ -95,6 +109,10 @@ class RootGroup(click.Group):
                         if entry.summary
                     ]
                 )
+        with formatter.section(tr(*_EXAMPLES_TITLE)):
+            formatter.write_dl(
+                [(each.arguments, tr(each.purpose, each.purpose_ja)) for each in self._examples]
+            )
         if not lists_all:
             label = tr("To list all commands", "全コマンドの一覧")
             formatter.write_paragraph()
@@ -105,7 +123,7 @@ class RootGroup(click.Group):
         # From the raw arguments, because the error may be that they cannot be parsed.
         as_json = "--json" in takewhile(lambda argument: argument != "--", ctx.args)
         try:
-            with _explaining_permissions():
+            with _explaining_permissions(), _suggesting(self._guesses, ctx.command_path):
                 return super().invoke(ctx)
         except click.ClickException as problem:
             if as_json:
@@ -115,6 +133,20 @@ class RootGroup(click.Group):
             if as_json:
                 _print_json_error("aborted", 1)
             raise
+
+
+@contextmanager
+def _suggesting(guesses: Mapping[str, Sequence[Suggestion]], program: str) -> Iterator[None]:
+    """Answer a known wrong guess with the commands for its job, instead of a similar spelling."""
+    try:
+        yield
+    except click.NoSuchCommand as problem:
+        group = problem.ctx.command_path.removeprefix(program) if problem.ctx else ""
+        suggestions = guesses.get(f"{group} {problem.command_name}".strip().lower())
+        if not suggestions:
+            raise
+        lines = [f"To {each.purpose}: {program} {each.arguments}" for each in suggestions]
+        raise click.UsageError("\n".join([problem.message, *lines]), problem.ctx) from None
 
 
 @contextmanager

@@ -10,10 +10,11 @@ import click
 
 from coordinator.runtime.installation import build_version, doc_path
 from deploy.cli.language import language_option
-from deploy.cli.root_group import Entry, RootGroup, help_all_option
+from deploy.cli.root_group import Entry, RootGroup, Suggestion, help_all_option
 from deploy.environment import drop_grpc_variables
 from deploy.signals import interrupt_on_signals
 from deploy.state import IS_CHECKOUT, STATE
+from loadtest.cli.guesses import GUESSES
 
 drop_grpc_variables()  # before a subcommand imports gRPC, which reads them
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # or it logs every failed TLS handshake
@@ -356,6 +357,15 @@ FIRST_COMMANDS: Final = (
     *("review", "compare", "validate"),
 )
 
+EXAMPLES: Final = (
+    Suggestion("demo --compare", "Compare the old and new designs.", "新旧の構成を比較します。"),
+    Suggestion(
+        "review --published",
+        "Write the design review, without a cluster.",
+        "クラスタなしで構成の評価書を作成します。",
+    ),
+)
+
 _EPILOG = f"""\b
 Conventions and exit codes: {doc_path("cli.md")}
 State directory: {STATE}
@@ -375,6 +385,8 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
     cls=RootGroup,
     sections=SECTIONS,
     first_commands=FIRST_COMMANDS,
+    examples=EXAMPLES,
+    guesses=GUESSES,
     epilog=_EPILOG,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
