@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
 from deploy.inputs import schema, toml_text
+from deploy.inputs.problems import combine, split
 from deploy.inputs.values import InputError
 
 MAX_BYTES: Final = 1024 * 1024
@@ -50,10 +51,16 @@ def checking_toml(path: Path) -> Iterator[dict[str, Any]]:
     with naming(path):
         try:
             yield toml_text.parse(text)
-        except schema.InvalidKeyError as problem:
-            if line := toml_text.find_line(text, problem.key):
-                raise InputError(f"line {line}: {problem}") from problem
-            raise
+        except InputError as problem:
+            raise combine(_with_line(single, text) for single in split(problem)) from problem
+
+
+def _with_line(problem: ValueError, text: str) -> ValueError:
+    """Prefix an error about a key with the line of `text` that defines the key, if one does."""
+    if not isinstance(problem, schema.InvalidKeyError):
+        return problem
+    line = toml_text.find_line(text, problem.key)
+    return InputError(f"line {line}: {problem}") if line else problem
 
 
 def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
@@ -81,11 +88,11 @@ def resolve(name: str, base: Path) -> Path:
 
 @contextmanager
 def naming(where: Path | str) -> Iterator[None]:
-    """Prefix a `ValueError` in the block with a file name or key, and raise it as `InputError`."""
+    """Prefix each `ValueError` of the block with a file name or key, and raise `InputError`."""
     try:
         yield
     except ValueError as problem:
-        raise InputError(f"{where}: {problem}") from problem
+        raise combine(InputError(f"{where}: {single}") for single in split(problem)) from problem
 
 
 def detect_encoding(file: BinaryIO) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import operator
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import date, time
 from functools import cache
 from typing import Annotated, Any, Final, TypeVar
@@ -18,6 +18,7 @@ import msgspec
 from msgspec import inspect
 
 from deploy.inputs import values
+from deploy.inputs.problems import Problems
 from deploy.inputs.toml_text import DottedThousands
 from deploy.inputs.values import InputError, did_you_mean, quote
 
@@ -69,7 +70,7 @@ def unknown_key(table: str, name: str, valid: Collection[str]) -> InvalidKeyErro
 
 
 def convert(raw: object, kind: type[_T], key: str = "") -> _T:
-    """Convert a raw TOML value to a declared type. Raises `InputError` that names its key."""
+    """Convert a raw TOML value to a declared type. Raises `InputError` with every bad key."""
     try:
         return msgspec.convert(_coerce(raw, _type_info(kind), key), kind)
     except msgspec.ValidationError as problem:
@@ -99,11 +100,10 @@ def _coerce(raw: object, shape: inspect.Type, key: str) -> object:
         case inspect.StructType() as struct, dict() as table:
             return _coerce_struct(table, struct, key)
         case inspect.DictType(value_type=item), dict() as table:
-            return {
-                name: _coerce(each, item, _join_key_path(key, name)) for name, each in table.items()
-            }
+            entries = ((each, _join_key_path(key, name)) for name, each in table.items())
+            return dict(zip(table, _coerce_all(entries, item), strict=True))
         case inspect.CollectionType(item_type=item), (list() | tuple()) as items:
-            return [_coerce(each, item, f"{key}[{index}]") for index, each in enumerate(items)]
+            return _coerce_all(((each, f"{key}[{n}]") for n, each in enumerate(items)), item)
         case inspect.CollectionType(item_type=item), str() | dict():  # one item, without brackets
             return [_coerce(raw, item, key)]
     try:
@@ -112,22 +112,42 @@ def _coerce(raw: object, shape: inspect.Type, key: str) -> object:
         raise _error(key, str(problem)) from problem
 
 
+def _coerce_all(entries: Iterable[tuple[object, str]], shape: inspect.Type) -> list[object]:
+    """Convert raw values, each given with its key, and raise the errors of all of them."""
+    problems = Problems()
+    result = []
+    for raw, key in entries:
+        try:  # not `catching`, which would slow down a file with a million values
+            result.append(_coerce(raw, shape, key))
+        except InputError as problem:
+            problems.add(problem)
+    problems.raise_if_any()
+    return result
+
+
 def _coerce_struct(
     table: dict[str, object], shape: inspect.StructType, key: str
 ) -> dict[str, object]:
     """Converts a TOML table's values to a struct's field types, and checks the table's keys."""
     fields = {field.encode_name: field for field in shape.fields}
     result = dict(table)
+    problems = Problems()
+    misspelt = set()
     for name, raw in table.items():
         if name in fields:
-            result[name] = _coerce(raw, fields[name].type, _join_key_path(key, name))
+            try:
+                result[name] = _coerce(raw, fields[name].type, _join_key_path(key, name))
+            except InputError as problem:
+                problems.add(problem)
         elif shape.forbid_unknown_fields and name != shape.tag_field:
-            raise unknown_key(key, name, fields)
+            problems.add(unknown_key(key, name, fields))
+            misspelt.add(values.closest(name, fields))
     for name, field in fields.items():
-        if field.required and name not in table:
-            raise _error(
-                key, f"missing key {name!r}: expected {_describe_expected_type(field.type, name)}"
-            )
+        # A misspelt key is one mistake, although the right one is then missing too.
+        if field.required and name not in table and name not in misspelt:
+            expected = _describe_expected_type(field.type, name)
+            problems.add(_error(key, f"missing key {name!r}: expected {expected}"))
+    problems.raise_if_any()
     return result
 
 

@@ -133,9 +133,15 @@ def quote(value: object) -> str:
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
     """Return ` (did you mean 'x'?)` for the closest of `known`, or "" if none is close."""
+    meant = closest(name, known)
+    return f" (did you mean {meant!r}?)" if meant else ""
+
+
+def closest(name: str, known: Iterable[str]) -> str:
+    """Return the entry of `known` that `name` most resembles, or "" if none is close."""
     spellings = {_fold(each): each for each in known}
     near = difflib.get_close_matches(_fold(name[:_LONGEST]), spellings, n=1)
-    return f" (did you mean {spellings[near[0]]!r}?)" if near else ""
+    return spellings[near[0]] if near else ""
 
 
 def parse_choice(text: str, known: Iterable[str]) -> str:

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from deploy.inputs import files, schema
+from deploy.inputs.problems import combine
 from deploy.inputs.values import InputError, did_you_mean
 from deploy.topology import acquirers, derived, external_etcd, rules
 from deploy.topology.model import Topology
@@ -217,7 +218,9 @@ def with_test_acquirers(
 
 
 def check(topology: Topology, path: Path) -> None:
-    """Raise `TopologyError`, prefixed with `path`, for the first rule that `topology` violates."""
-    for expected in rules.broken(topology):
+    """Raise `TopologyError`, prefixed with `path`, for the rules that `topology` violates."""
+    problems = [InputError(f"{path}: {expected}") for expected in rules.broken(topology)]
+    if problems:
+        cause = combine(problems)
         error = ThreeSitesError if len(topology.sites) == 3 else TopologyError
-        raise error(f"{path}: {expected}")
+        raise error(str(cause)) from cause

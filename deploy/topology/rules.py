@@ -39,18 +39,23 @@ existing topologies may use its name, so its default client moves to `ROLE/all` 
 def broken(topology: Topology) -> Iterator[str]:
     """Yield an error message for each validation rule that the topology violates.
 
-    Take only the first: later rules assume earlier ones.
+    A rule is left out if one that it depends on is violated.
     """
     yield from _name_and_count_errors(topology)
+    if len(topology.sites) not in (1, 2) or not all(site.nodes for site in topology.sites):
+        return
     yield from _placement_errors(topology)
     yield from _acquirer_errors(topology)
     yield from _host_errors(topology)
-    yield from _address_errors(topology)
-    yield from _bound_ports(topology)
-    yield from _firewall_errors(topology)
+    address_errors = list(_address_errors(topology))
+    yield from address_errors
+    if not address_errors:
+        yield from _bound_ports(topology)
+        yield from _firewall_errors(topology)
     yield from _standby_site_errors(topology)
     yield from postgres(topology) if topology.postgres else _copies_min_errors(topology)
-    yield from _acquirer_port_errors(topology)
+    if not address_errors:
+        yield from _acquirer_port_errors(topology)
     yield from _timing_errors(topology)
     yield from _retention_errors(topology)
     if topology.postgres and topology.rebuild.automatic:

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from deploy.inputs import files, schema
+from deploy.inputs.problems import Problems
 from deploy.inputs.values import InputError, parse_amount
 
 DEFAULTS: Final = Path(__file__).with_name("assumptions.toml")
@@ -225,15 +226,19 @@ class Assumptions(_File, frozen=True):
         Raises `InputError`.
         """
         changed, sources = {}, dict(self.sources)
+        problems = Problems()
         for name, given in tables.items():
             if name not in _OVERRIDABLE:
-                raise schema.unknown_key(prefix.rstrip("."), name, _OVERRIDABLE)
+                problems.add(schema.unknown_key(prefix.rstrip("."), name, _OVERRIDABLE))
+                continue
             current = getattr(self, name)
             kept = msgspec.structs.asdict(current) | {"measured": ""}
             merged = kept | given if isinstance(given, dict) else given
-            changed[name] = table = schema.convert(merged, type(current), prefix + name)
-            _check_time_down(table, prefix + name)
-            sources |= {f"{name}.{key}": table.measured for key in given}
+            with problems.catching():
+                changed[name] = table = schema.convert(merged, type(current), prefix + name)
+                _check_time_down(table, prefix + name)
+                sources |= {f"{name}.{key}": table.measured for key in given}
+        problems.raise_if_any()
         return msgspec.structs.replace(self, **changed, sources=sources)
 
 
@@ -252,10 +257,19 @@ def load_assumptions(path: Path | None = None) -> Assumptions:
     with files.checking_toml(path) if path else nullcontext(dict[str, Any]()) as given:
         if path and not given:
             raise InputError("holds no assumptions; see `kessai availability --template`")
-        others = {name: table for name, table in given.items() if name not in TABLES}
-        checked = schema.convert({"topology": {}} | defaults | others, _File)
+        problems = Problems()
+        valid = {"topology": {}} | defaults
+        for name in (name for name in given if name not in TABLES):
+            with problems.catching():  # one at a time, so that the others can still be checked
+                schema.convert(valid | {name: given[name]}, _File)
+                valid[name] = given[name]
+        checked = schema.convert(valid, _File)
         tables = {name: table for name, table in given.items() if name in _OVERRIDABLE}
-        assumptions = Assumptions(**msgspec.structs.asdict(checked)).with_tables(tables)
+        assumptions = Assumptions(**msgspec.structs.asdict(checked))
+        with problems.catching():
+            assumptions = assumptions.with_tables(tables)
         for name in assumptions.topology:
-            assumptions.for_topologies(name)
+            with problems.catching():
+                assumptions.for_topologies(name)
+        problems.raise_if_any()
     return assumptions

@@ -20,6 +20,7 @@ from deploy.cli.json_output import json_option, print_result
 from deploy.cli.map_option import map_option
 from deploy.clusters import ClusterError
 from deploy.inputs.files import naming, read_text, read_toml
+from deploy.inputs.problems import MultipleInputError
 from deploy.inputs.tables.csv_table import Column, CsvTable, is_table
 from deploy.inputs.tables.header import HeaderError
 from deploy.inputs.tables.mapping import (
@@ -96,6 +97,7 @@ class _Result:
     message: str = ""
     warnings: list[str] = field(default_factory=list)
     summary: dict[str, Any] = field(default_factory=dict)
+    errors: list[str] = field(default_factory=list)
 
 
 @click.command()
@@ -137,8 +139,9 @@ def validate(
     for file in files:
         result, described = _validate(file, kind, mapping)
         results.append(result)
-        verdict = f"valid {result.kind} file" if result.valid else f"invalid: {result.message}"
-        lines += [f"{file}: {verdict}", *(f"  {each}" for each in described)]
+        verdicts = [f"invalid: {error}" for error in result.errors] or [f"valid {result.kind} file"]
+        lines += [f"{file}: {verdict}" for verdict in verdicts]
+        lines += [f"  {each}" for each in described]
     print_result(as_json, results, *lines)
     if write_map:
         _write_mapping(write_map, results[0], mapping)
@@ -174,10 +177,21 @@ def _validate(file: Path, kind: str | None, mapping: TableMapping) -> tuple[_Res
         else:
             summary, lines = _READERS[result.kind](file, record_warning)
     except (ClusterError, drill.DrillError, InputError, topology.TopologyError) as problem:
-        result.valid, result.message = False, str(problem).removeprefix(f"{file}: ")
+        result.valid = False
+        result.errors = [text.removeprefix(f"{file}: ") for text in _list_errors(problem)]
+        result.message = "\n".join(result.errors)
         return result, []
     result.summary = {name: each for name, each in summary.items() if name != "warnings"}
     return result, lines
+
+
+def _list_errors(problem: Exception) -> list[str]:
+    """Return the message of each error that a reader's exception stands for."""
+    is_wrapper = isinstance(problem, drill.DrillError | topology.TopologyError)
+    cause = problem.__cause__ if is_wrapper else problem
+    if isinstance(cause, MultipleInputError):
+        return [str(single) for single in cause.problems]
+    return [str(problem)]
 
 
 def _detect_kind(file: Path, mapping: TableMapping) -> str:

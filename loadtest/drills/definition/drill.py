@@ -19,8 +19,9 @@ import msgspec
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.inputs import files, schema
+from deploy.inputs.problems import Problems
 from deploy.inputs.tables.mapping import read_mapping
-from deploy.inputs.values import InputError, did_you_mean
+from deploy.inputs.values import InputError, closest, did_you_mean
 from deploy.local.open import Kind
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS
 from deploy.operations.cutover import old_system_within
@@ -115,7 +116,7 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `built_in_gap_ms` and `built_in_p50_ms` tighten `longest_gap_ms` and `steady_p50_ms` on an
     unchanged built-in topology. `scale_thresholds` resolves both before a run.
 
-    `max_downtime_ms` is another name of `longest_gap_ms`, and is moved there.
+    `max_downtime_ms` and `rto_s` are other names of `longest_gap_ms`, and are moved there.
     """
 
     longest_gap_ms: float | None = None
@@ -144,9 +145,11 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     built_in_gap_ms: float | None = None
     built_in_p50_ms: float | None = None
     max_downtime_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
+    rto_s: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         schema.move_alias(self, "max_downtime_ms", "longest_gap_ms")
+        schema.move_alias(self, "rto_s", "longest_gap_ms", divisor=0.001)
 
     @property
     def about_acquirers(self) -> tuple[str, ...]:
@@ -257,13 +260,23 @@ def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda te
                 drill,
                 topology=topology or _locate_topology(drill.topology, path.parent),
                 begins_as=_locate_topology(drill.begins_as, path.parent),
-                overrides=_convert_overrides(drill.overrides),
             )
-            check_values(drill)
-            for step in drill.steps:
-                if isinstance(step, Renewal) and step.merchants:
-                    step.read_files(warn)
-            _check_against_topology(drill)
+            problems = Problems()
+            try:
+                drill = msgspec.structs.replace(
+                    drill, overrides=_convert_overrides(drill.overrides)
+                )
+            except InputError as problem:  # the steps can still be checked without them
+                problems.add(problem)
+                drill = msgspec.structs.replace(drill, overrides=Overrides())
+            with problems.catching():
+                check_values(drill)
+                for step in drill.steps:
+                    if isinstance(step, Renewal) and step.merchants:
+                        step.read_files(warn)
+            with problems.catching():
+                _check_against_topology(drill)
+            problems.raise_if_any()
             if drill.on is None and find_topology(drill.topology).rtt_ms:
                 drill = msgspec.structs.replace(drill, on=Kind.NETNS)
     except InputError as problem:
@@ -294,27 +307,46 @@ def from_plain(raw: dict[str, Any], *, has_cluster: bool = True) -> Drill:
     Value checks belong in `load`: sealed evidence must stay readable when they get stricter.
     """
     raw = dict(migrate(raw))
-    if "limits" in raw:
-        raise ValueError("unknown key 'limits' (did you mean 'thresholds'?)")
-    known = (*Drill.__struct_fields__, *ShortForm.__struct_fields__)
-    for key in raw:
-        if key not in known and (hint := did_you_mean(key, known)):
-            raise ValueError(f"unknown key {key!r}{hint}")
+    problems = Problems()
+    _correct_misspelt_keys(raw, problems)
     for title, other in (("title", "title_ja"), ("title_ja", "title")):
         if other in raw:  # one language is enough
             raw.setdefault(title, raw[other])
-    if "method" in raw:
-        if "steps" in raw:
-            raise ValueError("expected either `method` or all `steps`")
-        usual = {name: raw.pop(name) for name in ShortForm.__struct_fields__ if name in raw}
-        around = schema.convert(usual, ShortForm)
-        steps = around.around(_read_steps("method", around.method), has_cluster=has_cluster)
-    else:
-        steps = _read_steps("steps", raw.pop("steps", None))
+    steps: tuple[Step | Fault, ...] = ()
+    with problems.catching():
+        steps = _take_steps(raw, has_cluster=has_cluster)
     if any(step.needs & NETWORK for step in steps):
         raw.setdefault("load", {"rate": NETNS_RATE})
-    drill = schema.convert({**raw, "steps": ()}, Drill)
+    with problems.catching():
+        drill = schema.convert({**raw, "steps": ()}, Drill)
+    problems.raise_if_any()
     return msgspec.structs.replace(drill, steps=steps)
+
+
+def _correct_misspelt_keys(raw: dict[str, Any], problems: Problems) -> None:
+    """Report each top-level key that resembles a known one, and check its value as that one's."""
+    known = (*Drill.__struct_fields__, *ShortForm.__struct_fields__)
+    for key in [key for key in raw if key not in known]:
+        meant = "thresholds" if key == "limits" else closest(key, known)
+        if meant:
+            problems.add(f"unknown key {key!r} (did you mean {meant!r}?)")
+            raw.setdefault(meant, raw.pop(key))
+
+
+def _take_steps(raw: dict[str, Any], *, has_cluster: bool) -> tuple[Step | Fault, ...]:
+    """Remove the steps from a parsed drill file, in either form, and parse them."""
+    if "method" not in raw:
+        return _read_steps("steps", raw.pop("steps", None))
+    usual = {name: raw.pop(name) for name in ShortForm.__struct_fields__ if name in raw}
+    if "steps" in raw:
+        raise ValueError("expected either `method` or all `steps`")
+    problems = Problems()
+    with problems.catching():
+        short = schema.convert(usual, ShortForm)
+    with problems.catching():
+        method = _read_steps("method", schema.convert(usual["method"], list[Any], "method"))
+    problems.raise_if_any()
+    return short.around(method, has_cluster=has_cluster)
 
 
 def _read_steps(key: str, raw: object) -> tuple[Step | Fault, ...]:
@@ -322,9 +354,11 @@ def _read_steps(key: str, raw: object) -> tuple[Step | Fault, ...]:
     if not isinstance(raw, list) or not raw:
         raise ValueError(f"expected e.g. method = [{_EXAMPLE_STEP}], or all `steps`")
     steps = []
+    problems = Problems()
     for number, each in enumerate(raw, start=1):
-        with files.naming(f"{key}, number {number}"):
+        with problems.catching(), files.naming(f"{key}, number {number}"):
             steps.append(_read_step({"do": each} if isinstance(each, str) else each))
+    problems.raise_if_any()
     return tuple(steps)
 
 
@@ -347,39 +381,42 @@ def _locate_topology(topology: str, folder: Path) -> str:
 
 def _convert_overrides(overrides: Overrides) -> Overrides:
     """Validate a drill's setting overrides, and convert each value to its setting's type."""
-    limits = schema.convert(overrides.limits, NodeLimits, "overrides.limits")
-    timings = schema.convert(overrides.timings, Timings, "overrides.timings")
-    rebuild = schema.convert(overrides.rebuild, Rebuild, "overrides.rebuild")
-    return Overrides(
-        {name: getattr(limits, name) for name in overrides.limits},
-        {name: getattr(timings, name) for name in overrides.timings},
-        {name: getattr(rebuild, name) for name in overrides.rebuild},
-    )
+    problems = Problems()
+    tables = {}
+    for table, kind in (("limits", NodeLimits), ("timings", Timings), ("rebuild", Rebuild)):
+        given = getattr(overrides, table)
+        with problems.catching():
+            settings = schema.convert(given, kind, f"overrides.{table}")
+            tables[table] = {name: getattr(settings, name) for name in given}
+    problems.raise_if_any()
+    return Overrides(**tables)
 
 
 def check_values(drill: Drill) -> None:
     """Raise `ValueError` if a drill's settings are out of range or inconsistent."""
+    problems = Problems()
     if not any(isinstance(step, Steady) for step in drill.steps):
-        raise ValueError('steps: expected a steady state, such as { do = "steady", for_s = 4 }')
+        problems.add('steps: expected a steady state, such as { do = "steady", for_s = 4 }')
     for key, value in (
         ("load.rate", drill.load.rate),
         ("load.terminals", drill.load.terminals),
         ("longest_s", drill.longest_s),
     ):
         if value <= 0:
-            raise ValueError(f"{key}: expected more than 0, not {value:g}")
-    if (drill.load.connections or 1) > drill.load.terminals:
-        raise ValueError(f"load.connections: expected at most {drill.load.terminals} (terminals)")
+            problems.add(f"{key}: expected more than 0, not {value:g}")
+    if (drill.load.connections or 1) > drill.load.terminals > 0:
+        problems.add(f"load.connections: expected at most {drill.load.terminals} (terminals)")
     if drill.prometheus:
-        with files.naming("prometheus"):
+        with problems.catching(), files.naming("prometheus"):
             drill.prometheus.check()
-    check_alert_steps(drill.steps, drill.prometheus)
-    with files.naming("thresholds"):
+    with problems.catching():
+        check_alert_steps(drill.steps, drill.prometheus)
+    with problems.catching(), files.naming("thresholds"):
         _check_non_negative(drill.thresholds, Thresholds.__struct_fields__)
-        if (services := drill.thresholds.services or 0) > len(OFFERED):
-            raise ValueError(f"services: expected at most {len(OFFERED)}, not {services}")
+    if (services := drill.thresholds.services or 0) > len(OFFERED):
+        problems.add(f"thresholds: services: expected at most {len(OFFERED)}, not {services}")
     for step in drill.steps:
-        with files.naming(describe_step(step)):
+        with problems.catching(), files.naming(describe_step(step)):
             _check_non_negative(step, _NON_NEGATIVE)
             match step:
                 case Await(mode=mode) if mode:
@@ -390,6 +427,7 @@ def check_values(drill: Drill) -> None:
                     _check_choice("to", to, [*map(str, CUTOVER_STEPS), BACK])
                     if not drill.begins_as:
                         raise ValueError('needs the old system, such as begins_as = "legacy-2node"')
+    problems.raise_if_any()
 
 
 def likely_mistakes(drill: Drill) -> Iterator[str]:
@@ -404,10 +442,12 @@ def likely_mistakes(drill: Drill) -> Iterator[str]:
 
 def _check_non_negative(table: msgspec.Struct, keys: Sequence[str]) -> None:
     """Raise `ValueError` if one of the drill settings named in `keys` is negative."""
+    problems = Problems()
     for key in keys:
         value = getattr(table, key, None)
         if isinstance(value, int | float) and value < 0:
-            raise ValueError(f"{key}: expected at least 0, not {value:g}")
+            problems.add(f"{key}: expected at least 0, not {value:g}")
+    problems.raise_if_any()
 
 
 def _check_choice(key: str, value: str, choices: Sequence[str]) -> None:
@@ -426,13 +466,15 @@ def _check_against_topology(drill: Drill) -> None:
             old_system_within(topology, find_topology(drill.begins_as))
     except (ClusterError, TopologyError) as problem:
         raise ValueError(f"topology: {problem}") from problem
+    problems = Problems()
     for rule in rules.broken(drill.changed(topology)):
-        raise ValueError(f"{rule} (in {drill.topology}, with this drill's overrides)")
+        problems.add(f"{rule} (in {drill.topology}, with this drill's overrides)")
     if drill.thresholds.about_acquirers and not topology.acquirers:
         key = drill.thresholds.about_acquirers[0]
-        raise ValueError(f"thresholds: {key}: the cluster has no acquirer (in {drill.topology})")
+        problems.add(f"thresholds: {key}: the cluster has no acquirer (in {drill.topology})")
     for step, absent in unsupported_steps(drill, topology):
-        raise ValueError(f"{describe_step(step)}: {absent} (in {drill.topology})")
+        problems.add(f"{describe_step(step)}: {absent} (in {drill.topology})")
+    problems.raise_if_any()
 
 
 def unsupported_steps(drill: Drill, topology: Topology) -> Iterator[tuple[Step | Fault, str]]:
