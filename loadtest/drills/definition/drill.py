@@ -21,7 +21,7 @@ from deploy.clusters.interface import NETWORK, Ability
 from deploy.inputs import files, schema
 from deploy.inputs.problems import Problems
 from deploy.inputs.tables.mapping import read_mapping
-from deploy.inputs.values import InputError, closest, did_you_mean
+from deploy.inputs.values import InputError, did_you_mean
 from deploy.local.open import Kind
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS
 from deploy.operations.cutover import old_system_within
@@ -32,6 +32,7 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.control.load_control import DEFAULT_MIN_RATE, HEADROOM
 from loadtest.drills.control.operators import BACK
 from loadtest.drills.definition import aliases
+from loadtest.drills.definition.keys import check_choice, check_non_negative, correct_misspelt_keys
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.prometheus.client import PrometheusSettings
@@ -308,7 +309,7 @@ def from_plain(raw: dict[str, Any], *, has_cluster: bool = True) -> Drill:
     """
     raw = dict(migrate(raw))
     problems = Problems()
-    _correct_misspelt_keys(raw, problems)
+    correct_misspelt_keys(raw, (*Drill.__struct_fields__, *ShortForm.__struct_fields__), problems)
     for title, other in (("title", "title_ja"), ("title_ja", "title")):
         if other in raw:  # one language is enough
             raw.setdefault(title, raw[other])
@@ -321,16 +322,6 @@ def from_plain(raw: dict[str, Any], *, has_cluster: bool = True) -> Drill:
         drill = schema.convert({**raw, "steps": ()}, Drill)
     problems.raise_if_any()
     return msgspec.structs.replace(drill, steps=steps)
-
-
-def _correct_misspelt_keys(raw: dict[str, Any], problems: Problems) -> None:
-    """Report each top-level key that resembles a known one, and check its value as that one's."""
-    known = (*Drill.__struct_fields__, *ShortForm.__struct_fields__)
-    for key in [key for key in raw if key not in known]:
-        meant = "thresholds" if key == "limits" else closest(key, known)
-        if meant:
-            problems.add(f"unknown key {key!r} (did you mean {meant!r}?)")
-            raw.setdefault(meant, raw.pop(key))
 
 
 def _take_steps(raw: dict[str, Any], *, has_cluster: bool) -> tuple[Step | Fault, ...]:
@@ -412,19 +403,19 @@ def check_values(drill: Drill) -> None:
     with problems.catching():
         check_alert_steps(drill.steps, drill.prometheus)
     with problems.catching(), files.naming("thresholds"):
-        _check_non_negative(drill.thresholds, Thresholds.__struct_fields__)
+        check_non_negative(drill.thresholds, Thresholds.__struct_fields__)
     if (services := drill.thresholds.services or 0) > len(OFFERED):
         problems.add(f"thresholds: services: expected at most {len(OFFERED)}, not {services}")
     for step in drill.steps:
         with problems.catching(), files.naming(describe_step(step)):
-            _check_non_negative(step, _NON_NEGATIVE)
+            check_non_negative(step, _NON_NEGATIVE)
             match step:
                 case Await(mode=mode) if mode:
-                    _check_choice("mode", mode, _MODES)
+                    check_choice("mode", mode, _MODES)
                 case Renewal():
                     step.read_files()
                 case Cutover(to=to):
-                    _check_choice("to", to, [*map(str, CUTOVER_STEPS), BACK])
+                    check_choice("to", to, [*map(str, CUTOVER_STEPS), BACK])
                     if not drill.begins_as:
                         raise ValueError('needs the old system, such as begins_as = "legacy-2node"')
     problems.raise_if_any()
@@ -437,24 +428,6 @@ def likely_mistakes(drill: Drill) -> Iterator[str]:
         yield (
             f"its steps take at least {waits_s:g} s, but it times out after {drill.longest_s:g} s; "
             "raise longest_s"
-        )
-
-
-def _check_non_negative(table: msgspec.Struct, keys: Sequence[str]) -> None:
-    """Raise `ValueError` if one of the drill settings named in `keys` is negative."""
-    problems = Problems()
-    for key in keys:
-        value = getattr(table, key, None)
-        if isinstance(value, int | float) and value < 0:
-            problems.add(f"{key}: expected at least 0, not {value:g}")
-    problems.raise_if_any()
-
-
-def _check_choice(key: str, value: str, choices: Sequence[str]) -> None:
-    """Raise `ValueError` if a drill setting's value is not one of `choices`."""
-    if value not in choices:
-        raise ValueError(
-            f"{key}: expected one of {', '.join(choices)}{did_you_mean(value, choices)}"
         )
 
 
