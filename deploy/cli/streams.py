@@ -41,9 +41,9 @@ def survive_write_errors() -> None:
     Click and Python exit with 1 after a failed write, which for a payment means "declined".
     Streams that an embedding program has replaced are left alone.
     """
-    if sys.stdout is not None and sys.stdout is sys.__stdout__:
+    if sys.stdout is sys.__stdout__ and sys.stdout is not None:
         sys.stdout = _reopen(sys.stdout)
-    if sys.stderr is not None and sys.stderr is sys.__stderr__:
+    if sys.stderr is sys.__stderr__ and sys.stderr is not None:
         sys.stderr = _reopen(sys.stderr)
 
 
