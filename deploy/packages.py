@@ -23,6 +23,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from deploy.download_policy import REFUSAL, is_offline, without_credentials
 from deploy.state import PROJECT
 
 _ENVIRONMENT: Final = Path(sys.prefix)
@@ -92,6 +93,8 @@ def install(extras: Sequence[str], former: Iterable[str] = ()) -> None:
     wanted &= {name for name, _ in lock_file_entries()}
     if wanted <= _installed():
         return
+    if is_offline():
+        raise InstallError(f"cannot install {_describe(wanted - _installed())}: {REFUSAL}")
     try:
         with _RECORD.with_suffix(".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
@@ -106,6 +109,11 @@ def install(extras: Sequence[str], former: Iterable[str] = ()) -> None:
     importlib.invalidate_caches()
 
 
+def is_managed() -> bool:
+    """Whether the launcher made this environment, so that Kessai may add packages to it."""
+    return _RECORD.exists() and (PROJECT / "pyproject.toml").exists()
+
+
 @cache
 def add_extra(extra: str) -> None:
     """Install an extra if it is missing and the launcher manages this environment.
@@ -113,7 +121,7 @@ def add_extra(extra: str) -> None:
     A failure is only printed. The caller must check for its modules in any case, because Kessai
     never changes an environment that the user made.
     """
-    if _RECORD.exists() and (PROJECT / "pyproject.toml").exists():
+    if is_managed():
         try:
             install([extra])
         except InstallError as problem:
@@ -173,7 +181,7 @@ def _run_pip(arguments: Sequence[str], shares: Iterable[Sequence[str]]) -> None:
         for pip, log in started:
             if pip.wait():
                 log.seek(0)
-                cause = "".join(log.readlines()[-15:]).rstrip()
+                cause = without_credentials("".join(log.readlines()[-15:]).rstrip())
                 raise InstallError(f"pip could not {arguments[0]} the packages:\n{cause}")
 
 

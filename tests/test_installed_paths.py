@@ -27,7 +27,6 @@ CHECKOUT_ONLY = re.compile(
 # The files that may have such a string, with a pattern that it must match.
 ALLOWED = {
     "coordinator/runtime/installation.py": "docs/",
-    "loadtest/load/system/file.py": " -m pip install PACKAGE",  # after this interpreter's path
     "deploy/ownership.py": ".venv",  # not a message
     "deploy/state.py": ".kessai",
     "deploy/operations/alarms/types.py": "docs/operations/",  # a stable JSON value
@@ -110,6 +109,26 @@ def test_install_advice_names_the_libraries_of_a_documented_extra(extra):
 
     assert names(command[4:]) == names(PROJECT_SETTINGS["optional-dependencies"][extra])
     assert f"| `{extra}` |" in (ROOT / "docs/environment.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("file", "expected"),
+    [
+        ("pipx_metadata.json", ["pipx", "inject", "kessai"]),
+        ("pyvenv.cfg", ["uv", "pip", "install", "--python", sys.executable]),
+        ("other", ["pip", "--python", sys.executable, "install"]),
+    ],
+)
+def test_install_advice_without_pip_uses_the_tool_that_made_the_environment(
+    file, expected, tmp_path, monkeypatch
+):
+    (tmp_path / "kessai").mkdir()
+    (tmp_path / "kessai" / file).write_text("home = /usr/bin\nuv = 0.9.0\n")
+    monkeypatch.setattr(sys, "prefix", str(tmp_path / "kessai"))
+    monkeypatch.setitem(sys.modules, "pip", None)
+    *command, library = shlex.split(install_advice("review").removeprefix("run "))
+    assert command == expected
+    assert library.startswith("numpy")
 
 
 def test_install_advice_names_the_pip_extra_when_package_metadata_is_missing(monkeypatch):

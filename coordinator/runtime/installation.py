@@ -9,6 +9,7 @@ import re
 import shlex
 import sys
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -65,4 +66,29 @@ def install_advice(extra: str) -> str:
     libraries = [each.partition(";")[0].strip() for each in declared if marker.search(each)]
     if not libraries:
         return f"install Kessai with its `{extra}` extra"
-    return f"run {shlex.join([sys.executable, '-m', 'pip', 'install', *libraries])}"
+    return f"run {install_command(*libraries)}"
+
+
+def install_command(*requirements: str) -> str:
+    """Return the shell command that adds libraries to this interpreter's environment.
+
+    An environment that uv made has no pip, and pipx uses uv if it is installed.
+    """
+    environment = Path(sys.prefix)
+    if find_spec("pip") is not None:
+        command = [sys.executable, "-m", "pip", "install"]
+    elif (environment / "pipx_metadata.json").exists():
+        command = ["pipx", "inject", environment.name]
+    elif _is_made_by_uv(environment):
+        command = ["uv", "pip", "install", "--python", sys.executable]
+    else:
+        command = ["pip", "--python", sys.executable, "install"]
+    return shlex.join([*command, *requirements])
+
+
+def _is_made_by_uv(environment: Path) -> bool:
+    """Whether uv has recorded its version in a virtual environment."""
+    try:
+        return b"\nuv = " in (environment / "pyvenv.cfg").read_bytes()
+    except OSError:
+        return False

@@ -93,6 +93,8 @@ def bundle(
         lines.read().check(topology, is_allowed=False)
         file = Folder(CLUSTERS / topology.cluster).etcd_record(topology)
         record = EtcdRecord(file, partial(click.echo, err=True))
+        # This binary goes to production, which is worth a search that a local cluster omits.
+        etcd.update(report=partial(click.echo, err=True), only_if_roles_are_bypassed=True)
         binary = record.choose(must_fit=False)  # `upgrade plan` knows what the hosts run
         built = write_bundle(topology, out, python, progress_printer(as_json), servers_from, binary)
         record.save()

@@ -124,11 +124,19 @@ def _init_etcd(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
 @new_ledger_option
 @after_reference_option
 @allow_real_acquirers_option
+@click.option(
+    "--download-only",
+    is_flag=False,
+    flag_value="default",
+    metavar="[NAME,...]",
+    help="Start nothing: fetch what any command would download later, or only the named parts.",
+)
 def up(
     topology: Topology,
     new_ledger: bool,
     after_reference: int | None,
     allow_real_acquirers: bool,
+    download_only: str | None,
     as_json: bool,
 ) -> None:
     """Start etcd, test acquirers, nodes and coordinators in the background.
@@ -138,6 +146,11 @@ def up(
 
     A cluster that has lost all its data is refused: use `kessai backup restore`.
     """
+    if download_only is not None:
+        from deploy.cli import downloads  # imports every backend
+
+        downloads.fetch(download_only, as_json)
+        return
     consent = Consent(new_ledger, after_reference, allow_real_acquirers)
     for warning in likely_mistakes(topology.acquirers, topology.without_acquirer):
         click.echo(f"Warning: {warning}", err=True)

@@ -19,8 +19,13 @@ MODULES: Final = {
 }
 
 
+def missing_modules(extra: str) -> list[str]:
+    """Return the modules of an extra that are not installed."""
+    return [name for name in MODULES[extra] if find_spec(name) is None]
+
+
 def require(extra: str) -> None:
     """Add an extra if it is missing, or else raise `CannotRunError` with the install command."""
     add_extra(extra)
-    if missing := [name for name in MODULES[extra] if find_spec(name) is None]:
+    if missing := missing_modules(extra):
         raise CannotRunError(f"this command needs {' and '.join(missing)}: {install_advice(extra)}")

@@ -5,8 +5,8 @@ it should not (etcd#15247), and 3.5.0 to 3.5.2 may disagree about the data itsel
 `python -m deploy.local.etcd` prints the path, after fetching one if there is none.
 
 Without `KESSAI_ETCD`, the newest copy on the machine within one series is used. A download takes
-the newest 3.5 of this and every later apt suite, with apt's signature checks. If apt fails, as it
-does without a network, the existing copy is kept.
+the newest 3.5 of this and every later apt suite, with apt's signature checks. `find` uses the
+network only if there is no copy, so that no mirror can delay a cluster's start. `update` searches.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.settings import bind_addresses, path_addresses
 from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
+from deploy.download_policy import REFUSAL, is_offline
 from deploy.local.tools import apt
 from deploy.local.tools.tool import TOOLS, Tool, ToolMissing, install_lock, version_of
 from deploy.operations.etcd_advisories import Version, open_advisories, parse_version
@@ -35,13 +36,11 @@ LEAST: Final = (3, 5, 16)
 SERIES: Final = (3, 5)
 """The series that is downloaded: a cluster can move between its releases in place, and back."""
 
-LOOKUP_INTERVAL_S: Final = 7 * 86_400
-"""The least time between two searches of apt for a release with more security fixes."""
+SEARCH_TIMEOUT_S: Final = 30.0
+"""How long an optional search for a newer release waits for a mirror's index."""
 
 DATABASE: Final = "member/snap/db"
 """The file that holds a member's keys, within its data directory."""
-
-_LOOKUP_MARK: Final = ".etcd-lookup"
 
 
 def check(etcd: Path) -> None:
@@ -79,29 +78,54 @@ def find(
     system: Path = Path("/"),
     former: Path | None = None,
 ) -> Path:
-    """Return `KESSAI_ETCD`, or else the newest etcd on this machine or, at times, in apt.
+    """Return `KESSAI_ETCD`, or else the newest etcd on this machine, or else download one.
 
     The first usable copy, starting with `former`, decides the series, because existing data may
     depend on it. Raises `ToolMissing` only if there is no copy at all.
     """
     if chosen := _SERVER.override():
         return chosen
-    best = _newest_copy(tools, report, system, former)
-    if best and not _is_lookup_due(best, tools):
+    if best := _newest_copy(tools, report, system, former):
+        return best
+    if is_offline():
+        raise _SERVER.fetch_error(REFUSAL)
+    try:
+        with install_lock(tools):
+            # Another process may have downloaded it meanwhile.
+            best = _newest_copy(tools, lambda line: None, system, former)
+            return best or _fetch_newest(tools, report, None)
+    except (apt.AptFailed, OSError) as problem:
+        raise _SERVER.fetch_error(problem) from problem
+
+
+def update(
+    tools: Path = TOOLS,
+    report: Callable[[str], None] = lambda line: None,
+    system: Path = Path("/"),
+    *,
+    only_if_roles_are_bypassed: bool = False,
+) -> Path:
+    """Like `find`, but first search apt for a newer release if the copy has open advisories.
+
+    A failed search is only reported. With `only_if_roles_are_bypassed`, an advisory counts only
+    if it allows forbidden writes.
+    """
+    best = None if _SERVER.override() else _newest_copy(tools, report, system, None)
+    if best is None:
+        return find(tools, report, system)
+    found = version(best)
+    advisories = open_advisories(found)
+    if only_if_roles_are_bypassed:
+        advisories = [advisory for advisory in advisories if advisory.allows_writes]
+    if not advisories or parse_version(found)[:2] != SERIES or is_offline():
         return best
     try:
         with install_lock(tools):
-            # Another process may have looked meanwhile.
-            best = _newest_copy(tools, lambda line: None, system, former)
-            if best and not _is_lookup_due(best, tools):
-                return best
-            if best:
-                (tools / _LOOKUP_MARK).touch()  # first, so that a failure is not repeated
+            # Another process may have downloaded a newer one meanwhile.
+            best = _newest_copy(tools, lambda line: None, system, None) or best
             return _fetch_newest(tools, report, best)
     except (apt.AptFailed, OSError) as problem:
-        if best is None:
-            raise _SERVER.fetch_error(problem) from problem
-        report(f"keeping etcd {version(best)}: no newer one could be fetched ({problem})")
+        report(f"keeping etcd {found}: no newer one could be fetched ({problem})")
         return best
 
 
@@ -117,21 +141,6 @@ def _newest_copy(
     versions = {each: parse_version(version(each)) for each in dict.fromkeys(copies)}
     same_series = [each for each in versions if versions[each][:2] == versions[copies[0]][:2]]
     return max(same_series, key=versions.__getitem__, default=None)
-
-
-def _is_lookup_due(best: Path, tools: Path) -> bool:
-    """Whether to search apt for a release with more security fixes than `best` has.
-
-    A machine that has never used apt for etcd starts to only if `best` allows forbidden writes.
-    """
-    found = version(best)
-    advisories = open_advisories(found)
-    if not advisories or parse_version(found)[:2] != SERIES:
-        return False
-    try:
-        return abs(time.time() - (tools / _LOOKUP_MARK).stat().st_mtime) > LOOKUP_INTERVAL_S
-    except OSError:
-        return any(each.allows_writes for each in advisories)
 
 
 def _fetch_newest(tools: Path, report: Callable[[str], None], best: Path | None) -> Path:
@@ -151,7 +160,8 @@ def _fetch_newest(tools: Path, report: Callable[[str], None], best: Path | None)
 
     problems = []
     with tempfile.TemporaryDirectory() as work:
-        offers = apt.offers(package, Path(work), report, _OLD_SUITES)
+        timeout_s = SEARCH_TIMEOUT_S if best else apt.TIMEOUT_S
+        offers = apt.offers(package, Path(work), report, _OLD_SUITES, timeout_s)
         for offer in sorted(offers, key=rank, reverse=True):
             in_series, number = rank(offer)
             if best and not (in_series and number > have):
@@ -162,12 +172,9 @@ def _fetch_newest(tools: Path, report: Callable[[str], None], best: Path | None)
                 folder = tools / f"{package}-{offer.version.rpartition(':')[2]}"
             report(f"downloading {package} {offer.version} from {offer.suite}")
             try:
-                found = _SERVER.install(folder, partial(offer.source.unpack, [package]), report)
+                return _SERVER.install(folder, partial(offer.source.unpack, [package]), report)
             except (apt.AptFailed, ToolMissing) as problem:
                 problems.append(f"{offer.suite}: {problem}")
-            else:
-                (tools / _LOOKUP_MARK).touch()
-                return found
     if best is None or problems:
         raise apt.AptFailed("; ".join(problems))
     return best

@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from deploy.local.tools.tool import Tool, ToolMissing
+from deploy.local.tools.spin import find as find
+from deploy.local.tools.spin import version as version
+from deploy.local.tools.tool import ToolMissing
 from loadtest.model.instances import Instance
 
 
@@ -22,29 +24,6 @@ def compiler() -> str:
     if found is None:
         raise ToolMissing("Spin needs gcc to compile the model; install gcc")
     return found
-
-
-def version(spin: Path) -> str | None:
-    """Return Spin's version, or None if `spin` is not a working Spin binary."""
-    try:
-        answer = subprocess.run(
-            [spin, "-V"], capture_output=True, text=True, timeout=20, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return None
-    match = re.search(r"Spin Version (\S+)", answer.stdout)
-    return match.group(1) if match else None
-
-
-def _require_working_spin(spin: Path) -> None:
-    """Raise `ToolMissing` unless the Spin model checker at this path runs."""
-    if version(spin) is None:
-        raise ToolMissing(f"{spin} is not a working Spin binary")
-
-
-find: Final = Tool(
-    packages=("spin",), inside="usr/bin/spin", check=_require_working_spin, variable="KESSAI_SPIN"
-).find
 
 
 MODEL: Final = Path(__file__).with_name("protocol.pml")

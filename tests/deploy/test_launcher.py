@@ -40,7 +40,7 @@ esac
 TOOLS = (
     *("cat", "cut", "dirname", "env", "flock", "grep", "head", "id", "mkdir", "mv", "readlink"),
     *("rm", "sh", "sha256sum", "tail", "true", "cp", "printf", "sleep", "test"),
-    *("locale", "uname"),
+    *("locale", "sed", "uname"),
 )
 
 
@@ -280,6 +280,16 @@ def test_kessai_extras_installs_extras_before_their_first_use(installed):
     installed.env["KESSAI_EXTRAS"] = "review,backup"
     assert installed.run("pay")[:2] == (0, "ran: pay\n")
     assert "-m deploy.packages review,backup" in installed.calls()
+
+
+def test_offline_launcher_runs_commands_and_never_deletes_its_environment(installed):
+    installed.env["KESSAI_OFFLINE"] = "1"
+    assert installed.run("pay")[:2] == (0, "ran: pay\n")
+    (installed.root / "deploy" / "requirements.lock").write_text("one==2 --hash=sha256:0\n")
+    status, _, err = installed.run("pay")
+    assert status == 1
+    assert "KESSAI_OFFLINE" in err
+    assert (installed.root / ".venv" / "kessai-packages").exists()
 
 
 def test_environment_of_an_earlier_release_keeps_every_extra(installed):

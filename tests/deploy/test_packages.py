@@ -48,7 +48,7 @@ def run(tmp_path):
     """Runs a program of an empty environment in a small project."""
     root = tmp_path / "Example Co., Ltd"
     (root / "deploy").mkdir(parents=True)
-    for name in ("__init__.py", "packages.py", "state.py"):
+    for name in ("__init__.py", "download_policy.py", "packages.py", "state.py"):
         shutil.copy(PROJECT / "deploy" / name, root / "deploy")
     (root / "pyproject.toml").write_text(SETTINGS)
     entries = [locked_wheel(tmp_path, name) for name in ("base", "matrix", "playbooks")]
@@ -58,9 +58,10 @@ def run(tmp_path):
     (next(root.glob(".venv/lib/*/site-packages")) / "project.pth").write_text(str(root))
     env = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "PIP_CONFIG_FILE": os.devnull}
 
-    def run_program(name, *arguments):
+    def run_program(name, *arguments, **variables):
         command = [root / ".venv/bin" / name, *arguments]
-        return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
+        variables = env | variables
+        return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
 
     return run_program
 
@@ -78,6 +79,15 @@ def test_extras_are_added_on_first_use_and_only_with_the_locked_hash(run, tmp_pa
         used = run("python", "-c", USE_EXTRA)
         assert (used.returncode, used.stdout, used.stderr) == (0, "", message)
     assert run("ansible-playbook", "-i", "two words").stdout == "['-i', 'two words']\n"
+
+
+def test_offline_setting_refuses_a_missing_package_and_accepts_an_installed_one(run):
+    install = ("python", "-m", "deploy.packages")
+    refused = run(*install, KESSAI_OFFLINE="1")
+    assert refused.returncode == 1
+    assert "base: KESSAI_OFFLINE" in refused.stderr
+    assert run(*install, KESSAI_OFFLINE="0").returncode == 0
+    assert run(*install, KESSAI_OFFLINE="1").returncode == 0
 
 
 def test_nothing_is_added_to_an_environment_that_the_user_made(run):

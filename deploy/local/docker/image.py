@@ -16,6 +16,7 @@ import docker
 from docker.errors import DockerException, ImageNotFound
 
 from deploy.clusters import ClusterError
+from deploy.download_policy import REFUSAL, is_offline, without_credentials
 from deploy.local import etcd
 from deploy.local.docker.engine import FOLDER
 from deploy.local.tools import wheels
@@ -51,6 +52,9 @@ def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
         client.images.get(name)
         return name
     except ImageNotFound:
+        # Every build downloads wheels, and may pull or bootstrap a base image.
+        if is_offline():
+            raise ClusterError(f"{name} cannot be built: {REFUSAL}") from None
         report(f"building {name}")
     FOLDER.mkdir(parents=True, exist_ok=True)
     try:
@@ -126,7 +130,7 @@ def _bootstrap_base_image(client: docker.DockerClient, report: Callable[[str], N
         make = [str(_mmdebstrap(report=report)), "--variant=minbase", "--include=python3", suite]
         done = subprocess.run([*make, str(archive)], capture_output=True, text=True, check=False)
         if done.returncode:
-            reason = done.stderr.strip()[-500:]
+            reason = without_credentials(done.stderr).strip()[-500:]
             raise ClusterError(f"cannot build a base image: {reason}\nInstead, {_BASE_ADVICE}")
         client.api.import_image_from_file(str(archive), repository="kessai-debian", tag=suite)
     return name

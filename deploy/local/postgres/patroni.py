@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
@@ -11,8 +10,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
+from deploy.clusters import ClusterError
 from deploy.clusters.database import API_USER
 from deploy.local.postgres.programs import LOCAL_PARAMETERS
+from deploy.local.tools import wheels
 from deploy.local.tools.tool import TOOLS, ToolMissing, install_lock
 from deploy.topology import Topology
 from deploy.topology.postgres import DatabaseServer
@@ -51,17 +52,10 @@ def _install_patroni_packages(folder: Path) -> None:
     """Installs Patroni's pinned Python packages into a folder with pip. Raises `ToolMissing`."""
     with tempfile.TemporaryDirectory(prefix=".", dir=folder.parent) as work:
         target = Path(work, "packages")
-        pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--require-hashes"]
-        done = subprocess.run(
-            [*pip, f"--requirement={_LOCK_FILE}", f"--target={target}"],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if done.returncode:
-            reason = " ".join(done.stderr.splitlines()[-3:])
-            raise ToolMissing(f"pip could not install Patroni: {reason}")
+        try:
+            wheels.pip_install(_LOCK_FILE.read_text(), target)
+        except ClusterError as problem:
+            raise ToolMissing(f"Patroni is missing: {problem}") from problem
         target.rename(folder)
 
 

@@ -1,7 +1,7 @@
 """Downloads packages with apt and unpacks them into a private directory, without root.
 
 The launcher runs `python -m deploy.local.tools.apt DIRECTORY PACKAGE...` before there is a virtual
-environment, so this module imports only the standard library.
+environment, so this module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -14,8 +14,12 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from deploy.download_policy import REFUSAL, is_offline, without_credentials
+from deploy.local.tools.apt_sources import Source
 
 # Newer suites to fall back to, oldest first.
 NEWER: Final[Mapping[str, tuple[str, ...]]] = {
@@ -24,9 +28,28 @@ NEWER: Final[Mapping[str, tuple[str, ...]]] = {
 }
 _COMPONENTS: Final[Mapping[str, str]] = {"debian": "main", "ubuntu": "main universe"}
 
+TIMEOUT_S: Final = 300.0
+"""The longest time for one apt command."""
+
+# The machine's other settings apply, such as its proxy and its auth.conf. These name a suite that
+# the private instance may lack, or run hooks that maintain the machine's own indexes.
+_CLEARED_SETTINGS: Final = (
+    "APT::Default-Release",
+    "APT::Update::Error-Mode",
+    "APT::Update::Post-Invoke",
+    "APT::Update::Post-Invoke-Success",
+)
+
 
 class AptFailed(RuntimeError):
     """A package could not be downloaded or unpacked with apt."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(without_credentials(reason))
+
+
+class MirrorUnreachable(AptFailed):
+    """A mirror did not respond, so it is of no use to ask it for another suite."""
 
 
 def release() -> tuple[str, str]:
@@ -47,12 +70,25 @@ def release() -> tuple[str, str]:
 
 def mirrors(suite: str) -> tuple[str, ...]:
     """Lists the apt mirrors configured for `suite`, even if `apt-get update` has never run."""
-    command = ["apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)"]
+    return tuple(source.uri for source in _configured_sources(suite))
+
+
+def _configured_sources(suite: str) -> list[Source]:
+    """Return the machine's first source entry for each mirror of `suite`. Raises `AptFailed`."""
+    command = ["apt-get", "indextargets", "--no-release-info"]
+    command += ["--format", "$(REPO_URI) $(SOURCESENTRY)"]
     command += ["Created-By: Packages", "Component: main"]
+    places: dict[str, str] = {}
     for name in (suite, "stable", "oldstable", "testing", "unstable"):  # sources may use an alias
-        if found := _run([*command, f"Release: {name}"], cwd=Path("/")).split():
-            return tuple(dict.fromkeys(found))
-    return ()
+        for line in _run([*command, f"Release: {name}"], cwd=Path("/")).stdout.splitlines():
+            uri, _, place = line.partition(" ")
+            places.setdefault(uri, place)
+        if places:
+            break
+    try:
+        return [Source.read(uri, place) for uri, place in places.items()]
+    except (OSError, ValueError, IndexError) as problem:
+        raise AptFailed(f"cannot read apt's sources: {problem}") from problem
 
 
 def fetch(
@@ -73,7 +109,7 @@ def fetch(
         offer = next(offers(package, Path(work), report, too_old))
         report(f"downloading {package} {offer.version} from {offer.suite}")
         needed = offer.source.dependencies(package, dependencies) if dependencies else ()
-        offer.source.unpack([*packages, *needed], root)
+        offer.source.unpack(list(dict.fromkeys([*packages, *needed])), root)
 
 
 class Offer(NamedTuple):
@@ -85,57 +121,97 @@ class Offer(NamedTuple):
 
 
 def offers(
-    package: str, work: Path, report: Callable[[str], None], too_old: Collection[str] = ()
+    package: str,
+    work: Path,
+    report: Callable[[str], None],
+    too_old: Collection[str] = (),
+    timeout_s: float = TIMEOUT_S,
 ) -> Iterator[Offer]:
     """Yield what the machine's own suite, unless it is `too_old`, and each newer one offers.
 
-    The package indexes are kept in the folder `work`. Raises `AptFailed` if there is no offer.
+    The package indexes are kept in the folder `work`, and each may take `timeout_s` to download.
+    Raises `AptFailed` if there is no offer.
     """
+    if is_offline():
+        raise AptFailed(REFUSAL)
     if not (shutil.which("apt-get") and shutil.which("dpkg-deb")):
         raise AptFailed("apt-get and dpkg-deb are required but not installed")
     distribution, own = release()
-    sources = mirrors(own)
+    sources = _configured_sources(own)
     if not sources:
         raise AptFailed(f"apt has no mirror for {own}")
-    keyring = Path(f"/usr/share/keyrings/{distribution}-archive-keyring.gpg")
-    signed = f"[signed-by={keyring}] " if keyring.exists() else ""
     newer = NEWER[distribution]
     later = newer[newer.index(own) + 1 :] if own in newer else newer
     tried: list[str] = []
     is_offered = False
     for suite in (*(() if own in too_old else (own,)), *later):
-        for number, mirror in enumerate(sources):
-            line = f"deb {signed}{mirror} {suite} {_COMPONENTS[distribution]}"
-            private = IsolatedApt(work / f"{suite}-{number}", line)
-            report(f"looking for {package} in {suite} at {mirror}")
-            error = private.update()
+        for source in list(sources):
+            report(f"looking for {package} in {suite} at {without_credentials(source.uri)}")
+            try:
+                private = _open_suite(source, distribution, suite, work, timeout_s)
+            except AptFailed as problem:
+                tried.append(f"{suite}: {problem}")
+                if isinstance(problem, MirrorUnreachable):
+                    sources.remove(source)
+                continue
             if version := private.candidate(package):
                 is_offered = True
                 yield Offer(suite, version, private)
                 break
-            tried.append(f"{suite}: {error or 'not found'}")
+            tried.append(f"{suite}: not found")
     if not is_offered:
         raise AptFailed("; ".join(tried))
+
+
+def _open_suite(
+    source: Source, distribution: str, suite: str, work: Path, timeout_s: float
+) -> IsolatedApt:
+    """Download a suite's index, verified with the source's own key or else the distribution's.
+
+    A source may name a key that signs only the machine's own suite. Raises `AptFailed`.
+    """
+
+    def open_with(entry: Source) -> IsolatedApt:
+        """Download the index with this source entry."""
+        folder = Path(tempfile.mkdtemp(dir=work))
+        private = IsolatedApt(folder, entry, suite, _COMPONENTS[distribution])
+        private.update(timeout_s)
+        return private
+
+    keyring = f"/usr/share/keyrings/{distribution}-archive-keyring.gpg"
+    try:
+        return open_with(source)
+    except MirrorUnreachable:
+        raise
+    except AptFailed:
+        if Path(keyring).exists() and keyring not in source.options:
+            with suppress(AptFailed):
+                return open_with(Source(source.uri, f"[signed-by={keyring}]"))
+        raise
 
 
 class IsolatedApt:
     """An apt instance with a single source and its own state and cache directories."""
 
-    def __init__(self, folder: Path, source: str) -> None:
+    def __init__(self, folder: Path, source: Source, suite: str, components: str) -> None:
         self._folder = folder.resolve()
-        for name in ("state/lists/partial", "cache/archives/partial", "parts"):
+        for name in ("state/lists/partial", "cache/archives/partial", "sources", "preferences"):
             (self._folder / name).mkdir(parents=True, exist_ok=True)
         (self._folder / "status").touch()  # nothing installed: no dependency is looked for
-        (self._folder / "source.list").write_text(source + "\n")
+        (self._folder / "empty.list").touch()
+        source.write(self._folder / "sources", suite, components)
+        cleared = "".join(f"#clear {name};\n" for name in _CLEARED_SETTINGS)
+        (self._folder / "apt.conf").write_text(cleared)
         settings = {
             "Dir::State": "state",
             "Dir::State::status": "status",
             "Dir::Cache": "cache",
-            "Dir::Etc::SourceList": "source.list",
-            "Dir::Etc::SourceParts": "parts",
-            "Dir::Etc::PreferencesParts": "parts",
+            "Dir::Etc::SourceList": "empty.list",
+            "Dir::Etc::SourceParts": "sources",
+            "Dir::Etc::PreferencesParts": "preferences",
         }
         self._options = [
+            f"--config-file={self._folder / 'apt.conf'}",
             *(f"-o{key}={self._folder / value}" for key, value in settings.items()),
             "-oDir::Etc::Preferences=/dev/null",
             "-oAcquire::Languages=none",
@@ -146,27 +222,30 @@ class IsolatedApt:
             "-oAPT::Sandbox::User=",
         ]
 
-    def update(self) -> str:
-        """Updates the package index. Returns the error message, or an empty string."""
-        try:
-            _run(["apt-get", *self._options, "-qq", "update"], cwd=self._folder)
-        except AptFailed as problem:
-            # System hooks may fail without root even though the index was updated.
-            return str(problem)
-        return ""
+    def update(self, timeout_s: float) -> None:
+        """Download the package index. Raises `AptFailed`.
+
+        apt fails if the mirror lacks the suite or a valid signature. After a network error it only
+        warns and exits with 0, which is how the two cases are told apart.
+        """
+        done = _run(["apt-get", *self._options, "-q", "update"], self._folder, timeout_s)
+        lists = self._folder / "state/lists"
+        if done.stderr and not any(lists.glob("*_Packages*")):
+            has_responded = any(lists.glob("*Release"))
+            raise (AptFailed if has_responded else MirrorUnreachable)(_reason(done))
 
     def candidate(self, package: str) -> str | None:
         """Returns the version of a package that apt would download; None if it has none."""
-        text = _run(["apt-cache", *self._options, "policy", package], cwd=self._folder)
+        text = _run(["apt-cache", *self._options, "policy", package], cwd=self._folder).stdout
         match = re.search(r"Candidate: (\S+)", text)
         return match.group(1) if match and match.group(1) != "(none)" else None
 
     def dependencies(self, package: str, pattern: str) -> list[str]:
         """Lists a Debian package's transitive dependencies that match `pattern` and are needed."""
         simulate = ["--simulate", "--no-install-recommends", "install", package]
-        plan = _run(["apt-get", *self._options, *simulate], cwd=self._folder)
+        plan = _run(["apt-get", *self._options, *simulate], cwd=self._folder).stdout
         listing = _run(["dpkg-query", "-Wf", "${db:Status-Status} ${Package}\n"], cwd=self._folder)
-        installed = re.findall(r"^installed (lib\S+)", listing, re.MULTILINE)
+        installed = re.findall(r"^installed (lib\S+)", listing.stdout, re.MULTILINE)
         return [
             name
             for name in re.findall(r"^Inst (\S+)", plan, re.MULTILINE)
@@ -181,26 +260,37 @@ class IsolatedApt:
             _run(["dpkg-deb", "-x", str(package), str(root)], cwd=self._folder)
 
 
-def _run(command: list[str], cwd: Path) -> str:
-    """Runs an apt or dpkg command and returns its output. Raises `AptFailed`."""
-    environment = {**os.environ, "LC_ALL": "C"}
+def _run(
+    command: list[str], cwd: Path, timeout_s: float = TIMEOUT_S
+) -> subprocess.CompletedProcess[str]:
+    """Run an apt or dpkg command. Raises `AptFailed`."""
     try:
         done = subprocess.run(
             command,
             cwd=cwd,
-            env=environment,
+            env={**os.environ, "LC_ALL": "C"},
+            stdin=subprocess.DEVNULL,
             capture_output=True,
-            text=True,
-            timeout=300,
+            errors="replace",
+            timeout=timeout_s,
             check=False,
         )
-    except (OSError, subprocess.TimeoutExpired) as problem:
+    except subprocess.TimeoutExpired:
+        raise MirrorUnreachable(f"{command[0]} did not finish in {timeout_s:g} s") from None
+    except OSError as problem:
         raise AptFailed(f"{command[0]}: {problem}") from problem
     if done.returncode != 0:
-        lines = [line for line in done.stderr.splitlines() if line.startswith("E:")]
-        reason = " ".join(lines or done.stderr.splitlines()[-3:]) or f"status {done.returncode}"
-        raise AptFailed(f"{command[0]} {command[-2]} {command[-1]}: {reason}")
-    return done.stdout
+        raise AptFailed(f"{command[0]}: {_reason(done)}")
+    return done
+
+
+def _reason(done: subprocess.CompletedProcess[str]) -> str:
+    """Return apt's errors and warnings. The cause, such as a missing key, is often a warning."""
+    lines = [line for line in done.stderr.splitlines() if not line.startswith("N:")]
+    # `update` prints an HTTP status, such as 401 or 407, only in its progress output.
+    causes = re.findall(r"^Err:.*\n +(.+)", done.stdout, re.MULTILINE)
+    lines += [f"({cause})" for cause in dict.fromkeys(causes) if cause not in done.stderr]
+    return " ".join(lines) or f"status {done.returncode}"
 
 
 if __name__ == "__main__":

@@ -10,12 +10,15 @@ from deploy.local.tools.tool import Tool, version_of
 
 def command(nft: Path) -> list[str]:
     """The command that runs `nft` with any libraries that were downloaded with it."""
-    libraries = ":".join(str(each) for each in nft.parent.parent.parent.glob("usr/lib/*-linux-gnu"))
+    root = nft.parent.parent.parent
+    folders = [*root.glob("usr/lib/*-linux-gnu"), *root.glob("lib/*-linux-gnu")]
+    libraries = ":".join(map(str, folders))
     return ["env", f"LD_LIBRARY_PATH={libraries}", str(nft)]
 
 
 find: Final = Tool(
     packages=("nftables", "libnftables1", "libnftnl11", "libjansson4"),
+    dependencies=r"lib.*",
     inside="usr/sbin/nft",
     check=lambda nft: version_of(*command(nft)),
 ).find

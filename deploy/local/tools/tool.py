@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from deploy.clusters import ClusterError
+from deploy.download_policy import REFUSAL, is_offline
 from deploy.environment import child_environment
 from deploy.local.tools import apt
 from deploy.state import STATE
@@ -36,6 +37,10 @@ def version_of(*command: str | Path, argument: str = "--version") -> str:
             timeout=20,
             check=True,
         ).stdout
+    except subprocess.CalledProcessError as problem:
+        # The loader names a missing library on standard error.
+        reason = " ".join(problem.stderr.splitlines()[-3:]) or f"status {problem.returncode}"
+        raise ToolMissing(f"{command[-1]} cannot be run: {reason}") from problem
     except (OSError, subprocess.SubprocessError) as problem:
         raise ToolMissing(f"{command[-1]} cannot be run: {problem}") from problem
 
@@ -71,6 +76,8 @@ class Tool:
         """
         found = self.override() or next(self.usable_copies(tools, report, system), None)
         if found is None:
+            if is_offline():
+                raise self.fetch_error(REFUSAL)
             with install_lock(tools):
                 found = next(self._downloaded_copies(tools), None) or self._fetch(tools, report)
         return found

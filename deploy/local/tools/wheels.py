@@ -8,10 +8,13 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Collection
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
+from coordinator.runtime.installation import install_command
 from deploy.clusters import ClusterError
+from deploy.download_policy import REFUSAL, is_offline, without_credentials
 from deploy.packages import lock_file_entries
 
 PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13", "3.14")
@@ -44,13 +47,26 @@ def requirements(names: Collection[str], python: str) -> str:
 def install(pinned: str, python: str, target: Path, *options: str) -> None:
     """Unpacks the wheels of the `pinned` requirements into `target`. Raises `ClusterError`."""
     tags = ["2014", *(f"_2_{glibc}" for glibc in range(17, 35))]
-    command = [
-        *(sys.executable, "-m", "pip", "install", "-qq", "--no-deps", "--require-hashes"),
+    arguments = [
         *("--only-binary=:all:", "--python-version", python, *options),
         "--ignore-requires-python",  # pip would compare it with its own version
         *(f"--platform=manylinux{tag}_{platform.machine()}" for tag in tags),
+    ]
+    pip_install(pinned, target, *arguments)
+
+
+def pip_install(pinned: str, target: Path, *options: str) -> None:
+    """Install requirements that have hashes into the folder `target`. Raises `ClusterError`."""
+    failure = "cannot install the Python packages"
+    if is_offline():
+        raise ClusterError(f"{failure}: {REFUSAL}")
+    if find_spec("pip") is None:
+        raise ClusterError(f"{failure} without pip: run {install_command('pip')}")
+    command = [
+        *(sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--require-hashes"),
+        *("--no-input", "--disable-pip-version-check", *options),
         *("--no-user", "--target", str(target), "-r", "/dev/stdin"),
     ]
     done = subprocess.run(command, input=pinned, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise ClusterError(f"cannot install the Python packages: {done.stderr.strip()}")
+        raise ClusterError(f"{failure}: {without_credentials(done.stderr.strip())}")

@@ -19,6 +19,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
+from coordinator.runtime.installation import install_command
 from deploy.inputs.files import naming, read_text
 from deploy.inputs.values import InputError, did_you_mean
 from loadtest.client.system import Commands, Outcome, System
@@ -180,7 +181,7 @@ def running_user_code(path: Path, activity: str) -> Iterator[None]:
         print(f"{where}: {type(problem).__name__}: {problem}", file=sys.stderr, flush=True)
         message = f"{where}: {activity} raised {type(problem).__name__}"
         if isinstance(problem, ModuleNotFoundError):
-            message += f"; install the library with: {sys.executable} -m pip install PACKAGE"
+            message += f"; install the library with: {install_command('PACKAGE')}"
         raise UserCodeFailed(message) from None
 
 

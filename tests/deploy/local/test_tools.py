@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from deploy.local.etcd import check, find, version
+from deploy.local.etcd import check, find, update, version
 from deploy.local.tools import apt, faketime
 from deploy.local.tools.tool import ToolMissing
 from loadtest.model import spin
@@ -43,7 +43,7 @@ class FakeApt:
         self.lookups = 0
         self.fetched: list[str] = []
 
-    def offers(self, package, work, report, too_old):
+    def offers(self, package, work, report, too_old, timeout_s):
         assert (package, "bookworm" in too_old) == ("etcd-server", True)
         self.lookups += 1
         if not self.suites:
@@ -92,29 +92,50 @@ def test_installed_etcd_is_used_unless_it_is_too_old(tmp_path: Path, mirror: Fak
 
 
 @pytest.mark.parametrize("older", ["bin", "tools/etcd-server/usr/bin"])
-def test_newest_3_5_of_any_suite_is_preferred_to_an_older_copy(tmp_path, mirror, older):
+def test_only_an_update_fetches_the_newest_3_5_beside_an_older_copy(tmp_path, mirror, older):
     old = fake_etcd(tmp_path / older, "etcd Version: 3.5.16")
-    for _ in range(2):
-        assert version(find(tmp_path / "tools", system=tmp_path)) == "3.5.30"
+    assert find(tmp_path / "tools", system=tmp_path) == old  # a run never waits for a search
+    assert version(update(tmp_path / "tools", system=tmp_path)) == "3.5.30"
+    assert version(find(tmp_path / "tools", system=tmp_path)) == "3.5.30"
     assert (mirror.lookups, mirror.fetched) == (1, ["3.5.30-2"])
     assert version(old) == "3.5.16"  # a cluster may be running it
 
 
-def test_offline_machine_keeps_its_etcd_and_asks_apt_once_a_week(tmp_path, mirror):
+def test_failed_update_keeps_the_etcd_and_says_why(tmp_path, mirror):
     old, tools = fake_etcd(tmp_path / "bin", "etcd Version: 3.5.16"), tmp_path / "tools"
     mirror.suites = {}
     said: list[str] = []
-    assert [find(tools, said.append, tmp_path) for _ in range(3)] == [old] * 3
-    assert mirror.lookups == 1
+    assert update(tools, said.append, tmp_path) == old
     assert "no route to the mirror" in said[-1]
-    os.utime(tools / ".etcd-lookup", (0, 0))
     mirror.suites = {"sid": "1:3.5.33-1"}
-    assert version(find(tools, system=tmp_path)) == "3.5.33"
+    assert version(update(tools, system=tmp_path)) == "3.5.33"
+
+
+@pytest.mark.parametrize(
+    ("installed", "only_bypassed", "lookups"),
+    [("3.5.28", True, 1), ("3.5.30", True, 0), ("3.5.30", False, 1), ("3.5.33", False, 0)],
+)
+def test_update_searches_only_for_an_advisory(tmp_path, mirror, installed, only_bypassed, lookups):
+    fake_etcd(tmp_path / "bin", f"etcd Version: {installed}")
+    update(tmp_path / "tools", system=tmp_path, only_if_roles_are_bypassed=only_bypassed)
+    assert mirror.lookups == lookups
+
+
+@pytest.mark.parametrize("search", [find, update])
+def test_offline_setting_refuses_a_missing_etcd_and_accepts_an_old_one(
+    tmp_path, mirror, monkeypatch, search
+):
+    monkeypatch.setenv("KESSAI_OFFLINE", "1")
+    with pytest.raises(ToolMissing, match="KESSAI_OFFLINE"):
+        search(tmp_path / "tools", system=tmp_path)
+    old = fake_etcd(tmp_path / "bin", "etcd Version: 3.5.16")
+    assert search(tmp_path / "tools", system=tmp_path) == old
+    assert mirror.lookups == 0
 
 
 def test_installed_etcd_is_used_if_the_tools_directory_cannot_be_written(tmp_path, mirror):
     old = fake_etcd(tmp_path / "bin", "etcd Version: 3.5.16")
-    assert find(old / "tools", system=tmp_path) == old
+    assert update(old / "tools", system=tmp_path) == old
     assert mirror.lookups == 0
 
 

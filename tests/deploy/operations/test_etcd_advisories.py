@@ -61,6 +61,7 @@ def test_version_parser_reads_three_numbers_or_none(text, numbers, epoch):
 def test_bundle_warns_on_stderr_if_it_packages_a_vulnerable_etcd(
     version, warns, tmp_path, monkeypatch
 ):
+    monkeypatch.setenv("KESSAI_OFFLINE", "1")  # or it would search for a newer etcd
     monkeypatch.setattr(package, "build", lambda *_: package.Package("1", 4))
     monkeypatch.setattr(etcd, "version_of", lambda binary: f"etcd Version: {version}")
     monkeypatch.setattr("deploy.cli.bundle.CLUSTERS", tmp_path / "clusters")
