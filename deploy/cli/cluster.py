@@ -118,6 +118,13 @@ def _init_etcd(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
     return {"changed": is_new, "in_sync": members}, text
 
 
+def _download(names: str, as_json: bool) -> None:
+    """Fetch the named downloads."""
+    from deploy.cli import downloads  # slow to import: it needs every backend
+
+    downloads.fetch(names, as_json)
+
+
 @click.command()
 @topology_or_default
 @json_option
@@ -147,9 +154,7 @@ def up(
     A cluster that has lost all its data is refused: use `kessai backup restore`.
     """
     if download_only is not None:
-        from deploy.cli import downloads  # imports every backend
-
-        downloads.fetch(download_only, as_json)
+        _download(download_only, as_json)
         return
     consent = Consent(new_ledger, after_reference, allow_real_acquirers)
     for warning in likely_mistakes(topology.acquirers, topology.without_acquirer):

@@ -72,7 +72,7 @@ def _fetch_containers(report: Report) -> str:
 DOWNLOADS: Final = (
     Download(
         name="python",
-        content="Kessai's libraries and extras, in `deploy/requirements.lock`. "
+        content="Kessai's libraries and extras, in `requirements.lock`. "
         "Also `python3-pip-whl`, if Python has no `ensurepip`",
         needed_for="a checkout",
         source="pip's index; apt mirror",
@@ -115,7 +115,7 @@ DOWNLOADS: Final = (
     ),
     Download(
         name="patroni",
-        content="the libraries in `deploy/local/postgres/patroni.lock`",
+        content="the libraries in `patroni.lock`",
         needed_for="local PostgreSQL clusters",
         source="pip's index",
         fetch=patroni.find,
