@@ -112,7 +112,7 @@ class Generator:
     standard input; it exits when that closes, so it cannot outlive this process. `on_host` wraps
     the command to run on the terminals' host. `options` are extra Locust options. `prefix`
     separates the plan and log files of two generators in one folder. After `wait`,
-    `scenario_error` names the exception that stopped the plan's scenario, if any.
+    `scenario_error` names the failure of the plan's scenario, if any.
     """
 
     def __init__(

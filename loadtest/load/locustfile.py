@@ -16,27 +16,30 @@ import logging
 import os
 import random
 import sys
+import time
 from collections.abc import Callable
-from functools import cache
+from functools import cache, cached_property
 from typing import Any, Final
 
 import gevent
 from gevent.lock import Semaphore
-from locust import User, events, task
+from locust import TaskSet, User, events, task
+from locust.exception import InterruptTaskSet, RescheduleTask, StopTest, StopUser
 
 from deploy.inputs.values import InputError, Unit, parse_duration
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.discovery import discover
-from kessai_client.endpoints import Directory
+from kessai_client.endpoints import Directory, EndpointSelector
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import ChannelPool, monotonic_ms, run_call
-from loadtest.client.history import ResultRecord
+from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import JST, Request, Type, date_of
 from loadtest.client.services import Service, label
+from loadtest.evidence.metrics import is_payment
 from loadtest.load.locust_verdict import LocustVerdict
 from loadtest.load.plan import new_tag
 from loadtest.load.preflight import certificate_problem
-from loadtest.load.terminals import count, count_failure, open_lines, serve
+from loadtest.load.terminals import RequestFailed, count_failure, open_lines, serve
 from loadtest.load.traffic import TrafficGenerator
 
 _DISCOVERY_TIMEOUT_MS: Final = 3_000.0
@@ -49,9 +52,9 @@ _ENDS_WITHIN_S: Final = 12.0  # a payment completes or times out within 10 s
 class Terminal(User):
     """Base Locust user: a payment terminal with random arrivals, `--pace` seconds apart.
 
-    Latency is measured from the arrival, so it includes queueing. `till` generates requests that
-    are consistent with the terminal's earlier ones. Under `kessai load -f`, the load profile
-    replaces `--pace`.
+    Latency includes the time that a customer queues behind earlier requests, but no time that the
+    scenario spends itself. Under `kessai load -f`, the load profile replaces `--pace`. A subclass
+    may replace `on_start` and `wait_time`.
     """
 
     abstract = True
@@ -60,38 +63,68 @@ class Terminal(User):
 
     _send_on_schedule: Callable[[Request], ResultRecord] | None = None
 
+    def __init__(self, environment: Any) -> None:
+        super().__init__(environment)
+        self._terminal_number = next(_NUMBERS)
+        self._till: TrafficGenerator | None = None
+        self._applied_merchant = ""
+        self._came_ms = monotonic_ms()
+        # How long after the latest arrival the terminal is free, if only requests take time.
+        self._busy_ms = 0.0
+        # How long the customer of the next request has queued.
+        self._queued_ms = 0.0
+        _watch_on_stop(self, self)
+
+    @property
+    def till(self) -> TrafficGenerator:
+        """Generates requests for `merchant` that are consistent with the earlier ones."""
+        if self._till is None:
+            self._till = TrafficGenerator(
+                seed=random.getrandbits(32),
+                number=self._terminal_number % 10_000,
+                tag=new_tag(),
+                business_date=date_of(datetime.datetime.now(JST)),
+            )
+        merchant = self.merchant
+        if merchant and merchant != self._applied_merchant:  # a task may also set `till.merchant`
+            self._till.merchant = merchant
+            self._applied_merchant = merchant
+        return self._till
+
+    @till.setter
+    def till(self, till: TrafficGenerator) -> None:
+        self._till = till
+
+    @cached_property
+    def _selector(self) -> EndpointSelector:
+        """This terminal's view of the cluster under plain Locust."""
+        return _discover(_endpoints(self.host)).selector(self._terminal_number)
+
     def run_on_schedule(
         self, till: TrafficGenerator, send: Callable[[Request], ResultRecord]
     ) -> None:
         """Run the tasks for `kessai load -f`, which supplies the terminal and its schedule."""
         self.till = till
+        self._applied_merchant = ""
         self._send_on_schedule = send
-        Terminal.on_start(self)  # a subclass may not call it
         self.run()  # type: ignore[no-untyped-call]
 
     def on_start(self) -> None:
-        """Create a terminal with a new id."""
-        if self._send_on_schedule:
-            self.till.merchant = self.merchant or self.till.merchant
-            return
-        number = next(_NUMBERS)
-        self.till = TrafficGenerator(
-            seed=random.getrandbits(32),
-            number=number % 10_000,
-            tag=new_tag(),
-            business_date=date_of(datetime.datetime.now(JST)),
-            merchant=self.merchant,
-        )
-        self._selector = _discover(_endpoints(self.host)).selector(number)
-        self._came_ms = monotonic_ms()
-        gevent.sleep(self.wait_time())
+        """Wait for the first customer, so that the terminals do not all start together."""
+        if not self._send_on_schedule:
+            _discover(_endpoints(self.host))
+            self._came_ms = monotonic_ms()
+            gevent.sleep(self.wait_time())
 
     def wait_time(self) -> float:
         """Return the seconds until the next customer arrives; 0 if one is already waiting."""
         if self._send_on_schedule:
             return 0.0
         pace_s = float(self.environment.parsed_options.pace)
-        self._came_ms += random.expovariate(1.0 / pace_s) * 1000.0
+        gap_ms = random.expovariate(1.0 / pace_s) * 1000.0
+        self._came_ms += gap_ms
+        self._busy_ms = max(0.0, self._busy_ms - gap_ms)
+        self._queued_ms = self._busy_ms
         return max(0.0, self._came_ms - monotonic_ms()) / 1000.0
 
     def pay(
@@ -116,25 +149,47 @@ class Terminal(User):
         After 10 s the result is UNKNOWN. Retries then continue in the background, or the payment is
         reversed if the customer paid by another method.
         """
-        if self._send_on_schedule:
-            return self._send_on_schedule(request)
+        result = (self._send_on_schedule or self._send_now)(request)
+        latency_ms = result.heard_ms - result.intended_ms
+        has_failed = result.result in (Result.REFUSED, Result.UNKNOWN)
+        payment = {"payment": result.result} if is_payment(request) else {}
+        context = self.context() if callable(self.context) else {}  # a subclass may store data here
+        # Listeners that were written for Locust's HTTP users expect all of these arguments.
+        self.environment.events.request.fire(
+            request_type=request.call.value,
+            name=label(request),
+            response_time=latency_ms,
+            response_length=0,
+            response=result,
+            exception=RequestFailed(f"{result.result}: {result.code}") if has_failed else None,
+            context={**context, **payment},
+            start_time=time.time() - latency_ms / 1000.0,
+            url=self.host,
+        )
+        return result
+
+    def _send_now(self, request: Request) -> ResultRecord:
+        """Send a request under plain Locust."""
         gevent.sleep(0)  # Locust kills idle users asynchronously; let that happen before sending
+        selector = self._selector  # the first use may have to discover the cluster
+        started_ms = monotonic_ms()
         call = RecordedCall(
             f"{request.terminal}/{request.stan}",
             request,
-            intended_ms=self._came_ms,
-            selector=self._selector,
+            intended_ms=started_ms - self._queued_ms,
+            selector=selector,
             policy=RetryPolicy().with_hedging(not self.environment.parsed_options.no_hedge),
             context=CallContext(monotonic_ms, random.random, lambda line: None),
         )
+        self._queued_ms = 0.0
         try:
-            on_result = serve(call, self.till, _start_call)
+            return serve(call, self.till, _start_call)
         except gevent.GreenletExit:
             reason = "unknown: in flight when --stop-timeout expired"
             count_failure(self.environment, request.call.value, label(request), reason)
             raise
-        count(self.environment, request, on_result)
-        return on_result
+        finally:
+            self._busy_ms += monotonic_ms() - started_ms
 
 
 class Shop(Terminal):
@@ -144,6 +199,42 @@ class Shop(Terminal):
     def serve(self) -> None:
         """Send this simulated terminal's next request from the default traffic mix."""
         self.send(self.till.next().request)
+
+
+def _watch_on_stop(owner: Any, terminal: Terminal) -> None:
+    """Report an exception in the `on_stop` of a user or task set. Locust would only log it."""
+    on_stop = owner.on_stop
+
+    def report(problem: BaseException) -> None:
+        """Fire the event by which Locust counts the exceptions of tasks."""
+        user_error = terminal.environment.events.user_error
+        user_error.fire(user_instance=owner, exception=problem, tb=problem.__traceback__)
+
+    def watched_on_stop() -> None:
+        """Run `on_stop`, which Locust calls while it handles the reason for stopping."""
+        reason = sys.exception()
+        if isinstance(reason, StopTest) and terminal._send_on_schedule:
+            report(reason)  # Locust would end only this user
+        try:
+            on_stop()
+        except (StopUser, InterruptTaskSet, RescheduleTask):
+            raise
+        except Exception as problem:
+            report(problem)
+            raise
+
+    owner.on_stop = watched_on_stop
+
+
+def _run_task_set(task_set: TaskSet, run: Callable[[TaskSet], None] = TaskSet.run) -> None:
+    """Run a task set, and watch its `on_stop` if it belongs to a terminal."""
+    if isinstance(task_set.user, Terminal):
+        _watch_on_stop(task_set, task_set.user)
+    run(task_set)
+
+
+# A scenario's task sets derive from Locust's classes, which have no hook for this.
+TaskSet.run = _run_task_set  # type: ignore[method-assign, assignment]
 
 
 def _start_call(call: RecordedCall, on_result: Callable[[RecordedCall], None]) -> None:
@@ -215,8 +306,8 @@ def _add_options(parser: Any) -> None:
 @events.init.add_listener  # type: ignore[untyped-decorator]
 def _prepare(environment: Any, **_: Any) -> None:
     """Check the certificate, and install the verdict and listeners when Locust starts."""
-    if environment.runner is None:  # `kessai load -f` has its own checks and verdict
-        return
+    if environment.runner is None or hasattr(environment.runner, "is_scheduled"):
+        return  # `kessai load -f` has its own checks and verdict
     environment.stop_timeout = environment.stop_timeout or _ENDS_WITHIN_S
     if not _check_certificate(environment):
         sys.exit(2)

@@ -47,12 +47,15 @@ class Workers(msgspec.Struct, frozen=True):
         return self.local + self.remote
 
 
-class ScenarioFile(msgspec.Struct, frozen=True):
+class ScenarioFile(msgspec.Struct, frozen=True, omit_defaults=True):
     """A user's file of `Terminal` subclasses, and the working `directory` in which it runs."""
 
     path: str
     source: str
     directory: str
+
+    arguments: tuple[str, ...] = ()
+    """The command line for the options that the file defines."""
 
 
 class SystemPlan(msgspec.Struct, frozen=True):

@@ -4,21 +4,24 @@ Each terminal's tasks run in a greenlet of the terminals' asyncio process. `Term
 its request to the event loop, which sends it at the terminal's next scheduled time and resumes the
 task with the result. A scenario thus chooses what is sent, and never when.
 
+The scenario's own gevent greenlets run in between, whenever the event loop calls `poll`.
+
 Loading a scenario changes the whole process: its directory, `sleep`, `random` and SIGALRM.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import random
 import signal
 import sys
-import sysconfig
+import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -30,14 +33,12 @@ from kessai_client.validation import validate
 from loadtest.client.history import ResultRecord
 from loadtest.client.request import Request
 from loadtest.load.plan import LoadPlan, ScenarioFile
+from loadtest.load.scenario_failures import Failures
+from loadtest.load.scenario_failures import ScenarioError as ScenarioError
 from loadtest.load.traffic import Action, TrafficGenerator
 
 _BLOCKED_S: Final = 10
 _REMEMBERED_KEYS: Final = 64
-
-
-class ScenarioError(Exception):
-    """A scenario is invalid or has raised an exception. The message names the file and line."""
 
 
 class Blocked(BaseException):
@@ -45,48 +46,68 @@ class Blocked(BaseException):
 
 
 class Scenario:
-    """The loaded file of a plan. Creating and closing it raise `ScenarioError`."""
+    """The loaded file of a plan. Creating it and every step of its run raise `ScenarioError`."""
 
     def __init__(self, file: ScenarioFile, plan: LoadPlan) -> None:
-        self._file = file
         self._plan = plan
+        self._failures = failures = Failures(file.path)
         self._terminals: list[ScriptedTerminal] = []
-        _prepare_process(file)
+        _prepare_process(file, failures)
         # Locust can be imported only now that its patches are turned off.
-        from locust import argument_parser, env, events
+        from loadtest.load import scenario_refusals, scenario_runner
 
+        scenario_runner.install_events(failures, plan)
         sys.path[:0] = [str(Path(file.path).parent), os.getcwd()]  # as under plain Locust
-        with _naming_line(file):
+        with failures.guard():
             module = sys.modules["kessai_scenario"] = ModuleType("kessai_scenario")
             module.__file__ = file.path
             exec(compile(file.source, file.path, "exec", dont_inherit=True), vars(module))
-            options = argument_parser.get_parser(default_config_files=[]).parse_args([])
-            self._classes = assign_classes(_find_classes(module), plan.terminals)
-        self._environment = env.Environment(
-            events=events, catch_exceptions=False, parsed_options=options
-        )
-        self._fire(events.init, runner=None, web_ui=None)
-        self._fire(events.test_start)
+            classes = scenario_refusals.find_user_classes(module, file)
+            if plan.workers:
+                scenario_refusals.refuse_distributed_branches(file)
+            options = scenario_runner.parse_options(file.arguments, plan)
+        self._runner = scenario_runner.ScheduledRunner(classes, options, plan, failures)
+        with failures.guard():
+            self._runner.fire_init()
+            scenario_refusals.check_user_classes(self._runner.user_classes, file)
+        with failures.guard():
+            self._runner.fire_test_start()
+            self._classes = assign_classes(self._runner.user_classes, plan.terminals)
 
     def create_terminal(self, number: int, till: TrafficGenerator) -> ScriptedTerminal:
         """Create the terminal of this number, which builds its requests with `till`."""
         till.account_prefix = f"{self._plan.tag}-"
-        create_user = partial(self._classes[number], self._environment)
         seeds = random.Random(f"scenario/{self._plan.seed}/{number}")
-        self._terminals.append(ScriptedTerminal(self._file, create_user, till, seeds))
-        return self._terminals[-1]
+        user_class = self._classes[number]
+        terminal = ScriptedTerminal(self._failures, self._runner, user_class, till, seeds)
+        self._terminals.append(terminal)
+        return terminal
+
+    def begin(self) -> None:
+        """Tell the listeners that every terminal has started."""
+        with self._failures.guard():
+            self._runner.fire_spawning_complete()
+
+    def poll(self) -> None:
+        """Run the scenario's background greenlets until all of them wait."""
+        import gevent
+
+        self._runner.trim_stats()
+        with self._failures.guard():
+            _run_with_alarm(gevent.idle)
+
+    def end_arrivals(self) -> None:
+        """Tell the listeners that the test is about to stop."""
+        with self._failures.guard():
+            self._runner.fire_test_stopping()
 
     def close(self) -> None:
-        """Run every terminal's `on_stop`, and the `test_stop` listeners."""
+        """Stop the remaining terminals, and run the last listeners, also after a failure."""
         for terminal in self._terminals:
-            terminal.stop()
-        self._fire(self._environment.events.test_stop)
-
-    def _fire(self, hook: Any, **arguments: object) -> None:
-        """Call the listeners of a Locust event. Its own `fire` would only log their exceptions."""
-        with _naming_line(self._file):
-            for listener in hook._handlers:
-                listener(environment=self._environment, **arguments)
+            with suppress(ScenarioError):  # the guard below raises it
+                terminal.abandon()
+        with self._failures.guard():
+            self._runner.finish()
 
 
 class ScriptedTerminal:
@@ -94,17 +115,22 @@ class ScriptedTerminal:
 
     def __init__(
         self,
-        file: ScenarioFile,
-        create_user: Callable[[], Any],
+        failures: Failures,
+        runner: Any,
+        user_class: Any,
         till: TrafficGenerator,
         seeds: random.Random,
     ) -> None:
         self.action: Action | None = None
-        self._file = file
+        self._failures = failures
+        self._runner = runner
+        self._till = till
         self._seeds = seeds
+        self._user: Any = None
+        self._is_stopping = False
         self._sent_keys: deque[str] = deque(maxlen=_REMEMBERED_KEYS)
         self._event_loop = getcurrent()
-        self._tasks = greenlet(lambda _: create_user().run_on_schedule(till, self._send))
+        self._tasks = greenlet(lambda _: self._run_user(user_class))
 
     def take_action(self) -> Action:
         """Remove and return the request that is waiting."""
@@ -118,17 +144,45 @@ class ScriptedTerminal:
 
     def stop(self) -> None:
         """End the task, and run `on_stop` up to its first request. Raises `ScenarioError`."""
-        self._run(self._tasks.throw)
+        self._is_stopping = True
+        if self.action and self.action.request.service and not self.action.again:
+            # It is never sent, so `on_stop` must not refund it.
+            self._till.record_decline(self.action.request)
+        self.action = None
+        if self._tasks and self._user:
+            self._user._state = "stopping"  # also ends a task that catches every exception
+            self._run(self._tasks.throw)
+
+    def abandon(self) -> None:
+        """Stop the terminal when no request can be sent any more. Raises `ScenarioError`."""
+        if not self._is_stopping:
+            self.stop()
+        elif self._tasks:
+            self._failures.add(f"{self._locate()}: on_stop did not finish in time")
+
+    def _run_user(self, user_class: Any) -> None:
+        """Create the user, and run it until it stops."""
+        self._user = user_class(self._runner.environment)
+        self._runner.users.add(self._user)
+        try:
+            self._user.run_on_schedule(self._till, self._send)
+        finally:
+            self._runner.users.discard(self._user)
 
     def _run(self, resume: Callable[[], object]) -> None:
         """Run the user's code with random numbers that do not depend on the other terminals."""
         random.seed(self._seeds.getrandbits(64))
-        with _naming_line(self._file):
-            signal.alarm(_BLOCKED_S)
+        with self._failures.guard():
             try:
-                resume()
-            finally:
-                signal.alarm(0)
+                _run_with_alarm(resume)
+            except Blocked as problem:
+                if self._tasks:  # it waits in gevent, so the traceback lacks its line
+                    self._failures.add(f"{self._locate()}: Blocked: {problem}")
+                raise
+
+    def _locate(self) -> str:
+        """Return the line at which the task is suspended."""
+        return self._failures.locate(traceback.extract_stack(self._tasks.gr_frame))
 
     def _send(self, request: Request) -> ResultRecord:
         """Suspend the task until its request has a result."""
@@ -138,7 +192,28 @@ class ScriptedTerminal:
         self.action = Action(request, again=request.key in self._sent_keys)
         if request.key:
             self._sent_keys.append(request.key)
-        result: ResultRecord = self._event_loop.switch()
+        return self._wait_for_result()
+
+    def _wait_for_result(self) -> ResultRecord:
+        """Switch to the event loop, which switches back with the result.
+
+        A `gevent.Timeout` around the request may expire while the terminal waits for its turn in
+        the schedule. It is held back, and raised only if the request itself took that long.
+        """
+        import gevent
+
+        suspend: Callable[[], Any] = self._event_loop.switch
+        expired = []
+        result: ResultRecord | None = None
+        while result is None:
+            try:
+                result = suspend()
+            except gevent.Timeout as timeout:
+                expired.append(timeout)
+                suspend = gevent.get_hub().switch
+        for held in expired:
+            if result.heard_ms - result.intended_ms >= held.seconds * 1000.0:
+                raise held
         return result
 
 
@@ -158,25 +233,8 @@ def assign_classes(classes: Sequence[Any], terminals: int) -> list[Any]:
     return assigned
 
 
-def _find_classes(module: ModuleType) -> list[Any]:
-    """Return the user classes that Locust would run. Raises `ValueError` if one cannot run."""
-    from locust.util.load_locustfile import is_shape_class, is_user_class
-
-    if any(map(is_shape_class, vars(module).values())):
-        raise ValueError("a LoadTestShape is not supported; use --profile or --rate-table")
-    classes = list(dict.fromkeys(filter(is_user_class, vars(module).values())))
-    if not classes:
-        raise ValueError("expected a subclass of loadtest.load.locustfile.Terminal")
-    for each in classes:
-        if not hasattr(each, "run_on_schedule"):
-            raise ValueError(f"{each.__name__} is not a subclass of Terminal")
-        if not each.tasks:
-            raise ValueError(f"{each.__name__} has no @task; for a base class, set abstract = True")
-    return classes
-
-
-def _prepare_process(file: ScenarioFile) -> None:
-    """Let a scenario find its files, and keep it from blocking the event loop."""
+def _prepare_process(file: ScenarioFile, failures: Failures) -> None:
+    """Let a scenario find its files, keep it from blocking, and catch its background exceptions."""
     import gevent
 
     os.environ["LOCUST_SKIP_MONKEY_PATCH"] = "1"
@@ -184,49 +242,51 @@ def _prepare_process(file: ScenarioFile) -> None:
         os.chdir(file.directory)
     sys.stdout = sys.stderr  # standard output carries the generator's messages
     os.dup2(2, 1)  # also for the programs that a scenario starts
-    time.sleep = _skipped_in_tasks(time.sleep)
-    gevent.sleep = _skipped_in_tasks(gevent.sleep)
+    logging.basicConfig(level=logging.INFO)  # Locust's default
+    time.sleep = _without_blocking(time.sleep, gevent.sleep)
+    gevent.sleep = _without_blocking(gevent.sleep, gevent.sleep)
     signal.signal(signal.SIGALRM, _interrupt_task)
 
+    def on_greenlet_error(context: object, kind: type, problem: BaseException, _: object) -> None:
+        """Record a greenlet's exception. gevent raises one without a context in the event loop."""
+        if context is not None:
+            failures.add_exception(problem)
 
-def _skipped_in_tasks(sleep: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a sleep function so that it returns at once in a terminal's greenlet."""
+    def on_thread_error(error: threading.ExceptHookArgs) -> None:
+        """Record the exception that ended a thread."""
+        if error.exc_value and not isinstance(error.exc_value, SystemExit):
+            failures.add_exception(error.exc_value)
+
+    gevent.get_hub().print_exception = on_greenlet_error
+    threading.excepthook = on_thread_error
+
+
+def _without_blocking(
+    sleep: Callable[..., None], cooperative_sleep: Callable[..., None]
+) -> Callable[..., None]:
+    """Wrap a sleep function so that it is skipped in tasks, and yields in background greenlets."""
+    from gevent import Greenlet
 
     def sleep_outside_tasks(*arguments: object, **keywords: object) -> None:
-        """Sleep only in a thread's main greenlet."""
-        if getcurrent().parent is None:
+        """Sleep in the way that suits the current greenlet."""
+        current = getcurrent()
+        if current.parent is None:
             sleep(*arguments, **keywords)
+        elif isinstance(current, Greenlet):
+            cooperative_sleep(*arguments, **keywords)
 
     return sleep_outside_tasks
+
+
+def _run_with_alarm(step: Callable[[], object]) -> None:
+    """Run the user's code, and interrupt it if it holds up the terminals for too long."""
+    signal.alarm(_BLOCKED_S)
+    try:
+        step()
+    finally:
+        signal.alarm(0)
 
 
 def _interrupt_task(*_: object) -> NoReturn:
     """Raise `Blocked` at the line that the task has reached."""
     raise Blocked(f"a terminal ran for {_BLOCKED_S} s without sending a request")
-
-
-@contextmanager
-def _naming_line(file: ScenarioFile) -> Iterator[None]:
-    """Log any exception of the user's code, even `SystemExit`, and raise `ScenarioError`."""
-    try:
-        yield
-    except BaseException as problem:
-        with suppress(OSError):
-            traceback.print_exception(problem)
-        text = ": ".join(filter(None, (type(problem).__name__, " ".join(str(problem).split()))))
-        raise ScenarioError(f"{_locate(problem, file)}: {text}") from problem
-
-
-def _locate(problem: BaseException, file: ScenarioFile) -> str:
-    """Return the innermost line of the scenario, or else of a module that the user wrote."""
-    if isinstance(problem, SyntaxError) and problem.filename == file.path:
-        return f"{file.path}:{problem.lineno}"
-    libraries = (
-        sysconfig.get_path("stdlib"),
-        sysconfig.get_path("purelib"),
-        str(Path(__file__).parent),
-    )
-    frames = traceback.extract_tb(problem.__traceback__)
-    own = [each for each in frames if each.filename == file.path]
-    own = own or [each for each in frames if not each.filename.startswith(libraries)]
-    return f"{own[-1].filename}:{own[-1].lineno}" if own else file.path

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.endpoints import EndpointSelector
@@ -40,6 +40,10 @@ from loadtest.load.system.terminals import SystemConnections, SystemTraffic
 from loadtest.load.traffic import TrafficGenerator
 
 Report = Callable[[Request, ResultRecord], None]
+
+_POLL_SCENARIO_S: Final = 0.05
+_STOPPING_AT_ONCE: Final = 8
+"""How many terminals run `on_stop` together. All at once would be a burst that nobody planned."""
 
 
 def reversal_after(call: RecordedCall, traffic: TrafficGenerator) -> Request | None:
@@ -71,7 +75,7 @@ class TerminalLoop:
     """Sends a plan's requests, and passes every record to `write` before acting on it.
 
     `report` is called for every final result and every timeout. A scenario that cannot be loaded
-    raises `ScenarioError`. A later exception stops the load, and is kept in `scenario_error`.
+    raises `ScenarioError`. A later failure stops the load, and is kept in `scenario_error`.
     """
 
     def __init__(
@@ -105,6 +109,7 @@ class TerminalLoop:
         self._begin_ms: float | None = None
         self._stop_ms = math.inf
         self._is_finishing = False
+        self._is_abandoned = False
         self._dates_closed = 0
         self._stopping = asyncio.Event()
         self._drained = asyncio.Event()
@@ -129,6 +134,9 @@ class TerminalLoop:
         for terminal in self._terminals:
             if terminal.scripted:
                 self._run_scenario(partial(terminal.scripted.advance, None))
+        if self._scenario:
+            self._run_scenario(self._scenario.begin)
+            self._poll_scenario(self._scenario)
         # Rounded like the requests' times, so that none appears to precede the start.
         self._begin_ms = now_ms = round(monotonic_ms(), 3)
         unix_at_zero_ms = time.time() * 1000.0 - now_ms
@@ -146,6 +154,8 @@ class TerminalLoop:
         self._write(Mark("arrivals stopped", self._stop_ms))
         self._reschedule()
         await _wait_for(self._drained, plan.drain_s)
+        if self._scenario:
+            await self._stop_scenario(self._scenario)
         if plan.finish_s:
             self._is_finishing = True
             await _wait_for(self._drained, plan.finish_s)
@@ -157,7 +167,7 @@ class TerminalLoop:
         unsent = sum(map(self._count_unsent, self._terminals))
         self._write(Mark("drained", monotonic_ms()))
         if self._scenario:
-            self._run_scenario(self._scenario.close)
+            self._run_scenario(self._scenario.close, after_failure=True)
         return unsent
 
     def apply(self, order: Order) -> None:
@@ -180,6 +190,7 @@ class TerminalLoop:
 
     def abandon(self) -> None:
         """Stop the load without waiting for the requests in flight."""
+        self._is_abandoned = True
         self._stop()
         self._drained.set()
 
@@ -192,16 +203,6 @@ class TerminalLoop:
         """Schedule no more requests. Those that are late or in flight continue."""
         self._stop_ms = min(self._stop_ms, monotonic_ms())
         self._stopping.set()
-
-    def _run_scenario(self, step: Callable[[], None]) -> None:
-        """Run the user's code, unless it has failed before. An exception stops the load."""
-        if self.scenario_error:
-            return
-        try:
-            step()
-        except ScenarioError as problem:
-            self.scenario_error = str(problem)
-            self._stop()
 
     def _abandon_calls(self) -> None:
         """End the open calls with an unknown outcome, and start no others."""
@@ -221,6 +222,44 @@ class TerminalLoop:
         if unsent := sum(1 for _ in due):
             self._write(Unsent(terminal.traffic.terminal, unsent))
         return unsent
+
+    # --- a scenario ------------------------------------------------------------------------------
+
+    def _run_scenario(self, step: Callable[[], None], *, after_failure: bool = False) -> None:
+        """Run the user's code, by default only if it has not failed. A failure stops the load."""
+        if self.scenario_error and not after_failure:
+            return
+        try:
+            step()
+        except ScenarioError as problem:
+            self.scenario_error = str(problem)
+            self._stop()
+
+    def _poll_scenario(self, scenario: Scenario) -> None:
+        """Give the scenario's background greenlets a turn, now and at short intervals."""
+        self._run_scenario(scenario.poll)
+        asyncio.get_running_loop().call_later(_POLL_SCENARIO_S, self._poll_scenario, scenario)
+
+    async def _stop_scenario(self, scenario: Scenario) -> None:
+        """Run the `on_stop` of the free terminals, and give their requests `drain_s` in all."""
+        self._is_finishing = True
+        self._run_scenario(scenario.end_arrivals, after_failure=True)
+        indexes = iter(range(len(self._terminals)))
+        stopping = [self._spawn(self._stop_terminals(indexes)) for _ in range(_STOPPING_AT_ONCE)]
+        await asyncio.wait(stopping, timeout=self._plan.drain_s)
+
+    async def _stop_terminals(self, indexes: Iterator[int]) -> None:
+        """Stop one terminal after another, and send the requests of each `on_stop` at once."""
+        for index in indexes:
+            terminal = self._terminals[index]
+            scripted = terminal.scripted
+            if not scripted or not scripted.action or self._is_abandoned:
+                continue
+            self._run_scenario(scripted.stop)
+            while scripted.action and not self.scenario_error:
+                # These requests are not scheduled, so put back the slot that `_serve` takes.
+                terminal.schedule = itertools.chain([terminal.slot_ms], terminal.schedule)
+                await self._serve(index, monotonic_ms())
 
     # --- the schedule ----------------------------------------------------------------------------
 
@@ -267,11 +306,12 @@ class TerminalLoop:
         due_ms = self._due_ms(self._idle[0][0]) if self._idle else math.inf
         return due_ms if due_ms <= self._stop_ms and not self._is_finishing else math.inf
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a call in the background."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
+        return task
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """End the load if a call failed, as when its history cannot be written."""

@@ -63,7 +63,7 @@ class RequestBuilder:
     def follow(self, original: Request, kind: Type, amount: int, *, card_write: int = 0) -> Request:
         """Build a refund, void or other request of type `kind` against the payment `original`."""
         return Request(
-            self.merchant,
+            original.merchant,
             self.terminal,
             self._date,
             stan=self._take_stan(),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
 
@@ -163,3 +164,35 @@ def test_only_the_terminals_own_prepaid_card_is_topped_up_automatically(till):
     assert own == [Type.TOP_UP, Type.SALE]
     chosen = till.pay_with(Service.E_MONEY, Type.SALE, 700, "card")
     assert (chosen.type, chosen.card_token) == (Type.SALE, "RUN-card")
+
+
+QUEUEING = """
+from types import SimpleNamespace
+from locust.env import Environment
+from loadtest.load import locustfile
+
+now_ms, queued_ms = 0.0, []
+def serve(call, till, begin):
+    global now_ms
+    queued_ms.append(now_ms - call.intended_ms)
+    now_ms += response_ms
+locustfile.serve = serve
+locustfile.RecordedCall = lambda *_, **fields: SimpleNamespace(**fields)
+locustfile.monotonic_ms = lambda: now_ms
+locustfile.random.expovariate = lambda rate: 1 / rate
+locustfile.Terminal._selector = None
+options = SimpleNamespace(pace=1.0, no_hedge=False)
+terminal = locustfile.Terminal(Environment(parsed_options=options))
+for own_ms, response_ms in [(0, 2500), (0, 100), (0, 100), (9000, 100), (0, 100)]:
+    now_ms += terminal.wait_time() * 1000 + own_ms
+    terminal._send_now(terminal.till.interim())
+print(queued_ms)
+"""
+
+
+def test_latency_under_plain_locust_includes_queueing_but_not_the_scenarios_own_time():
+    # Importing Locust patches the process, so this runs in another, with a simulated clock.
+    command = [sys.executable, "-c", QUEUEING]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == [0, 1500, 600, 0, 0]

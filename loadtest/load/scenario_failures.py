@@ -1,0 +1,78 @@
+"""Collects the failures of a scenario, and finds the line of the user's code that caused each."""
+
+from __future__ import annotations
+
+import sysconfig
+import traceback
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+_LIBRARIES: Final = (
+    sysconfig.get_path("stdlib"),
+    sysconfig.get_path("purelib"),
+    str(Path(__file__).parent),
+    "<frozen",
+)
+
+
+class ScenarioError(Exception):
+    """A scenario is invalid or has failed. The message names the file and line."""
+
+
+class Failures:
+    """Keeps the `first` failure of the scenario in the file `path`.
+
+    Locust and gevent catch some exceptions, and threads have their own. Those are added here, and
+    the next `guard` raises them.
+    """
+
+    def __init__(self, path: str) -> None:
+        self.first = ""
+        self._path = path
+        self._logged: BaseException | None = None
+
+    def add(self, text: str) -> None:
+        """Record a failure whose text starts with its location."""
+        self.first = self.first or text
+
+    def add_exception(self, problem: BaseException) -> None:
+        """Log and record an exception of the user's code."""
+        if isinstance(problem, ScenarioError):
+            self.add(str(problem))
+            return
+        if problem is not self._logged:  # each enclosing task set reports it again
+            self._logged = problem
+            with suppress(OSError):
+                traceback.print_exception(problem)
+        if isinstance(problem, SyntaxError) and problem.filename == self._path:
+            location = f"{self._path}:{problem.lineno}"
+        else:
+            location = self.locate(traceback.extract_tb(problem.__traceback__))
+        self.add(f"{location}: {describe(problem)}")
+
+    @contextmanager
+    def guard(self) -> Iterator[None]:
+        """Run the user's code. Raises `ScenarioError` if it has failed, even by `SystemExit`."""
+        try:
+            yield
+        except BaseException as problem:
+            self.add_exception(problem)
+        if self.first:
+            raise ScenarioError(self.first)
+
+    def locate(self, frames: Sequence[traceback.FrameSummary] = ()) -> str:
+        """Return the innermost line of the scenario, or else of a module that the user wrote.
+
+        Without `frames`, search the current stack.
+        """
+        frames = frames or traceback.extract_stack()
+        own = [frame for frame in frames if frame.filename == self._path]
+        own = own or [frame for frame in frames if not frame.filename.startswith(_LIBRARIES)]
+        return f"{own[-1].filename}:{own[-1].lineno}" if own else self._path
+
+
+def describe(problem: object) -> str:
+    """Return an exception's type and text on one line."""
+    return ": ".join(filter(None, (type(problem).__name__, " ".join(str(problem).split()))))
