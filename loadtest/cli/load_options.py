@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import shlex
 import socket
 from collections.abc import Collection
 from dataclasses import dataclass, replace
@@ -77,7 +78,8 @@ class Traffic:
         """Return the `Workload` that identifies this traffic, for comparison with a baseline."""
         profile, totals = self.profile, self.replay and self.replay.totals
         details = (profile.shape, profile.starts, self.mix, totals, self.constant)
-        source = self.scenario.source.encode() if self.scenario else b""
+        scenario = (self.scenario.source, *self.scenario.arguments) if self.scenario else ()
+        source = "\0".join(scenario).encode()
         digest = hashlib.sha256(msgspec.json.encode(details) + source).hexdigest()[:12]
         return Workload(profile.name, profile.rate, profile.duration_s, profile.terminals, digest)
 
@@ -122,6 +124,7 @@ class TrafficOptions(FileOptions):
     speed: float
     map_rules: tuple[str, ...] = ()
     scenario: Path | None = None
+    scenario_args: str | None = None
 
     @property
     def exact_rate(self) -> bool:
@@ -136,6 +139,8 @@ class TrafficOptions(FileOptions):
 
         A replay is compiled to `script`. Raises `InputError`.
         """
+        if not self.scenario:
+            refuse_options({"scenario_args"}, "needs --scenario")
         if not self.replay:
             mix = self.read_mix()
             profile, summary = self._read_schedule()
@@ -160,7 +165,11 @@ class TrafficOptions(FileOptions):
         if not self.scenario:
             return None
         source = files.read_text(self.scenario)
-        return ScenarioFile(str(self.scenario.absolute()), source, str(Path.cwd()))
+        try:
+            arguments = tuple(shlex.split(self.scenario_args or ""))
+        except ValueError as problem:
+            raise click.UsageError(f"--scenario-args: {problem}") from problem
+        return ScenarioFile(str(self.scenario.absolute()), source, str(Path.cwd()), arguments)
 
     def schedule(self) -> Profile:
         """Return the request rate over time that the options select, when no file is replayed.
@@ -241,6 +250,7 @@ traffic_options: Final = option_group(
     ),
     click.option("--seed", type=INTEGER, default=1, show_default=True, help="Random seed."),
     click.option("--scenario", "-f", type=_FILE, help="Run the Terminal classes of a Python file."),
+    click.option("--scenario-args", help="The scenario's own options, or --tags, in quotes."),
     *FILE_OPTIONS,
 )
 
