@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Request
 from loadtest.load.plan import LoadPlan, Progress
+from loadtest.load.request_stats import forget_old_seconds as forget_old_seconds
 from loadtest.load.terminals import HistoryWriter, TerminalPool, count, count_failure
-
-_RECENT_S: Final = 60  # Locust's current rates look back 12 s
 
 
 class LocustRun:
@@ -48,12 +46,3 @@ class LocustRun:
         else:
             self._timed_out.pop(record.ask, None)
             count(self._environment, request, record)
-
-
-def forget_old_seconds(stats: Any) -> None:
-    """Drop the counts that Locust keeps for every past second of every kind of request."""
-    oldest = time.time() - _RECENT_S
-    for entry in (stats.total, *stats.entries.values()):
-        for counts in (entry.num_reqs_per_sec, entry.num_fail_per_sec):
-            for second in [each for each in counts if each < oldest]:
-                del counts[second]

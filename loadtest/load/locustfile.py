@@ -234,7 +234,7 @@ def _run_task_set(task_set: TaskSet, run: Callable[[TaskSet], None] = TaskSet.ru
 
 
 # A scenario's task sets derive from Locust's classes, which have no hook for this.
-TaskSet.run = _run_task_set  # type: ignore[method-assign, assignment]
+TaskSet.run = _run_task_set  # type: ignore[method-assign, misc]
 
 
 def _start_call(call: RecordedCall, on_result: Callable[[RecordedCall], None]) -> None:

@@ -62,6 +62,7 @@ class Scenario:
             module = sys.modules["kessai_scenario"] = ModuleType("kessai_scenario")
             module.__file__ = file.path
             exec(compile(file.source, file.path, "exec", dont_inherit=True), vars(module))
+            logging.basicConfig(level=logging.INFO)  # Locust's default, unless the file has its own
             classes = scenario_refusals.find_user_classes(module, file)
             if plan.workers:
                 scenario_refusals.refuse_distributed_branches(file)
@@ -242,7 +243,6 @@ def _prepare_process(file: ScenarioFile, failures: Failures) -> None:
         os.chdir(file.directory)
     sys.stdout = sys.stderr  # standard output carries the generator's messages
     os.dup2(2, 1)  # also for the programs that a scenario starts
-    logging.basicConfig(level=logging.INFO)  # Locust's default
     time.sleep = _without_blocking(time.sleep, gevent.sleep)
     gevent.sleep = _without_blocking(gevent.sleep, gevent.sleep)
     signal.signal(signal.SIGALRM, _interrupt_task)

@@ -22,11 +22,10 @@ from locust.exception import InterruptTaskSet, RescheduleTask, RescheduleTaskImm
 from locust.runners import STATE_CLEANUP, STATE_SPAWNING, STATE_STOPPED, LocalRunner
 from locust.user.task import filter_tasks_by_tags
 
-from loadtest.load.locust_run import forget_old_seconds
 from loadtest.load.plan import LoadPlan
+from loadtest.load.request_stats import RequestFailed, forget_old_seconds
 from loadtest.load.scenario_failures import Failures, ScenarioError, describe
 from loadtest.load.scenario_refusals import NO_MASTER, NO_SHAPE
-from loadtest.load.terminals import RequestFailed
 
 _CONTROL_FLOW: Final = (StopUser, InterruptTaskSet, RescheduleTask, RescheduleTaskImmediately)
 _DISTRIBUTED_EVENTS: Final = frozenset(
@@ -86,7 +85,7 @@ def parse_options(arguments: Sequence[str], plan: LoadPlan) -> Namespace:
     parser.exit = refuse
     options: Namespace = parser.parse_args(list(arguments))
     built_in = argument_parser.get_empty_argument_parser(default_config_files=[])
-    argument_parser.setup_parser_arguments(built_in)
+    argument_parser.setup_parser_arguments(built_in)  # type: ignore[no-untyped-call]
     defaults = vars(built_in.parse_args([]))
     defaults |= {name: parser.get_default(name) for name in _PLAIN_LOCUST_OPTIONS}
     for name in sorted(defaults.keys() - _TAG_OPTIONS):
@@ -126,13 +125,13 @@ class ScheduledRunner(LocalRunner):
         self._failures = failures
         self._has_workers = plan.workers is not None
         self._failed_request = ""
-        environment = _Environment(
+        environment: Any = _Environment(
             events=locust.events, catch_exceptions=False, parsed_options=options, host=options.host
         )
         environment.failures = failures
         environment.user_classes = classes
         environment.runner = self
-        self._environment = environment
+        self._environment: Any = environment
         super().__init__(environment)
         self.worker_index = plan.worker_index
         self.worker_count = plan.own_terminals.step

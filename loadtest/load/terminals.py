@@ -31,6 +31,7 @@ from loadtest.evidence.metrics import is_payment
 from loadtest.load import terminal_process
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import LoadPlan, Order, Progress, Stop
+from loadtest.load.request_stats import RequestFailed as RequestFailed
 from loadtest.load.terminal_loop import Report as Report
 from loadtest.load.terminal_loop import reversal_after
 from loadtest.load.terminal_process import Batch, Setup
@@ -47,10 +48,6 @@ class HistoryWriter(Protocol):
 
     def close(self) -> None:
         """Finish writing the request history."""
-
-
-class RequestFailed(Exception):
-    """A refusal or timeout, reported to Locust as a failure."""
 
 
 def count(environment: Any, request: Request, heard: ResultRecord) -> None:

@@ -215,7 +215,7 @@ def gate(environment, **_):
 }
 
 FAILING = {
-    "assert in a task": Case(SHOP + "    def on_start(self): assert False  # here", 1, 1),
+    "assert in on_start": Case(SHOP + "    def on_start(self): assert False  # here", 1, 1),
     "exit code in quitting": Case(
         SHOP
         + """
@@ -252,7 +252,7 @@ class Shop(Base):
     ),
 }
 
-# Locust passes a test that was cut short, or whose background work failed. A gate must not.
+# Locust may pass a test that was cut short, or whose background work failed. A gate must not.
 STRICTER = {
     "StopTest": Case(SHOP + "    def on_start(self): raise StopTest('no data')  # here", 1, 1),
     "runner.quit": Case(
