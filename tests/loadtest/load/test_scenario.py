@@ -88,7 +88,9 @@ def test_scenario_chooses_the_requests_and_the_schedule_their_number(run, cli_ha
         pytest.param("self.pay(Service.CREDIT, amount=1.5)", "InvalidRequest", 0, marks=SLOW),
         pytest.param("self.pay(Service.CREDIT, card='4' + 15 * '1')", "Invalid", 0, marks=SLOW),
         pytest.param("while True: time.sleep(1)", "Blocked", 0, marks=pytest.mark.soak),
-        pytest.param("import gevent; gevent.wait()", "Blocked", 0, marks=pytest.mark.soak),
+        pytest.param(
+            "from gevent.event import Event; Event().wait()", "Blocked", 0, marks=pytest.mark.soak
+        ),
     ],
 )
 def test_exception_stops_and_fails_the_run_and_names_its_line(
