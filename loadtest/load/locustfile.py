@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import datetime
+import inspect
 import itertools
 import logging
 import os
@@ -18,6 +19,7 @@ import random
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, cached_property
 from typing import Any, Final
 
@@ -45,6 +47,7 @@ from loadtest.load.traffic import TrafficGenerator
 _DISCOVERY_TIMEOUT_MS: Final = 3_000.0
 _DISCOVERY_LOCK: Final = Semaphore()
 _DIRECTORIES: Final[dict[tuple[str, ...], Directory]] = {}
+_NARROW_LISTENERS: Final[list[Callable[..., object]]] = []
 _NUMBERS: Final = itertools.count()
 _ENDS_WITHIN_S: Final = 12.0  # a payment completes or times out within 10 s
 
@@ -154,17 +157,20 @@ class Terminal(User):
         has_failed = result.result in (Result.REFUSED, Result.UNKNOWN)
         payment = {"payment": result.result} if is_payment(request) else {}
         context = self.context() if callable(self.context) else {}  # a subclass may store data here
-        # Listeners that were written for Locust's HTTP users expect all of these arguments.
+        # Listeners that were written for Locust's HTTP users expect these arguments too.
+        extra = {
+            "response": result,
+            "start_time": time.time() - latency_ms / 1000,
+            "url": self.host,
+        }
         self.environment.events.request.fire(
             request_type=request.call.value,
             name=label(request),
             response_time=latency_ms,
             response_length=0,
-            response=result,
             exception=RequestFailed(f"{result.result}: {result.code}") if has_failed else None,
             context={**context, **payment},
-            start_time=time.time() - latency_ms / 1000.0,
-            url=self.host,
+            **({} if _NARROW_LISTENERS else extra),
         )
         return result
 
@@ -235,6 +241,20 @@ def _run_task_set(task_set: TaskSet, run: Callable[[TaskSet], None] = TaskSet.ru
 
 # A scenario's task sets derive from Locust's classes, which have no hook for this.
 TaskSet.run = _run_task_set  # type: ignore[method-assign, misc]
+
+
+def _add_request_listener(
+    handler: Callable[..., object], add: Callable[..., Any] = events.request.add_listener
+) -> Any:
+    """Add a listener, and note one that takes only the six arguments of Kessai 0.4.0's event."""
+    names = ("request_type", "name", "response_time", "response_length", "exception", "context")
+    with suppress(ValueError):  # a built-in function has no signature
+        if set(inspect.signature(handler).parameters) == set(names):
+            _NARROW_LISTENERS.append(handler)
+    return add(handler)
+
+
+events.request.add_listener = _add_request_listener  # type: ignore[assignment, method-assign]
 
 
 def _start_call(call: RecordedCall, on_result: Callable[[RecordedCall], None]) -> None:

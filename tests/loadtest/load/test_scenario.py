@@ -199,3 +199,32 @@ def test_latency_under_plain_locust_includes_queueing_but_not_the_scenarios_own_
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == [0, 1500, 600, 0, 0]
+
+
+LISTENER = """
+import locust
+from types import SimpleNamespace
+from locust.env import Environment
+from loadtest.load.locustfile import Terminal
+
+@locust.events.request.add_listener
+def listen({parameters}):
+    print(name)
+
+terminal = Terminal(Environment(events=locust.events))
+terminal._send_on_schedule = lambda _: SimpleNamespace(heard_ms=1, intended_ms=0, result="ok")
+terminal.send(terminal.till.interim())
+"""
+
+
+@pytest.mark.parametrize(
+    "parameters",
+    [
+        "request_type, name, response_time, response_length, exception, context",
+        "name, response, start_time, url, **others",
+    ],
+)
+def test_request_listener_gets_the_arguments_that_it_takes(parameters):
+    command = [sys.executable, "-c", LISTENER.format(parameters=parameters)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
+    assert done.stdout.strip(), done.stderr
