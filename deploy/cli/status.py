@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from coordinator.records import ReportRecord
-from deploy.cli import params, view
+from deploy.cli import params, status_json, view
 from deploy.cli.errors import CannotRunError
 from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option
@@ -81,7 +81,7 @@ def status(
         raise
     record_observed_id(topology, cluster.leader)
     if as_json:
-        click.echo(view.document(cluster, windows))
+        click.echo(status_json.document(cluster, windows))
     else:
         _print_status(cluster, windows)
     timed_out = wait_s is not None and faults(cluster)
@@ -128,7 +128,7 @@ def _watch(topology: Topology, interval_s: float, as_json: bool) -> None:
     console = plain_console()
     if as_json:
         for cluster, windows in polls:
-            click.echo(msgspec.json.format(view.document(cluster, windows), indent=-1))
+            click.echo(msgspec.json.format(status_json.document(cluster, windows), indent=-1))
     elif sys.stdout.isatty() and console.is_interactive:
         from rich.live import Live  # a plain `status` does not need it
 

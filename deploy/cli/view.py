@@ -1,27 +1,23 @@
-"""Formats a cluster's status as tables and as JSON."""
+"""Formats a cluster's status as text and tables."""
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
-import msgspec
 from rich.table import Table
 from rich.text import Text
 
 from coordinator.runtime.installation import doc_path
 from deploy.cli.language import tr
-from deploy.cli.outlook_json import next_failures_document, outage_document
 from deploy.clusters.acquirer_status import UP, AcquirerSummary, summarise_acquirers
 from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
-from deploy.operations.alarms.backup import latest_backup
 from deploy.operations.alarms.causes import explain_outage, group_alarms
 from deploy.operations.alarms.deployment import describe_free, is_disk_low
 from deploy.operations.alarms.network import is_stopped
-from deploy.operations.alarms.types import runbook_path
 from deploy.operations.etcd_advisories import open_advisories
 from deploy.operations.failovers import recent_failovers
 from deploy.operations.outlook.situation import observe
@@ -425,73 +421,6 @@ def etcd_versions(cluster: ClusterStatus) -> Iterator[str]:
         label = tr("etcd vulnerabilities", "etcd の脆弱性")
         advisories = f"; {label}: {names} ({doc_path('etcd.md')})" if names else ""
         yield f"etcd {version}  {members}{advisories}"
-
-
-def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> bytes:
-    """Builds the JSON document that `kessai status --json` prints."""
-    leader = cluster.leader
-    raised = alarms(cluster)
-    result: dict[str, object] = {
-        "cluster": cluster.topology.cluster,
-        "leader": leader.node if leader else None,
-        "epoch": leader.epoch if leader else None,
-        "active_site": cluster.active_site,
-        "mode": cluster.mode,
-        "in_sync": leader.in_sync if leader else [],
-        "standby_in_sync": leader.standby_in_sync if leader else [],
-        "manoeuvre": leader.manoeuvre if leader else "",
-        "last_set_change": leader.last_set_change if leader else "",
-        "given_up": sorted(cluster.given_up()),
-        "sites": cluster.sites(),
-        "nodes": cluster.statuses,
-        "etcd": cluster.etcd,
-        "etcd_alarms": cluster.etcd_alarms,
-        "etcd_versions": {
-            name: {"version": each, "advisories": [one.name for one in open_advisories(each)]}
-            for name, each in cluster.etcd_versions.items()
-        },
-        "coordinators": [
-            {"name": each.name, "place": each.place, "report": cluster.report_of(each.place)}
-            for each in cluster.topology.coordinators
-        ],
-        "acquirers": summarise_acquirers(cluster),
-        "alarms": [each.sentence for each in raised],
-        "alarm_details": [
-            {
-                "code": each.kind,
-                "severity": each.type.severity,
-                "subject": each.about,
-                "message": each.sentence,
-                "runbook": each.runbook_path,
-                "runbook_file": each.runbook_file,
-            }
-            for each in raised
-        ],
-        "alarm_groups": [
-            {
-                "cause": raised.index(group.cause),
-                "consequences": [raised.index(each) for each in group.consequences],
-                "runbook": runbook_path(group.runbook),
-            }
-            for group in group_alarms(cluster)
-        ],
-        "at_ms": cluster.at_ms,
-        "payments": payment_state(cluster, open_windows),
-        "outage": outage_document(cluster),
-        "next_failures": next_failures_document(cluster),
-        "failovers": recent_failovers(cluster),
-        "backup": latest_backup(cluster),
-        "health": health(cluster, open_windows),
-        "horizon": leader.horizon if leader else None,
-        "retention": {"days": leader.retention_days, "target": leader.archive_target}
-        if leader and leader.retention_days
-        else None,
-        "pause": cluster.pause,
-        "open_windows": [{"id": each.id, "end_ms": each.end_ms} for each in open_windows],
-    }
-    if database := cluster.database:
-        result |= {"leader": None, "epoch": None, "database": database}
-    return msgspec.json.format(msgspec.json.encode(result), indent=2)
 
 
 def _empty_table(*columns: str) -> Table:

@@ -27,7 +27,9 @@ def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
         has_spare = len(status.serving) > needed
         leader = status.statuses.get(database.primary) or leader
     elif situation := observe(status):
-        has_spare = predict(situation, node_failure(leader.node)).recovery is Recovery.IN_PLACE
+        # A fault of etcd or a coordinator has been refused above.
+        outlook = predict(situation.with_healthy_control_plane(), node_failure(leader.node))
+        has_spare = outlook.recovery is Recovery.IN_PLACE
     else:
         raise ClusterError("a rolling restart needs a topology file that lists the cluster's nodes")
     if not has_spare:

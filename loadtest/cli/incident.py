@@ -16,7 +16,7 @@ from typing import Final
 import click
 
 from coordinator.runtime.clocks import wall_ms
-from deploy.cli import params, view
+from deploy.cli import params, status_json
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import CLUSTERS, topology_or_announced_default, topology_or_none
@@ -155,7 +155,9 @@ def collect_command(
     if topology.hosts and not no_drills:
         more[OPERATOR_HOST, "drills"] = partial(read_drills, STATE / "evidence", topology, request)
     click.echo(f"collecting from {', '.join(hosts)}, for at most {timeout_s:g} s", err=True)
-    found = collect(topology, CLUSTERS / topology.cluster, request, redactor, view.document, more)
+    found = collect(
+        topology, CLUSTERS / topology.cluster, request, redactor, status_json.document, more
+    )
     if no_drills:
         found = replace(found, entries=[each for each in found.entries if each.origin != "drill"])
     render = partial(page.render, environment(page.TEMPLATES))

@@ -254,7 +254,7 @@ def _add_request_listener(
     return add(handler)
 
 
-events.request.add_listener = _add_request_listener  # type: ignore[assignment, method-assign]
+events.request.add_listener = _add_request_listener  # type: ignore[method-assign]
 
 
 def _start_call(call: RecordedCall, on_result: Callable[[RecordedCall], None]) -> None:

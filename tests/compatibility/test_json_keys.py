@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 from coordinator.records import EventRecord
-from deploy.cli import view
+from deploy.cli import status_json
 from loadtest.bench.output import as_json
 from loadtest.bench.rounds import Results
 from loadtest.cli.drill_execution import runs_as_json
@@ -55,7 +55,7 @@ def current_output(folder):
         "report": (folder / "report.json").read_bytes(),
         "sim": kessai("sim", "--seeds", 1, "--jobs", 1, "--json").stdout,
         "sim --seed": kessai("sim", "--seed", 1, "--story", "--json").stdout,
-        "status": view.document(seen(both())),
+        "status": status_json.document(seen(both())),
         "verify": kessai("verify", evidence.folder, "--json").stdout,
     }
 

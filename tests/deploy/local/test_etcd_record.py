@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from deploy.cli import view
+from deploy.cli import status_json, view
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.hosts import package
@@ -205,5 +205,5 @@ def test_member_is_recorded_and_status_shows_its_version(tmp_path, binary, monke
         f"etcd 3.5.30  e2; etcd vulnerabilities: {', '.join(remaining)} (docs/etcd.md)",
         "etcd 3.5.33  e1 e3",
     ]
-    shown = json.loads(view.document(mixed))["etcd_versions"]["e2"]
+    shown = json.loads(status_json.document(mixed))["etcd_versions"]["e2"]
     assert shown == {"version": "3.5.30", "advisories": remaining}

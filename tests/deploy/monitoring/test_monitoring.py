@@ -98,7 +98,12 @@ def test_alarms_are_exported_and_a_failed_query_is_not_reported_as_healthy():
         samples = (sample for each in collector.collect() for sample in each.samples)
         return [(*s.labels.values(), s.value) for s in samples if s.name.startswith("kessai_alarm")]
 
-    assert scrape() == scrape() == [("node-unreachable", "a3", "warning", "node-lost", 1), (1,)]
+    expected = [
+        ("no-redundancy", "", "warning", "two-nodes-lost", 1),
+        ("node-unreachable", "a3", "warning", "node-lost", 1),
+        (2,),
+    ]
+    assert scrape() == scrape() == expected
     clock.return_value += exporter.CACHE_S
     assert scrape() == [(0,)]
     clock.return_value += exporter.CACHE_S

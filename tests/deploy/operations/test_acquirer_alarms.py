@@ -6,7 +6,7 @@ from dataclasses import fields, replace
 import msgspec
 import pytest
 
-from deploy.cli import view
+from deploy.cli import status_json, view
 from deploy.clusters import node_client
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import AcquirerStatus, Member
@@ -108,7 +108,7 @@ def test_wait_for_a_second_reversal_does_not_count_as_a_backlog():
 
 def test_status_has_the_serving_nodes_state_and_every_nodes_link():
     status = cluster([replace(UP, in_flight=4, queued=2, oldest_queued_ms=1500)], [DOWN])
-    (row,) = json.loads(view.document(status))["acquirers"]
+    (row,) = json.loads(status_json.document(status))["acquirers"]
     assert (row["state"], row["nodes_up"], row["nodes_down"]) == ("up", ["a1", "a3"], ["a2"])
     cells = [str(next(iter(each.cells))) for each in list(view.tables(status))[-1].columns]
     assert cells == ["cards", UP.address, "up", "2 of 3", "4", "2", "1.5 s", "0"]

@@ -149,7 +149,8 @@ def test_every_lasting_fault_of_the_catalogue_and_every_type_of_fault_has_a_row(
         kind_of(step, drill.topology)
         for drill in catalogue()
         for step in drill.steps
-        if isinstance(step, Fault) and step.lasts
+        # An optional CPU limit only sizes the nodes for a shared machine, and raises no alarm.
+        if isinstance(step, Fault) and step.lasts and not getattr(step, "if_local", False)
     }
     assert len(used) > len(FAULTS)
     assert not used - rows

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.monitor.settings import Mode, Switching
 from coordinator.records import NodeObservation, NodeRecord, PauseRecord, Reach
-from deploy.cli import view
+from deploy.cli import status_json, view
 from deploy.clusters.etcd_health import Health
 from deploy.monitoring.exporter import AlarmCollector
 from deploy.operations.alarms import alarms
@@ -52,7 +52,7 @@ def paused(cluster):
 
 
 def document(cluster):
-    return json.loads(view.document(cluster))
+    return json.loads(status_json.document(cluster))
 
 
 def console(cluster):

@@ -16,7 +16,7 @@ from coordinator.monitor.failover_policy import FAILOVER_COOLDOWN_MS, STARTUP_GR
 from coordinator.monitor.settings import Mode, Switching
 from coordinator.pause import pause
 from coordinator.runtime.clocks import EventStamp
-from deploy.cli import view
+from deploy.cli import status_json, view
 from deploy.clusters.interface import Cut
 from deploy.topology import find
 from loadtest.client.history import Result
@@ -67,7 +67,7 @@ class Trial(MeteredCluster):
         return self.wait(has_approved, seconds, 0.25)
 
     def status_json(self):
-        return json.loads(view.document(self.view()))
+        return json.loads(status_json.document(self.view()))
 
     def prediction(self, name):
         (found,) = (each for each in self.status_json()["next_failures"] if each["name"] == name)

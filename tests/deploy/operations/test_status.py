@@ -17,7 +17,7 @@ from rich.table import Table
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import NodeObservation, Reach, ReportRecord
-from deploy.cli import view
+from deploy.cli import status_json, view
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health
@@ -191,7 +191,7 @@ def test_text_status_omits_disk_ids_and_json_status_keeps_them() -> None:
     change = f"evict b1/{'0a' * 16} b2/{'1b' * 16} (configuration 108)"
     sight = seen(both(last_set_change=change))
     assert list(view.reasons(sight)) == ["last membership change  evict b1 b2 (configuration 108)"]
-    found = json.loads(view.document(sight))
+    found = json.loads(status_json.document(sight))
     assert (found["nodes"]["a1"]["last_set_change"], found["mode"]) == (change, "in sync")
     assert found["nodes"]["b3"]["disk_id"] == "db3"
     assert found["coordinators"][2]["report"]["place"] == "witness"

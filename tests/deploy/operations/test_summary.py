@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.failover_cause import FailoverCause, classify_outage
 from coordinator.records import NO_RESPONSE, EventRecord, NodeObservation, Reach
-from deploy.cli import view
+from deploy.cli import status_json, view
 from deploy.monitoring.exporter import AlarmCollector
 from deploy.operations.alarms import alarms
 from deploy.operations.alarms.causes import RULES, group_alarms
@@ -163,7 +163,7 @@ def test_status_console_and_exporter_agree_after_a_site_failover():
     shown = console(cluster)
     assert (shown["failovers"][0].en, shown["backup"].en) == (failover, backup)
     assert len(shown["alarms"][0]["consequences"]) == len(folded) == 6
-    document = json.loads(view.document(cluster))
+    document = json.loads(status_json.document(cluster))
     (group,) = document["alarm_groups"]
     assert document["alarm_details"][group["cause"]]["code"] == "standby-down"
     metrics = {each.name: each.samples for each in AlarmCollector(lambda: cluster).collect()}

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 import msgspec
 import pytest
 
-from deploy.cli import view
+from deploy.cli import status_json, view
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.database import PatroniMember, WalSender
 from deploy.clusters.node_client import leader_of, node_status
@@ -78,12 +78,12 @@ def test_database_alarm_that_every_node_reports_is_raised_once(code):
     status = cluster(database_alarms=reported)
     assert [(each.kind, each.sentence) for each in alarms(status)] == [(code, "cause")]
     assert not faults(status), "a rolling restart must remain possible"
-    assert "cause" in view.document(status).decode()
+    assert "cause" in status_json.document(status).decode()
 
 
 def test_postgres_cluster_status_shows_the_database_primary_instead_of_a_leader():
     assert "5 of 6 nodes serve, PostgreSQL primary a2" in view.headline(with_a1(None))
-    document = json.loads(view.document(OWN_DATABASE))
+    document = json.loads(status_json.document(OWN_DATABASE))
     assert (document["leader"], document["database"]["primary"]) == (None, "127.0.0.1:7702")
     assert view.health(UNSAFE) == "down"
     assert "fsync" in alarms(UNSAFE)[0].sentence

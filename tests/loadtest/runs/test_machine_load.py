@@ -62,6 +62,7 @@ def test_long_command_checks_the_machine_before_it_measures(
     monkeypatch.chdir(tmp_path)
     for module, name in ((review, "enter"), (compare, "enter"), (compare, "choose")):
         monkeypatch.setattr(module, name, Mock())
+    monkeypatch.setattr("loadtest.cli.bench_fleet.enter_namespace", Mock())
     monkeypatch.setattr(compare, "STATE", tmp_path)
     monkeypatch.setattr(machine_check, "is_too_busy", Mock(side_effect=SystemExit(77)))
     assert CliRunner().invoke(command, arguments, catch_exceptions=False).exit_code == 77
