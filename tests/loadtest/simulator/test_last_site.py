@@ -73,9 +73,9 @@ def test_X7_returning_site_never_commits_in_200_seeds(seed):
     check_seed(seed)
 
 
-def rivals_after_return(reach: Reach) -> set[str]:
+def rivals_after_return(reach: Reach, seed: int = 1) -> set[str]:
     """Return a site that had served alone, with the witness, and name its nodes that commit."""
-    with closing(LastSiteSimulation(1, Past.EVICTED_UNAWARE)) as simulation:
+    with closing(LastSiteSimulation(seed, Past.EVICTED_UNAWARE)) as simulation:
         simulation.lose_site_and_witness()
         simulation.take_over()
         with suppress(Violation):  # the simulator notices the second ledger too
@@ -85,9 +85,10 @@ def rivals_after_return(reach: Reach) -> set[str]:
 
 @pytest.mark.soak(ci=True)
 def test_X7_returning_site_commits_if_clients_accept_the_earlier_etcd(monkeypatch):
-    assert not rivals_after_return(Reach.ETCD)
+    seeds = (2, 3)  # in some, the nodes start before the earlier etcd, and never choose it
+    assert not any(rivals_after_return(Reach.ETCD, seed) for seed in seeds)
     monkeypatch.setattr(superseded, "is_superseded", lambda *revisions: False)
-    assert rivals_after_return(Reach.ETCD)
+    assert any(rivals_after_return(Reach.ETCD, seed) for seed in seeds)
 
 
 @pytest.mark.soak(ci=True)
