@@ -10,6 +10,9 @@ import os
 
 # gRPC's older listener uses 10% less CPU per request (docs/decisions/0006-front.md).
 os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_listener")
+# uvloop starts a worker with fork(). gRPC would first wait for its threads, of which one may be
+# waiting for the GIL in a TLS handshake, and the node would hang. Workers exec at once anyway.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import argparse
 import gc
