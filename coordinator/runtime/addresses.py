@@ -6,6 +6,8 @@ import ipaddress
 import re
 from typing import Final
 
+LOOPBACK_NETWORKS: Final = ("127.0.0.0/8", "::1")
+
 _ADDRESS: Final = re.compile(r"(?:\[([0-9A-Fa-f.]*:[0-9A-Fa-f:.]+)\]|([^\s:/\[\]]+)):([0-9]{1,5})")
 
 

@@ -8,17 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final
 
-from coordinator.runtime.addresses import split_address
+from coordinator.runtime.addresses import LOOPBACK_NETWORKS, split_address
 from deploy.clusters.interface import TERMINALS, Cut, Delay, Loss
 from deploy.clusters.live import resolve_names
 from deploy.hosts.agent.delay import DelayRule
 from deploy.hosts.agent.firewall import DropRule
 from deploy.hosts.archive import ports_of
 from deploy.topology import Host, Topology
-
-_LOOPBACK: Final = ("127.0.0.0/8", "::1")
 
 
 def drop_rules(
@@ -29,7 +26,7 @@ def drop_rules(
     if TERMINALS in (fault.src, fault.dst):
         # A terminal is any client of the payment port outside the cluster.
         inside = [
-            *_LOOPBACK,
+            *LOOPBACK_NETWORKS,
             *(ip for host in addresses if host.programs for ip in addresses[host]),
         ]
         inbound = fault.src == TERMINALS
@@ -41,7 +38,7 @@ def drop_rules(
         return
     for source, senders in by_host(topology, [fault.src]).items():
         for target, receivers in by_host(topology, [fault.dst]).items():
-            peers = [*addresses[source], *(_LOOPBACK if source == target else ())]
+            peers = [*addresses[source], *(LOOPBACK_NETWORKS if source == target else ())]
             if requests := _ports_used(topology, senders, receivers):
                 yield target, rule("input", "dport", requests, peers)
             if responses := _ports_used(topology, receivers, senders):

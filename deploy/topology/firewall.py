@@ -13,13 +13,12 @@ from typing import Annotated, Final
 
 import msgspec
 
+from coordinator.runtime.addresses import LOOPBACK_NETWORKS
 from deploy.topology.values import IpNetwork
 
 BURST_S: Final = 0.1
 """The connections of this much time may arrive together. Their handshakes delay a node's
 heartbeats, so they must take less time than its peers wait for one."""
-
-_LOOPBACK: Final = ("127.0.0.0/8", "::1")
 
 
 class Firewall(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -36,7 +35,8 @@ class Firewall(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         after seconds, and in waves that leave the node idle in between.
         """
         networks = [
-            ipaddress.ip_network(each) for each in (*_LOOPBACK, *cluster_addresses, *self.exempt)
+            ipaddress.ip_network(each)
+            for each in (*LOOPBACK_NETWORKS, *cluster_addresses, *self.exempt)
         ]
         ipv4 = ipaddress.collapse_addresses(each for each in networks if each.version == 4)
         ipv6 = ipaddress.collapse_addresses(each for each in networks if each.version == 6)
