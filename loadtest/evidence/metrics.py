@@ -73,6 +73,7 @@ class Figures:
 
     `downtime_ongoing`: the run ended in an outage, so `longest_gap_ms` is only a lower bound and
     must not pass a threshold. `undecided`: the part of `declined` that no acquirer decided.
+    `failed_and_refused`: timeouts that a later attempt found refused; None before format 7.
 
     Fields with a default are not stored in evidence format 1.
     """
@@ -107,6 +108,7 @@ class Figures:
     slow: int = 0
     downtime_ongoing: bool = False
     undecided: int = 0
+    failed_and_refused: int | None = None
 
     @property
     def refused_percent(self) -> float:
@@ -178,6 +180,7 @@ class _RequestCounts:
     repeats: int = 0
     retried: int = 0
     failed: int = 0
+    failed_and_refused: int = 0
     restricted: int = 0
     undecided: int = 0
     late: int = 0
@@ -198,6 +201,7 @@ class _RequestCounts:
         for line in final.values():
             if line.resolved:
                 self.resolved[line.resolved] += 1
+                self.failed_and_refused += line.result is Result.REFUSED
             if line.result is Result.REFUSED:
                 self.refused_why[f"{line.code}: {line.detail}"] += 1
                 self.restricted += line.code == _RESTRICTED
@@ -291,6 +295,7 @@ def measure(
         slow=unsent + unknown + counts.late,
         downtime_ongoing=ends_in_outage(payments, stopped_ms),
         undecided=counts.undecided,
+        failed_and_refused=counts.failed_and_refused,
     )
 
 

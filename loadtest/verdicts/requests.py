@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import Final
 
-from kessai_client.call import describe_resolution
-from loadtest.client.history import Result
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.thresholds import bounded_downtime_ms
 from loadtest.verdicts.checks import MeasuredCheck, Metric, compare
+
+_STORED_REFUSALS: Final = ("same key: refused", "after the load, same key: refused")
+"""The keys under which figures before evidence format 7 count a timeout that was then refused."""
 
 
 def error_percent(figures: Figures) -> float:
@@ -16,8 +18,9 @@ def error_percent(figures: Figures) -> float:
 
     A timeout counts however it was resolved later.
     """
-    refusal = describe_resolution(Result.REFUSED, None)
-    both = sum(count for how, count in figures.unknown_resolved.items() if how.endswith(refusal))
+    both = figures.failed_and_refused
+    if both is None:
+        both = sum(figures.unknown_resolved.get(label, 0) for label in _STORED_REFUSALS)
     errors = figures.refused + figures.failed - both + figures.unsent
     return 100.0 * errors / max(1, figures.slots)
 

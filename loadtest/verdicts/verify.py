@@ -38,6 +38,8 @@ def list_facts(
     """Return the figures, findings and checks that evidence of this format seals, by name."""
     facts: dict[str, object] = {each.checker: _without_wording(each) for each in findings}
     facts |= asdict(figures) if figures else {}
+    # Earlier formats lack this count, and the error rate that it enters is sealed as a check.
+    facts.pop("failed_and_refused", None)
     if not rules.needs_payments:
         facts.pop("slow", None)
     if not rules.is_unified:
