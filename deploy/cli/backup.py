@@ -117,6 +117,9 @@ def keygen(file: Path, as_json: bool) -> None:
     help="How far back a restore can go, such as 180d, or forever. Older objects are deleted.",
 )
 @click.option("--once", is_flag=True, help="Upload one snapshot and the log, then exit.")
+@click.option(
+    "--require-retention", is_flag=True, help="With --once, fail if retention could not run."
+)
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over HTTP.")
 @click.option("--no-archive", is_flag=True, help="Leave [retention] to another target's service.")
 @click.option(
@@ -143,6 +146,7 @@ def run(
     scratch: Path | None = None,
     no_archive: bool = False,
     accept_missing: int = 0,
+    require_retention: bool = False,
 ) -> None:
     """Upload snapshots and the log until stopped.
 
@@ -152,6 +156,10 @@ def run(
     """
     if accept_missing and (no_archive or not topology.retention):
         raise click.UsageError("--accept-missing needs [retention], and excludes --no-archive")
+    if require_retention and (no_archive or not (once and topology.retention)):
+        raise click.UsageError(
+            "--require-retention needs --once and [retention], and excludes --no-archive"
+        )
     with cli_errors():
         repository = options.open_repository(to, instance_credentials)
         log = _print_event if once else StructuredLog("backup", topology.cluster).write
@@ -172,7 +180,7 @@ def run(
         if metrics is not None:
             serve_metrics(metrics, service.metrics.registry)
         if once:
-            _run_once(service, archiver, topology.cluster, repository, as_json)
+            _run_once(service, archiver, topology.cluster, repository, as_json, require_retention)
             return
         if keep < snapshot_every:
             log("warning", "--keep is below --snapshot-every: usually only one snapshot is kept")
@@ -204,6 +212,7 @@ def _run_once(
     cluster: str,
     repository: Repository,
     as_json: bool,
+    require_retention: bool = False,
 ) -> None:
     """Run one backup, except on PostgreSQL, and one pass of any archiver. Print both results."""
     if isinstance(service, Archiver):
@@ -222,9 +231,13 @@ def _run_once(
     done = f"backed up {cluster} to {repository.url}, up to entry {head.index} ({until})"
     if outcome == "failed":
         raise click.ClickException(f"{done}, but retention failed: {detail}")
-    print_result(as_json, {"target": repository.url, **result, "retention": outcome}, done)
     if outcome == "skipped":
-        _warn(f"nothing was archived: {detail}")
+        done += f", but nothing was archived: {detail}"
+        if require_retention:
+            raise click.ClickException(done)
+        if as_json:
+            _warn(f"nothing was archived: {detail}")
+    print_result(as_json, {"target": repository.url, **result, "retention": outcome}, done)
 
 
 def _try_pass(archiver: Archiver) -> tuple[Literal["done", "skipped", "failed"], str]:

@@ -275,6 +275,25 @@ def test_a_single_run_reports_the_backup_apart_from_the_pass(
     assert ("why" in done.stderr) == bool(problem)
 
 
+@pytest.mark.parametrize("is_required", [False, True])
+@pytest.mark.parametrize("problem", [None, PassSkipped("why")])
+def test_a_single_run_ends_with_a_skipped_pass_and_can_fail_on_it(
+    cluster, harness, monkeypatch, problem, is_required
+):
+    harness.pay()
+    cluster.endpoints = harness.endpoints
+    monkeypatch.setattr(Archiver, "run_once", Mock(side_effect=problem))
+    options = ["-r", keys.generate(harness.root / "new-key.txt"), "--scratch", harness.root]
+    options += ["--require-retention"] * is_required
+    done = kessai(
+        "backup", "run", "-t", cluster.topology_file(), "--to", harness.url, "--once", *options
+    )
+    last_line = done.output.splitlines()[-1]
+    assert done.exit_code == (is_required and bool(problem))
+    assert "backed up" in last_line
+    assert last_line.endswith("nothing was archived: why") == bool(problem)
+
+
 def archive_without_policy(cluster):
     """Archive one date in log format 8, and return the keys of all sales."""
     cluster.log_format = POLICY_FORMAT - 1
