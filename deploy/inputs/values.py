@@ -68,7 +68,7 @@ _CLOCK: Final = (
     r"(?::(?P<minutes>[0-5]\d)(?::(?P<seconds>[0-5]\d(?:[.,]\d+)?))?"
     r"|時(?:(?P<minutes_ja>[0-5]?\d)(?:分(?:(?P<seconds_ja>[0-5]?\d(?:\.\d+)?)秒?)?)?)?)"
     r" *(?P<after>午前|午後|[ap]\.?m\.?)?"
-    r" *(?P<zone>z|utc|jst|[+-](?:[01]\d|2[0-3])(?::?[0-5]\d)?)?"
+    r" *(?P<zone>z|utc|[a-z]{2,3}t|[+-](?:[01]\d|2[0-3])(?::?[0-5]\d)?)?"
 )
 _TIME_RANGE: Final = (
     r"(.*\d[:時][\d:分秒]*(?: ?[ap]m)?)(?: *[~〜] *|-| +- +| to )(\d[\d:時分秒 apm]*)"
@@ -78,6 +78,10 @@ _NUMBER_HINTS: Final = (
     (r"\D*\d{1,3}(\.\d{3})+\D*", "; its dot may be a decimal mark or separate thousands"),
     (r"\d+,\d\d?", "; its comma may be a decimal mark or separate two values"),
     (r"\d(\.\d+)?e\+\d+", "; a spreadsheet may have rounded it, so format the cell as a number"),
+)
+_ZERO_DECIMALS: Final = re.compile(
+    # Exactly three zeros may be a group of thousands, unless the digits before them rule that out.
+    r"(?:\.(?:00?|0{4,})|(?:(?<=\d{4})|(?<=,\d{3}))\.000|(?<!,\d{3}),(?:00?|0{4,}))(?=\)?$)"
 )
 _YEARS: Final = range(1970, 9999)
 
@@ -96,6 +100,14 @@ class UnknownValueError(InputError):
 
 class AmbiguousDateError(InputError):
     """A date's day and month may be swapped. In a table, the `dates` rule gives their order."""
+
+
+class DecimalMarkError(InputError):
+    """A number's point or comma has two readings. In a table, the `decimal` rule decides."""
+
+
+class UnknownZoneError(InputError):
+    """A time ends in a zone's abbreviation. In a table, a `unit` rule can name that zone."""
 
 
 class Clock(NamedTuple):
@@ -137,10 +149,10 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
     return f" (did you mean {meant!r}?)" if meant else ""
 
 
-def closest(name: str, known: Iterable[str]) -> str:
+def closest(name: str, known: Iterable[str], cutoff: float = 0.6) -> str:
     """Return the entry of `known` that `name` most resembles, or "" if none is close."""
     spellings = {_fold(each): each for each in known}
-    near = difflib.get_close_matches(_fold(name[:_LONGEST]), spellings, n=1)
+    near = difflib.get_close_matches(_fold(name[:_LONGEST]), spellings, n=1, cutoff=cutoff)
     return spellings[near[0]] if near else ""
 
 
@@ -201,10 +213,13 @@ def parse_amount(text: str) -> int:
 
 
 def parse_signed_amount(text: str) -> int:
-    """Parse an amount, including Excel's forms `500.00`, `-¥500`, `▲500` and `(500)`."""
+    """Parse an amount, including the forms `500.00`, `-¥500`, `▲500`, `(500)` and `1.080E+03`."""
     if text.isascii() and text.isdigit() and len(text) < len(str(INT64_MAX)):
         return int(text)
-    text = re.sub(r"\.00?(?=\)?$)", "", clean(text))
+    text = _ZERO_DECIMALS.sub("", clean(text))
+    # A spreadsheet may have rounded the number, unless all its digits are shown.
+    if (found := _match(r"(-?\d)\.(\d+)e\+(\d\d)", text)) and len(found[2]) >= int(found[3]):
+        text = f"{Decimal(found[0]).normalize():f}"
     if negative := re.fullmatch(r"[-▲△](.+)|\((.+)\)", text):
         return -abs(parse_amount(negative[1] or negative[2]))
     return parse_amount(text)
@@ -262,7 +277,7 @@ def parse_clock(
 
     After a date (`dated`), `130509` and a leading `T` are accepted too. `09:00-10:00` is refused
     as a range, unless that `T` or the caller's knowledge (`offset`) makes its end a UTC offset.
-    A time without an offset is in `zone`.
+    A time without an offset is in `zone`, and may end in one of its abbreviations.
     """
     normal = clean(text).lower()
     if dated:
@@ -284,7 +299,7 @@ def parse_clock(
             elapsed = timedelta(hours=hours, minutes=minutes, seconds=float(seconds or 0))
             return Clock(
                 elapsed,
-                _parse_time_zone(found["zone"]) if found["zone"] else zone,
+                _resolve_zone(found["zone"], zone, text) if found["zone"] else zone,
                 0 if "." in seconds else 1 if seconds else 60,
             )
     raise _invalid("a time of day, such as 03:30", text)
@@ -379,6 +394,17 @@ def find_zone(text: str) -> tzinfo | None:
     )
 
 
+def _resolve_zone(name: str, zone: tzinfo, text: str) -> tzinfo:
+    """Return the offset that ends a time. An abbreviation such as PST must be one of `zone`."""
+    if not name.endswith("t") or name == "jst":
+        return _parse_time_zone(name)
+    for month in (1, 7):  # one of them has summer time
+        moment = datetime(date.today().year, month, 1, tzinfo=zone)
+        if moment.tzname() == name.upper():
+            return timezone(moment.utcoffset() or timedelta())
+    raise UnknownZoneError(f"{quote(text)} ends in {name.upper()}, which may name several zones")
+
+
 def _parse_time_zone(name: str) -> timezone:
     """Parse `jst`, `utc`, `z` or a UTC offset into a time zone."""
     if name == "jst":
@@ -420,7 +446,8 @@ def _fold(name: str) -> str:
 def _invalid_number(expected: str, text: str) -> InputError:
     """The error for an invalid number, with a hint for common mistakes."""
     hint = next((hint for pattern, hint in _NUMBER_HINTS if _match(pattern, text)), "")
-    return InputError(f"{_invalid(expected, text)}{hint}")
+    has_marks = _match(r"\D*(\d{1,3}([. ]\d{3})+(,\d+)?|\d+,\d\d?)\D*", text)
+    return (DecimalMarkError if has_marks else InputError)(f"{_invalid(expected, text)}{hint}")
 
 
 def _invalid(expected: str, text: str) -> InputError:

@@ -249,7 +249,8 @@ def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
 def _check_terminal_column(table: CsvTable) -> None:
     """Decide whether `端末` has ids or model names, or raise `InputError` if it may have either.
 
-    An id is valid and belongs to one merchant. A centre's ids also have one form, such as `T-1`.
+    An id is valid and belongs to one merchant. Values of several forms are in doubt only if each
+    could be a model, which has a short number without leading zeros, such as `VX-520`.
     """
     owners: dict[str, set[str]] = {}
     invalid = 0
@@ -267,7 +268,7 @@ def _check_terminal_column(table: CsvTable) -> None:
         table.ignore("terminals")
         return
     forms = {re.sub("[0-9]+", "0", re.sub("[A-Za-z]+", "A", each)): each for each in owners}
-    if len(forms) > 1:
+    if len(forms) > 1 and all(re.fullmatch(r"\D+[1-9]\d{0,3}\D*", each) for each in owners):
         heading = table.headings[table.found["terminals"]]
         raise InputError(
             f"{table.path}: {quote(heading)} may have terminal ids or model names "

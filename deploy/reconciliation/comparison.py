@@ -15,12 +15,15 @@ from typing import Any, Final
 
 import msgspec
 
+from deploy.inputs.tables.declared_columns import Breach
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.row import Row
 from deploy.inputs.tables.summary import TableSummary
 from deploy.inputs.values import InputError, parse_choice, quote
 from deploy.reconciliation.accounts import Accounts, Tally, Unlisted
+from deploy.reconciliation.compared_cells import compare_cells
 from deploy.reconciliation.cut_offs import compare_across_cut_offs
-from deploy.reconciliation.daily_file import UNREAD_WARNINGS, DailyFile, OtherRow
+from deploy.reconciliation.daily_file import DailyFile, OtherRow, read_other_row
 from deploy.reconciliation.ledger_reader import LedgerReader
 from deploy.reconciliation.ledger_side import LedgerSide
 from deploy.reconciliation.merchants import are_own_numbers
@@ -102,13 +105,14 @@ class Reconciliation:
         self._has_previous = False
         if is_strict:
             self._daily.table.require_rules()
+        self._daily.table.on_breach = self._store_breach
         scratch.load_file(self._read_file())
         self._input = self._daily.table.summary()
         self._accounts.read.file_rows += self._input.rows  # the reader's own count
         self._warnings = list(self._input.warnings)
         self._require_messages()
         sheets = [str(each) for each in self._input.unread if each.may_hold_rows]
-        for part in (*sheets, *(e for e in self._warnings if e.endswith(UNREAD_WARNINGS))):
+        for part in (*sheets, *self._daily.table.list_hiding_warnings()):
             self._store(Finding(Category.UNREAD_PART, detail=part))
         if "response_code" not in self._input.columns:
             self._warnings.append(
@@ -118,8 +122,10 @@ class Reconciliation:
 
     def read_previous(self, path: Path) -> None:
         """Read the messages of the file before this one, by the same rules. Raises `InputError`."""
-        messages = DailyFile(path, self._daily.table.mapping).read(lambda other: None)
-        self._scratch.load_previous(messages)
+        # Its cells were checked on its own night.
+        previous = DailyFile(path, self._daily.table.mapping)
+        previous.table.on_breach = lambda breach: None
+        self._scratch.load_previous(previous.read(lambda other: None))
         self._has_previous = True
 
     def compare(
@@ -170,11 +176,12 @@ class Reconciliation:
             previous=self._join_previous(period, acquirer) if self._has_previous else None,
         )
         payments = self._store_payments(acquirer, traits)
+        also_compared = self._compare_cells(acquirer, traits)
         self._count_other_records(acquirer, ledger)
         self._accounts.check_balance()
         self._check_coverage(acquirer, ledger, is_known=bool(known))
         self._warn_of_causes(acquirer, period)
-        compared, uncompared = self._split_headings(traits)
+        compared, uncompared = self._split_headings(also_compared)
         return Summary(
             agrees=not self._list_differences(),
             acquirer=acquirer,
@@ -199,8 +206,9 @@ class Reconciliation:
         """
         self._scratch.mark_conditional_approvals(DEFAULT_CODES)
         unreadable = self.read_findings(Category.UNREADABLE_ROW)
+        unexpected = self.read_findings(Category.CELL_DIFFERS)
         wrong_totals = check_totals(self._scratch.query, self._daily.table)
-        if first := next(itertools.chain(unreadable, wrong_totals), None):
+        if first := next(itertools.chain(unreadable, unexpected, wrong_totals), None):
             raise InputError(f"{self._path}: {first.detail}")
         query = """SELECT type, code = '00', count(*), sum(amount) FROM file GROUP BY 1, 2 UNION ALL
             SELECT category, 1, count(*), sum(CAST(document AS TEXT) ->> 'acquirer_minor')
@@ -251,6 +259,27 @@ class Reconciliation:
             accounts.categories[finding.category].add_row(amount)
             self._store(finding)
 
+    def _store_breach(self, breach: Breach) -> None:
+        """List a row that breaks a declaration. It is still compared and counted like any other."""
+        row = Row(self._path, breach.line, breach.cells)
+        if finding := read_other_row(row, Category.CELL_DIFFERS, breach.text).finding:
+            self._store(finding)
+
+    def _compare_cells(self, acquirer: str, traits: FileTraits) -> set[str]:
+        """Apply the `compare` rules, and return the optional columns that were compared."""
+        names = set(self._daily.table.mapping.compared)
+        if not traits.compares_merchants:
+            names.discard("merchant")
+        for result in compare_cells(self._scratch.query, names, acquirer):
+            if isinstance(result, Finding):
+                self._store(result)
+            else:
+                names.remove(result)
+                self._warnings.append(
+                    f"{result} is not compared, because most rows do not have the ledger's"
+                )
+        return names | {"merchant"} if traits.compares_merchants else names
+
     def _require_messages(self) -> None:
         """Raise `InputError` if the file has no row that can be compared."""
         if self._scratch.ask("SELECT EXISTS (SELECT 1 FROM file)"):
@@ -292,14 +321,16 @@ class Reconciliation:
         )
         return True
 
-    def _split_headings(self, traits: FileTraits) -> tuple[list[str], list[str]]:
-        """Return the headings of the columns that must equal the ledger, and all the others."""
-        names = _COMPARED_COLUMNS | {"merchant"} if traits.compares_merchants else _COMPARED_COLUMNS
+    def _split_headings(self, also_compared: set[str]) -> tuple[list[str], list[str]]:
+        """Return the headings that must match the ledger or a declaration, and all the others."""
+        names = _COMPARED_COLUMNS | also_compared
         compared: list[str] = []
         others = [*self._input.ignored_columns, *self._input.ruled_columns]
         for name, heading in self._input.columns.items():
             (compared if name.removeprefix("minus ") in names else others).append(heading)
-        return compared, others
+        declared = self._daily.table.declared
+        compared += [each for each in others if each in declared]
+        return compared, [each for each in others if each not in declared]
 
     def _choose_acquirer(self, given: str, configured: Collection[str], known: list[str]) -> str:
         """Return the acquirer whose file this is. Raises `InputError` if that is in doubt."""

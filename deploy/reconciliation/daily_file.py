@@ -20,7 +20,7 @@ from deploy.inputs.tables.chunks import Chunk, find_unparsed, once_per_value, pa
 from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
-from deploy.inputs.tables.records import ABOVE_HEADER, ROW_IN_CELL, FormattedCell
+from deploy.inputs.tables.records import ABOVE_HEADER, FormattedCell
 from deploy.inputs.tables.seconds import add_microseconds, split_seconds
 from deploy.inputs.tables.summary import IGNORED_BY_RULE
 from deploy.inputs.values import InputError, UnknownValueError, quote
@@ -39,7 +39,6 @@ from deploy.reconciliation.references import parse_reference as parse_reference
 from deploy.reconciliation.references import read_as_number as read_as_number
 from deploy.reconciliation.times import parse_time
 from deploy.reconciliation.totals import (
-    UNREADABLE_SUM,
     StatedTotal,
     find_described_label,
     read_total,
@@ -108,8 +107,6 @@ _SKIPPED_MESSAGE: Final = (
     "has an RRN, but is no row of the table; correct it, or pass --map ignore.line=NUMBER"
 )
 _BESIDE_TABLE: Final = "has an RRN to the right of the table; move it, or give its column a heading"
-UNREAD_WARNINGS: Final = (ROW_IN_CELL, UNREADABLE_SUM, _SKIPPED_MESSAGE, _BESIDE_TABLE)
-"""The warnings about lines that could hide a difference."""
 _SECOND_MS: Final = 1000
 _MINUTE_MS: Final = 60_000
 _NO_TIME: Final = (None, 1)
@@ -150,8 +147,8 @@ class DailyFile:
         has_calendar_date = self.table.heading("business_date") in _CALENDAR_DATES
         is_dated = has_calendar_date and "processed_at" not in self.table.found
         self._date_column = "business_date" if is_dated else "processed_at"
-        unit, heading = self.table.units.get("processed_at"), self.table.heading("processed_at")
-        is_utc = unit in _UTC_UNITS or heading.endswith("utc")
+        is_utc = self.table.units.get("processed_at") in _UTC_UNITS
+        is_utc |= self.table.heading("processed_at").endswith("utc")
         self._zone = self.table.zone or (UTC if is_utc else JST)
         self._has_fees = False
         self._first_signs: dict[str, tuple[bool, int]] = {}
@@ -192,19 +189,19 @@ class DailyFile:
                 self.table.skip(row, TOTAL)
             if row.skipped or is_described:
                 if _may_be_message(row):
-                    self.table.warn(row.line, _SKIPPED_MESSAGE)
+                    self.table.warn(row.line, _SKIPPED_MESSAGE, may_hide_rows=True)
                 elif total := self._read_total(row):
                     store(total)
                 continue
             beside = row.values[len(self.table.headings) :]
             if beside and any(re.fullmatch(_CERTAIN_RRN, each) for each in beside):
-                self.table.warn(row.line, _BESIDE_TABLE)
+                self.table.warn(row.line, _BESIDE_TABLE, may_hide_rows=True)
             self._has_fees |= kind == Category.FEE_OR_PAYOUT
             try:
                 converted = self._convert(row, kind)
             except InputError as problem:
                 reason = str(problem).removeprefix(str(row.error("")))
-                converted = _read_other_row(row, Category.UNREADABLE_ROW, reason)
+                converted = read_other_row(row, Category.UNREADABLE_ROW, reason)
             if isinstance(converted, OtherRow):
                 store(converted)
             else:
@@ -221,7 +218,7 @@ class DailyFile:
 
     def _leave_out(self, row: Row) -> OtherRow:
         """Count a row that a rule leaves out. Unless its code is readable, it may be approved."""
-        other = _read_other_row(row, _find_type(row["type"]) or Category.UNREADABLE_ROW, "")
+        other = read_other_row(row, _find_type(row["type"]) or Category.UNREADABLE_ROW, "")
         code = other.code if _may_move_money(row) else ""
         self._left_out_rows[code] += 1
         self._left_out_yen[code] += abs(other.amount)
@@ -233,7 +230,7 @@ class DailyFile:
             if _may_move_money(row):
                 self._leave_out(row)
         elif _may_be_message(row):
-            self.table.warn(row.line, _SKIPPED_MESSAGE)
+            self.table.warn(row.line, _SKIPPED_MESSAGE, may_hide_rows=True)
 
     def describe_ignored_columns(self, missing: str) -> str:
         """Return a suffix for a message about a missing column, with the unrecognised headings."""
@@ -256,12 +253,13 @@ class DailyFile:
         kind = kind or row.parse("type", _refuse_type)
         amount, found = row.parse("amount", _parse_yen), self.table.found
         if isinstance(kind, Category):
-            return _read_other_row(row, kind, f"{quote(row['type'])} {amount:,}")
+            return read_other_row(row, kind, f"{quote(row['type'])} {amount:,}")
         own = payment = row.parse("rrn", parse_reference)
         if kind not in PAYMENT_TYPES and row["original_rrn"]:
             payment = row.parse("original_rrn", parse_reference)
         if amount < 0 and kind not in CREDIT_TYPES:
-            raise row.error(f"amount: a {kind} cannot be negative; write a refund as a REFUND")
+            advice = "write a refund as a REFUND, or reverse all signs with --map unit.amount=-1"
+            raise row.error(f"amount: a {kind} cannot be negative; {advice}")
         code = row.parse("response_code", _parse_code) if "response_code" in found else APPROVED
         day = row.parse("business_date", parse_business_date) if "business_date" in found else 0
         processed_ms, resolution_ms = self._read_time(row) or _NO_TIME
@@ -418,7 +416,7 @@ def _refuse_type(text: str) -> NoReturn:
     raise UnknownValueError(f"expected one of {expected}, not {quote(text)}", text)
 
 
-def _read_other_row(row: Row, kind: str, detail: str) -> OtherRow:
+def read_other_row(row: Row, kind: str, detail: str) -> OtherRow:
     """Take the cells that can be read from a row that is not compared. With `detail`, list it."""
     reference, amount, day, code = Reference(""), 0, 0, APPROVED
     with suppress(InputError):

@@ -40,6 +40,7 @@ class Category(enum.StrEnum):
     UNREADABLE_ROW = "unreadable_row"
     UNREAD_PART = "unread_part"
     TOTAL_DIFFERS = "total_differs"
+    CELL_DIFFERS = "cell_differs"
     NOT_DELIVERED = "not_delivered"
     FEE_OR_PAYOUT = "fee_or_payout"
     AT_CUT_OFF = "at_cut_off"
@@ -60,6 +61,7 @@ _NOUNS: Final = {
     Category.UNREADABLE_ROW: "row",
     Category.UNREAD_PART: "part",
     Category.TOTAL_DIFFERS: "total",
+    Category.CELL_DIFFERS: "row",
     Category.FEE_OR_PAYOUT: "row",
 }
 

@@ -39,6 +39,7 @@ _TITLES: Final = {
     Category.UNREADABLE_ROW: "Rows that could not be read",
     Category.UNREAD_PART: "Parts of the file that could hide a difference",
     Category.TOTAL_DIFFERS: "Totals that the file's rows do not add up to (it may be incomplete)",
+    Category.CELL_DIFFERS: "Rows that break a rule of the mapping",
     Category.NOT_DELIVERED: "Not yet delivered or decided (not differences)",
     Category.FEE_OR_PAYOUT: "Fees and payouts (not differences)",
     Category.AT_CUT_OFF: "Left open at a cut-off (not differences; --previous settles them)",
@@ -48,6 +49,7 @@ _PROBLEMS: Final = {
     Category.UNREADABLE_ROW: "unreadable row",
     Category.UNREAD_PART: "unread part",
     Category.TOTAL_DIFFERS: "wrong total",
+    Category.CELL_DIFFERS: "unexpected row",
 }
 _ACCOUNT_HEADINGS: Final = ("Accounted for", "file rows", "yen", "ledger records", "yen")
 
@@ -107,7 +109,7 @@ def _describe_result(summary: Summary) -> str:
     if waiting := counts[Category.NOT_DELIVERED]:
         parts.append(f"{waiting:,} not yet delivered or decided")
     if left_open := counts[Category.AT_CUT_OFF]:
-        parts.append(f"{left_open:,} left open at a cut-off")
+        parts.append(f"{left_open:,} left open at a cut-off, which only --previous can decide")
     if (left_out := summary.left_out).rows:
         parts.append(f"{count_of(left_out.rows, 'row')} left out by --map")
     if left_out.approved_rows:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection
+from dataclasses import dataclass
 from typing import Final
 
 from deploy.inputs.values import InputError
-from deploy.reconciliation.model import PAYMENT_TYPES, LedgerRow, Period, date_in_japan
+from deploy.reconciliation.model import LedgerRow, Period, date_in_japan
 from deploy.reconciliation.references import Query
 from node.ledger.horizon import add_days
 
@@ -20,34 +20,23 @@ class LateRule:
     """Which late records (`Period.is_late`) a file must have, if the previous one is not given.
 
     Any other may be in the file of its own date. `dates` are those that this file has late rows
-    of. `spans_ms` has the times of the first and last record, by terminal and business date.
+    of, which shows that the acquirer puts them here.
     """
 
     requires_all: bool = False
     dates: Collection[int] = ()
-    spans_ms: Mapping[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
 
     def requires(self, record: LedgerRow) -> bool:
-        """Whether the file takes a late record's date, or its terminal had closed that date."""
-        if self.requires_all or record.business_date in self.dates:
-            return True
-        day = date_in_japan(record.at_ms)
-        first_ms, last_ms = self.spans_ms.get((record.terminal, day), (0, 0))
-        return record.type in PAYMENT_TYPES and first_ms < record.at_ms < last_ms
+        """Whether this file must have a late record."""
+        return self.requires_all or record.business_date in self.dates
 
 
 def find_late_rule(query: Query, given: Period, *, is_strict: bool) -> LateRule:
     """Return the rule for the table `file`. Its dates count only if `given` names none."""
-    terminals = "SELECT terminal FROM ledger WHERE is_due AND NOT is_covered"
-    if is_strict or not list(query(f"{terminals} LIMIT 1")):
+    has_late_records = any(query("SELECT 1 FROM ledger WHERE is_due AND NOT is_covered LIMIT 1"))
+    if is_strict or given.business_dates or not has_late_records:
         return LateRule(requires_all=is_strict)
-    dates = () if given.business_dates else query("SELECT DISTINCT business_date FROM file")
-    spans = query(f"""SELECT terminal, business_date, min(at_ms), max(at_ms) FROM ledger
-        WHERE is_covered AND terminal IN ({terminals}) GROUP BY 1, 2""")
-    return LateRule(
-        dates={day for (day,) in dates},
-        spans_ms={(terminal, day): (first, last) for terminal, day, first, last in spans},
-    )
+    return LateRule(dates={day for (day,) in query("SELECT DISTINCT business_date FROM file")})
 
 
 def find_business_dates(query: Query) -> tuple[int, ...]:

@@ -37,6 +37,7 @@ from node.host_profile import DEFAULT_CODES, Codes
 from node.ledger.services import NOT_OFFERED
 
 _DETAILED_ROWS: Final = 6
+_OUTAGE_MAX_MS: Final = 12 * 3_600_000
 
 _Rows = Sequence[FileRow] | Sequence[LedgerRow]
 _Verdict = tuple[Category, str]
@@ -355,17 +356,23 @@ class _Payment:
         """List a message of another period that was either delivered late or booked again.
 
         That is one from before the previous file, or a follow-up booked long after its record.
+        One that an outage may have delayed is left open, because the previous file decides it.
         """
         others = {(e.rrn, e.type): e for e in self._approved if not self._is_in_given_files(e)}
         previous = self._traits.previous
+        verdict = None
         for row in self.booked:
             if (record := others.get((row.rrn, row.type))) is None:
                 continue
             is_older = previous and previous.starts_after(record.business_date, record.at_ms)
             is_delayed = compare_with_approval(row, record.at_ms, CLOCK_TOLERANCE_MS) is Order.AFTER
             if is_older or (is_delayed and row.type not in PAYMENT_TYPES):
-                return Category.UNCLEAR_TIME, f"a second {row.type}, if another file has it too"
-        return None
+                remark = f"a second {row.type}, if another file has it too"
+                lag_ms = (row.processed_ms or 0) - record.at_ms
+                if previous or self._traits.late.requires_all or lag_ms > _OUTAGE_MAX_MS:
+                    return Category.UNCLEAR_TIME, remark
+                verdict = Category.AT_CUT_OFF, remark
+        return verdict
 
     def _check_messages(self) -> _Verdict | None:
         """List a payment with a message that the acquirer has not accepted."""

@@ -33,7 +33,7 @@ from deploy.reconciliation.model import (
 )
 from deploy.reconciliation.references import Query
 
-UNREADABLE_SUM: Final = "the amount of this total cannot be read, so the total is not checked"
+_UNREADABLE_SUM: Final = "the amount of this total cannot be read, so the total is not checked"
 
 _OTHER_TYPES: Final = frozenset(
     {Category.FEE_OR_PAYOUT, Category.CHARGEBACK, Category.UNREADABLE_ROW}
@@ -124,7 +124,7 @@ def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
             is_record_type = row.skipped == TRAILER and at == 0
             is_sum = row.skipped == TOTAL and row.values[at] == row["amount"]
             if is_sum and not found and at not in row.labels and re.search(r"\d", cell):
-                table.warn(row.line, UNREADABLE_SUM)
+                table.warn(row.line, _UNREADABLE_SUM, may_hide_rows=True)
             has_qualifier |= bool(word) and not is_record_type and not _PLAIN_LABEL.fullmatch(word)
         elif at in positions and (row.values[at] == row["amount"] or not _is_date(cell)):
             numbers.append(number)

@@ -21,8 +21,9 @@ from deploy.cli.map_option import map_option
 from deploy.clusters import ClusterError
 from deploy.inputs.files import naming, read_text, read_toml
 from deploy.inputs.problems import MultipleInputError
+from deploy.inputs.tables.applied_mapping import adapt_columns
 from deploy.inputs.tables.csv_table import Column, CsvTable, is_table
-from deploy.inputs.tables.header import HeaderError
+from deploy.inputs.tables.header import HeaderError, list_headings
 from deploy.inputs.tables.mapping import (
     NO_MAPPING,
     RULES,
@@ -153,10 +154,17 @@ def _write_mapping(target: Path, result: _Result, mapping: TableMapping) -> None
     columns = _ALL_COLUMNS.get(result.kind, replay_rows.COLUMNS)
     read, doubts = result.summary.get("columns"), result.summary.get("doubts", {})
     try:
-        text = draft_mapping(Path(result.file), columns, mapping, read, doubts)
+        path, is_clean_day = Path(result.file), result.valid and result.kind == "daily"
+        table = daily_file.DailyFile(path, mapping).table if is_clean_day else None
+        text = draft_mapping(path, columns, mapping, read, doubts, table)
         target.write_text(text, encoding="utf-8")
     except (InputError, OSError) as problem:
         raise click.ClickException(f"cannot write {target}: {problem}") from problem
+    if is_clean_day and doubts:
+        warn(
+            f"{target} accepts all that this file has, also in {list_headings(list(doubts))}. "
+            "If the warnings above show a problem, draft the mapping from another day"
+        )
     click.echo(f"Wrote {target}. Edit it, then pass it with --map.", err=True)
 
 
@@ -230,6 +238,8 @@ def _detect_table(file: Path, mapping: TableMapping) -> str:
 
     Prefers the kind whose columns the file has, or else the first of which it has one.
     """
+    # A wrong unit would fail every header alike, and so suggest the wrong kind.
+    adapt_columns([AMOUNT], mapping.select_header_rules({AMOUNT.name}))
     cause = None
     for needed in (2, 1):
         for kind, columns in _TABLE_COLUMNS.items():

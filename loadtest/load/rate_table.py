@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
+from deploy.inputs.tables.header import fold
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
-from deploy.inputs.values import InputError, clean, parse_number
+from deploy.inputs.values import InputError, clean, parse_number, quote
 from loadtest.load.schedule import MAX_RATE, MAX_TERMINALS, Profile
 from loadtest.load.summary import TrafficSummary
 from loadtest.load.times import TIME_COLUMNS, TimeReader
@@ -122,9 +124,20 @@ def _read_steps(table: CsvTable, reader: TimeReader) -> tuple[list[float], list[
     return times[:-1], rates[:-1], times[-1]
 
 
+def _parse_rate(text: str, column_unit: str) -> float:
+    """Parse a number into requests/s. It may end in a unit, as in `20.4 req/s`."""
+    parts = re.fullmatch(r"([\d,.]+) *([^\d,.].*)", clean(text))
+    if parts is None or fold(parts[2]) not in _UNITS_S:
+        return parse_number(text) / _UNITS_S.get(column_unit, 1)
+    period_s = _UNITS_S[fold(parts[2])]
+    if period_s != _UNITS_S.get(column_unit, period_s):
+        raise InputError(f"{quote(text)} has another unit than its column, {quote(column_unit)}")
+    return parse_number(parts[1]) / period_s
+
+
 def _read_rate(table: CsvTable, row: Row) -> float:
     """Parse a row's rate in requests/s, and check its range."""
-    rate = row.parse("rate", parse_number) / _UNITS_S.get(table.units["rate"], 1)
+    rate = row.parse("rate", partial(_parse_rate, column_unit=table.units["rate"]))
     if not 0 <= rate <= MAX_RATE:
         raise row.error(f"rate: expected 0 to {MAX_RATE:,} requests/s, not {rate:g}")
     # Semicolons are the separator where the comma is the decimal mark.

@@ -6,8 +6,10 @@ import itertools
 import math
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from functools import cached_property
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from deploy.inputs import values
@@ -54,9 +56,9 @@ _TIME: Final = Column(
     _USUAL_TIMES,
     fallbacks=(
         *("売上日時", "決済日時", "利用日時", "処理日時", "売上時刻", "決済時刻", "利用時刻"),
-        *("処理時刻", "transaction_time", "date/time", "elapsed", "経過秒", "経過時間"),
-        *("start_time", "開始時刻", "時間帯", "取引時間", "時間"),
-        *("processed_at", "created_at", "決済時間"),
+        *("処理時刻", "transaction_time", "date/time", "processed_at", "elapsed", "経過秒"),
+        *("経過時間", "start_time", "開始時刻", "時間帯", "取引時間", "時間"),
+        *("created_at", "決済時間"),
     ),
     units=(*_ELAPSED_UNITS, *_CLOCK_UNITS),
     expected=True,
@@ -114,6 +116,8 @@ class TimeReader:
         self._table, self._intervals = table, intervals
         if table.is_fallback("time") and _date_column_has_times(table):
             table.ignore("time")
+        if table.is_fallback("time") and "date" in table.found and not table.is_fallback("date"):
+            _check_dates_of_times(table)
         heading, unit = table.heading("time"), table.units.get("time", "")
         self._unit = _ELAPSED_UNITS.get(unit, "")
         self.zone = table.zone or (UTC if unit == "utc" else JST)
@@ -414,6 +418,30 @@ def _needs_zone(table: CsvTable) -> bool:
     text = next((values.clean(row["time"] or row["date"]) for row in table.scan()), "")
     has_zone = re.search(r"(?i)(z|utc|jst|\+[\d:]+|:\d\d:[\d.]+ ?-[\d:]+)$", text)
     return bool(_CLOCK_MARK.search(text) or re.match(r"\d{6}", text)) and not has_zone
+
+
+def _check_dates_of_times(table: CsvTable) -> None:
+    """Raise `InputError` if a guessed time column has other dates than the date column.
+
+    It may then be the time of an import. One day apart is usual for a business date or a zone.
+    """
+    gaps = []
+    for row in itertools.islice(table.scan(), 100):
+        with suppress(InputError):
+            if own_date := values.split_date(row["time"])[0]:
+                gaps.append((abs((own_date - values.parse_date(row["date"])).days), row))
+    if not gaps:
+        return
+    days, row = min(gaps, key=itemgetter(0))
+    time_heading, date_heading = (table.headings[table.found[each]] for each in ("time", "date"))
+    problem = (
+        f"{quote(time_heading)} is read as the time, but {quote(date_heading)} has other dates"
+    )
+    advice = f"if that is right, pass {format_rule('column.time', time_heading)}"
+    if days > 1:
+        raise row.error(f"{problem} ({quote(row['time'])} beside {quote(row['date'])}); {advice}")
+    if days:
+        table.add_note(row.line, f"{problem}; {advice}")
 
 
 def _date_column_has_times(table: CsvTable) -> bool:

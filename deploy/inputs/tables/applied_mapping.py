@@ -11,6 +11,7 @@ from itertools import repeat
 from typing import Final
 
 from deploy.inputs.tables.chunks import Columns, find_rows
+from deploy.inputs.tables.declared_columns import DeclaredColumns
 from deploy.inputs.tables.header import (
     Column,
     advise_on_unit,
@@ -37,6 +38,8 @@ from deploy.inputs.values import (
 _AMOUNT_PARTS: Final = re.compile(r"(\D*?)(\d{1,3}(?:,\d{3}){1,5}|\d{1,18})(\.\d{1,9})?(\D*)")
 _LIST_ITEM: Final = re.compile(r"[^,;|/，；｜／、､・･\n]+")
 _YEAR_LAST: Final = re.compile(r"(\d\d?)[-/. ] ?(\d\d?)[-/. ] ?(\d{4})(.*)")
+_WITH_DECIMAL_COMMA: Final = re.compile(r"(\D*)(\d{1,3}(?:[. ]\d{3})+|\d+)(?:,(\d+))?(\D*)")
+_ZERO_DECIMALS: Final = re.compile(r"(?<=\d)\.0+(?!\d)")
 _SHOWN_UNITS: Final = 6
 
 
@@ -75,13 +78,15 @@ def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Colu
                     f"--map {kind}: {quote(name)} is not a column of this kind of file"
                     f"{did_you_mean(name, known)}; it has {', '.join(known)}"
                 )
+    if mapping.compared and "rrn" not in known:
+        raise InputError("--map compare: only an acquirer's daily file is compared with the ledger")
     for name, replacements in mapping.values.items():
         if "" in replacements:
             known[name] = replace(known[name], required=False)
     for name, unit in mapping.units.items():
         column = known[name]
         if name == AMOUNT.name and (factor := _yen_per_unit(unit)):
-            same = [each for each, yen in YEN_PER_UNIT.items() if yen == factor]
+            same = [each for each, yen in YEN_PER_UNIT.items() if yen == abs(factor)]
             known[name] = replace(column, units=(*column.units, *same))
         elif fold(unit) not in column.units and not ("utc" in column.units and find_zone(unit)):
             raise InputError(f"{format_rule(f'unit.{name}', unit)}: {_describe_units(column)}")
@@ -92,7 +97,8 @@ class AppliedMapping:
     """The rules for a table whose header is known. The constructor raises `InputError`.
 
     `units` has the units that rules give, and `settled` the positions of the columns that a
-    `keep`, `minus` or `ignore.column` rule accounts for. `subtracted` has that of a `minus` rule.
+    declaration or a `keep`, `minus` or `ignore.column` rule accounts for.
+    `subtracted` has that of a `minus` rule.
     """
 
     def __init__(
@@ -108,6 +114,7 @@ class AppliedMapping:
         zones = (mapping.units.get(each.name, "") for each in columns if "utc" in each.units)
         self.zone = next(filter(None, map(find_zone, zones)), None)
         self._dated = [each.name for each in columns if each.has_dates and mapping.date_order]
+        self._numbers = [each.name for each in columns if each.numeric and mapping.decimal_mark]
         self.subtracted = {
             f"minus {name}": self._locate_one("minus", e) for name, e in mapping.minus.items()
         }
@@ -130,11 +137,15 @@ class AppliedMapping:
             at for each in mapping.ignored_columns for at in self._locate("ignore.column", each)
         }
         self.filtered = {each.position for each in self._filters}
-        watched = {at for each in mapping.watched for at in self._locate("watch", each)}
-        self.ruled = self.ignored | self.filtered | watched
+        self.watched = {at for each in mapping.watched for at in self._locate("watch", each)}
+        self.net_amount_at = found.get(AMOUNT.name) if self.subtracted else None
+        self.declared = DeclaredColumns(
+            mapping.declared, headings, self._locate_column, self.net_amount_at
+        )
+        self.ruled = self.ignored | self.filtered | self.watched | self.declared.positions
         """The positions of the columns that a filter tests, or that a rule leaves unread."""
         self.settled = self.ignored | {each.position for each in self._filters if each.keeps}
-        self.settled.update(self.subtracted.values())
+        self.settled.update(self.subtracted.values(), self.declared.positions)
         for name, at in found.items():
             if at in self.subtracted.values():
                 raise InputError(f"--map minus: {quote(headings[at])} is already read as {name}")
@@ -145,8 +156,35 @@ class AppliedMapping:
         """Subtract the column of a `minus` rule from a row's amount, in place."""
         for at in self.subtracted.values():
             if at < len(values) and values[at]:
-                cells[AMOUNT.name] = _subtract(cells.get(AMOUNT.name, ""), values[at])
+                cells[AMOUNT.name] = self._subtract(cells.get(AMOUNT.name, ""), values[at])
         return cells
+
+    def _subtract(self, credit: str, debit: str) -> str:
+        """Return one cell less another, whose sign is disregarded; else text that is no number."""
+        # Beside a second column of amounts, a dash says that this one does not apply.
+        credit, debit = ("" if clean(each) == "-" else each for each in (credit, debit))
+        if not debit:
+            return credit
+        try:
+            credit_yen, debit_yen = (
+                parse_signed_amount(self._apply_decimal_mark(each))
+                for each in (credit or "0", debit)
+            )
+        except InputError:
+            return f"{credit or 0} minus {debit}"
+        return str(credit_yen - abs(debit_yen))
+
+    def _apply_decimal_mark(self, text: str) -> str:
+        """Rewrite a number so that its parser need not guess what a point or a comma means."""
+        if self._mapping.decimal_mark == "comma":
+            parts = _WITH_DECIMAL_COMMA.fullmatch(clean(text))
+            if parts is None:
+                # A parser would accept `1,200.00`, which the rule says cannot occur.
+                return f"{text} (decimal=comma)" if re.search(r"\d[.,]\d", text) else text
+            before, whole, fraction, after = parts.groups("")
+            whole = re.sub("[. ]", "", whole)
+            text = f"{before}{whole}.{fraction or 0}{after}"
+        return _ZERO_DECIMALS.sub("", text) if self._mapping.decimal_mark else text
 
     def translate(self, cells: dict[str, str]) -> dict[str, str]:
         """Replace a row's values as the rules say, and convert its amount to yen, in place."""
@@ -161,6 +199,9 @@ class AppliedMapping:
                 if self._mapping.date_order == "day-first":
                     month, day = day, month
                 cells[name] = f"{year}-{month:0>2}-{day:0>2}{rest}"
+        for name in self._numbers:
+            if text := cells.get(name):
+                cells[name] = self._apply_decimal_mark(text)
         if self._factor != 1 and (text := cells.get(AMOUNT.name)):
             cells[AMOUNT.name] = type(text)(_convert_to_yen(text, self._factor))
         return cells
@@ -171,9 +212,10 @@ class AppliedMapping:
         for at in self.subtracted.values():
             pairs = zip(cells.get(AMOUNT.name, repeat("")), values[at], strict=False)
             cells[AMOUNT.name] = [
-                _subtract(each, debit) if debit else each for each, debit in pairs
+                self._subtract(each, debit) if debit else each for each, debit in pairs
             ]
-        for name in {*self._mapping.values, *self._mapping.units, *self._dated} & cells.keys():
+        translated = {*self._mapping.values, *self._mapping.units, *self._dated, *self._numbers}
+        for name in translated & cells.keys():
             texts = {each: self.translate({name: each})[name] for each in set(cells[name])}
             cells[name] = [texts[each] for each in cells[name]]
         defaults = {name: [text] * len(values[0]) for name, text in self.translate({}).items()}
@@ -195,6 +237,16 @@ class AppliedMapping:
             if rule.leaves_out(cell):
                 reason = reason or rule.reason
         return reason
+
+    def leaves_out_short_row(self, cells: Sequence[str]) -> bool:
+        """Whether a filter leaves out a row that lacks cells, such as a trailer of another type.
+
+        The last cell does not count, because the row may have been cut off within it.
+        """
+        return any(
+            rule.position < len(cells) - 1 and rule.leaves_out(cells[rule.position])
+            for rule in self._filters
+        )
 
     def find_filtered_rows(self, values: Columns) -> Iterator[int]:
         """Yield the indexes of the rows that a filter would leave out."""
@@ -235,7 +287,12 @@ class AppliedMapping:
         """Raise `InputError` if a rule's column is absent, or a named one has an unknown unit."""
         mapping = self._mapping
         translated = (name for name, each in mapping.values.items() if each.keys() != {""})
-        for name in (*translated, *mapping.units, *sorted(mapping.ignored_formats)):
+        for name in (
+            *translated,
+            *mapping.units,
+            *mapping.compared,
+            *sorted(mapping.ignored_formats),
+        ):
             if name not in self._found:
                 raise InputError(
                     f"--map has a rule for {name}, but no such column is read; name it with "
@@ -252,14 +309,16 @@ class AppliedMapping:
 
     def _build_filter(self, kind: str, heading: str, values: Sequence[str]) -> _Filter:
         """Build the filter for a heading, or for a reader's name for a column."""
-        key = f"{kind}.{heading}"
-        if heading in self._found and not locate_heading(heading, self._headings):
-            position = self._found[heading]
-        else:
-            position = self._locate_one(kind, heading)
+        key, position = f"{kind}.{heading}", self._locate_column(kind, heading)
         spellings = {normalise(each): each for each in values}
         reason = f"{FILTERED_BY} {quote(self._headings[position])}"
         return _Filter(key, position, kind == "keep", frozenset(spellings), reason, spellings)
+
+    def _locate_column(self, kind: str, heading: str) -> int:
+        """Return the position of a rule's heading, or else of a reader's name for a column."""
+        if heading in self._found and not locate_heading(heading, self._headings):
+            return self._found[heading]
+        return self._locate_one(kind, heading)
 
     def _locate_one(self, kind: str, heading: str) -> int:
         """Return the only position of a rule's heading. Raises `InputError`."""
@@ -281,14 +340,6 @@ class AppliedMapping:
         )
 
 
-def _subtract(credit: str, debit: str) -> str:
-    """Return one cell less another, whose sign is disregarded; else text that no parser accepts."""
-    try:
-        return str(parse_signed_amount(credit or "0") - abs(parse_signed_amount(debit)))
-    except InputError:
-        return f"{credit or 0} minus {debit}"
-
-
 def _translate_items(text: str, replacements: Mapping[str, str]) -> str:
     """Replace each item of a list that has a rule, or else each word of the item that has one."""
 
@@ -306,7 +357,7 @@ def _translate_items(text: str, replacements: Mapping[str, str]) -> str:
 def _yen_per_unit(unit: str) -> Decimal | None:
     """Return the yen in a unit of amounts, which is a name or a number; None if it is neither."""
     with suppress(InputError):
-        if 1e-6 <= (number := parse_number(unit)) <= 1e9:
+        if 1e-6 <= abs(number := parse_number(unit)) <= 1e9:
             return Decimal(str(number))
     return YEN_PER_UNIT.get(fold(unit))
 
@@ -321,11 +372,15 @@ def _convert_to_yen(text: str, factor: Decimal) -> str:
         return text
     before, whole, fraction, after = parts.groups("")
     if unit := fold(after.removesuffix(")")):
-        if YEN_PER_UNIT.get(unit) != factor:
+        if YEN_PER_UNIT.get(unit) != abs(factor):
             return text
         after = ")" if after.endswith(")") else ""
-    yen = Decimal(whole.replace(",", "") + fraction) * factor
-    return f"{before}{yen.normalize():f}{after}"
+    yen = Decimal(whole.replace(",", "") + fraction) * abs(factor)
+    converted = f"{before}{yen.normalize():f}{after}"
+    if factor < 0:  # the file has the customer's view, in which a sale is negative
+        with suppress(InputError):
+            return str(-parse_signed_amount(converted))
+    return converted
 
 
 def _describe_units(column: Column) -> str:

@@ -1,15 +1,18 @@
-"""Some data rows of a table by column, as the checks of its unread columns take them."""
+"""Some data rows of a table by column, as the checks of whole columns take them."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, lru_cache
+from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.vocabulary import find_type
 from deploy.inputs.values import clean
 
+_BATCH_CELLS: Final = 4096
 _NUMBER: Final = re.compile(r"([-+▲△(¥￥\\ ]{0,4})(\d[\d,]{0,20}(?:\.\d{1,9})?) ?円?\)?")
 
 
@@ -18,6 +21,11 @@ class RowKind(NamedTuple):
 
     type: str
     is_approved: bool
+
+    @property
+    def name(self) -> str:
+        """The entry of `ROW_KINDS` by which a `when` rule selects the row."""
+        return (self.type.lower() or "other") if self.is_approved else "declined"
 
     @property
     def is_sale(self) -> bool:
@@ -39,10 +47,41 @@ class ColumnBatch(Chunk):
         negatives = (not e.isdigit() and (read_number(e) or 0) < 0 for e in self["amount"])
         return list(map(_classify, self["type"], self["response_code"], negatives))
 
-    @cached_property
-    def rows(self) -> list[tuple[str, ...]]:
-        """The values by row."""
-        return list(zip(*self.values, strict=True))
+
+class Batcher:
+    """Passes the data rows of a table with `width` columns to some checks, a batch at a time."""
+
+    def __init__(self, width: int, checks: Sequence[Callable[[ColumnBatch], None]]) -> None:
+        self._width, self._checks = width, checks
+        self._pending: list[tuple[int, Sequence[str], Mapping[str, str]]] = []
+
+    def add(self, line: int, values: Sequence[str], cells: Mapping[str, str]) -> None:
+        """Note a data row: all its `values`, and the `cells` that are read, by column."""
+        if self._checks:
+            if len(self._pending) * self._width >= _BATCH_CELLS:
+                self.flush()
+            self._pending.append((line, values, cells))
+
+    def add_chunk(self, chunk: Chunk) -> None:
+        """Check the next data rows."""
+        self.flush()
+        absent = [("",) * len(chunk.lines)] * (self._width - len(chunk.values))
+        batch = ColumnBatch(chunk.lines, [*chunk.values, *absent], chunk.cells)
+        for check in self._checks:
+            check(batch)
+
+    def discard(self, line: int) -> None:
+        """Forget the latest row, because it was not data after all."""
+        if self._pending and self._pending[-1][0] == line:
+            self._pending.pop()
+
+    def flush(self) -> None:
+        """Check the rows that were added one by one."""
+        if self._pending:
+            lines, values, cells = zip(*self._pending, strict=True)
+            self._pending = []
+            named = {name: [e.get(name, "") for e in cells] for name in set().union(*cells)}
+            self.add_chunk(Chunk(lines, list(zip_longest(*values, fillvalue="")), named))
 
 
 @lru_cache(maxsize=16_384)

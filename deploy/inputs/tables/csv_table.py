@@ -10,12 +10,13 @@ from functools import cached_property
 from itertools import islice
 from operator import itemgetter
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 from deploy.inputs.tables import totals
 from deploy.inputs.tables.applied_mapping import AppliedMapping, adapt_columns
 from deploy.inputs.tables.chunks import Chunk
-from deploy.inputs.tables.column_batch import read_number
+from deploy.inputs.tables.column_batch import Batcher, ColumnBatch, read_number
+from deploy.inputs.tables.declared_columns import Breach
 from deploy.inputs.tables.header import Column as Column
 from deploy.inputs.tables.header import HeaderFinder, fold, locate_heading
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
@@ -60,6 +61,7 @@ class CsvTable:
 
     Iteration ends with an error if an unread column contradicts a row. A table that is
     `for_comparison` lists that column in its summary instead, and also looks for second amounts.
+    A row that breaks a declaration is passed to `on_breach`, which by default refuses the table.
     """
 
     def __init__(
@@ -76,6 +78,8 @@ class CsvTable:
         """Called with each row that a filter leaves out, as the file's totals may include it."""
         self.on_note: Callable[[Row], None] = lambda row: None
         """Called with each comment, title of a later sheet, and line that a rule ignores."""
+        self.on_breach: Callable[[Breach], None] = _refuse_breach
+        self._is_strict = False
         with _reading(path):
             self._known = columns = adapt_columns(columns, mapping)
             self._finder = finder = HeaderFinder(columns, mapping)
@@ -92,23 +96,35 @@ class CsvTable:
             self.units.update(self._rules.units)
             headings = {name: self.headings[at] for name, at in self.found.items()}
             self._stated = StatedUnits(self._columns, headings, self.units, mapping)
+            self._stated.read_headings()
             self._notes = self._read_titles(finder.key_positions(self._header))
             self._stated.read_first_row(self._find_first_cells())
         self.with_unit = {name for name, unit in self.units.items() if unit}
         """The columns whose unit or zone is stated. A reader adds one whose cells state it."""
-        self._unread_columns = self._watch_unread_columns()
+        self._batcher = Batcher(len(self.headings), ())
         self._doubts: list[Doubt] = []
         self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
         self._rows = 0
         self._skipped: defaultdict[str, Lines] = defaultdict(Lines)
         self._warnings: defaultdict[str, Lines] = defaultdict(Lines)
+        self._hiding: set[str] = set()
 
     @property
     def ignored(self) -> list[str]:
         """The file's headings that are not used for any known column, and that no rule names."""
         used = {*self.found.values(), *self._rules.settled, *self._rules.ruled}
         return [self._label(at) for at, each in enumerate(self.headings) if each and at not in used]
+
+    @property
+    def declared(self) -> list[str]:
+        """The headings that an `expect` or `same` rule names."""
+        return [self._label(at) for at in sorted(self._rules.declared.positions)]
+
+    @property
+    def net_amount_at(self) -> int | None:
+        """The position of the amount, if a `minus` rule subtracts another column from it."""
+        return self._rules.net_amount_at
 
     def __iter__(self) -> Iterator[Row]:
         """Yield the validated data rows, and count the rows that are skipped."""
@@ -124,7 +140,11 @@ class CsvTable:
         self._rows = 0
         self._skipped.clear()
         self._warnings.clear()
-        self._unread_columns = self._watch_unread_columns()
+        unread_columns = self._watch_unread_columns()
+        checks: list[Callable[[ColumnBatch], None]] = [unread_columns.add] if unread_columns else []
+        if self.mapping.declared:
+            checks.append(self._rules.declared.start_check(self.on_breach))
+        self._batcher = Batcher(len(self.headings), checks)
         for line in range(1, self._header.rows[0].line):
             self._skipped[ABOVE_HEADER].add(line)
         for record in self._source.head():
@@ -161,15 +181,16 @@ class CsvTable:
                 if doubt:
                     raise InputError(f"line {record.line}{record.origin}: {doubt}")
                 self._rows += 1
-                self._unread_columns.add(row.line, row.values, row.cells)
+                self._batcher.add(row.line, row.values, row.cells)
                 yield row
             self._rules.check_use(self._header.record.line, self._rows, self._skipped.keys())
-            self._check_unread_columns()
+            self._batcher.flush()
+            self._check_unread_columns(unread_columns)
 
     def _accept(self, chunk: Chunk) -> None:
         """Count plain rows as read."""
         self._rows += len(chunk.lines)
-        self._unread_columns.add_chunk(chunk)
+        self._batcher.add_chunk(chunk)
 
     def scan(self) -> Iterator[Row]:
         """Yield the data rows without validating them or disturbing an iteration in progress."""
@@ -203,19 +224,31 @@ class CsvTable:
     def skip(self, row: Row, reason: str) -> None:
         """Count a row as skipped instead of read, because the caller found that it is not data."""
         self._rows -= 1
-        self._unread_columns.discard(row.line)
+        self._batcher.discard(row.line)
         self._skipped[reason].add(row.line)
 
     def count_skipped(self, reason: str) -> int:
         """Return how many rows the current iteration has skipped for the given reason."""
         return self._skipped[reason].count if reason in self._skipped else 0
 
-    def warn(self, line: int, warning: str) -> None:
-        """Record a warning about a line of the file.
+    def warn(self, line: int, warning: str, *, may_hide_rows: bool = False) -> None:
+        """Record a warning about a line of the file, which may hold rows that were not read.
 
         Equal warnings are reported together, so the number of different ones must be bounded.
         """
         self._warnings[warning].add(line)
+        if may_hide_rows:
+            self._hiding.add(warning)
+
+    def add_note(self, line: int, warning: str) -> None:
+        """Record a warning that every iteration repeats."""
+        self._notes.append((line, warning))
+
+    def list_hiding_warnings(self) -> list[str]:
+        """List the warnings of the latest iteration about lines that could hide a difference."""
+        return [
+            f"{lines}: {text}" for text, lines in self._warnings.items() if text in self._hiding
+        ]
 
     def ignore(self, column: str) -> None:
         """Stop reading a column, and list its heading among the ignored headings."""
@@ -259,7 +292,11 @@ class CsvTable:
         )
 
     def require_rules(self) -> None:
-        """Raise `InputError` unless every column and sheet is read, or named by a rule."""
+        """Raise `InputError` unless every column and sheet is read, or named by a rule.
+
+        From now on, a result that is only watched must also be the same in all sales.
+        """
+        self._is_strict = True
         parts = [f"column {quote(each)}" for each in self.ignored]
         parts += [f"column '#{at + 1}'" for at in self._unnamed if self._header.sample(at)]
         parts += [each.place for each in self.unread if each.reason != UnreadPart.IGNORED]
@@ -289,13 +326,9 @@ class CsvTable:
         used = {*self.found.values(), *self._rules.settled}
         unread = [at for at, each in enumerate(self.headings) if each and at not in used]
         amounts = unread if self._for_comparison else []
+        rivals = {at for at in amounts if self._finder.is_heading_of("amount", self.headings[at])}
         if "amount" in self.mapping.columns:  # the user has chosen between the candidates
-            is_heading_of = self._finder.is_heading_of
-            amounts = [
-                at
-                for at in amounts
-                if at in self._rules.ruled or not is_heading_of("amount", self.headings[at])
-            ]
+            amounts = [at for at in amounts if at in self._rules.watched or at not in rivals]
         return UnreadColumns(
             headings=[self._label(at) for at in range(len(self.headings))],
             unread=unread,
@@ -303,15 +336,16 @@ class CsvTable:
             matches={name: self._header.matches[name] for name in self.found},
             with_unit=self.with_unit,
             second_amounts=amounts,
-            ruled=self._rules.ruled,
+            binding_amounts=rivals | self._rules.watched,
+            is_strict=self._is_strict,
             scan=None
             if self._for_comparison
             else lambda: ((e.values, e["amount"]) for e in self.scan()),
         )
 
-    def _check_unread_columns(self) -> None:
+    def _check_unread_columns(self, unread_columns: UnreadColumns) -> None:
         """After the last row, raise `InputError` with all doubts if a row would be misread."""
-        self._doubts = self._unread_columns.list_doubts()
+        self._doubts = unread_columns.list_doubts()
         if not self._for_comparison and any(each.is_contradiction for each in self._doubts):
             doubts = ". ".join(map(str, self._doubts))
             raise InputError(f"a column that is not read contradicts the rows: {doubts}")
@@ -467,7 +501,7 @@ class CsvTable:
         """Warn of or refuse suspicious cells, such as ditto marks and lost characters."""
         line, cells = record.line, record.cells
         if record.warning:
-            self.warn(line, record.warning)
+            self.warn(line, record.warning, may_hide_rows=record.may_hide_rows)
         if LOST_CHARACTER in "".join(cells):
             self.warn(line, "U+FFFD stands for text that an earlier conversion has lost")
         if not DITTO_MARKS.isdisjoint(cells):
@@ -476,7 +510,9 @@ class CsvTable:
                     self.warn(line, f"{name}: a ditto mark is read as text; write the value")
         if not self.separator:
             self._check_worksheet_cells(record)
-        elif len(cells) < self._least or any(cells[self._most :]):
+        elif any(cells[self._most :]) or (
+            len(cells) < self._least and not self._rules.leaves_out_short_row(cells)
+        ):
             hint = f"put quotes around a value that contains {self.separator!r}"
             if len(cells) <= self._most:
                 hint = f"if it is not data, {self._advise_on_line(record)}"
@@ -508,6 +544,11 @@ class CsvTable:
                 raise InputError(f"{where}: the cell holds {cell}")
             if isinstance(cell, MergedCell) and column.numeric:
                 raise InputError(f"{where}: a merged number may count once or twice; unmerge it")
+
+
+def _refuse_breach(breach: Breach) -> NoReturn:
+    """Raise `InputError` for a row that breaks a declaration."""
+    raise InputError(f"line {breach.line}: {breach.text}")
 
 
 @contextmanager

@@ -152,7 +152,8 @@ class HeaderFinder:
             while stacked and len(stacked.rows) < _MAX_HEADER_ROWS:
                 last = stacked.rows[-1]
                 breaks = sum(each.count("\n") for each in last.cells) if source.separator else 0
-                lower = alone.get(last.line + breaks + 1)
+                line = last.line + breaks + 1
+                lower = None if line in self._mapping.ignored_lines else alone.get(line)
                 if stacked := lower and self._stack(stacked, lower):
                     yield stacked
 

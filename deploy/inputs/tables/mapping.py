@@ -13,7 +13,7 @@ import unicodedata
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from deploy.inputs import files
 from deploy.inputs.toml_text import DottedThousands
@@ -26,9 +26,14 @@ RULES: Final = {
     "unit": "unit.rate=req/min",
     "minus": "minus.amount=HEADING",
     "dates": "dates=month-first",
+    "decimal": "decimal=comma",
     "keep": "keep.HEADING=approved",
     "skip": "skip.HEADING=declined",
     "sheet": "sheet=NAME",
+    "expect": "expect.HEADING=JPY",
+    "same": "same.amount=HEADING",
+    "when": "when.refund.expect.HEADING=DR",
+    "compare": "compare=terminal",
     "watch": "watch=HEADING",
     "ignore": "ignore.column=HEADING",
     "omits": "omits=authorisations",
@@ -38,6 +43,35 @@ RULES: Final = {
 _PARTS: Final = ("column", "sheet", "line", "format")
 _OMISSIONS: Final = ("authorisations", "voided")
 _DATE_ORDERS: Final = ("month-first", "day-first")
+_DECIMAL_MARKS: Final = ("point", "comma")
+COMPARABLE: Final = ("rrn", "merchant", "terminal", "business_date", "processed_at")
+"""The columns of a daily file that a `compare` rule holds to the ledger's record."""
+ROW_KINDS: Final = (
+    *("authorise", "sale", "capture", "refund", "void", "reversal"),
+    *("declined", "other"),
+)
+"""The kinds of row to which `when` can limit a rule."""
+_WITHOUT_SUBJECT: Final = ("sheet", "omits", "dates", "decimal", "watch", "compare")
+
+
+class Declaration(NamedTuple):
+    """The key of an `expect` or `same` rule, or of an `ignore.column` rule for one kind of row.
+
+    `kind` is one of `ROW_KINDS`, or empty for a rule without `when`.
+    """
+
+    kind: str
+    rule: str
+    subject: str
+
+    def __str__(self) -> str:
+        return ".".join(self.parts)
+
+    @property
+    def parts(self) -> tuple[str, ...]:
+        """The parts of the dotted key. The last may itself have dots."""
+        scope = ("when", self.kind) if self.kind else ()
+        return *scope, self.rule, self.subject
 
 
 @dataclass(slots=True)
@@ -64,6 +98,10 @@ class TableMapping:
     minus: dict[str, str] = field(default_factory=dict)
     """The heading of a debit column, by the column from which it is subtracted."""
     date_order: str = ""
+    decimal_mark: str = ""
+    declared: dict[Declaration, list[str]] = field(default_factory=dict)
+    """The values of each `expect` rule, and the headings of each other declaration."""
+    compared: list[str] = field(default_factory=list)
     watched: list[str] = field(default_factory=list)
     """The headings of the columns that are left unread, but still checked for contradictions."""
     omits: list[str] = field(default_factory=list)
@@ -87,6 +125,8 @@ class TableMapping:
             minus={},
             keep={},
             skip={},
+            declared={},
+            compared=[],
             ignored_formats=set(),
         )
 
@@ -108,6 +148,9 @@ class TableMapping:
             **{f"skip.{heading}": values for heading, values in self.skip.items()},
             **{f"minus.{name}": [heading] for name, heading in self.minus.items()},
             "dates": [self.date_order] if self.date_order else [],
+            "decimal": [self.decimal_mark] if self.decimal_mark else [],
+            **{str(key): values for key, values in self.declared.items()},
+            "compare": self.compared,
             "sheet": self.sheets,
             "watch": self.watched,
             "ignore.column": self.ignored_columns,
@@ -223,15 +266,17 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
             f"unknown key {quote(first)}{did_you_mean(first, RULES)}; a rule starts with "
             f"{', '.join(RULES)}, as in {RULES['column']}"
         )
-    may_be_empty = kind in ("value", "keep", "skip")
+    may_be_empty = kind in ("value", "keep", "skip", "expect", "when")
     lacks_text = kind == "value" and "." not in subject
-    if (
-        bool(subject) == (kind in ("sheet", "omits", "dates", "watch"))
-        or lacks_text
-        or not (value or may_be_empty)
-    ):
+    if bool(subject) == (kind in _WITHOUT_SUBJECT) or lacks_text or not (value or may_be_empty):
         raise InputError(f"expected a rule such as {RULES[kind]}")
     match kind:
+        case "expect" | "same":
+            _append_once(mapping.declared.setdefault(Declaration("", kind, subject), []), value)
+        case "when":
+            _append_once(mapping.declared.setdefault(_parse_when(subject, value), []), value)
+        case "compare":
+            _append_once(mapping.compared, parse_choice(value, COMPARABLE))
         case "column":
             _set_once(mapping.columns, _column_name(subject), value)
         case "unit":
@@ -250,10 +295,9 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
         case "minus":
             _set_once(mapping.minus, parse_choice(subject, ["amount"]), value)
         case "dates":
-            order = parse_choice(value, _DATE_ORDERS)
-            if mapping.date_order not in ("", order):
-                raise InputError(f"contradicts an earlier rule, which says {mapping.date_order!r}")
-            mapping.date_order = order
+            mapping.date_order = _choose_once(mapping.date_order, value, _DATE_ORDERS)
+        case "decimal":
+            mapping.decimal_mark = _choose_once(mapping.decimal_mark, value, _DECIMAL_MARKS)
         case "watch":
             mapping.watched.append(value)
         case "sheet":
@@ -264,6 +308,27 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
             _set_once(mapping.totals, subject, _parse_total(value))
         case _:
             _add_ignored(mapping, parse_choice(subject, _PARTS), value)
+
+
+def _parse_when(key: str, value: str) -> Declaration:
+    """Parse what follows `when.` in a key."""
+    kind, _, rest = key.partition(".")
+    rule, _, subject = rest.partition(".")
+    rule, subject = normalise(rule), subject.strip()
+    is_complete = {"expect": subject, "same": subject and value, "ignore": subject == "column"}
+    if not is_complete.get(rule):
+        raise InputError(
+            f"expected a kind of row and then expect, same or ignore.column, as in {RULES['when']}"
+        )
+    return Declaration(parse_choice(kind, ROW_KINDS), rule, subject)
+
+
+def _choose_once(earlier: str, value: str, choices: Iterable[str]) -> str:
+    """Return the choice that a rule names, unless an earlier rule made another."""
+    choice = parse_choice(value, choices)
+    if earlier not in ("", choice):
+        raise InputError(f"contradicts an earlier rule, which says {earlier!r}")
+    return choice
 
 
 def _parse_total(text: str) -> str:

@@ -12,8 +12,11 @@ from typing import Final
 import tomlkit
 
 from coordinator.runtime.installation import doc_path
+from deploy.inputs.tables.column_batch import Batcher
+from deploy.inputs.tables.csv_table import CsvTable
 from deploy.inputs.tables.header import Column, Header, HeaderError, HeaderFinder, locate_heading
-from deploy.inputs.tables.mapping import TableMapping, normalise
+from deploy.inputs.tables.mapping import COMPARABLE, TableMapping, normalise
+from deploy.inputs.tables.proposals import Proposer
 from deploy.inputs.tables.sources import list_sources, split_sheet
 from deploy.inputs.tables.workbook import Sheet
 from deploy.inputs.values import quote
@@ -27,12 +30,14 @@ def draft_mapping(
     mapping: TableMapping,
     read: Mapping[str, str] | None,
     doubts: Mapping[str, str],
+    clean_day: CsvTable | None = None,
 ) -> str:
     """Return TOML with the rules of `mapping`, and one for each other column and sheet.
 
     `read` has the heading of each column that was read, or is None if the table was refused. Unread
     columns are watched, so that the draft turns off no check. A new rule is commented out for a
-    sheet, for a column in `doubts`, and for any column of a refused table.
+    sheet, for a column in `doubts`, and for any column of a refused table. Given the table as a
+    `clean_day`, its unread columns are instead declared, or ignored if their values allow no rule.
     Raises `InputError` or `OSError`.
     """
     sources = list_sources(path)
@@ -59,16 +64,25 @@ def draft_mapping(
         else:
             note = "  # required" if column.required or column.expected else ""
             lines.append(f'# column.{column.name} = "HEADING"{note}')
-    lines += _format_other_rules(mapping)
 
+    declared = [key.subject for key in mapping.declared if key.rule != "ignore"]
+    declared += [e for key, each in mapping.declared.items() if key.rule != "expect" for e in each]
     ruled = (*mapping.keep, *mapping.skip, *mapping.minus.values(), *mapping.ignored_columns)
-    used = {*found.values(), *_locate(header, *ruled)}
+    used = {*found.values(), *_locate(header, *ruled, *declared)}
     watched = _locate(header, *mapping.watched)
-    unread = []
-    for at, label in labels.items():
-        if at not in used:
-            is_active = at in watched or (read is not None and label not in doubts)
-            unread.append((label, is_active, doubts.get(label) or _examples(header, at)))
+    notes = {
+        at: doubts.get(e) or _examples(header, at) for at, e in labels.items() if at not in used
+    }
+    if clean_day is None:
+        lines += _format_other_rules(mapping)
+    else:
+        undeclared = {at: note for at, note in notes.items() if at not in watched}
+        lines += _format_declarations(clean_day, labels, undeclared)
+        notes = {at: note for at, note in notes.items() if at in watched}
+    unread = [
+        (labels[at], at in watched or (read is not None and labels[at] not in doubts), note)
+        for at, note in notes.items()
+    ]
     lines += _format_list("watch", "Columns that are only checked for contradictions", unread)
     others = [e for e in sheets if e is not header.source and normalise(e.name) not in chosen]
     unread = [(each, True, "as given") for each in mapping.ignored_sheets]
@@ -83,15 +97,55 @@ def _format_other_rules(mapping: TableMapping) -> Iterator[str]:
     if rest:
         yield ""
     for key, values in rest.group_rules().items():
-        parts = key.split(".", 2 if key.startswith("value.") else 1)
-        texts = ", ".join(map(_text, values))
-        yield f"{tomlkit.key(parts).as_string()} = {f'[{texts}]' if len(values) > 1 else texts}"
+        dots = {"value": 2, "when": 3}.get(key.partition(".")[0], 1)
+        yield _format_rule(key.split(".", dots), values)
+
+
+def _format_declarations(
+    table: CsvTable, labels: Mapping[int, str], notes: Mapping[int, str]
+) -> Iterator[str]:
+    """Yield the given rules, and a rule for each column that `notes` describes."""
+    mapping = table.mapping
+    proposer = Proposer(labels, {at: name for name, at in table.found.items()}, table.net_amount_at)
+    batcher = Batcher(len(table.headings), [proposer.add])
+    for row in table.scan():
+        batcher.add(row.line, row.values, row.cells)
+    batcher.flush()
+    # TOML allows a key only once, so the new rules are merged with the given ones.
+    declared = {key: list(values) for key, values in mapping.declared.items()}
+    free = dict(notes)
+    for at, rules in proposer.propose(notes):
+        del free[at]
+        for key, values in rules.items():
+            declared.setdefault(key, []).extend(values)
+    repeated = {key.subject for key in declared if key.rule == "same"}
+    yield from _format_other_rules(replace(mapping, declared={}, compared=[], ignored_columns=[]))
+    yield "\n# The columns that must also match the ledger's record."
+    compared = mapping.compared or [name for name in COMPARABLE if name in table.found]
+    yield _format_rule(["compare"], compared)
+    if declared:
+        yield "\n# What the other columns hold in this file. Any other value will stop the job."
+        yield "# Remove a value that marks a problem, and add those that other clean days have."
+    for key, values in declared.items():
+        yield _format_rule(key.parts, values)
+    ignored = [(each, True, "as given") for each in mapping.ignored_columns]
+    ignored += [(labels[at], True, note) for at, note in free.items() if labels[at] not in repeated]
+    yield from _format_list("ignore.column", "Columns whose values allow no rule", ignored)
+
+
+def _format_rule(key: Sequence[str], values: Sequence[str]) -> str:
+    """Format one line of TOML, with a list if the key has several values."""
+    texts = ", ".join(map(_text, values))
+    return f"{tomlkit.key(key).as_string()} = {f'[{texts}]' if len(values) > 1 else texts}"
 
 
 def _format_list(key: str, title: str, entries: Sequence[tuple[str, bool, str]]) -> Iterator[str]:
     """Yield a list's lines, given each name, whether it is in force, and a comment."""
     if entries:
-        yield f"\n# {title}. Check a line before you remove its leading #."
+        is_complete = all(is_active for _, is_active, _ in entries)
+        yield f"\n# {title}." + (
+            "" if is_complete else " Check a line before you remove its leading #."
+        )
         yield f"{key} = ["
         for name, is_active, comment in entries:
             yield f"    {'' if is_active else '# '}{_text(name)},  # {comment}"

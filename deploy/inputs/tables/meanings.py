@@ -1,13 +1,14 @@
 """What a column that is not read may say about a row, such as that it was declined.
 
-These lists never decide alone: `unread_columns` needs both the column and a value to match.
-Do not add a vendor's words. A mapping and `--strict` cover the columns that are not recognised.
+These are guesses for a column that no rule declares, and `unread_columns` weighs them.
+Do not add words: another word only moves the error. A mapping says what a column may hold.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+import unicodedata
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -36,6 +37,10 @@ class Meaning:
     is_unit: bool = False
     is_flag: bool = False
     """Any value that is not harmless is adverse, if other rows have a harmless one."""
+    is_result: bool = False
+    """The column may say that a sale failed; see `ValueTally`."""
+    is_direction: bool = False
+    """The column may say which way the money moved; see `ValueTally`."""
     must_be_uniform: bool = False
     """Any value that is not harmless is adverse, if other rows of its type have another."""
     is_about_sales: bool = False
@@ -48,18 +53,28 @@ class Meaning:
 _SUFFIX: Final = "(コード|区分|名|cd|code|flag|フラグ)?"
 _DETAIL: Final = f"(済み?|有無|日時?|理由|at|date|reason|status)?{_SUFFIX}"
 _STATUS: Final = f"(結果|ステータス|状態|状況|成否|判定|status|result|outcome){_SUFFIX}"
-_PAYMENT_STATUS: Final = (
-    "(取引|決済|処理|承認|売上|精算|支払い?|オーソリ|trans(action)?|txn?|payment|financial"
-    f"|auth(ori[sz]ation)?|settlement|clearing)?{_STATUS}|(transaction|txn?|payment)state"
-    "|承認(区分|可否)"
+_PAYMENT: Final = (
+    "取引|決済|処理|承認|売上|支払い?|オーソリ|trans(action)?|txn?|payment|financial"
+    "|auth(ori[sz]ation)?"
 )
+_LATER_STAGE: Final = "精算|settlement|clearing"
+"""A sale that has not reached such a stage may still have succeeded."""
+OWN_STATUS: Final = (
+    f"({_PAYMENT})?{_STATUS}|.*(transaction|payment)({_STATUS}|state)|txn?state|承認(区分|可否)"
+)
+"""The headings of the payment's own result."""
+BARE_STATE: Final = "state"
+"""This heading may also be part of an address."""
+_PAYMENT_STATUS: Final = f"{OWN_STATUS}|({_LATER_STAGE}){_STATUS}"
 _YES: Final = "1|true|yes|y|はい|あり|有"
 _NO: Final = r"[¥\\]?0+(\.0+)?円?|false|no?|none|null|n/a|-|いいえ|なし|無|通常|正常|"
-_SUCCESS: Final = (
-    "0+|ok|approved|accepted|authori[sz]ed|success(ful)?|succeeded|completed?|done|paid|captured"
-    "|settled|funded|posted|processed|cleared|normal|valid|成功|正常(終了)?|成立|(取引|決済)?完了"
-    "|売上|(売上)?確定|有効|承認|(承認|処理|精算|入金)?済み?|[○〇]"
+_SETTLED: Final = "settled|cleared|captured|(売上)?確定"
+_SUCCESS_WORDS: Final = (
+    f"{_SETTLED}|ok|approved|accepted|authori[sz]ed|success(ful)?|succeeded|completed?|done|paid"
+    "|funded|posted|processed|normal|valid|成功|正常(終了)?|成立|(取引|決済)?完了"
+    "|売上|有効|承認|(承認|処理|精算|入金)?済み?|[○〇]"
 )
+_SUCCESS: Final = f"0+|{_SUCCESS_WORDS}"
 _FAILURE: Final = (
     "ng|declined|denied|rejected|refused|failed|failure|error|timeout"
     "|否認|拒否|[非不未]承認|(決済)?失敗|不成立|エラー|異常(終了)?|タイムアウト|無効"
@@ -76,10 +91,11 @@ _UNDOING: Final = "|".join(
 _RESULT: Final = Meaning(
     name="a result",
     headings=_PAYMENT_STATUS,
-    markers="approved|承認",
+    markers=_SUCCESS_WORDS,
     adverse=_FAILURE,
     harmless=f"{_SUCCESS}|{_UNDOING}|",
     column="response_code",
+    is_result=True,
 )
 _FLAG: Final = Meaning(name="a failure or removal", adverse=_YES, harmless=_NO, is_flag=True)
 _UNDONE: Final = replace(
@@ -95,6 +111,7 @@ _VALID: Final = Meaning(
     headings=f"(有効|成功){_SUFFIX}|(is)?(approved|success(ful)?|active|enabled)",
     adverse="0|false|no?|いいえ",
     harmless=f"{_YES}|{_SUCCESS}|",
+    must_be_uniform=True,
 )
 _OF_PAYMENTS: Final = (
     _UNDONE,
@@ -107,8 +124,10 @@ _OF_PAYMENTS: Final = (
     replace(
         _RESULT,
         headings="(応答|レスポンス|結果)コード|resp(onse)?code",
+        markers=NOTHING,
         harmless=_SUCCESS,
         is_flag=True,
+        is_result=False,
     ),
     Meaning(
         name="a type",
@@ -127,11 +146,12 @@ _OF_PAYMENTS: Final = (
         harmless=r"\+|黒|",
         column="type",
         must_be_uniform=True,
+        is_direction=True,
     ),
 )
 _CURRENCY: Final = Meaning(
     name="another currency",
-    headings=f"(取引|決済|transaction)?(通貨|currency|ccy)(iso)?{_SUFFIX}",
+    headings=f"(取引|決済|transaction|{_LATER_STAGE}|{_SETTLED})?(通貨|currency|ccy)(iso)?{_SUFFIX}",
     adverse="(?!jpy|yen|392)[a-z0-9]{3}",
     harmless="|".join((*YEN_WORDS, "")),
     is_flag=True,
@@ -169,22 +189,51 @@ _UNITS: Final = {
     "amount": "千円|万円|百万円",
     "rate": "件/分|件/時|req/min|req/h|rpm|tpm",
 }
+_OTHER_ZONE: Final = rf"(?!({JAPAN_TIME})$)(utc|[a-z]{{1,2}}t|[a-z]+/.+|(utc|gmt)?[-+][\d:]+)"
 _ZONE: Final = Meaning(
     name="a time zone",
-    headings="(time)?zone|tz|タイムゾーン",
-    adverse=rf"(?!({JAPAN_TIME})$)(utc|[a-z]{{1,3}}t|[a-z]+/.+|(utc|gmt)?[-+][\d:]+)",
+    headings="timezone|tz|タイムゾーン",
+    adverse=f"{_OTHER_ZONE}|[a-z]{{3}}t",
     harmless=f"{JAPAN_TIME}|",
     column="time",
     is_unit=True,
 )
 
+_ANY_ZONE: Final = replace(_ZONE, headings="zone", adverse=_OTHER_ZONE)
+"""Under this heading, a longer word such as `East` is a region."""
+
+SETTLED_AMOUNT: Final = f"({_SETTLED})(amount|金?額)?|({_LATER_STAGE})(amount|金?額)"
+"""The headings of what was finally charged."""
+_WORD: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[ァ-ー]+|[ぁ-ん]+|[一-龥]+")
+
 WORDS: Final = re.compile(
     "|".join(
         (_FAILURE, _UNDOING, _SERVICE.adverse, *_UNITS.values(), "utc|gmt", _SERVICE.markers, "-")
     )
-    + "".join(f"|{each.markers}" for each in _OF_PAYMENTS)
+    + "".join(f"|{each.markers}" for each in (_RESULT, *_OF_PAYMENTS))
 )
 """The values that are worth counting under any heading."""
+
+
+def mentions_failure(value: str) -> bool:
+    """Whether a cell has a word for a failure, as in `取引失敗`, and does not deny it."""
+    words = _list_words(value)
+    return _mentions(_FAILURE, words) and not any(re.fullmatch(_NO, word) for word in words)
+
+
+def mentions_undoing(value: str) -> bool:
+    """Whether a cell has a word for a refund or void, as in `Partially Refunded`."""
+    return _mentions(_UNDOING, _list_words(value))
+
+
+def _list_words(value: str) -> list[str]:
+    """Split a cell at separators, and where its case or script changes."""
+    return [word.casefold() for word in _WORD.findall(unicodedata.normalize("NFKC", value))]
+
+
+def _mentions(pattern: str, words: Iterable[str]) -> bool:
+    """Whether a word matches. Japanese has no spaces, so there a part of a word is enough."""
+    return any((re.fullmatch if word.isascii() else re.search)(pattern, word) for word in words)
 
 
 def list_meanings(
@@ -215,5 +264,5 @@ def list_meanings(
                 Meaning(name="a unit", markers=units, adverse=units, column=name, is_unit=True)
             )
     if "time" in known and "time" not in with_unit:
-        meanings.append(_ZONE)
+        meanings += [_ZONE, _ANY_ZONE]
     return meanings

@@ -20,7 +20,7 @@ MAX_COLUMNS: Final = 16_384
 
 ABOVE_HEADER: Final = "above the header"
 REPEATED_HEADER: Final = "repeated header"
-ROW_IN_CELL: Final = (
+_ROW_IN_CELL: Final = (
     "a quoted cell contains what looks like another row, which is not read as one; "
     'if " is a ditto mark, replace it with the value'
 )
@@ -38,7 +38,8 @@ class Record(NamedTuple):
     """The cells that start at `line`, counted from 1. `warning` is a doubt about them.
 
     `origin` follows the line in a message, if the file numbers it differently. `skipped` is the
-    reason if the record is known not to be data.
+    reason if the record is known not to be data. With `may_hide_rows`, the warning is about text
+    that may be rows which were not read.
     """
 
     line: int
@@ -46,6 +47,7 @@ class Record(NamedTuple):
     warning: str = ""
     origin: str = ""
     skipped: str = ""
+    may_hide_rows: bool = False
 
 
 class Batch(NamedTuple):
@@ -166,8 +168,8 @@ class CsvSource:
             raise InputError(f"line {line}: has more than {MAX_COLUMNS:,} columns")
         warning = ""
         if spans_lines and any(self._holds_row(each, len(cells)) for each in cells):
-            warning = ROW_IN_CELL
-        return Record(line, clean_cells(cells), warning)
+            warning = _ROW_IN_CELL
+        return Record(line, clean_cells(cells), warning, may_hide_rows=bool(warning))
 
     def _holds_row(self, cell: str, width: int) -> bool:
         """Whether a multi-line CSV cell looks like it swallowed the next row (unclosed quote)."""

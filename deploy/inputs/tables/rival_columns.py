@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
 from typing import Final
 
 from deploy.inputs.tables.column_batch import ColumnBatch, RowKind, read_number
@@ -12,7 +11,7 @@ from deploy.inputs.tables.summary import Lines
 from deploy.inputs.values import quote
 
 _TRIAL_CELLS: Final = 1000
-_SAMPLE_ROWS: Final = 100
+_LEAST_NET_SHARE: Final = 0.5
 
 
 class RivalHeading:
@@ -47,80 +46,55 @@ class SecondAmount:
 
     Signs are disregarded, and so is a 0 in a type of row that never has its amount there. A column
     is dropped once the sales with another value outnumber the equal ones by `_TRIAL_CELLS`.
-    The columns at `others` may explain the differences.
+
+    If the heading says that it `is_settled`, an empty cell counts as 0. Such a column may instead
+    be net of fees throughout, but then it cannot be more than the sales, or less than half.
     """
 
-    def __init__(self, read: int, position: int, others: Sequence[int]) -> None:
-        self._read, self.position = read, position
+    def __init__(self, read: int, position: int, *, is_settled: bool) -> None:
+        self._read, self.position, self.is_settled = read, position, is_settled
         self._equal: Counter[RowKind] = Counter()
         self._differing: defaultdict[tuple[RowKind, bool], Lines] = defaultdict(Lines)
         """The other rows, by their kind and whether the cell is 0."""
         self._examples: dict[tuple[RowKind, bool], str] = {}
-        self._equal_sales = self._other_sales = 0
-        self._others = others
-        self._usual: Mapping[int, str] | None = None
-        """The value of each other column that has only one in all the equal sales."""
-        self._differing_sales: list[Sequence[str]] = []
+        self._equal_sales = self._other_sales = self._implausible_sales = 0
 
     def add(self, batch: ColumnBatch) -> None:
         """Compare some more rows, with the amount both as it is written and as rules convert it."""
         theirs, written = batch.values[self.position], batch.values[self._read]
-        if self._is_dropped() or not any(theirs):
+        if self._is_dropped() or not (self.is_settled or any(theirs)):
             return
         rows = zip(batch.lines, batch.kinds, theirs, written, batch["amount"], strict=True)
-        equal_sales = []
-        for index, (line, kind, text, cell, amount) in enumerate(rows):
-            if not (text and kind.type and kind.is_approved):
+        for line, kind, text, cell, amount in rows:
+            if not ((text or self.is_settled) and kind.type and kind.is_approved):
                 continue
             if text == cell or _is_same_number(text, amount) or _is_same_number(text, cell):
                 self._equal[kind] += 1
-                if kind.is_sale:
-                    self._equal_sales += 1
-                    equal_sales.append(index)
+                self._equal_sales += kind.is_sale
                 continue
             self._other_sales += kind.is_sale
             if self._is_dropped():
                 return
-            if (number := read_number(text)) is not None:
+            if (number := read_number(text or "0")) is not None:
                 key = kind, number == 0
                 self._differing[key].add(line)
                 if key not in self._examples:
                     self._examples[key] = f"{quote(text)} beside {quote(amount)}"
-                if kind.is_sale and len(self._differing_sales) < _SAMPLE_ROWS:
-                    self._differing_sales.append(batch.rows[index])
-        if equal_sales:
-            self._narrow_usual(batch, equal_sales)
-
-    def find_explanation(self) -> int | None:
-        """Return the position of a column that sets the differing sales apart, as a tip does.
-
-        It has one value in all the equal sales, and in none of the first differing ones.
-        """
-        if self._usual and self._equal_sales > 1 and self._differing_sales:
-            for at, usual in self._usual.items():
-                if at != self.position and all(row[at] != usual for row in self._differing_sales):
-                    return at
-        return None
+                if self.is_settled and kind.is_sale and number:
+                    self._implausible_sales += not _may_be_net(number, cell, amount)
 
     def describe_differences(self) -> str:
         """Name the lines that differ; empty if there are none, or if this is no second amount."""
-        if self._equal_sales < max(1, self._other_sales):
-            return ""
-        return ", ".join(
+        lines = ", ".join(
             f"{lines} ({self._examples[kind, is_zero]})"
             for (kind, is_zero), lines in self._differing.items()
             if self._equal[kind] or not is_zero
         )
-
-    def _narrow_usual(self, batch: ColumnBatch, equal_sales: Sequence[int]) -> None:
-        """Forget the other columns that vary among the rows at these indexes."""
-        if self._usual is None:
-            self._usual = {at: batch.values[at][equal_sales[0]] for at in self._others}
-        self._usual = {
-            at: usual
-            for at, usual in self._usual.items()
-            if set(map(batch.values[at].__getitem__, equal_sales)) == {usual}
-        }
+        if lines and self._equal_sales >= max(1, self._other_sales):
+            return f"repeats the amount, except in {lines}"
+        if 2 * self._implausible_sales > self._other_sales:
+            return f"differs from the amount by more than a fee, in {lines}"
+        return ""
 
     def _is_dropped(self) -> bool:
         """Whether the column has shown that it holds something else."""
@@ -131,6 +105,12 @@ def _is_same_number(first: str, second: str) -> bool:
     """Whether two cells hold one number, apart from its sign and format."""
     one, other = read_number(first), read_number(second)
     return one is not None and other is not None and abs(one) == abs(other)
+
+
+def _may_be_net(number: float, *amounts: str) -> bool:
+    """Whether a number may be what is left of an amount after fees."""
+    gross = (abs(read_number(each) or 0) for each in amounts)
+    return any(_LEAST_NET_SHARE * each <= abs(number) <= each for each in gross)
 
 
 def _agree(ours: str, theirs: str) -> bool:

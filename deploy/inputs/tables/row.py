@@ -9,7 +9,14 @@ from typing import TypeVar
 
 from deploy.inputs.tables.mapping import advise_on_value, format_rule
 from deploy.inputs.tables.records import FormattedCell
-from deploy.inputs.values import AmbiguousDateError, InputError, UnknownValueError, quote
+from deploy.inputs.values import (
+    AmbiguousDateError,
+    DecimalMarkError,
+    InputError,
+    UnknownValueError,
+    UnknownZoneError,
+    quote,
+)
 
 _T = TypeVar("_T")
 
@@ -48,6 +55,10 @@ class Row:
                 hint = f"; {advise_on_value(column, problem.text, self.values)}"
             elif isinstance(problem, AmbiguousDateError):
                 hint = ", or pass --map dates=month-first or --map dates=day-first"
+            elif isinstance(problem, DecimalMarkError):
+                hint = "; pass --map decimal=point or --map decimal=comma"
+            elif isinstance(problem, UnknownZoneError):
+                hint = f"; name its zone, as in --map unit.{column}=America/Los_Angeles"
             raise self.error(f"{column}: {problem}{hint}") from problem
 
     def error(self, reason: str) -> InputError:

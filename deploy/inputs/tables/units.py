@@ -1,4 +1,4 @@
-"""Accounts for what a title, a note or a number format says about the values in a column.
+"""Accounts for what a heading, title, note or number format says about the values in a column.
 
 A unit that the column knows is applied. Any other is refused, with the rule that settles it.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from deploy.inputs.tables.header import Column, advise_on_unit, fold
@@ -52,6 +52,7 @@ _NEUTRAL: Final = (
 )
 """The units in a title that belong to other columns, or that change nothing."""
 _NAMES_A_RATE: Final = re.compile(r"/|per|[tr]ps|秒")
+_WORD_BREAK: Final = re.compile(r"_|-(?!\d)|(?<=[a-z])(?=[A-Z])")
 _YEN_SIGN: Final = re.compile(r"^(?:[¥\\]|jpy|jp¥)")
 
 
@@ -66,12 +67,41 @@ class StatedUnits:
         mapping: TableMapping,
     ) -> None:
         self._columns, self._units, self._mapping = columns, units, mapping
+        self._headings = headings
         self._number = next((each for each in columns if each.numeric), None)
         heading = headings[self._number.name] if self._number else ""
         self._is_settled = bool(_NAMES_A_RATE.search(fold(heading)))
         self._from_format = False
         self._accepted: set[str] = set()
         """The texts in number formats that agree with the numeric column's unit."""
+
+    def read_headings(self) -> None:
+        """Apply the units and zones that headings name without brackets, as `created_utc` does.
+
+        Raises `InputError` for one that needs a rule.
+        """
+        timed = next((e for e in self._columns if "utc" in e.units), None)
+        for column in self._columns:
+            heading = self._headings[column.name]
+            text = _WORD_BREAK.sub(" ", unicodedata.normalize("NFKC", heading)).casefold()
+            if column.numeric:
+                self._apply_stated(column, heading, _find_units_in_heading(text, column))
+            elif timed and (column.has_dates or column is timed):
+                last_word = text.split()[1:][-1:] if column is timed else []
+                known = [word for word in last_word if word in timed.units]
+                self._apply_stated(timed, heading, [*_find_zones(text), *known])
+
+    def _apply_stated(self, column: Column, heading: str, units: Iterable[str]) -> None:
+        """Give a column the first unit in a heading, unless it already has one."""
+        unit = next((each for each in units if each not in _NEUTRAL), "")
+        if not unit or self._units[column.name]:
+            return
+        if unit not in column.units:
+            raise InputError(
+                f"{quote(heading)} names the unit or time zone {quote(unit)}; "
+                f"{advise_on_unit(column, unit)}"
+            )
+        self._units[column.name] = unit
 
     def read_note(self, record: Record) -> list[str]:
         """Apply or check the units in a title or comment, and describe each change.
@@ -221,6 +251,15 @@ def _find_units(text: str, column: Column, *, is_open: bool) -> Iterator[str]:
             yield f"件/{count[0] if count and count[0] != '1' else ''}{found.lastgroup}"
     if _is_rate(column) and re.search("[千万]件", text):
         yield "千件" if "千件" in text else "万件"
+
+
+def _find_units_in_heading(text: str, column: Column) -> Iterator[str]:
+    """Yield the units that a numeric column's heading names, the most exact first."""
+    words = text.split()
+    if _is_rate(column):  # as in `count per 5 min`
+        endings = ("".join(words[start:]) for start in range(len(words)))
+        yield from (each for each in endings if _scale(column, each) != 1)
+    yield from _find_units(text, column, is_open=True)
 
 
 def _unit_in(literal: str) -> str:

@@ -62,6 +62,8 @@ _MAX_DISTINCT_TERMINALS: Final = 100
 """If more rows than this never repeat a `tid`, it is the id of a transaction."""
 _UNCHANGED_IDS: Final = re.compile(r"[-0-9A-Za-z_.:/#]*")
 _SHOWN_VALUES: Final = 8
+_LEAST_LIKENESS: Final = 0.75
+"""A type is suggested only for a misspelling: `charge` is not meant as `capture`."""
 _MAX_COUNTED_ERRORS: Final = 10_000
 _UUID_OR_HASH: Final = re.compile(r"[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|[\da-f]{64}", re.I)
 
@@ -194,7 +196,8 @@ class ReplayFile:
         if kind is Type.ADVICE:
             raise row.error("type: a card write advice cannot be replayed")
         if (net := _net_amount(kind, amount)) is None:
-            raise row.error(f"amount: expected 1 to {MAX_AMOUNT:,}, not {amount:,}")
+            advice = "; if sales are negative, pass --map unit.amount=-1" if amount < 0 else ""
+            raise row.error(f"amount: expected 1 to {MAX_AMOUNT:,}, not {amount:,}{advice}")
         ids = [row.parse(column, _parse_id) for column in _ID_COLUMNS]
         at_s = self.times.read(row)
         self._subtotals.add(at_s, amount, net)
@@ -233,7 +236,9 @@ class ReplayFile:
                 is_complete = True
         advice = ""
         for column, text in _unknown_values(first):
-            if amounts := unknown.get((column, text)):
+            amounts = unknown.get((column, text), [])
+            # The commonest type is the file's word for a sale, which nobody wants to leave out.
+            if amounts and (column != "type" or 2 * len(amounts) <= self.table.summary().rows):
                 loss = describe_loss(amounts) + ("" if is_complete else " or more")
                 advice = f", or leave out {loss} with {format_rule(f'skip.{column}', text)}"
         if count < 2:
@@ -250,7 +255,8 @@ def _ignore_unfit_columns(table: CsvTable) -> None:
     """Stop reading a heading with several meanings, unless its first values fit the column."""
     if table.is_fallback("type") and table.mapping.values.get("type", {}).keys() <= {""}:
         texts = {e["type"] for e in itertools.islice(table.scan(), _SAMPLE_ROWS) if not e.labels}
-        if not all(map(_is_type, texts)):
+        # An unknown word among types is an unknown type, and its row is refused later.
+        if any(texts) and not any(_is_type(text) for text in texts if text):
             table.ignore("type")
     if table.is_fallback("terminal") and table.heading("terminal") == "tid":
         ids = [row["terminal"] for row in itertools.islice(table.scan(), _SAMPLE_ROWS)]
@@ -262,7 +268,7 @@ def _is_type(text: str) -> bool:
     """Whether a text is a transaction type of any service."""
     for service in Service:
         with suppress(InputError):
-            return not text or parse_type(text, service) is not None
+            return parse_type(text, service) is not None
     return False
 
 
@@ -317,7 +323,12 @@ def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
     for kind in allowed:
         if name in TYPE_NAMES[kind]:
             return kind
-    return values.parse_enum(text, allowed)
+    try:
+        return values.parse_enum(text, allowed)
+    except UnknownValueError as problem:
+        if values.closest(text, (each.name for each in allowed), _LEAST_LIKENESS):
+            raise
+        raise UnknownValueError(str(problem).partition(" (did you mean")[0], text) from problem
 
 
 @lru_cache(maxsize=256)

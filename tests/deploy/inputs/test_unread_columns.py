@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from deploy.inputs.tables import unread_columns
+from deploy.inputs.tables import column_batch
 from deploy.inputs.tables.csv_table import CsvTable
 from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError
@@ -51,6 +51,7 @@ def daily(tmp_path):
         ("応答コード", "00|51", "skip.応答コード=51"),
         ("取消フラグ", "|1", "skip.取消フラグ=1"),
         ("success", "1|0", "skip.success=0"),
+        ("取引ステータス", "取引完了|取引失敗", "skip.取引ステータス=取引失敗"),
         ("currency", "JPY|USD", "skip.currency=USD"),
         ("内容", "売上|ｷｬﾝｾﾙ", "column.type=内容"),
         ("赤黒区分", "1|2", "column.type=赤黒区分"),
@@ -78,7 +79,7 @@ def test_refusal_names_every_column_at_once(replay):
 
 
 def test_heading_or_value_alone_shares_one_warning(replay):
-    amounts, (warning,) = replay("status,伝票区分,c7,memo", "E,10,,|Pending,20,DECLINED,返品")
+    amounts, (warning,) = replay("status,伝票区分,c7,memo", "E,10,sent,|Pending,20,DECLINED,返品")
     assert amounts == ["100", "200"]
     assert re.findall(r"'(\w+)' may", warning) == ["status", "伝票区分", "c7", "memo"]
 
@@ -107,9 +108,28 @@ def test_rival_that_disagrees_is_reported_until_a_rule_chooses(replay):
 @pytest.mark.parametrize(
     ("heading", "clean", "differing"),
     [
-        ("any", "1200.00|¥5400|980|-200", "1200|6400|980|200"),
-        ("any", "1200|5400|980|0", "1200|0|980|0"),
-        ("any", "1161|5225|948|200", "1200|5400|980|900"),
+        ("Settled Amount", "1200.00|¥5400|980|-200", "1200|6400|980|200"),
+        ("Settled Amount", "1200|5400|980|0", "1200|0|980|0"),
+        ("Settled Amount", "1161|5225|948|200", "1200|5400|980|900"),
+        ("Settled Amount", "|||", "1200||980|200"),
+        ("精算額", "1161|5225|948|200", "12000|54000|9800|2000"),
+        ("精算額", "1161|5225|948|200", "120|540|98|20"),
+        ("Settlement Currency", "JPY|JPY|JPY|JPY", "JPY|USD|JPY|JPY"),
+        ("Debit/Credit", "CR|CR|CR|DR", "CR|DR|CR|DR"),
+        ("Debit or Credit", "D|C|D|D", "D|C|D|C"),
+        (
+            "取引ステータス",
+            "取引完了|取引完了|取引完了|返金完了",
+            "取引完了|取引失敗|取引完了|返金完了",
+        ),
+        ("取引ステータス", "エラーなし|エラーなし|エラーなし|", "取引失敗|取引失敗|取引失敗|"),
+        ("Status", "Paid|Partially Refunded|Settled|x", "Paid|Bounced|Settled|x"),
+        ("LastPaymentStatus", "OK|OK|OK|OK", "OK|ERR|OK|OK"),
+        ("Settlement Status", "settled|pending|settled|", "settled|settlement_declined|settled|"),
+        ("State", "CA|OK|NY|CA", "COMPLETED|REVERTED|COMPLETED|COMPLETED"),
+        ("any", "JP|NG|US|JP", "COMPLETED|Declined by issuer|COMPLETED|COMPLETED"),
+        ("any", "sent|failed|sent|", "|DECLINED||"),
+        ("approved", "t|t|t|t", "t|f|t|t"),
         ("売上金額", "1091|4910|891|182", "1200|54000|980|200"),
         ("any", "+|+|+|-", "+|-|+|-"),
         ("any", "-|-|-|+", "-|+|-|+"),
@@ -131,33 +151,39 @@ def test_daily_file_lists_a_column_only_if_it_contradicts(daily, heading, clean,
 
 
 @pytest.mark.parametrize(
-    ("headings", "cells"),
+    ("heading", "cells"),
     [
-        ("Subtotal,Tip", "1200,0|5000,400|980,0|200,0"),
-        ("初回請求額,支払回数", "1200,1|1800,3|980,1|200,"),
-        ("Billed,Billed In", "8.05,USD|5400,JPY|980,JPY|1.34,USD"),
+        ("Subtotal", "1200|5000|980|200"),
+        ("Original Amount", "1200|5400|980|1200"),
+        ("Authorized Amount", "1200|6000|980|200"),
+        ("返金可能額", "1000|5400|980|1000"),
     ],
 )
-def test_second_amount_that_a_column_explains_is_a_doubt_unless_watched(daily, headings, cells):
-    amount, explanation = headings.split(",")
-    summary = daily(headings, cells)
+def test_other_second_amount_is_a_doubt_unless_watched(daily, heading, cells):
+    summary = daily(heading, cells)
     assert summary.unread == []
-    assert any(f"where '{explanation}' differs too" in each for each in summary.warnings)
-    assert daily(headings, cells, f"watch={amount}").unread
+    assert any("same.amount" in each for each in summary.warnings)
+    assert daily(heading, cells, f"watch={heading}").unread
 
 
-@pytest.mark.parametrize("batch_cells", [1, 4096])
-@pytest.mark.parametrize(
-    "cells",
-    [
-        "1200,0|1200,0|1000,200|900,0",  # one difference has no tip
-        "1200,0|1200,0|1000,200|1200,200",  # one tip makes no difference
-        "1200,0|1000,200|,|,",  # a single sale does not show what is usual
-    ],
-)
-def test_column_must_set_exactly_the_differing_sales_apart(daily, monkeypatch, cells, batch_cells):
-    monkeypatch.setattr(unread_columns, "_BATCH_CELLS", batch_cells)
-    assert daily("Settled,Tip", cells, rows=[DAY[0]] * 4).unread
+def test_no_other_column_explains_a_settled_amount(daily):
+    assert daily("確定金額,備考", "1200,|54000,金額訂正|980,|200,").unread
+
+
+def test_strict_job_needs_one_result_in_all_sales(tmp_path):
+    def list_unread(cells, *, is_strict):
+        lines = map(",".join, zip(DAY, cells.split("|"), strict=True))
+        path, header = tmp_path / "t.csv", "rrn,original_rrn,type,amount,response_code,Status"
+        path.write_text("\n".join([header, *lines]), encoding="utf-8")
+        table = DailyFile(path, read_mapping(["watch=Status"])).table
+        if is_strict:
+            table.require_rules()
+        list(table)
+        return table.summary().unread
+
+    assert list_unread("A|D|A|R", is_strict=True)
+    assert not list_unread("A|A|A|R", is_strict=True)
+    assert not list_unread("A|D|A|R", is_strict=False)
 
 
 @pytest.mark.parametrize("heading", ["amount (JPY)", "金額（円）"])
@@ -201,6 +227,6 @@ def test_doubts_do_not_depend_on_the_size_of_a_batch(daily, monkeypatch, seed):
         for row in rows
     )
     whole = daily("status,voided,memo,決済金額", cells, rows=rows)
-    monkeypatch.setattr(unread_columns, "_BATCH_CELLS", rng.randrange(1, 100))
+    monkeypatch.setattr(column_batch, "_BATCH_CELLS", rng.randrange(1, 100))
     assert whole.doubts
     assert daily("status,voided,memo,決済金額", cells, rows=rows) == whole

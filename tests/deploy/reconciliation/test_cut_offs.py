@@ -135,15 +135,16 @@ def pay_late(day, terminal="T2"):
     return day.rows()[-3:]
 
 
-@pytest.mark.parametrize(("terminal", "alone"), [("T2", "at_cut_off"), ("T1", "only_ledger")])
-def test_late_sale_must_be_in_one_of_two_files(day, listed, previous, terminal, alone):
+@pytest.mark.parametrize("terminal", ["T1", "T2"])
+def test_late_sale_must_be_in_one_of_two_files(day, run, listed, previous, terminal):
     yesterday = day.rows()
     day.start_next_day()
     first, late, last = pay_late(day, terminal)
     without = format_csv([first, last])
     strict = "--strict", "--map=ignore.column=approval_code"
     assert listed(day) == listed(day, *strict) == listed(day, *previous(yesterday)) == []
-    assert categories(listed(day, text=without)) == [alone]
+    assert categories(listed(day, text=without)) == ["at_cut_off"]
+    assert "--previous" in run(day, text=without).stdout.splitlines()[0]
     assert categories(listed(day, *strict, text=without)) == ["only_ledger"]
     assert categories(listed(day, *previous(yesterday), text=without)) == ["only_ledger"]
     assert listed(day, *previous([*yesterday, late]), text=without) == []
@@ -258,6 +259,20 @@ def test_previous_file_tells_a_late_follow_up_from_a_repeated_one(day, listed, p
     assert categories(listed(day)) == ["unclear_time"]
     assert listed(day, *previous(yesterday)) == []
     assert categories(listed(day, *previous([*yesterday, day.rows()[1]]))) == ["duplicate"]
+
+
+def test_follow_up_that_an_outage_delays_past_midnight_is_left_open(day, listed, previous):
+    refund = day.queue(Type.REFUND, of=day.pay())
+    yesterday = day.rows()
+    day.start_next_day()
+    day.ledger.now_ms -= 22 * HOUR_MS
+    day.pay()
+    day.deliver(refund)
+    date = "--date", str(day.date)
+    assert categories(listed(day, *date)) == ["at_cut_off"]
+    strict = "--strict", "--map=ignore.column=approval_code"
+    assert categories(listed(day, *date, *strict)) == ["unclear_time"]
+    assert categories(listed(day, *date, *previous([*yesterday, day.rows()[1]]))) == ["duplicate"]
 
 
 def test_previous_file_must_be_another_file_and_is_not_overwritten(day, run, previous, tmp_path):

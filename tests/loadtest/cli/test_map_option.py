@@ -355,9 +355,9 @@ def test_draft_from_a_clean_day_still_finds_a_later_contradiction(validate, head
     text = f"rrn,type,amount,{heading}\n00000004A001,sale,5,5\n00000004A002,sale,7,"
     validate(f"{text}7")
     kessai("validate", "in.csv", "--write-map=new.toml")
-    summary = validate(f"{text}8", "new.toml")["summary"]
-    assert summary["ignored_columns"] == []
-    assert [each["place"] for each in summary["unread"]] == [f"column '{heading}'"]
+    assert validate(f"{text}7", "new.toml")["summary"]["ignored_columns"] == []
+    message = validate(f"{text}8", "new.toml")["message"]
+    assert message == f"line 3: '{heading}' is '8', but 'amount' is '7'"
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,162 @@
+"""Proposes `expect` and `same` rules from the values of one clean day. Headings play no part.
+
+A proposed rule should hold on every clean day, so the values must suggest a reason for it: the
+column repeats another one, or it has a few values that recur. Rules are first found for the
+commonest kind of sale. Another kind of row gets a `when` rule only if it breaks them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from deploy.inputs.tables.column_batch import ColumnBatch, RowKind, read_number
+from deploy.inputs.tables.declared_columns import comparable
+from deploy.inputs.tables.mapping import Declaration, normalise
+from deploy.inputs.tables.vocabulary import YEN_WORDS
+
+_MAX_VALUES: Final = 12
+_MAX_VALUE_CHARS: Final = 40
+_SERIAL_OR_DATE: Final = re.compile(r"\d{3}|\d[-/:年月時]\d")
+_SHORT_CODE: Final = re.compile(r"\d{3,4}")
+
+Proposal = dict[Declaration, list[str]]
+"""The rules for one column, as in `TableMapping.declared`."""
+
+
+@dataclass(slots=True)
+class _Profile:
+    """What one column holds in one kind of row."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    """The rows with each value. Counting stops once there are too many values."""
+    digest: int = 0
+    """A hash of all cells in order, so that equal columns are found without comparing each pair."""
+
+    def add(self, cells: list[str], *, is_credit: bool) -> None:
+        """Note some more cells. The sign of a credit is disregarded, as by a `same` rule."""
+        if len(self.counts) <= _MAX_VALUES:
+            self.counts.update(cells)
+        values = map(comparable, cells)
+        if is_credit:
+            values = map(_drop_sign, values)
+        self.digest = hash((self.digest, *map(str, values)))
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the values seem to be all that there are.
+
+        The share of values that occur once estimates the chance of a new one (Good-Turing).
+        Empty cells are left out, or a column of rare remarks would seem closed.
+        """
+        if len(self.counts) > _MAX_VALUES or max(map(len, self.counts)) > _MAX_VALUE_CHARS:
+            return False
+        filled = [count for value, count in self.counts.items() if value]
+        return len(self.counts) == 1 or 2 * filled.count(1) <= sum(filled)
+
+
+class Proposer:
+    """Collects the values of a table's columns.
+
+    `labels` has the name by which a rule selects each column, and `read` the reader's names for
+    those that are read. If a `minus` rule computes the amount, `net_amount_at` is its position.
+    """
+
+    def __init__(
+        self, labels: Mapping[int, str], read: Mapping[int, str], net_amount_at: int | None
+    ) -> None:
+        self._labels, self._read, self._net_amount_at = labels, read, net_amount_at
+        self._profiles: defaultdict[str, defaultdict[int, _Profile]] = defaultdict(
+            lambda: defaultdict(_Profile)
+        )
+        self._rows: Counter[RowKind] = Counter()
+
+    def add(self, batch: ColumnBatch) -> None:
+        """Note some more rows."""
+        self._rows.update(batch.kinds)
+        indexes: defaultdict[str, list[int]] = defaultdict(list)
+        for index, kind in enumerate(batch.kinds):
+            indexes[kind.name].append(index)
+        for name, rows in indexes.items():
+            is_credit = batch.kinds[rows[0]].is_credit
+            for at in self._labels:
+                column = batch["amount"] if at == self._net_amount_at else batch.values[at]
+                self._profiles[name][at].add([column[row] for row in rows], is_credit=is_credit)
+
+    def propose(self, positions: Iterable[int]) -> Iterator[tuple[int, Proposal]]:
+        """Yield the rules for each of these columns that allows any."""
+        if not self._rows:
+            return
+        usual = max(self._rows, key=lambda kind: (kind.is_sale, self._rows[kind])).name
+        equal: defaultdict[int, list[int]] = defaultdict(list)
+        for at in sorted(self._labels, key=lambda at: at not in self._read):
+            equal[self._profiles[usual][at].digest].append(at)
+        for at in positions:
+            profile = self._profiles[usual][at]
+            first = equal[profile.digest][0]
+            values = self._list_values(usual, at)
+            # Constant columns are often equal by chance, such as a tip and a chargeback of 0.
+            if first != at and not (values and len(profile.counts) == 1):
+                yield at, self._propose_same(at, first)
+            elif values:
+                yield at, self._propose_values(at, values)
+
+    def _propose_same(self, at: int, other: int) -> Proposal:
+        """Return the rules for a column that equals another in the commonest kind of row."""
+        subject = self._read.get(other, self._labels[other])
+        rules = {Declaration("", "same", subject): [self._labels[at]]}
+        for kind, profiles in self._profiles.items():
+            if profiles[at].digest != profiles[other].digest:
+                values = self._list_values(kind, at)
+                is_blank = all(not read_number(value) for value in values)
+                rules |= self._propose_exception(kind, at, values if is_blank else [])
+        return rules
+
+    def _propose_values(self, at: int, usual: list[str]) -> Proposal:
+        """Return the rules for a column that has these values in the commonest kind of row."""
+        rules = {Declaration("", "expect", self._labels[at]): usual}
+        for kind, profiles in self._profiles.items():
+            seen = profiles[at].counts.keys()
+            if not seen <= set(usual):
+                values = self._list_values(kind, at)
+                if values and not seen.isdisjoint(usual):
+                    values = sorted({*values, *usual})
+                rules |= self._propose_exception(kind, at, values)
+        return rules
+
+    def _propose_exception(self, kind: str, at: int, values: list[str]) -> Proposal:
+        """Return the rule that gives a kind of row its own values, or without any, frees it."""
+        if values:
+            return {Declaration(kind, "expect", self._labels[at]): values}
+        return {Declaration(kind, "ignore", "column"): [self._labels[at]]}
+
+    def _list_values(self, kind: str, at: int) -> list[str]:
+        """List a column's values in a kind of row; none if other days probably have others."""
+        profile = self._profiles[kind][at]
+        if not profile.is_closed:
+            return []
+        if any(map(_may_change_daily, profile.counts)) and not self._is_code_of_kind(at):
+            return []
+        return sorted(profile.counts)
+
+    def _is_code_of_kind(self, at: int) -> bool:
+        """Whether a column has a short code that depends on the kind of row, like 0200 and 0220."""
+        counts = [profiles[at].counts for profiles in self._profiles.values()]
+        codes: Collection[str] = set().union(*counts)
+        is_repeated = any(each.total() > 1 for each in counts)
+        is_fixed = all(len(each) == 1 for each in counts) and is_repeated
+        return is_fixed and len(codes) > 1 and all(map(_SHORT_CODE.fullmatch, codes))
+
+
+def _may_change_daily(value: str) -> bool:
+    """Whether a value may be a date or a batch number, which is constant only within one file."""
+    is_fixed = read_number(value) == 0 or normalise(value) in YEN_WORDS
+    return bool(_SERIAL_OR_DATE.search(value)) and not is_fixed
+
+
+def _drop_sign(value: float | str) -> float | str:
+    """Return a number's magnitude, or a text as it is."""
+    return abs(value) if isinstance(value, float) else value

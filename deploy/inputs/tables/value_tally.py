@@ -1,0 +1,215 @@
+"""Counts the values of one column that is neither read nor declared, and guesses what they say."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from functools import lru_cache
+from itertools import filterfalse
+from typing import Final
+
+from deploy.inputs.tables.column_batch import ColumnBatch, RowKind
+from deploy.inputs.tables.header import fold
+from deploy.inputs.tables.mapping import normalise
+from deploy.inputs.tables.meanings import (
+    BARE_STATE,
+    NOTHING,
+    OWN_STATUS,
+    WORDS,
+    Meaning,
+    mentions_failure,
+    mentions_undoing,
+)
+from deploy.inputs.tables.summary import count_of
+from deploy.inputs.values import InputError, parse_date, quote
+from kessai_wire.values import JST
+
+SHOWN_VALUES: Final = 5
+NOTE_IN_HEADING: Final = re.compile(r"(?<=.)[(\[【].*")
+_MAX_WORD_CHARS: Final = 30
+_MAX_HEADING_CHARS: Final = 100
+_MAX_VALUES: Final = 200
+_OTHER_VALUES: Final = "..."
+_DIGIT: Final = re.compile("[0-9]")
+_ALTERNATIVES: Final = re.compile(r"\b([a-z])[a-z]* ?(?:/| or ) ?([a-z])")
+
+Cell = tuple[str, RowKind]
+"""A value, in rows of one kind."""
+
+
+class ValueTally:
+    """The values of one unread column: all of them if its heading is known, and else its words."""
+
+    def __init__(
+        self, position: int, heading: str, meanings: Iterable[Meaning], *, is_strict: bool
+    ) -> None:
+        self.position, self._is_strict = position, is_strict
+        self.name = NOTE_IN_HEADING.sub("", fold(heading[:_MAX_HEADING_CHARS]))
+        self.named = [each for each in meanings if re.fullmatch(each.headings, self.name)]
+        alternatives = _ALTERNATIVES.search(heading[:_MAX_HEADING_CHARS].casefold())
+        self._initials = set(alternatives.groups()) if alternatives else set()
+        """The first letters of the two things that a heading such as `A/B` offers."""
+        self._filled = 0
+        self.counts: Counter[Cell] = Counter()
+        self._rows = 0
+        self.first_lines: dict[Cell, int] = {}
+        self._undone = next((each for each in self.named if each.is_explained_by_refund), None)
+        self._refunds_due: Counter[str] = Counter()
+        """The sales that are marked as undone, less the rows that undo one; by RRN, if any."""
+
+    def add(self, batch: ColumnBatch) -> None:
+        """Count the values of some more rows."""
+        values = batch.values[self.position]
+        self._rows += len(values)
+        wanted = set(values)
+        self._filled += len(values) - values.count("")
+        if not (self.named or self.name == BARE_STATE):
+            without_digits = filterfalse(_DIGIT.search, wanted)
+            short = (each for each in without_digits if len(each) <= _MAX_WORD_CHARS)
+            wanted = {each for each in short if _is_word(each) or self._abbreviates(each)}
+        if not wanted:
+            return
+        cells = list(zip(values, batch.kinds, strict=True))
+        for (value, kind), count in Counter(cells).items():
+            if value in wanted:
+                cell = value, kind
+                is_surplus = cell not in self.counts and len(self.counts) >= _MAX_VALUES
+                if is_surplus and value and not _is_word(value):
+                    cell = _OTHER_VALUES, kind
+                if cell not in self.counts:
+                    self.first_lines[cell] = batch.lines[cells.index((value, kind))]
+                self.counts[cell] += count
+        if self._undone:
+            self._count_refunds(batch, cells, self._undone)
+
+    def _count_refunds(self, batch: ColumnBatch, cells: Sequence[Cell], undone: Meaning) -> None:
+        """Set the sales that this column marks as undone against the rows that undo one."""
+        relevant = {
+            (value, kind)
+            for value, kind in set(cells)
+            if kind.is_credit or (kind.is_sale and not is_harmless(undone, value))
+        }
+        for cell, rrn, original in zip(cells, batch["rrn"], batch["original_rrn"], strict=True):
+            if cell in relevant:
+                self._refunds_due[original or rrn] += 1 if cell[1].is_sale else -1
+
+    def judge(self, meaning: Meaning) -> tuple[list[Cell], bool]:
+        """Return the cells that are in doubt under a meaning, and whether they contradict."""
+        if meaning.is_explained_by_refund and not +self._refunds_due:
+            return [], False
+        if meaning.is_result and (failed := self._find_failures(meaning)):
+            return failed, True
+        if meaning.is_direction and (reversed_sales := self._find_reversed_sales()):
+            return reversed_sales, True
+        cells = [e for e in self.counts if e[1].is_approved]
+        if meaning.is_about_sales:
+            cells = [e for e in cells if e[1].is_sale]
+        is_named = meaning in self.named
+        if not is_named:
+            cells = [e for e in cells if _is_word(e[0])]
+        adverse = [e for e in cells if _matches(meaning.adverse, e[0])]
+        is_marked = any(_matches(meaning.markers, value) for value, _ in self.counts)
+        is_all_units = meaning.is_unit and self._count(adverse) == self._rows
+        if not (is_named or is_marked or is_all_units):
+            # Values such as `1` and `USD` say nothing without their heading.
+            speaks_alone = meaning.is_unit or meaning.markers != NOTHING
+            return (adverse if speaks_alone else []), False
+        unknown = [e for e in cells if e[0] and not is_harmless(meaning, e[0])]
+        has_unset_rows = any(is_harmless(meaning, value) for value, _ in self.counts)
+        if is_named and meaning.is_flag and has_unset_rows:
+            return unknown, True
+        if adverse:
+            return adverse, True
+        is_own_result = meaning.is_result and bool(re.fullmatch(OWN_STATUS, self.name))
+        is_uniform = meaning.must_be_uniform and (is_named or not meaning.is_result)
+        if is_uniform or (self._is_strict and is_own_result):
+            # Among rows of one kind, a harmless value is the usual one, or else the commonest.
+            ranked = sorted(cells, key=lambda cell: (cell not in unknown, self.counts[cell]))
+            usual = {kind: value for value, kind in ranked}
+            if varying := [(value, kind) for value, kind in unknown if value != usual[kind]]:
+                return varying, True
+        return (unknown if is_named else []), False
+
+    def _find_failures(self, meaning: Meaning) -> list[Cell]:
+        """Return the cells that mark an approved row as failed.
+
+        No list has every word for a failure, so the column's other cells are the evidence. Beside a
+        success, the payment's own status must not say anything unknown, and any other column must
+        not mention a failure. Beside values such as `JP` or `sent`, it is about something else.
+        """
+        cells = [cell for cell in self.counts if cell[0] and cell[1].is_approved]
+        successes = [cell for cell in self.counts if _matches(meaning.markers, cell[0])]
+        failures = [cell for cell in cells if mentions_failure(cell[0])]
+        is_own_status = bool(re.fullmatch(OWN_STATUS, self.name)) or (
+            self.name == BARE_STATE and 2 * self._count(successes) >= self._filled
+        )
+        if is_own_status and any(kind.is_sale for _, kind in successes):
+            failures += [
+                (value, kind)
+                for value, kind in cells
+                if kind.is_sale
+                and not (is_harmless(meaning, value) or mentions_undoing(value))
+                and (value, kind) not in failures
+            ]
+        if successes or meaning in self.named:
+            return failures
+        bare = [cell for cell in self.counts if _matches(meaning.adverse, cell[0])]
+        return failures if self._count(bare) == self._filled else []
+
+    def _find_reversed_sales(self) -> list[Cell]:
+        """Return the sales that have the refunds' side of a column such as `Debit/Credit`.
+
+        Which side is which depends on whose books the file shows, so the refunds decide.
+        """
+        sides = {value for value, _ in self.counts if self._abbreviates(value)}
+        refunded = {value for value, kind in self.counts if kind.is_credit}
+        if len(sides) != 2 or len(refunded) != 1 or self._count(self.counts) < self._filled:
+            return []
+        sales = [cell for cell in self.counts if cell[1].is_sale]
+        reversed_sales = [cell for cell in sales if cell[0] in refunded & sides]
+        return reversed_sales if 2 * self._count(reversed_sales) < self._count(sales) else []
+
+    def _abbreviates(self, value: str) -> bool:
+        """Whether a cell may stand for one of the heading's two alternatives."""
+        return len(self._initials) == 2 and value[:1].casefold() in self._initials
+
+    def _count(self, cells: Iterable[Cell]) -> int:
+        """Return the number of rows that have one of these cells."""
+        return sum(self.counts[cell] for cell in cells)
+
+    def describe(self, cells: Sequence[Cell]) -> str:
+        """List some cells' values, with their numbers of rows and the first line."""
+        counts: Counter[str] = Counter()
+        for cell in cells:
+            counts[cell[0]] += self.counts[cell]
+        shown = [f"{quote(e)} in {count_of(n, 'row')}" for e, n in counts.most_common(SHOWN_VALUES)]
+        return f"{', '.join(shown)}, first in line {min(self.first_lines[e] for e in cells)}"
+
+
+def _matches(pattern: str, value: str) -> bool:
+    """Whether a cell is one of a `Meaning`'s values."""
+    return bool(re.fullmatch(pattern, normalise(value)))
+
+
+def is_harmless(meaning: Meaning, value: str) -> bool:
+    """Whether a value certainly changes nothing."""
+    if meaning.may_be_scheduled and _is_future_date(value):
+        return True
+    return _matches(meaning.harmless, value) and not _matches(meaning.adverse, value)
+
+
+def _is_future_date(value: str) -> bool:
+    """Whether a cell is a date after today."""
+    try:
+        # The year 9999, which stands for never, is beyond the parser's range.
+        return parse_date(value.replace("9999", "9998")) > datetime.now(JST).date()
+    except InputError:
+        return False
+
+
+@lru_cache(maxsize=4096)
+def _is_word(value: str) -> bool:
+    """Whether a value is worth counting under any heading."""
+    return bool(WORDS.fullmatch(normalise(value))) or mentions_failure(value)
