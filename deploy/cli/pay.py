@@ -32,7 +32,6 @@ from deploy.cli.pay_output import (
 )
 from deploy.cli.pay_session import TopologyRouter
 from deploy.cli.receipt import receipt
-from deploy.cli.streams import survive_write_errors
 from deploy.inputs import values
 from deploy.state import STATE
 from deploy.topology import Topology
@@ -203,7 +202,6 @@ def pay(
 
     Exit status 0: approved, 1: declined, 2: refused or not sent, 3: outcome unknown.
     """
-    survive_write_errors()
     day = date or datetime.datetime.now(JST)
     request = Request(merchant, terminal, date_of(day), stan or 0)
     if close:
@@ -262,7 +260,6 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
     Exit status 0: nothing is charged, 1: declined or not in the terminal's journal,
     2: refused or not sent, 3: outcome unknown, or interrupted while it waits for a response.
     """
-    survive_write_errors()
     _exit_if_invalid(check_key(key), as_json)
     advice = f"The payment may still be charged. Repeat: kessai reverse {key}"
     router = TopologyRouter(topology, RetryPolicy(deadline_ms=_REVERSAL_DEADLINE_S * 1000.0))
@@ -303,7 +300,6 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
     Exit status 0: found, 1: not in the ledger, 2: refused or not sent, 3: no response, or
     its business date is archived.
     """
-    survive_write_errors()
     _exit_if_invalid(check_inquiry(key, merchant), as_json)
     require_reachable(topology)
     router = TopologyRouter(topology, RetryPolicy(deadline_ms=_DEADLINE_S * 1000.0))

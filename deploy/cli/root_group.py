@@ -5,8 +5,9 @@ from __future__ import annotations
 import gc
 import json
 from collections import UserDict
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import wraps
 from importlib import import_module
 from itertools import takewhile
 from types import ModuleType
@@ -15,12 +16,15 @@ from typing import Any, Final, NamedTuple
 import click
 
 from deploy.cli.language import language_option, tr
-from deploy.cli.streams import substitute_unencodable
+from deploy.cli.streams import requiring_output, substitute_unencodable, survive_write_errors
 from deploy.ownership import permission_advice
 
 _FIRST_TITLE: Final = ("Start here", "はじめに")
 _EXAMPLES_TITLE: Final = ("To compare designs", "構成を比較するには")
 _LISTS_ALL: Final = "kessai.lists_all"
+
+IsProduct = Callable[[Mapping[str, Any]], bool]
+"""Decides from a command's parameters whether its standard output is its product."""
 
 
 class Entry(NamedTuple):
@@ -43,11 +47,16 @@ class Suggestion(NamedTuple):
 class LazyCommands(UserDict[str, Any]):
     """Commands by name. A module name is replaced by its command on first use."""
 
+    def __init__(self, modules: Mapping[str, str], printers: Mapping[str, IsProduct]) -> None:
+        super().__init__(modules)
+        self._printers = printers
+
     def __getitem__(self, name: str) -> Any:
         """Returns the named command, importing its module on first use."""
         if isinstance(module := self.data[name], str):
             self.data[name] = getattr(_import_without_collection(module), name.replace("-", "_"))
             _add_language_option(self.data[name])
+            _guard_printers(self.data[name], name, self._printers)
         return self.data[name]
 
 
@@ -68,6 +77,7 @@ class RootGroup(click.Group):
 
     `--help` lists only the `first_commands`, and `help_all_option` lists every section.
     Both end with the `examples`. `guesses` has the suggestions for commands that do not exist.
+    `printers` are the commands that fail if they cannot print.
     """
 
     def __init__(
@@ -76,6 +86,7 @@ class RootGroup(click.Group):
         first_commands: Sequence[str],
         examples: Sequence[Suggestion],
         guesses: Mapping[str, Sequence[Suggestion]],
+        printers: Mapping[str, IsProduct],
         **options: Any,
     ) -> None:
         super().__init__(**options)
@@ -84,10 +95,12 @@ class RootGroup(click.Group):
         self._guesses = guesses
         by_name = {entry.name: entry for entries in sections.values() for entry in entries}
         self._first_section = {_FIRST_TITLE: [by_name[name] for name in first_commands]}
-        self.commands = LazyCommands({name: entry.module for name, entry in by_name.items()})
+        modules = {name: entry.module for name, entry in by_name.items()}
+        self.commands = LazyCommands(modules, printers)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Prepare standard output before anything is printed, which may be the help."""
+        """Prepare the output streams before anything is printed, which may be the help."""
+        survive_write_errors()
         substitute_unencodable()
         return super().parse_args(ctx, args)
 
@@ -196,3 +209,21 @@ def _add_language_option(command: click.Command) -> None:
             language_option(command)
     elif not command.context_settings.get("ignore_unknown_options"):  # wraps another program
         language_option(command)
+
+
+def _guard_printers(command: click.Command, path: str, printers: Mapping[str, IsProduct]) -> None:
+    """Make a command, or each subcommand of a group, fail on lost output if it is a printer."""
+    if isinstance(command, click.Group):
+        for name, child in command.commands.items():
+            _guard_printers(child, f"{path} {name}", printers)
+    callback = command.callback
+    if callback is None or path not in printers:
+        return
+
+    @wraps(callback)
+    def guarded(**params: Any) -> Any:
+        """Run the command."""
+        with requiring_output() if printers[path](params) else nullcontext():
+            return callback(**params)
+
+    command.callback = guarded

@@ -1,13 +1,17 @@
-"""Keeps a failure to print from changing a command's exit status."""
+"""Keeps a failure to print from changing a command's exit status, unless printing is its job."""
 
 from __future__ import annotations
 
 import codecs
 import io
 import os
+import select
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TextIO
+
+import click
 
 _SUBSTITUTE: Final = "kessai.substitute"
 _IN_ASCII: Final = {"¥": "JPY ", "–": "-", "—": "-", "─": "-", "…": "...", "•": "*", "✗": "x"}
@@ -36,36 +40,71 @@ def _substitute(problem: UnicodeError) -> tuple[str | bytes, int]:
 
 
 def survive_write_errors() -> None:
-    """Let the command go on if its output is a closed pipe or a full disk.
+    """Let the command go on if its output is closed, or is on a full disk.
 
-    Click and Python exit with 1 after a failed write, which for a payment means "declined".
+    Click and Python would abandon the work and exit with 1, which for a payment means "declined".
     Streams that an embedding program has replaced are left alone.
     """
-    if sys.stdout is sys.__stdout__ and sys.stdout is not None:
+    if sys.stdout is sys.__stdout__:
         sys.stdout = _reopen(sys.stdout)
-    if sys.stderr is sys.__stderr__ and sys.stderr is not None:
+    if sys.stderr is sys.__stderr__:
         sys.stderr = _reopen(sys.stderr)
 
 
-def _reopen(stream: TextIO) -> TextIO:
+@contextmanager
+def requiring_output() -> Iterator[None]:
+    """Fail the block as soon as standard output cannot be written, as an export must."""
+    output = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
+    if not isinstance(output, _Output):  # an embedding program's stream raises by itself
+        yield
+        return
+    output.is_required = True
+    try:
+        yield
+        sys.stdout.flush()
+    finally:
+        output.is_required = False
+
+
+def _reopen(stream: TextIO | None) -> TextIO:
     """Return a stream to the same file, whose writes cannot fail."""
+    if stream is None:  # the shell has closed it; read-only, so that output counts as lost
+        unwritable = _Output(os.open(os.devnull, os.O_RDONLY), "w")
+        return io.TextIOWrapper(io.BufferedWriter(unwritable), "utf-8", "backslashreplace")
+    with suppress(OSError):
+        stream.flush()
     output = io.BufferedWriter(_Output(stream.fileno(), "w", closefd=False))
     return io.TextIOWrapper(output, stream.encoding, stream.errors, line_buffering=True)
 
 
 class _Output(io.FileIO):
-    """A file that warns of its first write error, and discards everything from then on."""
+    """A file that reports its first write error, and discards everything from then on."""
 
+    is_required = False
     _has_failed = False
 
     def write(self, data: Any, /) -> int:
         """Write some of `data`, and return how many bytes are dealt with."""
-        if not self._has_failed:
+        while not self._has_failed:
             try:
                 return os.write(self.fileno(), data)
+            except BlockingIOError:  # another process has made the shared pipe non-blocking
+                poll = select.poll()
+                poll.register(self, select.POLLOUT)
+                poll.poll()
             except OSError as problem:
                 self._has_failed = True
-                warning = f"Warning: cannot print ({problem.strerror}); see the exit status.\n"
-                with suppress(OSError):
-                    os.write(2, warning.encode())
+                self._report(problem)
         return len(data)
+
+    def _report(self, problem: OSError) -> None:
+        """Fail or warn. A closed pipe gets no message, because `| head` closes it on purpose."""
+        is_closed_pipe = isinstance(problem, BrokenPipeError)
+        if self.is_required and is_closed_pipe:
+            raise problem  # click exits with 1
+        if self.is_required:
+            raise click.ClickException(f"cannot print: {problem.strerror}") from problem
+        if not is_closed_pipe:
+            warning = f"Warning: cannot print ({problem.strerror}); see the exit status.\n"
+            with suppress(OSError):
+                os.write(2, warning.encode())

@@ -15,6 +15,7 @@ from deploy.environment import drop_grpc_variables
 from deploy.signals import interrupt_on_signals
 from deploy.state import IS_CHECKOUT, STATE
 from loadtest.cli.guesses import GUESSES
+from loadtest.cli.printers import PRINTERS
 
 drop_grpc_variables()  # before a subcommand imports gRPC, which reads them
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # or it logs every failed TLS handshake
@@ -387,6 +388,7 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
     first_commands=FIRST_COMMANDS,
     examples=EXAMPLES,
     guesses=GUESSES,
+    printers=PRINTERS,
     epilog=_EPILOG,
     context_settings={"help_option_names": ["-h", "--help"]},
 )

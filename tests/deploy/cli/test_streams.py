@@ -4,21 +4,33 @@ import os
 import subprocess
 import sys
 
+import click
 import pytest
 from click.testing import CliRunner
 
 from deploy.state import PROJECT
 from kessai import main
+from loadtest.cli.printers import PRINTERS
 from tests.waiting import LIMIT_S
 
 PRINT_AND_EXIT_WITH_3 = """
 import sys, click
 from deploy.cli.streams import survive_write_errors
 survive_write_errors()
-click.echo("text")
+click.echo("text" * int(sys.argv[1]))
 click.echo(b"bytes")
 click.echo("note", err=True)
-sys.exit(3)
+sys.exit(3 + sys.stdout.isatty())
+"""
+PRINT_WITHOUT_FLUSH = """
+import sys, click
+from deploy.cli.streams import requiring_output, survive_write_errors
+survive_write_errors()
+try:
+    with requiring_output():
+        sys.stdout.buffer.write(b"row")
+except click.ClickException:
+    sys.exit(7)
 """
 
 
@@ -48,9 +60,27 @@ def test_files_and_json_are_utf_8_in_any_encoding(command):
     assert run_in("latin-1", *command.split()).stdout_bytes == expected
 
 
-def print_to(stdout, stderr=subprocess.PIPE):
-    command = [sys.executable, "-c", PRINT_AND_EXIT_WITH_3]
+def run_python(*arguments, stdout, stderr=subprocess.PIPE):
+    command = [sys.executable, *arguments]
     return subprocess.run(command, cwd=PROJECT, stdout=stdout, stderr=stderr, timeout=LIMIT_S)
+
+
+def print_to(stdout, stderr=subprocess.PIPE):
+    return run_python("-c", PRINT_AND_EXIT_WITH_3, "1", stdout=stdout, stderr=stderr)
+
+
+@pytest.fixture
+def full_disk():
+    with open("/dev/full", "wb") as file:
+        yield file
+
+
+@pytest.fixture
+def closed_pipe():
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb") as pipe:
+        yield pipe
 
 
 def test_working_output_is_unchanged():
@@ -58,14 +88,64 @@ def test_working_output_is_unchanged():
     assert (done.returncode, done.stdout, done.stderr) == (3, b"text\nbytes\n", b"note\n")
 
 
-def test_full_disk_keeps_the_exit_status_and_warns_once():
-    with open("/dev/full", "wb") as full:
-        done = print_to(full)
+def test_full_disk_keeps_the_exit_status_and_warns_once(full_disk):
+    done = print_to(full_disk)
     assert (done.returncode, done.stderr.count(b"Warning")) == (3, 1)
 
 
-def test_closed_pipe_keeps_the_exit_status():
-    reader, writer = os.pipe()
-    os.close(reader)
-    with os.fdopen(writer, "wb") as pipe:
-        assert print_to(pipe, pipe).returncode == 3
+def test_closed_pipe_keeps_the_exit_status(closed_pipe):
+    assert print_to(closed_pipe, closed_pipe).returncode == 3
+
+
+def test_closed_descriptor_keeps_the_exit_status():
+    command = ["sh", "-c", '"$@" >&- 2>&-', "sh", sys.executable, "-c", PRINT_AND_EXIT_WITH_3, "1"]
+    assert subprocess.call(command, cwd=PROJECT, timeout=LIMIT_S) == 3
+
+
+def test_non_blocking_pipe_gets_all_output():
+    reader, writer = os.pipe2(0)
+    os.set_blocking(writer, False)
+    command = [sys.executable, "-c", PRINT_AND_EXIT_WITH_3, "1000000"]
+    with subprocess.Popen(command, cwd=PROJECT, stdout=writer), open(reader, "rb", 0) as pipe:
+        os.close(writer)
+        received = sum(map(len, iter(lambda: pipe.read(64), b"")))
+    assert received == 4_000_000 + len("\nbytes\n")
+
+
+@pytest.mark.parametrize(
+    ("command", "status"),
+    [("validate renewed-3node", 0), ("drill run --no-such-option --json", 3)],
+)
+def test_any_command_keeps_its_exit_status(command, status, full_disk, closed_pipe):
+    done = run_python("kessai.py", *command.split(), stdout=full_disk, stderr=closed_pipe)
+    assert done.returncode == status
+
+
+def test_command_whose_product_is_its_output_fails_without_it(full_disk, closed_pipe):
+    done = run_python("kessai.py", "drill", "show", "demo", stdout=full_disk)
+    assert done.returncode == 1
+    assert done.stderr == b"Error: cannot print: No space left on device\n"
+    done = run_python("kessai.py", "drill", "show", "demo", stdout=closed_pipe)
+    assert (done.returncode, done.stderr) == (1, b"")
+
+
+def test_loss_of_buffered_output_is_noticed(full_disk):
+    assert run_python("-c", PRINT_WITHOUT_FLUSH, stdout=full_disk).returncode == 7
+
+
+def subcommands(group, prefix=""):
+    for name in list(group.commands):
+        command = group.commands[name]
+        if isinstance(command, click.Group):
+            yield from subcommands(command, f"{prefix}{name} ")
+        else:
+            yield prefix + name, command
+
+
+def test_every_command_that_prints_or_lists_is_a_printer():
+    commands = dict(subcommands(main))
+    verbs = ("Print", "List", "Show")
+    printing = {name for name, command in commands.items() if command.help.startswith(verbs)}
+    assert printing - set(PRINTERS) == {"backup archive find", "acquirer simulate"}
+    for name, is_product in PRINTERS.items():
+        assert is_product({param.name: None for param in commands[name].params}) in (True, False)
