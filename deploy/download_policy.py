@@ -17,7 +17,11 @@ REFUSAL: Final = f"{OFFLINE} forbids downloads (run `{COMMAND} up --download-onl
 # A password may contain `@` or `/`, so everything up to the last `@` goes. The second form is a
 # proxy that was given without a scheme.
 _LOGIN: Final = re.compile(r"(?<=://)\S*@|(?<![^\s'\"=(])[^\s'\"=(/:]+:(?!//)\S+@")
-_QUERY: Final = re.compile(r"(/[^\s?/]*\?)[^\s'\"]+")
+
+# Some mirrors take a token in the path or the query. pip also prints a path without its host, and
+# apt names its copy of an index after the URL.
+_BEFORE_PATH: Final = r"(?<!/)//[^\s/?'\"]+[/?]|url: /|\)': /|/lists/"
+_PATH: Final = re.compile(rf"({_BEFORE_PATH})[^\s'\"]+")
 
 
 def is_offline() -> bool:
@@ -26,5 +30,5 @@ def is_offline() -> bool:
 
 
 def without_credentials(text: str) -> str:
-    """Mask the user name, password and query string of every URL in `text`."""
-    return _QUERY.sub(r"\1***", _LOGIN.sub("***@", text))
+    """Mask the user name, password, path and query string of every URL in `text`."""
+    return _PATH.sub(r"\1***", _LOGIN.sub("***@", text))

@@ -136,7 +136,8 @@ DOWNLOADS: Final = (
     ),
     Download(
         name="containers",
-        content="`docker.io`, `containerd`, `runc`, `docker-compose`, `mmdebstrap`, "
+        content="`docker.io`, `containerd`, `runc`, `docker-compose` "
+        "(Ubuntu: `docker-compose-v2`), `mmdebstrap`, "
         "a base system with Python, and the locked libraries",
         needed_for="`docker`, `--on docker`",
         source=f"{_APT_OR_LATER}; pip's index; for the base system, mmdebstrap's default mirror "

@@ -292,6 +292,17 @@ def test_offline_launcher_runs_commands_and_never_deletes_its_environment(instal
     assert (installed.root / ".venv" / "kessai-packages").exists()
 
 
+@pytest.mark.parametrize("status", [0, 1])
+def test_neither_the_log_nor_a_message_holds_a_credential(checkout, status):
+    urls = "http://ci:secret@mirror/a http://mirror/secret/a 'https://mirror?key=secret' refused"
+    step = f'''    "-m pip "*) echo "{urls}"; exit {status} ;;\nesac'''
+    checkout.program("python3.11", PYTHON.replace("esac", step))
+    code, _, err = checkout.run("demo")
+    log = (checkout.root / ".kessai" / "install.log").read_text()
+    assert (code, log.count("mirror"), "refused" in err) == (status, 3, bool(status))
+    assert "secret" not in log + err
+
+
 def test_environment_of_an_earlier_release_keeps_every_extra(installed):
     (installed.root / ".venv" / "kessai-packages").unlink()
     (installed.root / "deploy" / "requirements.lock").write_text("one==2 --hash=sha256:0\n")

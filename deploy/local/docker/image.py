@@ -71,7 +71,8 @@ def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
             _populate_build_context(Path(work), version, binary)
             client.images.build(path=work, tag=name, buildargs={"BASE": base}, forcerm=True)
     except DockerException as problem:
-        raise ClusterError(f"{name} cannot be built: {problem}") from problem
+        reason = without_credentials(str(problem))
+        raise ClusterError(f"{name} cannot be built: {reason}") from problem
     return name
 
 

@@ -2,7 +2,9 @@
 
 import dataclasses
 import json
+import os
 import re
+import socket
 
 import pytest
 
@@ -98,6 +100,22 @@ def test_offline_setting_stops_pip(tmp_path, monkeypatch):
         patroni.find(tools=tmp_path)
     with pytest.raises(ClusterError, match="KESSAI_OFFLINE"):
         wheels.install(wheels.requirements({"click"}, "3.11"), "3.11", tmp_path)
+
+
+@pytest.mark.parametrize("variable", ["PIP_INDEX_URL", "PIP_PROXY"])
+def test_error_of_pip_holds_no_credential(variable, tmp_path, monkeypatch):
+    for name in [name for name in os.environ if re.search("^PIP_|_PROXY$", name.upper())]:
+        monkeypatch.delenv(name)
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed_port.getsockname()[1]}"
+        monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
+        monkeypatch.setenv("PIP_RETRIES", "1")
+        monkeypatch.setenv("PIP_INDEX_URL", f"http://{address}/secret-path/simple")
+        monkeypatch.setenv(variable, f"http://ci:secret-word@{address}/secret-path/simple")
+        with pytest.raises(ClusterError, match="refused") as failure:
+            wheels.install(wheels.requirements({"click"}, "3.11"), "3.11", tmp_path)
+    assert "secret" not in str(failure.value)
 
 
 if __name__ == "__main__":

@@ -198,5 +198,19 @@ def test_credential_in_a_url_is_masked_and_the_host_is_kept(template, secret):
 
 
 def test_message_without_a_credential_is_unchanged():
-    text = "E: http://127.0.0.1:80/a InRelease: (111: refused), key of <ops@example.com>. Why?"
+    text = "E: http://127.0.0.1:80/ file:///a/b: (111: refused), key of <ops@example.com>. Why?"
     assert without_credentials(text) == text
+
+
+@pytest.mark.parametrize("is_garbled", [False, True])
+def test_token_in_a_mirror_s_path_is_masked(is_garbled, archive, mirror, etc, tmp_path):
+    token = f"path-token-{is_garbled}"
+    if is_garbled:  # apt then names its own copy of the file, whose name holds the path
+        (suite := archive / token / "dists/bookworm").mkdir(parents=True)
+        (suite / "InRelease").write_text("-----BEGIN PGP SIGNED MESSAGE-----\n")
+    (etc / "a.list").write_text(f"deb {mirror.url}{token} bookworm main\n")
+    progress = []
+    with pytest.raises(ToolMissing, match=f"127.0.0.1:{mirror.server_port}") as failure:
+        EXAMPLE.find(tmp_path / "tools", progress.append)
+    assert any(token in path for path in mirror.requests)
+    assert token not in f"{progress} {failure.value}"
