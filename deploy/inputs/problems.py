@@ -52,7 +52,11 @@ class Problems:
         except ValueError as problem:
             self.add(problem)
 
+    def combined(self) -> ValueError:
+        """Return the recorded errors, of which there must be at least one, as one."""
+        return combine(self._found)
+
     def raise_if_any(self) -> None:
         """Raise the recorded errors as one."""
         if self._found:
-            raise combine(self._found)
+            raise self.combined()

@@ -78,6 +78,44 @@ def convert(raw: object, kind: type[_T], key: str = "") -> _T:
         raise _error((key + below.rstrip("`")).lstrip("."), reason) from problem
 
 
+def convert_readable(raw: object, kind: type[_T], dispensable: Collection[str] = ()) -> _T | None:
+    """Convert what is readable of a table that `convert` rejected, to look for further errors.
+
+    A misspelt key counts as the right one, and other unknown keys are left out. So are invalid
+    values under the top-level keys in `dispensable`. Any other invalid value gives None, because
+    checks would blame the default that replaced it.
+    """
+    try:
+        return convert(_repair(raw, _type_info(kind), "", dispensable), kind)
+    except InputError:
+        return None
+
+
+def _repair(raw: object, shape: inspect.Type, key: str, dispensable: Collection[str]) -> object:
+    """Return a copy of a raw TOML value with the changes that `convert_readable` describes."""
+    if isinstance(shape, inspect.UnionType):
+        options = [each for each in shape.types if not isinstance(each, inspect.NoneType)]
+        shape = options[0] if len(options) == 1 else shape
+    if isinstance(shape, inspect.CollectionType) and isinstance(raw, list):
+        return [_repair(item, shape.item_type, key, dispensable) for item in raw]
+    if not (isinstance(shape, inspect.StructType) and isinstance(raw, dict)):
+        return raw
+    fields = {field.encode_name: field.type for field in shape.fields}
+    result = {}
+    for given, value in raw.items():
+        name = given if given in fields else values.closest(given, fields)
+        if not name or (name != given and name in raw):
+            continue
+        path = _join_key_path(key, name)
+        result[name] = _repair(value, fields[name], path, dispensable)
+        if path.partition(".")[0] in dispensable:
+            try:
+                _coerce(result[name], fields[name], path)
+            except InputError:
+                del result[name]
+    return result
+
+
 def move_alias(table: msgspec.Struct, alias: str, key: str, divisor: float = 1) -> None:
     """Move a number from the field `alias` to `key`, in a struct's `__post_init__`.
 

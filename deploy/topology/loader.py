@@ -9,7 +9,7 @@ import re
 from collections.abc import Container, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -37,6 +37,9 @@ _SLOW_TIMINGS: Final = Timings(suspicion_ms=500, eviction_ms=1500)
 _EARLIER_BATCHES_UNDER_WAY: Final = 4
 """The default up to 9fc186a, which wrote it into every stored topology."""
 
+_TUNING: Final = ("switching", "operators", "timings", "limits", "rebuild", "retention", "rtt_ms")
+"""The keys whose defaults can stand in for an invalid value while the rules are checked."""
+
 _log: Final = logging.getLogger(__name__)
 
 
@@ -55,7 +58,7 @@ def load(path: Path) -> Topology:
         if _drop_obsolete_key(raw):
             _log.warning("%s: switching.move_leader_ms is obsolete and ignored; remove it", path)
         with files.naming(path):
-            topology = schema.convert(raw, Topology)
+            topology = _convert(raw)
             if topology.secured:
                 with files.naming("tls"):
                     folder = files.resolve(topology.tls, path.parent)
@@ -75,6 +78,20 @@ def load(path: Path) -> Topology:
     for warning in rules.wildcards(topology):
         _log.warning("%s: %s", path, warning)
     return topology
+
+
+def _convert(raw: dict[str, Any]) -> Topology:
+    """Convert a parsed file. Raises `InputError`, which also has the rules that the rest breaks."""
+    try:
+        return schema.convert(raw, Topology)
+    except InputError as problem:
+        rest = schema.convert_readable(raw, Topology, _TUNING)
+        if rest is None:
+            raise
+        given = raw.get("timings")
+        timings = fit_defaults(rest.timings, given if isinstance(given, dict) else ())
+        broken = rules.broken(msgspec.structs.replace(rest, timings=timings))
+        raise combine([problem, *map(InputError, broken)]) from problem
 
 
 def _resolve_host_files(topology: Topology, base: Path) -> Topology:

@@ -13,7 +13,7 @@ import msgspec
 
 from deploy.inputs import files, schema
 from deploy.inputs.problems import Problems
-from deploy.inputs.values import InputError, parse_amount
+from deploy.inputs.values import InputError, closest, parse_amount
 
 DEFAULTS: Final = Path(__file__).with_name("assumptions.toml")
 YEAR_S: Final = 365.25 * 86_400
@@ -234,15 +234,19 @@ class Assumptions(_File, frozen=True):
             current = getattr(self, name)
             kept = msgspec.structs.asdict(current) | {"measured": ""}
             merged = kept | given if isinstance(given, dict) else given
-            with problems.catching():
+            try:
                 changed[name] = table = schema.convert(merged, type(current), prefix + name)
-                _check_time_down(table, prefix + name)
                 sources |= {f"{name}.{key}": table.measured for key in given}
+            except InputError as problem:
+                problems.add(problem)
+                table = schema.convert_readable(merged, type(current))
+            with problems.catching():
+                _check_time_down(table, prefix + name)
         problems.raise_if_any()
         return msgspec.structs.replace(self, **changed, sources=sources)
 
 
-def _check_time_down(table: _AssumptionTable, key: str) -> None:
+def _check_time_down(table: _AssumptionTable | None, key: str) -> None:
     """Raise `InputError` if a component's assumed outages add up to a year or more per year."""
     if isinstance(table, _Outage) and table.per_year * table.duration_s >= YEAR_S:
         days = table.per_year * table.duration_s / 86_400
@@ -259,10 +263,16 @@ def load_assumptions(path: Path | None = None) -> Assumptions:
             raise InputError("holds no assumptions; see `kessai availability --template`")
         problems = Problems()
         valid = {"topology": {}} | defaults
-        for name in (name for name in given if name not in TABLES):
+        for name in [name for name in given if name not in KEYS]:
+            problems.add(schema.unknown_key("", name, KEYS))
+            given.setdefault(closest(name, KEYS) or name, given[name])  # check it as that table
+        for name in (name for name in given if name in KEYS and name not in TABLES):
             with problems.catching():  # one at a time, so that the others can still be checked
                 schema.convert(valid | {name: given[name]}, _File)
                 valid[name] = given[name]
+        if isinstance(given.get("topology"), dict):
+            overrides = given["topology"].items()
+            valid["topology"] = {name: each for name, each in overrides if isinstance(each, dict)}
         checked = schema.convert(valid, _File)
         tables = {name: table for name, table in given.items() if name in _OVERRIDABLE}
         assumptions = Assumptions(**msgspec.structs.asdict(checked))

@@ -64,6 +64,13 @@ NETNS_RATE: Final = 150.0
 
 _MODES: Final = ("in sync", "degraded", "batches", "one site")
 _NON_NEGATIVE: Final = ("for_s", "within_s", "delay_ms", "longest_ms", "in_sync", "standby_in_sync")
+_MIX_KEYS: Final = ("mix", "map")
+_DISPENSABLE: Final = ("thresholds", "load", "overrides", "about", "on", "longest_s", "settled")
+"""The keys whose defaults can stand in for an invalid value while the other checks run."""
+
+UNREADABLE_STEP: Final = Steady(1.0)
+"""Stands in for an invalid step. It passes every check, and the step may have been a `steady`."""
+
 _EXAMPLE_STEP: Final = '{ do = "kill", target = "leader" }'
 
 
@@ -255,14 +262,18 @@ def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda te
     try:
         raw = files.read_toml(path)
         with files.naming(path):
-            _include_mix(raw.get("load"), path.parent, warn)
-            drill = from_plain(raw | {"name": path.stem})
+            problems = Problems()
+            try:
+                _include_mix(raw.get("load"), path.parent, warn)
+            except ValueError as problem:
+                problems.add(problem)
+                raw["load"] = {key: raw["load"][key] for key in raw["load"] if key not in _MIX_KEYS}
+            drill = parse_readable(raw | {"name": path.stem}, problems, has_cluster=True)
             drill = msgspec.structs.replace(
                 drill,
                 topology=topology or _locate_topology(drill.topology, path.parent),
                 begins_as=_locate_topology(drill.begins_as, path.parent),
             )
-            problems = Problems()
             try:
                 drill = msgspec.structs.replace(
                     drill, overrides=_convert_overrides(drill.overrides)
@@ -307,49 +318,65 @@ def from_plain(raw: dict[str, Any], *, has_cluster: bool = True) -> Drill:
 
     Value checks belong in `load`: sealed evidence must stay readable when they get stricter.
     """
-    raw = dict(migrate(raw))
     problems = Problems()
+    drill = parse_readable(raw, problems, has_cluster=has_cluster)
+    problems.raise_if_any()
+    return drill
+
+
+def parse_readable(raw: dict[str, Any], problems: Problems, *, has_cluster: bool) -> Drill:
+    """Build a drill from what is readable, and add the errors of the rest to `problems`.
+
+    Raises `ValueError` with all of `problems` if too little is readable for further checks.
+    """
+    raw = dict(migrate(raw))
     correct_misspelt_keys(raw, (*Drill.__struct_fields__, *ShortForm.__struct_fields__), problems)
     for title, other in (("title", "title_ja"), ("title_ja", "title")):
         if other in raw:  # one language is enough
             raw.setdefault(title, raw[other])
-    steps: tuple[Step | Fault, ...] = ()
+    steps: tuple[Step | Fault, ...] = (UNREADABLE_STEP,)
     with problems.catching():
-        steps = _take_steps(raw, has_cluster=has_cluster)
+        steps = _take_steps(raw, problems, has_cluster=has_cluster)
     if any(step.needs & NETWORK for step in steps):
         raw.setdefault("load", {"rate": NETNS_RATE})
+    raw["steps"] = ()
+    drill = None
     with problems.catching():
-        drill = schema.convert({**raw, "steps": ()}, Drill)
-    problems.raise_if_any()
+        drill = schema.convert(raw, Drill)
+    if drill is None:
+        untitled = raw | {"title": "", "title_ja": ""}
+        drill = schema.convert_readable(untitled, Drill, _DISPENSABLE)
+    if drill is None:
+        raise problems.combined()
     return msgspec.structs.replace(drill, steps=steps)
 
 
-def _take_steps(raw: dict[str, Any], *, has_cluster: bool) -> tuple[Step | Fault, ...]:
+def _take_steps(
+    raw: dict[str, Any], problems: Problems, *, has_cluster: bool
+) -> tuple[Step | Fault, ...]:
     """Remove the steps from a parsed drill file, in either form, and parse them."""
     if "method" not in raw:
-        return _read_steps("steps", raw.pop("steps", None))
+        return _read_steps("steps", raw.pop("steps", None), problems)
     usual = {name: raw.pop(name) for name in ShortForm.__struct_fields__ if name in raw}
     if "steps" in raw:
         raise ValueError("expected either `method` or all `steps`")
-    problems = Problems()
+    short = ShortForm(method=[])
     with problems.catching():
         short = schema.convert(usual, ShortForm)
-    with problems.catching():
-        method = _read_steps("method", schema.convert(usual["method"], list[Any], "method"))
-    problems.raise_if_any()
+    method = _read_steps("method", schema.convert(usual["method"], list[Any], "method"), problems)
     return short.around(method, has_cluster=has_cluster)
 
 
-def _read_steps(key: str, raw: object) -> tuple[Step | Fault, ...]:
+def _read_steps(key: str, raw: object, problems: Problems) -> tuple[Step | Fault, ...]:
     """Parse a drill file's list of steps. Errors name the step's number."""
     if not isinstance(raw, list) or not raw:
         raise ValueError(f"expected e.g. method = [{_EXAMPLE_STEP}], or all `steps`")
     steps = []
-    problems = Problems()
     for number, each in enumerate(raw, start=1):
+        step: Step | Fault = UNREADABLE_STEP
         with problems.catching(), files.naming(f"{key}, number {number}"):
-            steps.append(_read_step({"do": each} if isinstance(each, str) else each))
-    problems.raise_if_any()
+            step = _read_step({"do": each} if isinstance(each, str) else each)
+        steps.append(step)
     return tuple(steps)
 
 

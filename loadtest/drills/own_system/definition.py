@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from deploy.inputs import files
+from deploy.inputs.problems import Problems
 from deploy.inputs.values import InputError, did_you_mean
-from loadtest.drills.definition.drill import Drill, DrillError, check_values, from_plain
+from loadtest.drills.definition.drill import (
+    UNREADABLE_STEP,
+    Drill,
+    DrillError,
+    Load,
+    ShortForm,
+    Thresholds,
+    check_values,
+    parse_readable,
+)
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.command import Command
 from loadtest.drills.old_drill_files import migrate
@@ -26,7 +36,7 @@ _KEYS: Final = {"title", "title_ja", "about", "longest_s", "load", "thresholds"}
 _STEP_KEYS: Final = {"steps", "method", "steady_s", "hold_s"}
 _LOAD_KEYS: Final = {"rate", "terminals", "constant"}
 _THRESHOLD_KEYS: Final = {
-    *("max_downtime_ms", "longest_gap_ms", "longest_wait_ms", "resumed_ms", "strict"),
+    *("max_downtime_ms", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms", "strict"),
     *("p99_ms", "steady_p50_ms", "p50_ratio", "p50_after_ms"),
     *("failed", "unserved", "refused_percent"),
 }
@@ -52,47 +62,63 @@ def load(path: Path, system: str = "", faults: Collection[str] | None = None) ->
     try:
         raw = files.read_toml(path)
         with files.naming(path):
-            raw = migrate(raw)
+            raw = dict(migrate(raw))
+            problems = Problems()
             if isinstance(raw.get("load"), dict) and "mix" in raw["load"]:  # it may name a file
-                raise ValueError(f"load.mix {_NEEDS_CLUSTER}")
-            drill = from_plain(raw | {"name": path.stem}, has_cluster=False)
-            _check_steps(drill.steps, faults)
-            _check_keys(raw, _KEYS | _STEP_KEYS, "")
-            _check_keys(raw.get("load", {}), _LOAD_KEYS, "load.")
-            _check_keys(raw.get("thresholds", {}), _THRESHOLD_KEYS, "thresholds.")
-            check_values(drill)
+                problems.add(f"load.mix {_NEEDS_CLUSTER}")
+                raw["load"] = {key: value for key, value in raw["load"].items() if key != "mix"}
+            drill = parse_readable(raw | {"name": path.stem}, problems, has_cluster=False)
+            _check_steps(drill.steps, faults, problems)
+            for table, prefix, valid, allowed in (
+                (
+                    raw,
+                    "",
+                    Drill.__struct_fields__ + ShortForm.__struct_fields__,
+                    _KEYS | _STEP_KEYS,
+                ),
+                (raw.get("load"), "load.", Load.__struct_fields__, _LOAD_KEYS),
+                (
+                    raw.get("thresholds"),
+                    "thresholds.",
+                    Thresholds.__struct_fields__,
+                    _THRESHOLD_KEYS,
+                ),
+            ):
+                for key in table if isinstance(table, dict) else ():
+                    if key in valid and key not in allowed:  # it would have no effect
+                        problems.add(f"{prefix}{key} {_NEEDS_CLUSTER}")
+            with problems.catching():
+                check_values(drill)
+            problems.raise_if_any()
     except InputError as problem:
         raise DrillError(str(problem)) from problem
     return replace(drill, topology=system)
 
 
-def _check_keys(table: Mapping[str, Any], allowed: Collection[str], prefix: str) -> None:
-    """Raise `ValueError` for a valid key that would have no effect."""
-    for key in table:
-        if key not in allowed:
-            raise ValueError(f"{prefix}{key} {_NEEDS_CLUSTER}")
-
-
-def _check_steps(steps: Sequence[Step | Fault], faults: Collection[str] | None) -> None:
-    """Raise `ValueError` unless each step can run, with one fault at a time."""
+def _check_steps(
+    steps: Sequence[Step | Fault], faults: Collection[str] | None, problems: Problems
+) -> None:
+    """Add an error for each step that cannot run, with one fault at a time."""
     active = ""
+    is_order_known = all(step is not UNREADABLE_STEP for step in steps)
     for step in steps:
         if not isinstance(step, SystemStep | Command):
             example = '{ do = "command", target = "NAME" }'
-            raise ValueError(f"{describe_step(step)} {_NEEDS_CLUSTER}; your faults are {example}")
-        with files.naming(describe_step(step)):
+            problems.add(f"{describe_step(step)} {_NEEDS_CLUSTER}; your faults are {example}")
+        with problems.catching(), files.naming(describe_step(step)):
             match step:
                 case Command(target=name) if faults is not None and name not in faults:
+                    active = name
                     known = ", ".join(faults) or "none"
                     hint = did_you_mean(name, list(faults)) or f"; it has {known}"
                     raise ValueError(f"the system's file has no such fault{hint}")
-                case Command() if active:
+                case Command() if active and is_order_known:
                     raise ValueError(
                         f"{active} is still active; heal it first, or combine both in one fault"
                     )
                 case Command(target=name):
                     active = name
-                case Heal(target=name) if name not in ("", active):
+                case Heal(target=name) if name not in ("", active) and is_order_known:
                     raise ValueError("no such fault is active")
                 case Heal():
                     active = ""
