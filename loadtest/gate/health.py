@@ -37,12 +37,15 @@ def observe(cluster: Cluster, wait_s: float = 0.0) -> ClusterState:
 def _fetch_state(cluster: Cluster) -> ClusterState:
     """Query the cluster once."""
     try:
-        # Without access, every process would look dead, and only after etcd's long timeout.
-        if not any(cluster.statuses(timeout_s=_STATUS_TIMEOUT_S).values()):
-            return ClusterState(unknown="no node answers on its control port")
-        return summarise(fetch_status(cluster.topology, _STATUS_TIMEOUT_S))
+        status = fetch_status(cluster.topology, _STATUS_TIMEOUT_S)
     except (CertificateError, ClusterError, OSError) as problem:
         return ClusterState(unknown=str(problem))
+    # Without access, every process would look dead.
+    if status.is_locked_out:
+        return ClusterState(unknown=next(iter(status.refusals.values())))
+    if not any(status.statuses.values()):
+        return ClusterState(unknown="no node answers on its control port")
+    return summarise(status)
 
 
 def summarise(status: ClusterStatus) -> ClusterState:

@@ -31,8 +31,8 @@ from loadtest.drills.faults.process import Kill
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.drills.verdict import record
-from loadtest.drills.verdict.result import DrillVerdict, Row, RunSummary
-from loadtest.evidence.events import CutoverStepDone, EventLog
+from loadtest.drills.verdict.result import DrillVerdict, Row, RunSummary, compute_verdict
+from loadtest.evidence.events import CutoverStepDone, EventLog, LoadFitted
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Usage
 from loadtest.load.generator import GeneratorFailed
@@ -40,6 +40,7 @@ from loadtest.load.plan import Progress
 from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 from tests.loadtest.load.test_traffic_files import EXAMPLES
+from tests.loadtest.sample_drill import write_sample_drill
 
 TABLE, REPLAY = f"--rate-table={EXAMPLES}/rates.csv", f"--replay={EXAMPLES}/sales.csv"
 SECOND = Progress(3.0, 59.0, 8.0, 31.0, 170, 1, 4)
@@ -352,6 +353,28 @@ def test_drill_batch_exits_with_the_worst_status_and_writes_junit(
     root = ElementTree.parse("junit.xml").getroot()
     assert [case[0].tag for case in root.iter("testcase")] == [tag, "system-out"]
     assert int(root.get("failures")) + int(root.get("errors")) == bool(status)
+
+
+@pytest.mark.parametrize(("played", "is_reduced"), [(20, True), (30, False)])
+def test_json_junit_and_batch_summary_state_a_reduced_rate(
+    tmp_path, monkeypatch, played, is_reduced
+):
+    evidence = record.read(write_sample_drill(tmp_path / "evidence"))
+    sample = evidence.verdict
+    summary = dataclasses.replace(sample.course, fit=LoadFitted(30, played, 60))
+    verdict = compute_verdict(evidence.drill.thresholds, sample.figures, summary, sample.findings)
+    document = json.loads(
+        drill_execution.runs_as_json(
+            evidence.drill, [DrillResult(verdict, tmp_path)], verdict.ruling
+        )
+    )
+    assert document["runs"][0]["rate_reduced"] is is_reduced
+    monkeypatch.setattr(drill_batch, "_run_child", lambda _: {**document, "elapsed_s": 1})
+    done = kessai("run", "demo", "leader-crash", f"--junit={tmp_path}/j.xml")
+    assert ("(load reduced to 20 requests/s)" in done.stdout) is is_reduced
+    output = ElementTree.parse(tmp_path / "j.xml").findtext(".//system-out")
+    (load_line,) = re.findall("(?im)^load: .*", output)
+    assert set(re.findall(r"\b[23]0\b", load_line)) == {str(played), "30"}
 
 
 def test_an_interrupted_batch_reports_the_remaining_drills_as_errors(tmp_path, monkeypatch):
