@@ -84,6 +84,12 @@ class Master:
             case messages.CLOCK:
                 clocks_ms = (monotonic_ms(), time.time() * 1000)
                 self._runner.send_message(messages.REPLY, clocks_ms, worker)
+            case messages.PLAN if data != messages.RELEASE:
+                release = f"Kessai {data}" if data else "an earlier release of Kessai"
+                self._failure = (
+                    f"worker {worker} runs {release}. "
+                    f"Install the master's release, {messages.RELEASE}, on every worker"
+                )
             case messages.PLAN:
                 plan = msgspec.structs.replace(self._plan, worker_index=len(self._members))
                 self._members.append(worker)

@@ -1,13 +1,17 @@
 """The custom Locust messages between master and workers."""
 
+from importlib import metadata
 from typing import Final
+
+RELEASE: Final = metadata.version("kessai")
+"""Both sides must run the same, because an earlier worker would ignore a scenario's failures."""
 
 SILENCE_S: Final = 20
 """How long without a heartbeat either side counts as lost. A busy worker misses Locust's 3 s."""
 
 # A worker's requests. The master answers each with REPLY.
 CLOCK: Final = "kessai_clock"
-PLAN: Final = "kessai_plan"
+PLAN: Final = "kessai_plan"  # with the worker's release; up to 0.4.0, with nothing
 SCRIPT: Final = "kessai_script"
 READY: Final = "kessai_ready"  # answered once every worker is ready
 

@@ -99,7 +99,7 @@ class Worker:
 
     def _run(self) -> None:
         """Fetch the plan, run this worker's terminals, and stream the results to the master."""
-        plan = msgspec.json.decode(self._request(messages.PLAN), type=LoadPlan)
+        plan = msgspec.json.decode(self._request(messages.PLAN, messages.RELEASE), type=LoadPlan)
         tls = os.environ.get("KESSAI_TLS", plan.nodes.tls)
         endpoints = plan.nodes.endpoints
         if endpoints and (
@@ -148,8 +148,11 @@ class Worker:
         The offset is accurate to half the round-trip time.
         """
         sent_ms = monotonic_ms()
-        master_ms, master_unix_ms = self._request(messages.CLOCK)
+        clocks_ms = self._request(messages.CLOCK)
         round_trip_ms = monotonic_ms() - sent_ms
+        if isinstance(clocks_ms, float):  # up to 0.4.0, whose master does not compare releases
+            raise ValueError("the master runs an earlier release of Kessai; both need the same")
+        master_ms, master_unix_ms = clocks_ms
         return round_trip_ms, master_ms - sent_ms - round_trip_ms / 2, master_unix_ms - master_ms
 
     def _request(self, kind: str, data: object = None) -> Any:

@@ -59,6 +59,16 @@ def send_message(runner, kind, data=None, send=WorkerRunner.send_message, lost=[
 
 WorkerRunner.send_message = send_message
 """
+WORKER_OF_ANOTHER_RELEASE = """
+from locust.runners import WorkerRunner
+from loadtest.load.distributed import messages
+from loadtest.load.planned import Terminal
+
+def send_message(runner, kind, data=None, send=WorkerRunner.send_message):
+    send(runner, kind, {release!r} if kind == messages.PLAN else data)
+
+WorkerRunner.send_message = send_message
+"""
 
 
 @contextmanager
@@ -204,6 +214,16 @@ def test_run_has_no_verdict_if_part_of_a_workers_history_is_lost(lan, tmp_path):
     with distributed_load(lan, tmp_path, *LIGHT, "--duration=3", locustfile=lossy) as (master, _):
         assert master.wait(LIMIT_S) == 2
     assert re.search(r"history of worker \S+ is incomplete", (tmp_path / "stderr").read_text())
+
+
+@pytest.mark.parametrize(("release", "named"), [(None, "an earlier release"), ("9.9", "9.9")])
+def test_worker_of_another_release_is_refused(lan, tmp_path, release, named):
+    other = tmp_path / "other.py"
+    other.write_text(WORKER_OF_ANOTHER_RELEASE.format(release=release))
+    with distributed_load(lan, tmp_path, *LIGHT, "--duration=1", locustfile=other) as (master, _):
+        assert master.wait(LIMIT_S) == 2
+    assert re.search(rf"worker \S+ runs .*{named}", (tmp_path / "stderr").read_text())
+    assert not has_approvals(tmp_path)
 
 
 def test_worker_without_a_route_to_the_cluster_does_not_fail_the_cluster(lan, tmp_path):
