@@ -4,27 +4,34 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
+import traceback
 from collections import Counter
 from typing import Any, Final
 
+import gevent
+from locust import log
 from locust.runners import WorkerRunner
 from locust.stats import calculate_response_time_percentile
 
 from loadtest.client.history import Result
 from loadtest.evidence.thresholds import is_at_most
+from loadtest.load.scenario_failures import is_users_file
 from loadtest.load.shutdown import OrderlyShutdown
 
 _REPORT_KEY: Final = "kessai_payments"
+_EXCEPTION_KEY: Final = "kessai_exception"
 
 
 class LocustVerdict:
-    """Logs one verdict per test. It can fail the process, but never overrides Locust's failure."""
+    """Logs one verdict per test. It can fail the process, but never passes one that has failed."""
 
     def __init__(self, environment: Any) -> None:
         self._environment = environment
         self._latencies_ms: Counter[int] = Counter()
         self._approved = 0
         self._logged = False
+        _note_background_exceptions()
         events = environment.events
         events.request.add_listener(self._on_request)
         events.test_start.add_listener(self._reset)
@@ -36,7 +43,7 @@ class LocustVerdict:
         else:
             events.worker_report.add_listener(self._merge)
             events.test_stop.add_listener(self._log)
-            events.quitting.add_listener(self._on_quitting)
+            events.quitting.add_listener(self.set_exit_code)
         # Locust calls `quitting` listeners in reverse order, so this drains before the verdict.
         self._shutdown = OrderlyShutdown(environment)
 
@@ -55,6 +62,7 @@ class LocustVerdict:
     def _report(self, data: dict[str, Any], **_: Any) -> None:
         """Move this worker's payment counts into its report to the master."""
         data[_REPORT_KEY] = (self._approved, list(self._latencies_ms.items()))
+        data[_EXCEPTION_KEY] = log.unhandled_greenlet_exception
         self._reset()
 
     def _merge(self, data: dict[str, Any], **_: Any) -> None:
@@ -62,6 +70,8 @@ class LocustVerdict:
         approved, latencies_ms = data.get(_REPORT_KEY, (0, ()))
         self._approved += approved
         self._latencies_ms.update(dict(latencies_ms))
+        if data.get(_EXCEPTION_KEY):
+            log.unhandled_greenlet_exception = True
 
     def _check_p99(self) -> tuple[bool, str]:
         """Return whether p99 latency meets its threshold, and a description."""
@@ -78,22 +88,62 @@ class LocustVerdict:
             return False, f"statistics are missing from {len(self._shutdown.unreported)} worker(s)"
         return self._check_p99() if self._approved else (False, "no payment was approved")
 
+    def _has_exception(self) -> bool:
+        """Whether a task, a listener or background work has raised an exception."""
+        return bool(self._environment.runner.exceptions or log.unhandled_greenlet_exception)
+
     def _log(self, **_: Any) -> None:
         """Log the load test's pass or fail result, unless it was already logged."""
         if self._logged:
             return
         self._logged = True
         passed, text = self._check()
-        total, exceptions = self._environment.stats.total, self._environment.runner.exceptions
+        total = self._environment.stats.total
         text += f"; {total.num_failures} of {total.num_requests} requests failed"
-        if exceptions:
+        if self._has_exception():
             text += "; the scenario raised an exception"
-        passed = passed and not total.num_failures and not exceptions
+        passed = passed and not total.num_failures and not self._has_exception()
         logging.getLogger(__name__).warning("%s: %s", "ok" if passed else "NO", text)
 
-    def _on_quitting(self, **_: Any) -> None:
-        """Log the verdict, and set exit status 1 if the run failed."""
+    def set_exit_code(self, **_: Any) -> None:
+        """Log the verdict, and set exit status 1 if the run failed and has no other status."""
+        environment = self._environment
+        if isinstance(environment.runner, WorkerRunner):
+            return
         self._log()
         passed, _text = self._check()
+        if environment.process_exit_code:
+            return
         if not passed:
-            self._environment.process_exit_code = 1
+            environment.process_exit_code = 1
+        elif self._has_exception():
+            # `--exit-code-on-error 0` accepts the exceptions of tasks, but Locust fails for others.
+            code = environment.parsed_options.exit_code_on_error
+            environment.process_exit_code = code or int(log.unhandled_greenlet_exception)
+
+
+def _note_background_exceptions() -> None:
+    """Tell Locust of an exception that ends a scenario's greenlet or thread. It is only printed."""
+    hub = gevent.get_hub()
+    print_greenlet_error = hub.print_exception
+    print_thread_error = threading.excepthook
+
+    def note(problem: BaseException | None) -> None:
+        """Note an exception of the user's code, but not one of the web UI's server, for example."""
+        if isinstance(problem, Exception):
+            frames = traceback.extract_tb(problem.__traceback__)
+            if any(is_users_file(frame.filename) for frame in frames):
+                log.unhandled_greenlet_exception = True
+
+    def on_greenlet_error(context: object, kind: type, problem: BaseException, tb: object) -> None:
+        """Note and print the exception that ended a greenlet."""
+        note(problem)
+        print_greenlet_error(context, kind, problem, tb)
+
+    def on_thread_error(error: threading.ExceptHookArgs) -> None:
+        """Note and print the exception that ended a thread."""
+        note(error.exc_value)
+        print_thread_error(error)
+
+    hub.print_exception = on_greenlet_error
+    threading.excepthook = on_thread_error

@@ -11,15 +11,14 @@ from __future__ import annotations
 
 import argparse
 import datetime
-import inspect
 import itertools
 import logging
 import os
 import random
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+import traceback
+from collections.abc import Callable, Sequence
 from functools import cache, cached_property
 from typing import Any, Final
 
@@ -27,6 +26,7 @@ import gevent
 from gevent.lock import Semaphore
 from locust import TaskSet, User, events, task
 from locust.exception import InterruptTaskSet, RescheduleTask, StopTest, StopUser
+from locust.user.task import LOCUST_STATE_STOPPING
 
 from deploy.inputs.values import InputError, Unit, parse_duration
 from kessai_client.call import CallContext, RecordedCall
@@ -41,13 +41,13 @@ from loadtest.evidence.metrics import is_payment
 from loadtest.load.locust_verdict import LocustVerdict
 from loadtest.load.plan import new_tag
 from loadtest.load.preflight import certificate_problem
+from loadtest.load.request_listeners import pass_only_named_arguments
 from loadtest.load.terminals import RequestFailed, count_failure, open_lines, serve
 from loadtest.load.traffic import TrafficGenerator
 
 _DISCOVERY_TIMEOUT_MS: Final = 3_000.0
 _DISCOVERY_LOCK: Final = Semaphore()
 _DIRECTORIES: Final[dict[tuple[str, ...], Directory]] = {}
-_NARROW_LISTENERS: Final[list[Callable[..., object]]] = []
 _NUMBERS: Final = itertools.count()
 _ENDS_WITHIN_S: Final = 12.0  # a payment completes or times out within 10 s
 
@@ -65,6 +65,7 @@ class Terminal(User):
     """The merchant id. If empty, every four terminals share a generated one."""
 
     _send_on_schedule: Callable[[Request], ResultRecord] | None = None
+    _stopped_in: Sequence[traceback.FrameSummary] = ()
 
     def __init__(self, environment: Any) -> None:
         super().__init__(environment)
@@ -105,12 +106,26 @@ class Terminal(User):
 
     def run_on_schedule(
         self, till: TrafficGenerator, send: Callable[[Request], ResultRecord]
-    ) -> None:
-        """Run the tasks for `kessai load -f`, which supplies the terminal and its schedule."""
+    ) -> Sequence[traceback.FrameSummary]:
+        """Run the tasks for `kessai load -f`, which supplies the terminal and its schedule.
+
+        Return the stack of the code that stopped the user, if any did.
+        """
         self.till = till
         self._applied_merchant = ""
         self._send_on_schedule = send
         self.run()  # type: ignore[no-untyped-call]
+        return self._stopped_in
+
+    def stop(self, force: bool = False) -> bool:
+        """Stop the user after its task, or at once with `force`. Return whether it has stopped."""
+        if not self._send_on_schedule:
+            return bool(super().stop(force))
+        self._stopped_in = traceback.extract_stack()
+        self._state = LOCUST_STATE_STOPPING
+        if force:
+            raise StopUser
+        return False
 
     def on_start(self) -> None:
         """Wait for the first customer, so that the terminals do not all start together."""
@@ -157,12 +172,6 @@ class Terminal(User):
         has_failed = result.result in (Result.REFUSED, Result.UNKNOWN)
         payment = {"payment": result.result} if is_payment(request) else {}
         context = self.context() if callable(self.context) else {}  # a subclass may store data here
-        # Listeners that were written for Locust's HTTP users expect these arguments too.
-        extra = {
-            "response": result,
-            "start_time": time.time() - latency_ms / 1000,
-            "url": self.host,
-        }
         self.environment.events.request.fire(
             request_type=request.call.value,
             name=label(request),
@@ -170,7 +179,10 @@ class Terminal(User):
             response_length=0,
             exception=RequestFailed(f"{result.result}: {result.code}") if has_failed else None,
             context={**context, **payment},
-            **({} if _NARROW_LISTENERS else extra),
+            # Listeners that were written for Locust's HTTP users expect these too.
+            response=result,
+            start_time=time.time() - latency_ms / 1000,
+            url=self.host,
         )
         return result
 
@@ -219,6 +231,8 @@ def _watch_on_stop(owner: Any, terminal: Terminal) -> None:
     def watched_on_stop() -> None:
         """Run `on_stop`, which Locust calls while it handles the reason for stopping."""
         reason = sys.exception()
+        if isinstance(reason, StopUser) and not terminal._stopped_in:
+            terminal._stopped_in = traceback.extract_tb(reason.__traceback__)
         if isinstance(reason, StopTest) and terminal._send_on_schedule:
             report(reason)  # Locust would end only this user
         try:
@@ -243,18 +257,7 @@ def _run_task_set(task_set: TaskSet, run: Callable[[TaskSet], None] = TaskSet.ru
 TaskSet.run = _run_task_set  # type: ignore[method-assign, misc]
 
 
-def _add_request_listener(
-    handler: Callable[..., object], add: Callable[..., Any] = events.request.add_listener
-) -> Any:
-    """Add a listener, and note one that takes only the six arguments of Kessai 0.4.0's event."""
-    names = ("request_type", "name", "response_time", "response_length", "exception", "context")
-    with suppress(ValueError):  # a built-in function has no signature
-        if set(inspect.signature(handler).parameters) == set(names):
-            _NARROW_LISTENERS.append(handler)
-    return add(handler)
-
-
-events.request.add_listener = _add_request_listener  # type: ignore[method-assign]
+pass_only_named_arguments(events.request)
 
 
 def _start_call(call: RecordedCall, on_result: Callable[[RecordedCall], None]) -> None:
@@ -334,7 +337,17 @@ def _prepare(environment: Any, **_: Any) -> None:
     if not environment.host or environment.web_ui:  # the master or the page names the host later
         environment.events.test_start.add_listener(_check_certificate)
     environment.events.test_stop.add_listener(lambda **_: _DIRECTORIES.clear())
-    LocustVerdict(environment)
+    environment.kessai_verdict = LocustVerdict(environment)
+
+
+@events.quitting.add_listener  # type: ignore[untyped-decorator]
+def _enforce_verdict(environment: Any, **_: Any) -> None:
+    """Keep a scenario's `process_exit_code = 0` from passing a run that has failed.
+
+    Locust calls these listeners in reverse order, so the one added on import follows the file's.
+    """
+    if verdict := getattr(environment, "kessai_verdict", None):
+        verdict.set_exit_code()
 
 
 def _check_certificate(environment: Any, **_: Any) -> bool:

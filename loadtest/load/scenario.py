@@ -11,6 +11,7 @@ Loading a scenario changes the whole process: its directory, `sleep`, `random` a
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import random
@@ -20,8 +21,9 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -35,6 +37,7 @@ from loadtest.client.request import Request
 from loadtest.load.plan import LoadPlan, ScenarioFile
 from loadtest.load.scenario_failures import Failures
 from loadtest.load.scenario_failures import ScenarioError as ScenarioError
+from loadtest.load.scenario_processes import check_source, read_users_modules
 from loadtest.load.traffic import Action, TrafficGenerator
 
 _BLOCKED_S: Final = 10
@@ -58,20 +61,25 @@ class Scenario:
 
         scenario_runner.install_events(failures, plan)
         sys.path[:0] = [str(Path(file.path).parent), os.getcwd()]  # as under plain Locust
-        with failures.guard():
+        self._exit_handlers = ExitStack()
+        imported = set(sys.modules)
+        with failures.guard(), _collect_exit_handlers(self._exit_handlers):
             module = sys.modules["kessai_scenario"] = ModuleType("kessai_scenario")
             module.__file__ = file.path
             exec(compile(file.source, file.path, "exec", dont_inherit=True), vars(module))
             logging.basicConfig(level=logging.INFO)  # Locust's default, unless the file has its own
             classes = scenario_refusals.find_user_classes(module, file)
             if plan.workers:
-                scenario_refusals.refuse_distributed_branches(file)
+                names = sorted(sys.modules.keys() - imported - {module.__name__})
+                modules = read_users_modules(sys.modules[name] for name in names)
+                for path, source in {file.path: file.source, **modules}.items():
+                    check_source(path, source, plan.workers.count)
             options = scenario_runner.parse_options(file.arguments, plan)
         self._runner = scenario_runner.ScheduledRunner(classes, options, plan, failures)
-        with failures.guard():
+        with failures.guard(), _collect_exit_handlers(self._exit_handlers):
             self._runner.fire_init()
             scenario_refusals.check_user_classes(self._runner.user_classes, file)
-        with failures.guard():
+        with failures.guard(), _collect_exit_handlers(self._exit_handlers):
             self._runner.fire_test_start()
             self._classes = assign_classes(self._runner.user_classes, plan.terminals)
 
@@ -85,8 +93,10 @@ class Scenario:
         return terminal
 
     def begin(self) -> None:
-        """Tell the listeners that every terminal has started."""
+        """Create the users, and tell the listeners. An `on_start` may wait for that event."""
         with self._failures.guard():
+            for terminal in self._terminals:
+                _run_with_alarm(terminal.create_user)
             self._runner.fire_spawning_complete()
 
     def poll(self) -> None:
@@ -107,7 +117,7 @@ class Scenario:
         for terminal in self._terminals:
             with suppress(ScenarioError):  # the guard below raises it
                 terminal.abandon()
-        with self._failures.guard():
+        with self._failures.guard(), self._exit_handlers:
             self._runner.finish()
 
 
@@ -127,11 +137,19 @@ class ScriptedTerminal:
         self._runner = runner
         self._till = till
         self._seeds = seeds
+        self._user_class = user_class
         self._user: Any = None
         self._is_stopping = False
+        self._stopped_at = ""
         self._sent_keys: deque[str] = deque(maxlen=_REMEMBERED_KEYS)
         self._event_loop = getcurrent()
-        self._tasks = greenlet(lambda _: self._run_user(user_class))
+        self._tasks = greenlet(lambda _: self._run_user())
+
+    def create_user(self) -> None:
+        """Create the user. The first `advance` runs its `on_start`."""
+        random.seed(copy(self._seeds).random())  # a copy leaves the tasks' numbers as they are
+        self._user = self._user_class(self._runner.environment)
+        self._runner.users.add(self._user)
 
     def take_action(self) -> Action:
         """Remove and return the request that is waiting."""
@@ -150,9 +168,18 @@ class ScriptedTerminal:
             # It is never sent, so `on_stop` must not refund it.
             self._till.record_decline(self.action.request)
         self.action = None
-        if self._tasks and self._user:
+        if self._tasks:
             self._user._state = "stopping"  # also ends a task that catches every exception
             self._run(self._tasks.throw)
+
+    def fail_if_stopped(self) -> None:
+        """Raise `ScenarioError` if the user has stopped itself. Call it if a request remains."""
+        if self._stopped_at and not self._is_stopping:
+            with self._failures.guard():
+                self._failures.add(
+                    f"{self._stopped_at}: the user stopped before the end of the load, "
+                    "so its remaining requests cannot be sent"
+                )
 
     def abandon(self) -> None:
         """Stop the terminal when no request can be sent any more. Raises `ScenarioError`."""
@@ -161,14 +188,13 @@ class ScriptedTerminal:
         elif self._tasks:
             self._failures.add(f"{self._locate()}: on_stop did not finish in time")
 
-    def _run_user(self, user_class: Any) -> None:
-        """Create the user, and run it until it stops."""
-        self._user = user_class(self._runner.environment)
-        self._runner.users.add(self._user)
+    def _run_user(self) -> None:
+        """Run the user until it stops."""
         try:
-            self._user.run_on_schedule(self._till, self._send)
+            frames = self._user.run_on_schedule(self._till, self._send)
         finally:
             self._runner.users.discard(self._user)
+        self._stopped_at = self._failures.locate(frames)
 
     def _run(self, resume: Callable[[], object]) -> None:
         """Run the user's code with random numbers that do not depend on the other terminals."""
@@ -259,6 +285,17 @@ def _prepare_process(file: ScenarioFile, failures: Failures) -> None:
 
     gevent.get_hub().print_exception = on_greenlet_error
     threading.excepthook = on_thread_error
+
+
+@contextmanager
+def _collect_exit_handlers(handlers: ExitStack) -> Iterator[None]:
+    """Divert `atexit.register` to `handlers`, because the process ends without running Python's."""
+    register = atexit.register
+    atexit.register = handlers.callback
+    try:
+        yield
+    finally:
+        atexit.register = register
 
 
 def _without_blocking(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import site
 import sysconfig
 import traceback
 from collections.abc import Iterator, Sequence
@@ -12,8 +13,8 @@ from typing import Final
 _LIBRARIES: Final = (
     sysconfig.get_path("stdlib"),
     sysconfig.get_path("purelib"),
-    str(Path(__file__).parent),
-    "<frozen",
+    site.getusersitepackages(),
+    f"{Path(__file__).parent}/",
 )
 
 
@@ -69,8 +70,14 @@ class Failures:
         """
         frames = frames or traceback.extract_stack()
         own = [frame for frame in frames if frame.filename == self._path]
-        own = own or [frame for frame in frames if not frame.filename.startswith(_LIBRARIES)]
+        own = own or [frame for frame in frames if is_users_file(frame.filename)]
         return f"{own[-1].filename}:{own[-1].lineno}" if own else self._path
+
+
+def is_users_file(path: str) -> bool:
+    """Whether a file is outside Python, the installed libraries and the load generator."""
+    # gevent's compiled modules have relative paths, such as src/gevent/greenlet.py.
+    return Path(path).is_absolute() and not path.startswith(_LIBRARIES)
 
 
 def describe(problem: object) -> str:

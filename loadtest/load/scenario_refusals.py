@@ -15,14 +15,7 @@ from locust.util.load_locustfile import is_shape_class, is_user_class
 from loadtest.load.plan import ScenarioFile
 from loadtest.load.scenario_failures import ScenarioError
 
-NO_MASTER: Final = (
-    "with several processes, each runs the scenario alone, and there is no master; "
-    "divide the work by runner.worker_index and runner.worker_count"
-)
 NO_SHAPE: Final = "a LoadTestShape is not supported; use --profile or --rate-table"
-
-_DISTRIBUTED_RUNNERS: Final = frozenset({"MasterRunner", "WorkerRunner"})
-_OUTPUT_FUNCTIONS: Final = frozenset({"print", "debug", "info", "warning"})
 
 
 def find_user_classes(module: ModuleType, file: ScenarioFile) -> list[Any]:
@@ -46,36 +39,6 @@ def check_user_classes(classes: Iterable[Any], file: ScenarioFile) -> None:
         if not user_class.tasks:
             advice = "for a base class, set abstract = True"
             _refuse_class(file, user_class, f"{name} has no @task to run; {advice}")
-
-
-def refuse_distributed_branches(file: ScenarioFile) -> None:
-    """Refuse `if isinstance(runner, MasterRunner):` and its like, whose body would never run.
-
-    Such a body often holds the pass criteria. One that only prints or returns loses nothing.
-    """
-    for node in ast.walk(ast.parse(file.source)):
-        match node:
-            case ast.If(test=ast.Call(func=ast.Name(id="isinstance"), args=[_, runner])):
-                name = _last_name(runner)
-                if name in _DISTRIBUTED_RUNNERS and not all(map(_is_dispensable, node.body)):
-                    raise ScenarioError(
-                        f"{file.path}:{node.lineno}: the code for a {name} cannot run: {NO_MASTER}"
-                    )
-
-
-def _is_dispensable(statement: ast.stmt) -> bool:
-    """Whether a statement only prints, logs or skips the rest."""
-    match statement:
-        case ast.Pass() | ast.Return(value=None):
-            return True
-        case ast.Expr(value=ast.Call(func=function)):
-            return _last_name(function) in _OUTPUT_FUNCTIONS
-    return False
-
-
-def _last_name(expression: ast.expr) -> str:
-    """Return `c` for `a.b.c`."""
-    return ast.unparse(expression).rpartition(".")[2]
 
 
 def _refuse_class(file: ScenarioFile, refused: type, reason: str) -> NoReturn:

@@ -25,7 +25,8 @@ from locust.user.task import filter_tasks_by_tags
 from loadtest.load.plan import LoadPlan
 from loadtest.load.request_stats import RequestFailed, forget_old_seconds
 from loadtest.load.scenario_failures import Failures, ScenarioError, describe
-from loadtest.load.scenario_refusals import NO_MASTER, NO_SHAPE
+from loadtest.load.scenario_processes import NO_MASTER
+from loadtest.load.scenario_refusals import NO_SHAPE
 
 _CONTROL_FLOW: Final = (StopUser, InterruptTaskSet, RescheduleTask, RescheduleTaskImmediately)
 _DISTRIBUTED_EVENTS: Final = frozenset(
@@ -212,8 +213,8 @@ class ScheduledRunner(LocalRunner):
         """Fire `test_stop`, `quitting` and `quit`, and fail where Locust would not exit with 0."""
         environment = self._environment
         self.update_state(STATE_STOPPED)
-        environment.events.test_stop.fire(environment=environment)
         try:
+            environment.events.test_stop.fire(environment=environment)
             environment.events.quitting.fire(environment=environment, reverse=True)
             if failure := self._explain_exit_code():
                 self._failures.add(failure)
@@ -224,6 +225,8 @@ class ScheduledRunner(LocalRunner):
 
     def _explain_exit_code(self) -> str:
         """Return why Locust would fail. As there, an exit code of 0 accepts failed requests."""
+        if self.exceptions or log.unhandled_greenlet_exception:
+            return f"{self._failures.locate()}: Locust caught an exception; see locust.log"
         code = self._environment.process_exit_code
         if code is not None:
             location = self._environment.exit_code_location
@@ -233,8 +236,6 @@ class ScheduledRunner(LocalRunner):
         if errors:
             first = self._failed_request or f"{self._failures.locate()}: {errors[0].to_name()}"
             return f"{first} (failed request events: {sum(row.occurrences for row in errors):,})"
-        if self.exceptions or log.unhandled_greenlet_exception:
-            return f"{self._failures.locate()}: Locust caught an exception; see locust.log"
         return ""
 
     def _on_request(self, name: str, exception: object = None, **_: object) -> None:

@@ -131,11 +131,11 @@ class TerminalLoop:
     async def run(self) -> int:
         """Send the load and drain it. Return the number of requests that were never sent."""
         plan = self._plan
-        for terminal in self._terminals:
-            if terminal.scripted:
-                self._run_scenario(partial(terminal.scripted.advance, None))
         if self._scenario:
             self._run_scenario(self._scenario.begin)
+            for terminal in self._terminals:
+                assert terminal.scripted
+                self._run_scenario(partial(terminal.scripted.advance, None))
             self._poll_scenario(self._scenario)
         # Rounded like the requests' times, so that none appears to precede the start.
         self._begin_ms = now_ms = round(monotonic_ms(), 3)
@@ -271,6 +271,8 @@ class TerminalLoop:
     def _schedule_next(self, index: int) -> None:
         """Queue a free terminal for its next request, unless its scenario has ended."""
         if (scripted := self._terminals[index].scripted) and not scripted.action:
+            if self._due_ms(self._terminals[index].slot_ms) <= self._stop_ms:
+                self._run_scenario(scripted.fail_if_stopped)
             return
         heapq.heappush(self._idle, (self._terminals[index].slot_ms, index))
         if self._idle[0][1] == index:

@@ -72,6 +72,9 @@ def count_failure(environment: Any, call: str, name: str, reason: str) -> None:
         response_length=0,
         exception=RequestFailed(reason),
         context={},
+        response=None,
+        start_time=None,
+        url=None,
     )
 
 

@@ -1,6 +1,7 @@
 """Each documented Locust feature gives the same result under `kessai load -f` and plain Locust.
 
-A case's source follows `HEAD`. Under `load -f`, a failure must name the line marked `# here`.
+The one exception is `CUT_SHORT`. A case's source follows `HEAD`.
+Under `load -f`, a failure must name the line marked `# here`.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from tests.waiting import LIMIT_S
 pytestmark = pytest.mark.soak
 
 HEAD = """\
-import sys, threading, time
-import gevent
+import atexit, sys, threading, time
+import gevent, gevent.event
 from locust import *
 from locust.exception import RescheduleTask, StopTest, StopUser
 from locust.runners import MasterRunner, WorkerRunner
@@ -53,6 +54,18 @@ class Shop(Base):
         self.sale()
         with events.request.measure("check", "code"):  # here
             raise ValueError("wrong code")
+"""
+ACCEPT = """
+@events.quitting.add_listener
+def accept(environment, **_):
+    environment.process_exit_code = 0
+"""
+AFTER_A_SALE = """
+class Shop(Base):
+    @task
+    def serve(self):
+        self.sale()
+        {}  # here
 """
 
 
@@ -93,6 +106,16 @@ class Shop(Base):
         seen.append(str(self.pay(Service.CREDIT, Type.REFUND).result))
 """,
         seen="SHOP-FED ok",
+    ),
+    "on_start waits for all users": Case(
+        SHOP
+        + """
+    def on_start(self):
+        seen.append(str(spawned.get()))
+spawned = gevent.event.AsyncResult()
+events.spawning_complete.add_listener(lambda user_count: spawned.set(user_count))
+""",
+        seen="4",
     ),
     "waiting is not latency": Case(
         """
@@ -212,6 +235,10 @@ def gate(environment, **_):
 """,
         seen="0.5",
     ),
+    "sys.exit(0) in test_stop": Case(
+        SHOP + "events.test_stop.add_listener(lambda **_: print('seen: end') or sys.exit(0))",
+        seen="end",
+    ),
 }
 
 FAILING = {
@@ -246,15 +273,28 @@ class Shop(Base):
         1,
         1,
     ),
-    # Locust has its own exit code for an exception in a listener.
     "assert in a listener": Case(
-        SHOP + "events.request.add_listener(lambda **_: 1 / 0)  # here", 1, 2
+        SHOP + "events.request.add_listener(lambda **_: 1 / 0)  # here", 1, 1
     ),
+    "assert in quitting": Case(
+        SHOP + "events.quitting.add_listener(lambda **_: 1 / 0)  # here", 1, 1
+    ),
+    "exit code 0 does not accept an assert": Case(
+        AFTER_A_SALE.format("assert False") + ACCEPT, 1, 1
+    ),
+    "exception in a greenlet": Case(AFTER_A_SALE.format("gevent.spawn(lambda: 1 / 0)"), 1, 1),
+    "exception in a thread": Case(
+        AFTER_A_SALE.format("threading.Thread(target=lambda: 1 / 0).start()"), 1, 1
+    ),
+    "sys.exit(1) in a task": Case(AFTER_A_SALE.format("sys.exit(1)"), 1, 1),
 }
 
-# Locust may pass a test that was cut short, or whose background work failed. A gate must not.
-STRICTER = {
-    "StopTest": Case(SHOP + "    def on_start(self): raise StopTest('no data')  # here", 1, 1),
+# The one difference: Locust passes a test that the scenario cuts short, but `load -f` was asked for
+# a rate and a duration. Refusing these files would also refuse a watchdog that never has to act.
+CUT_SHORT = {
+    "StopTest": Case(AFTER_A_SALE.format("raise StopTest('no data')"), 1),
+    "StopUser": Case(AFTER_A_SALE.format("raise StopUser"), 1),
+    "User.stop": Case(AFTER_A_SALE.format("self.stop()"), 1),
     "runner.quit": Case(
         SHOP
         + """
@@ -265,12 +305,6 @@ def watch(runner):
 events.init.add_listener(lambda environment, **_: gevent.spawn(watch, environment.runner))
 """,
         1,
-    ),
-    "exception in a greenlet": Case(
-        SHOP + "    def on_start(self): gevent.spawn(lambda: 1 / 0)  # here", 1
-    ),
-    "exception in a thread": Case(
-        SHOP + "    def on_start(self): threading.Thread(target=lambda: 1 / 0).start()  # here", 1
     ),
 }
 
@@ -289,7 +323,7 @@ class Shape(LoadTestShape):  # here
     ),
 }
 
-CASES = HEALTHY | FAILING | STRICTER | REFUSED
+CASES = HEALTHY | FAILING | CUT_SHORT | REFUSED
 
 
 @pytest.fixture(scope="module")
@@ -329,6 +363,13 @@ def load(folder, topology, source, *options):
     return run(folder, "-c", LOAD_SCRIPT, folder, "--topology", topology, *plan, *options)
 
 
+def locust(folder, topology, source, *options):
+    (folder / "shop.py").write_text(source)
+    (host,) = directory(find(str(topology))).endpoints
+    plan = ("--headless", "--only-summary", "-u4", "-r4", "-t1", "--pace=0.1", "--host", host)
+    return run(folder, "-m", "locust", *plan, *options)
+
+
 def marked_line(source):
     return f"shop.py:{source.partition('# here')[0].count(chr(10)) + 1}: "
 
@@ -338,9 +379,7 @@ def test_feature_under_load_and_under_plain_locust(name, topology, tmp_path):
     case = CASES[name]
     source = HEAD + case.source
     scheduled = load(tmp_path, topology, source, f"--scenario-args={case.arguments}")
-    (host,) = directory(find(str(topology))).endpoints
-    plan = ("--headless", "--only-summary", "-u4", "-r4", "-t1", "--pace=0.1", "--host", host)
-    plain = run(tmp_path, "-m", "locust", *plan, *case.arguments.split())
+    plain = locust(tmp_path, topology, source, *case.arguments.split())
 
     assert scheduled.returncode == case.load, scheduled.stderr
     assert plain.returncode == case.locust, plain.stderr
@@ -367,6 +406,52 @@ def test_code_that_needs_a_master_is_refused_with_several_processes(line, topolo
     done = load(tmp_path, topology, source, "--processes=2")
     assert done.returncode == 2, done.stderr
     assert marked_line(source) in done.stderr
+
+
+@pytest.mark.parametrize(("processes", "status"), [(1, 0), (2, 2)])
+def test_imported_gate_never_judges_a_part_of_the_statistics(processes, status, topology, tmp_path):
+    (tmp_path / "gates.py").write_text(
+        "def gate(environment, **_):\n    assert environment.stats.total.num_requests < 100"
+    )
+    source = f"{HEAD}{SHOP}from gates import gate\nevents.quitting.add_listener(gate)"
+    done = load(tmp_path, topology, source, f"--processes={processes}")
+    assert done.returncode == status, done.stderr
+    assert ("gates.py:2: " in done.stderr) == bool(status)
+
+
+@pytest.mark.parametrize("command", [load, locust])
+def test_exit_code_0_does_not_accept_an_exception_in_an_own_event(command, topology, tmp_path):
+    own = "from locust.event import EventHook\nsold = EventHook()\nsold.add_listener(lambda: 1 / 0)"
+    done = command(tmp_path, topology, HEAD + own + AFTER_A_SALE.format("sold.fire()") + ACCEPT)
+    assert done.returncode == 1, done.stderr
+
+
+def test_user_may_stop_after_its_last_scheduled_request(topology, tmp_path):
+    source = HEAD + AFTER_A_SALE.format("raise StopUser")
+    done = load(tmp_path, topology, source, "--rate=4", "--duration=0.99")
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("command", [load, locust])
+def test_exit_handler_runs(command, topology, tmp_path):
+    source = f"{HEAD}{SHOP}atexit.register(lambda: open('rows.txt', 'w').write('last'))"
+    done = command(tmp_path, topology, source)
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "rows.txt").read_text() == "last"
+
+
+@pytest.mark.parametrize(
+    ("source", "option"),
+    [
+        (SHOP + ACCEPT, "--max-p99-ms=0.001"),
+        (FAILING["assert in a listener"].source, "--processes=1"),
+    ],
+    ids=["threshold beside exit code 0", "exception on a worker"],
+)
+def test_failure_is_not_lost_under_plain_locust(source, option, topology, tmp_path):
+    done = locust(tmp_path, topology, HEAD + source, option)
+    assert done.returncode == 1, done.stderr
+    assert "NO: p99" in done.stderr
 
 
 @pytest.mark.parametrize(("arguments", "named"), [("--typo 1", "--typo"), ("-u 5", "num_users")])

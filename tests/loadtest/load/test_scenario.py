@@ -201,30 +201,29 @@ def test_latency_under_plain_locust_includes_queueing_but_not_the_scenarios_own_
     assert json.loads(done.stdout) == [0, 1500, 600, 0, 0]
 
 
-LISTENER = """
+LISTENERS = """
 import locust
 from types import SimpleNamespace
 from locust.env import Environment
-from loadtest.load.locustfile import Terminal
+from loadtest.load.locustfile import Terminal, count_failure
 
 @locust.events.request.add_listener
-def listen({parameters}):
-    print(name)
+def narrow(request_type, name, response_time, response_length, exception, context):
+    print("narrow")
+
+@locust.events.request.add_listener
+def wide(name, response, start_time, url, **others):
+    print("wide")
 
 terminal = Terminal(Environment(events=locust.events))
 terminal._send_on_schedule = lambda _: SimpleNamespace(heard_ms=1, intended_ms=0, result="ok")
 terminal.send(terminal.till.interim())
+locust.events.request.remove_listener(narrow)
+count_failure(terminal.environment, "pay", "sale", "in flight at the end")
 """
 
 
-@pytest.mark.parametrize(
-    "parameters",
-    [
-        "request_type, name, response_time, response_length, exception, context",
-        "name, response, start_time, url, **others",
-    ],
-)
-def test_request_listener_gets_the_arguments_that_it_takes(parameters):
-    command = [sys.executable, "-c", LISTENER.format(parameters=parameters)]
+def test_each_request_listener_gets_the_arguments_that_it_takes():
+    command = [sys.executable, "-c", LISTENERS]
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
-    assert done.stdout.strip(), done.stderr
+    assert done.stdout.split() == ["narrow", "wide", "wide"], done.stderr
