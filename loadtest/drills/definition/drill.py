@@ -33,6 +33,7 @@ from loadtest.drills.control.load_control import DEFAULT_MIN_RATE, HEADROOM
 from loadtest.drills.control.operators import BACK
 from loadtest.drills.definition import aliases
 from loadtest.drills.definition.keys import check_choice, check_non_negative, correct_misspelt_keys
+from loadtest.drills.definition.step_list import UNREADABLE_STEP, StepKinds, read_steps
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.prometheus.client import PrometheusSettings
@@ -67,11 +68,6 @@ _NON_NEGATIVE: Final = ("for_s", "within_s", "delay_ms", "longest_ms", "in_sync"
 _MIX_KEYS: Final = ("mix", "map")
 _DISPENSABLE: Final = ("thresholds", "load", "overrides", "about", "on", "longest_s", "settled")
 """The keys whose defaults can stand in for an invalid value while the other checks run."""
-
-UNREADABLE_STEP: Final = Steady(1.0)
-"""Stands in for an invalid step. It passes every check, and the step may have been a `steady`."""
-
-_EXAMPLE_STEP: Final = '{ do = "kill", target = "leader" }'
 
 
 class DrillError(ValueError):
@@ -355,39 +351,18 @@ def _take_steps(
     raw: dict[str, Any], problems: Problems, *, has_cluster: bool
 ) -> tuple[Step | Fault, ...]:
     """Remove the steps from a parsed drill file, in either form, and parse them."""
+    kinds: StepKinds = {**STEPS, **FAULTS}
     if "method" not in raw:
-        return _read_steps("steps", raw.pop("steps", None), problems)
+        return read_steps("steps", raw.pop("steps", None), kinds, problems)
     usual = {name: raw.pop(name) for name in ShortForm.__struct_fields__ if name in raw}
     if "steps" in raw:
         raise ValueError("expected either `method` or all `steps`")
     short = ShortForm(method=[])
     with problems.catching():
         short = schema.convert(usual, ShortForm)
-    method = _read_steps("method", schema.convert(usual["method"], list[Any], "method"), problems)
+    listed = schema.convert(usual["method"], list[Any], "method")
+    method = read_steps("method", listed, kinds, problems)
     return short.around(method, has_cluster=has_cluster)
-
-
-def _read_steps(key: str, raw: object, problems: Problems) -> tuple[Step | Fault, ...]:
-    """Parse a drill file's list of steps. Errors name the step's number."""
-    if not isinstance(raw, list) or not raw:
-        raise ValueError(f"expected e.g. method = [{_EXAMPLE_STEP}], or all `steps`")
-    steps = []
-    for number, each in enumerate(raw, start=1):
-        step: Step | Fault = UNREADABLE_STEP
-        with problems.catching(), files.naming(f"{key}, number {number}"):
-            step = _read_step({"do": each} if isinstance(each, str) else each)
-        steps.append(step)
-    return tuple(steps)
-
-
-def _read_step(raw: object) -> Step | Fault:
-    """Convert one TOML table, such as `{do = "kill", ...}`, to a drill step or fault object."""
-    kinds: Mapping[str, type[Step | Fault]] = {**STEPS, **FAULTS}
-    if not isinstance(raw, dict) or not isinstance(raw.get("do"), str):
-        raise ValueError(f"expected a step, such as {_EXAMPLE_STEP}")
-    with files.naming("do"):
-        name = aliases.parse_step_name(raw["do"], kinds)
-    return schema.convert(raw | {"do": name}, kinds[name])
 
 
 def _locate_topology(topology: str, folder: Path) -> str:

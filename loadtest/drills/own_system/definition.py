@@ -12,7 +12,6 @@ from deploy.inputs import files
 from deploy.inputs.problems import Problems
 from deploy.inputs.values import InputError, did_you_mean
 from loadtest.drills.definition.drill import (
-    UNREADABLE_STEP,
     Drill,
     DrillError,
     Load,
@@ -21,6 +20,7 @@ from loadtest.drills.definition.drill import (
     check_values,
     parse_readable,
 )
+from loadtest.drills.definition.step_list import UNREADABLE_STEP
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.command import Command
 from loadtest.drills.old_drill_files import migrate
@@ -84,7 +84,9 @@ def load(path: Path, system: str = "", faults: Collection[str] | None = None) ->
                     _THRESHOLD_KEYS,
                 ),
             ):
-                for key in table if isinstance(table, dict) else ():
+                if not isinstance(table, dict):
+                    continue
+                for key in table:
                     if key in valid and key not in allowed:  # it would have no effect
                         problems.add(f"{prefix}{key} {_NEEDS_CLUSTER}")
             with problems.catching():
