@@ -216,9 +216,10 @@ class ScriptedTerminal:
         if getcurrent() is not self._tasks:
             raise RuntimeError("a terminal can send only from its own tasks")
         validate(request)  # keeps card numbers and unreadable values out of the history
-        self.action = Action(request, again=request.key in self._sent_keys)
-        if request.key:
-            self._sent_keys.append(request.key)
+        key = request.key
+        self.action = Action(request, again=key in self._sent_keys)
+        if key:
+            self._sent_keys.append(key)
         return self._wait_for_result()
 
     def _wait_for_result(self) -> ResultRecord:

@@ -85,6 +85,7 @@ class RecordedCall:
         self._context = context
         self._selector = selector
         self._policy = policy
+        self._key = request.key
         self._retry = RetryState(selector, policy, needs_leader=request.call not in _ANY_NODE)
         self.last_error = ""
         self.last_rejection: AttemptResult | None = None
@@ -253,7 +254,7 @@ class RecordedCall:
         self._context.record(
             Intent(
                 ask=self.call_id,
-                key=self.request.key,
+                key=self._key,
                 intended_ms=round(self._intended_ms, 3),
                 written_ms=round(self._context.clock(), 3),
                 request=self.request,
@@ -269,7 +270,7 @@ class RecordedCall:
         lag_ms = self._context.lag_ms
         self.last = ResultRecord(
             ask=self.call_id,
-            key=self.request.key,
+            key=self._key,
             result=result,
             intended_ms=round(self._intended_ms, 3),
             sent_ms=round(self._sent_ms, 3),
