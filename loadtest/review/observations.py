@@ -11,6 +11,7 @@ import msgspec
 
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
+from loadtest.client.history import History
 from loadtest.drills.steps.leadership import ETCD_LEADER_NOTE
 from loadtest.drills.verdict.record import DrillEvidence
 from loadtest.drills.verdict.summary import list_failed_steps
@@ -38,6 +39,7 @@ from loadtest.evidence.usage import Limit, summarise_usage
 from loadtest.review.scenarios import CAPACITY, STEADY, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
 from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.undelayed import UndelayedRun
 
 MAX_LATENCY_BUSY_SHARE: Final = 0.5
 """Above this share of its processor time, latency says more about the machine than the design."""
@@ -52,11 +54,13 @@ _E = TypeVar("_E")
 class SteadyState(msgspec.Struct, frozen=True, tag="steady"):
     """Latency without a fault, and the share of the machine's processor time in use meanwhile.
 
-    Results of formats 1 to 5 have no `busy_share`.
+    `p99_delay_ms` is the part of the p99 that the machine or the generator was measured to cause.
+    Results of formats 1 to 5 have no `busy_share`, and those of formats 1 to 6 no delay.
     """
 
     latency: Latency
     busy_share: float | None = None
+    p99_delay_ms: float = 0.0
 
     @property
     def is_saturated(self) -> bool:
@@ -99,6 +103,7 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     `added_latency_ms` is the rise in mean latency that remained just before the repair.
     `etcd_leader_hit`: etcd's leader was in the site of the fault. `downtime_parts` splits
     `downtime_ms` between the failure and its repair. These three are None if not recorded.
+    `delay_ms` is the part of `downtime_ms` that the machine or the generator was measured to cause.
     """
 
     downtime_ms: float
@@ -117,6 +122,7 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     added_latency_ms: float | None = None
     etcd_leader_hit: bool | None = None
     downtime_parts: DowntimeParts | None = None
+    delay_ms: float = 0.0
 
 
 Observation = SteadyState | Capacity | Impact
@@ -191,7 +197,10 @@ def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Obs
         end_ms = measure(evidence.history).stopped_ms
         usage = summarise_usage(evidence.history, start_ms, end_ms)
         if latency := latency_between(payments_of(evidence.history), start_ms, end_ms):
-            found[STEADY.name] = SteadyState(latency, usage.busy_share if usage else None)
+            undelayed = payments_of(UndelayedRun(evidence.history).history)
+            best = latency_between(undelayed, start_ms, end_ms) or latency
+            delay_ms = max(0.0, latency.p99_ms - best.p99_ms)
+            found[STEADY.name] = SteadyState(latency, usage.busy_share if usage else None, delay_ms)
     if CAPACITY in batch and verdict.course.carried and verdict.course.carried[0].rate:
         measured = verdict.course.carried[0]
         found[CAPACITY.name] = Capacity(measured.rate, measured.lower_bound, measured.limited_by)
@@ -284,7 +293,7 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
     )
     ordinary_ms, _ = longest_downtime(payments, fault.at_ms - _ORDINARY_MS, fault.at_ms)
     failover_ms, start_ms = longest_downtime(payments, fault.at_ms, probe.at_ms)
-    downtime_ms, _ = longest_downtime(payments, fault.at_ms, end_ms)
+    downtime_ms, down_at_ms = longest_downtime(payments, fault.at_ms, end_ms)
     # Ledgers are checked once per cluster. A loss is charged to the forced failover if there was
     # one, and otherwise to every failure of the run.
     affected = {each.checker: each.affected for each in evidence.verdict.findings}
@@ -309,7 +318,22 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
         added_latency_ms=_added_latency_ms(payments, fault.at_ms, probe.at_ms),
         downtime_parts=split_downtime(payments, events, end_ms),
         etcd_leader_hit=_was_etcd_leader_hit(evidence, fault),
+        delay_ms=_measure_delay_ms(history, (down_at_ms, downtime_ms), fault.at_ms, end_ms),
     )
+
+
+def _measure_delay_ms(
+    history: History, longest: tuple[float, float], from_ms: float, to_ms: float
+) -> float:
+    """Return how much shorter the longest downtime would have been without measured delay.
+
+    `longest` has its start and length. As in a drill's verdict, another outage may then be longer.
+    """
+    run = UndelayedRun(history)
+    start_ms, length_ms = longest
+    shortened_ms = length_ms - sum(run.delay.of_period(start_ms, start_ms + length_ms))
+    remaining_ms, _ = longest_downtime(payments_of(run.history), from_ms, to_ms)
+    return max(0.0, length_ms - max(shortened_ms, remaining_ms))
 
 
 def _added_latency_ms(

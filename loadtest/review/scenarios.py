@@ -107,6 +107,19 @@ STANDBY: Final = Scenario(
 SITE: Final = Scenario(
     "site", BilingualText("Active site is lost", "稼働系サイトの全損"), (Kill("active-site"),)
 )
+WITNESS: Final = Scenario(
+    "witness",
+    BilingualText("Witness is lost", "第三拠点の全損"),
+    (Kill("site:witness"),),
+    basic=False,
+)
+SITE_WITHOUT_WITNESS: Final = Scenario(
+    "site-without-witness",
+    BilingualText("Active site is lost after the witness", "第三拠点に続く稼働系サイト全損"),
+    (*WITNESS.faults, *SITE.faults),
+    basic=False,
+    outage_expected=True,
+)
 SITE_FLEET: Final = Scenario(
     "site-fleet",
     BilingualText(
@@ -192,12 +205,14 @@ DOUBLE_FAILURES: Final = (DURING_MAINTENANCE, DURING_OUTAGE, SITE_DURING_MAINTEN
 FAILURES: Final = (
     *SINGLE_FAILURES,
     SITE_FLEET,
+    WITNESS,
     *SILENT_FAILURES,
     SLOW_DISK,
     SLOW_SITE,
     LOSSY_SWITCH,
     *DOUBLE_FAILURES,
     SITE_DURING_OUTAGE,
+    SITE_WITHOUT_WITNESS,
 )
 SCENARIOS: Final = {each.name: each for each in (STEADY, CAPACITY, *FAILURES)}
 
@@ -217,6 +232,7 @@ _SEQUENCES: Final = (
     (SITE_DURING_OUTAGE,),
     (LOSSY_SWITCH,),
     (SITE_FLEET,),
+    (WITNESS, SITE_WITHOUT_WITNESS),
 )
 
 
@@ -343,7 +359,9 @@ def _scenario_steps(
     if scenario.depends_on_etcd_leader:
         yield NoteEtcdLeader()
     yield measured
-    yield Operators(failover_s, policy)
+    # Without etcd's quorum, `site switch` cannot work. The remaining `--last-site` rests on the
+    # operator's proof that the other site is off, which no review can assume.
+    yield Operators(failover_s, OperatorPolicy.WAIT if scenario is SITE_WITHOUT_WITNESS else policy)
     yield Hold(_RECONNECTING_S if scenario is SITE_FLEET else scenario.degraded_s or 1.0)
     yield from (Services(4.0, required=False), Heal())
     if last:  # this reinitialises the nodes that a forced failover discarded

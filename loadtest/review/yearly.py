@@ -92,6 +92,7 @@ def _state_after_failure(target: str, rules: Rules, state: State) -> State:
         "between-sites": Fault("link"),
         "active-site": Fault("site", state.active),
         "standby-site": Fault("site", rules.standby(state)),
+        "site:witness": Fault("etcd", "witness"),
     }
     if target in components:
         return state.with_fault(components[target])

@@ -24,7 +24,12 @@ SCENARIO_DRILLS: Final = {
 }
 """The built-in drill that injects a scenario's faults, where their names differ."""
 
-SCENARIOS_WITHOUT_DRILL: Final = ("steady", "site-during-maintenance")
+SCENARIOS_WITHOUT_DRILL: Final = (
+    "steady",
+    "site-during-maintenance",
+    "witness",
+    "site-without-witness",
+)
 
 ALARM_DRILLS: Final = {
     "clock-skew": "clock-wrong",
