@@ -5,6 +5,7 @@ It also holds the targets and prices by which a review judges its designs.
 
 from __future__ import annotations
 
+import unicodedata
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -13,10 +14,11 @@ import msgspec
 
 from deploy.inputs import files, schema
 from deploy.inputs.problems import Problems
-from deploy.inputs.values import InputError, closest, parse_amount
+from deploy.inputs.values import InputError, closest, parse_amount, quote
 
 DEFAULTS: Final = Path(__file__).with_name("assumptions.toml")
 YEAR_S: Final = 365.25 * 86_400
+_MAX_CURRENCY_CHARS: Final = 8
 
 _Mean = Annotated[float, msgspec.Meta(ge=1, le=YEAR_S)]
 _Pause = Annotated[float, msgspec.Meta(ge=0, le=3600)]
@@ -105,19 +107,48 @@ class Targets(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     p99_ms: _Limit | None = None
     overlapping_failures: bool = True
     max_downtime_ms: _Limit | msgspec.UnsetType = msgspec.UNSET
+    peak_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
 
     def __post_init__(self) -> None:
         schema.move_alias(self, "max_downtime_ms", "rto_s", divisor=1000)
 
 
 class Prices(_AssumptionTable, frozen=True):
-    """Yearly prices in yen. None means unknown."""
+    """Yearly prices in the currency of `Business`. None means unknown."""
 
     server: _Yen | None = None
     switch: _Yen | None = None
     site: _Yen | None = None
     link: _Yen | None = None
     witness: _Yen | None = None
+
+
+class Business(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What an outage costs a centre, and the design from which its gains are counted."""
+
+    currency: str = "JPY"
+    downtime_per_hour: _Yen | None = None
+    lost_payment: _Yen | None = None
+    old_system: str = ""
+
+    def __post_init__(self) -> None:
+        is_name = all(
+            each.isalpha() or unicodedata.category(each) == "Sc" for each in self.currency
+        )
+        if not (is_name and 0 < len(self.currency) <= _MAX_CURRENCY_CHARS):
+            raise ValueError(
+                f"currency: expected a code or symbol, such as USD or €, not {quote(self.currency)}"
+            )
+
+    @property
+    def has_costs(self) -> bool:
+        """Whether downtime or a lost payment has a cost, so that a gain can be given in money."""
+        return self.downtime_per_hour is not None or self.lost_payment is not None
+
+    def cost_of(self, downtime_s: float, lost_payments: float) -> float:
+        """Return the cost of some downtime and lost payments. One without a cost counts as 0."""
+        hours = downtime_s / 3600
+        return hours * (self.downtime_per_hour or 0) + lost_payments * (self.lost_payment or 0)
 
 
 class Input(msgspec.Struct, frozen=True):
@@ -157,10 +188,13 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     failover: _Failover
     targets: Targets = Targets()
     prices: Prices = Prices()
+    business: Business = Business()
 
 
 KEYS: Final = _File.__struct_fields__
-TABLES: Final = tuple(name for name in KEYS if name not in ("topology", "targets", "prices"))
+TABLES: Final = tuple(
+    name for name in KEYS if name not in ("topology", "targets", "prices", "business")
+)
 """The inputs of the yearly model."""
 
 _OVERRIDABLE: Final = (*TABLES, "prices")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from itertools import combinations
 from statistics import fmean
 from typing import Final
@@ -40,6 +40,16 @@ class Sensitivity(msgspec.Struct, frozen=True):
     doubled_s: float
 
 
+class Variation(msgspec.Struct, frozen=True):
+    """The yearly figures with one input multiplied by `factor`."""
+
+    input: str
+    factor: float
+    downtime_s: float
+    lost_payments: float
+    single_copy_s: float
+
+
 class Estimate(msgspec.Struct, frozen=True):
     """A topology's expected values per year. docs/availability.md defines the fields."""
 
@@ -58,6 +68,7 @@ class Estimate(msgspec.Struct, frozen=True):
     single_copy_s: float
     modelled_only: bool
     unprotected_site_losses: float
+    variations: list[Variation] = []
 
     @property
     def usable(self) -> bool:
@@ -132,7 +143,18 @@ def estimate(
     )
     if not result.usable:  # its sensitivities would be meaningless, and take minutes to solve
         return result
-    return msgspec.structs.replace(result, sensitivity=model.sensitivity(values))
+    variations = model.vary(values)
+    return msgspec.structs.replace(result, sensitivity=_rank(variations), variations=variations)
+
+
+def _rank(variations: Sequence[Variation]) -> list[Sensitivity]:
+    """Rank the inputs that affect downtime, the most influential first."""
+    found = [
+        Sensitivity(halved.input, halved.downtime_s, doubled.downtime_s)
+        for halved, doubled in zip(variations[::2], variations[1::2], strict=True)
+        if halved.downtime_s != doubled.downtime_s
+    ]
+    return sorted(found, key=lambda each: -abs(each.doubled_s - each.halved_s))
 
 
 def downtime_function(topology: Topology, base: Estimate) -> Callable[[Values], float]:
@@ -164,6 +186,14 @@ class Model:
         self._unplanned = np.array([each.driver not in planned for each in chain.transitions])
         self._disks = np.array([each.disks for each in chain.transitions])
         self.needs_disk_loss = self._disks > 0
+        self._lags_s = np.array([each.lag_s for each in chain.transitions], dtype=np.float64)
+        stale = np.array([each.stale for each in chain.transitions])
+        self._stale = {str(kind): stale == kind for kind in sorted(set(stale) - {""})}
+        self._alone = [
+            index
+            for index, state in enumerate(chain.states)
+            if not _is_down(state) and sum(each.in_sync for each in state.servers) == 1
+        ]
 
     def downtime_by_cause(self, values: Values) -> dict[tuple[str, ...], float]:
         """Seconds per year in which no payment settles."""
@@ -189,11 +219,7 @@ class Model:
 
     def single_copy_s(self, shares: Vector) -> float:
         """Return the seconds per year spent serving payments with only one in-sync server."""
-        alone = [
-            not _is_down(state) and sum(each.in_sync for each in state.servers) == 1
-            for state in self.chain.states
-        ]
-        return float(shares[alone].sum()) * YEAR_S
+        return float(shares[self._alone].sum()) * YEAR_S
 
     def lost_payments(self, counts: Vector, values: Values) -> float:
         """Return the expected number of approved payments lost per year by failover or restore."""
@@ -212,20 +238,25 @@ class Model:
 
     def _losses_per_transition(self, counts: Vector, values: Values) -> tuple[Vector, Vector]:
         """Return two arrays by state transition: data losses per year, and seconds lost in each."""
-        lags_s = [
-            each.lag_s + (values[f"{each.stale}.duration_s"] if each.stale else 0)
-            for each in self.chain.transitions
-        ]
-        return counts * values["disk.share"] ** self._disks, np.array(lags_s, dtype=np.float64)
+        lags_s = self._lags_s.copy()
+        for kind, chosen in self._stale.items():
+            lags_s[chosen] += values[f"{kind}.duration_s"]
+        return counts * min(1.0, values["disk.share"]) ** self._disks, lags_s
 
-    def sensitivity(self, values: Values) -> list[Sensitivity]:
-        """Rank the model inputs that affect downtime, the most influential first."""
-        found = [
-            Sensitivity(key, *(self.downtime_s({**values, key: value * by}) for by in (0.5, 2)))
-            for key, value in values.items()
-        ]
-        found.sort(key=lambda each: -abs(each.doubled_s - each.halved_s))
-        return [each for each in found if each.doubled_s != each.halved_s]
+    def vary(self, values: Values) -> list[Variation]:
+        """Halve and then double each input in turn, and list those that change any figure."""
+        found = []
+        for key, value in values.items():
+            halved, doubled = (self._figures({**values, key: value * by}) for by in (0.5, 2))
+            if halved != doubled:
+                found += [Variation(key, 0.5, *halved), Variation(key, 2, *doubled)]
+        return found
+
+    def _figures(self, values: Values) -> tuple[float, float, float]:
+        """Return the yearly downtime, lost payments and time on a single disk."""
+        shares, counts = self.chain.solve(values)
+        lost_payments = self.lost_payments(counts, values)
+        return self.downtime_s(values), lost_payments, self.single_copy_s(shares)
 
 
 def _is_down(state: State) -> bool:

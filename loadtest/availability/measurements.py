@@ -53,10 +53,12 @@ def save_measurements(path: Path, topologies: Iterable[MeasuredTopology]) -> Non
     path.write_bytes(msgspec.json.encode(_File(1, list(topologies))) + b"\n")
 
 
-def update_measurements(path: Path, topologies: Sequence[MeasuredTopology]) -> None:
+def update_measurements(
+    path: Path, topologies: Sequence[MeasuredTopology], others: Sequence[MeasuredTopology] = ()
+) -> None:
     """Add or replace these topologies in a measurements file, keeping its other entries.
 
-    Users may rely on the names of the other entries.
+    Users may rely on the names of the other entries. Those take the newer times that `others` have.
     """
     names, designs = {each.name for each in topologies}, {each.design for each in topologies}
     kept = [
@@ -64,6 +66,8 @@ def update_measurements(path: Path, topologies: Sequence[MeasuredTopology]) -> N
         for each in (load_measurements(path) if path.exists() else ())
         if each.name not in names
     ]
+    newer = {each.name: each.measured for each in others}
+    kept = [msgspec.structs.replace(e, measured=e.measured | newer.get(e.name, {})) for e in kept]
     save_measurements(path, [*topologies, *kept])
 
 

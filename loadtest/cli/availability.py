@@ -22,6 +22,7 @@ from loadtest.availability import majority
 from loadtest.availability.assumptions import (
     DEFAULTS,
     Assumptions,
+    Business,
     Prices,
     Targets,
     load_assumptions,
@@ -170,9 +171,10 @@ def _rates_for(
 def _unused_tables(file: Path | None, assumptions: Assumptions) -> Iterator[str]:
     """Yield a warning if the file has targets or prices, which only a review applies."""
     has_own_prices = any("prices" in tables for tables in assumptions.topology.values())
-    if assumptions.targets != Targets() or assumptions.prices != Prices() or has_own_prices:
+    tables = assumptions.targets, assumptions.prices, assumptions.business
+    if tables != (Targets(), Prices(), Business()) or has_own_prices:
         yield (
-            "[targets] and [prices] are not used here; apply them with "
+            "[business], [targets] and [prices] are not used here; apply them with "
             f"`kessai review --published --assumptions {shlex.quote(str(file))}`"
         )
 

@@ -42,7 +42,7 @@ from loadtest.cli.output import is_verbose, verbose_option
 from loadtest.compare.tables import machine
 from loadtest.drills.definition.aliases import scenario_of
 from loadtest.review import published
-from loadtest.review.combined import combine
+from loadtest.review.combined import combine, merge
 from loadtest.review.plan import DEFAULT_LATENCY_RATE, DEFAULT_RATE, Plan, ReviewError
 from loadtest.review.runner import run_missing, run_on_cluster
 from loadtest.review.scenarios import SCENARIOS
@@ -79,7 +79,7 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
     "use_published",
     is_flag=True,
     help="Start no cluster, and decide from the published measurements. Your runs in --out "
-    "replace them, scenario by scenario.",
+    "replace them, scenario by scenario, and a TOPOLOGY is estimated.",
 )
 @click.option(
     "--design",
@@ -180,7 +180,8 @@ def review(
         if use_published:
             _refuse_measuring_options(settings)
             interrupted = False
-            results = combine(published.load(), (store.plan, store.runs), settings["rtt_ms"])
+            own = store.plan, store.runs
+            results = combine(published.load(), own, settings["rtt_ms"], settings["topologies"])
             out.mkdir(parents=True, exist_ok=True)
         else:
             if no_run and not store.runs:
@@ -195,6 +196,7 @@ def review(
             save_measurements(out / FILE_NAME, measurements(results))
         _report(results, assumed, out, show=not interrupted, as_json=as_json)
         if write and use_published:
+            _publish_again(results, store)
             _update_generated_files(assumed)
         elif write:
             _publish(results, store, assumed)
@@ -209,12 +211,9 @@ def review(
 
 def _refuse_measuring_options(settings: dict[str, Any]) -> None:
     """Raise `ReviewError` if `--published` comes with an option that chooses what is measured."""
-    given = {name for name, value in settings.items() if value not in (None, ())} - {"rtt_ms"}
-    names = [
-        "/".join(each.opts + each.secondary_opts) if isinstance(each, click.Option) else "TOPOLOGY"
-        for each in review.params
-        if each.name in given
-    ]
+    given = {name for name, value in settings.items() if value not in (None, ())}
+    given -= {"rtt_ms", "topologies"}
+    names = ["/".join(e.opts + e.secondary_opts) for e in review.params if e.name in given]
     if names:
         raise ReviewError(
             f"--published measures nothing, so it cannot take {', '.join(names)}; measure without "
@@ -288,19 +287,30 @@ def _report(
         click.echo(document.read_bytes())
     elif show:
         terminal.show(results, estimates, decision, verbose=is_verbose())
+    copies = f"{folder / page.MARKDOWN}, {folder / page.SPREADSHEET}"
+    click.echo(f"The decision to take away: {copies}", err=as_json)
     click.echo(f"Open the review: {html} (data: {document})", err=as_json)
 
 
 def _publish(results: Review, store: ReviewStore, assumed: Assumptions) -> None:
     """Make a review this checkout's published one, if it is complete and failed no check."""
+    path = published.choose_path(store.plan)
     if results.missing or results.check_failed:
-        click.echo(
-            f"{published.PATH} was not updated: the review is incomplete or failed", err=True
-        )
+        click.echo(f"{path} was not updated: the review is incomplete or failed", err=True)
         return
     published.save(store.plan, store.runs)
-    click.echo(f"Updated {published.PATH}", err=True)
+    click.echo(f"Updated {path}", err=True)
     _update_generated_files(assumed)
+
+
+def _publish_again(results: Review, store: ReviewStore) -> None:
+    """Replace the published runs of scenarios that were measured again. Raises `ReviewError`."""
+    plan, runs = published.load()
+    if own := plan.current(store.runs):
+        merged = merge(runs, own)
+        if results.check_failed or any(plan.missing(merged)):
+            raise ReviewError(f"--write needs {plan.repeat} passed runs of each measured scenario")
+        published.save(plan, merged)
 
 
 def _update_generated_files(assumed: Assumptions) -> None:
@@ -308,8 +318,9 @@ def _update_generated_files(assumed: Assumptions) -> None:
     from loadtest.review import manual, page  # they need the `review` extra
 
     results = combine(published.load())
-    update_measurements(SHIPPED, measurements(results))
-    manual.TABLES.update(manual.PAGE, manual.results())
+    sizes = measurements(summarise(*published.load(published.SIZES)))
+    update_measurements(SHIPPED, measurements(results), others=sizes)
+    manual.PAGE.write_text(manual.fill(manual.PAGE.read_text("utf-8")), encoding="utf-8")
     with tempfile.TemporaryDirectory() as folder:
         page.write(results, assumed, Path(folder))
         save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1280")

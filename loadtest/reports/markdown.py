@@ -41,7 +41,7 @@ def markdown(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 
 def escape_markdown(text: str) -> str:
     """Escape user text as one line of Markdown that renders literally."""
-    return re.sub(r"([\\`*_\[\]<>&~])", r"\\\1", " ".join(text.splitlines()))
+    return re.sub(r"([\\`*_\[\]<>&~$])", r"\\\1", " ".join(text.splitlines()))
 
 
 def _table_row(cells: Sequence[str]) -> str:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from deploy.bilingual import BilingualText, same
 from loadtest.review import words
@@ -13,12 +15,25 @@ from loadtest.review.targets import TargetStatus
 from loadtest.review.words import text
 from loadtest.review.yearly import anchor
 
+Language = Callable[[BilingualText], str]
+ENGLISH: Final[Language] = attrgetter("en")
+
+
+class Amount(NamedTuple):
+    """A cell's figure as a number, for a spreadsheet."""
+
+    value: float
+    unit: str
+    low: float | None = None
+    high: float | None = None
+
 
 @dataclass(frozen=True, slots=True)
 class Cell:
     """A figure, and the id of its evidence or assumption. `bad` highlights it.
 
     `status` says whether it meets its row's target. `mark` says that it is not a published figure.
+    The `detail` is shown below it, such as its range.
     """
 
     value: BilingualText
@@ -26,10 +41,17 @@ class Cell:
     bad: bool = False
     status: TargetStatus | None = None
     mark: str = ""
+    detail: BilingualText | None = None
+    amount: Amount | None = None
 
     def __str__(self) -> str:
-        figure = self.value.en + self.mark
-        return f"{figure} ({text(f'status_{self.status}').en})" if self.status else figure
+        return replace(self, detail=None).describe(ENGLISH)
+
+    def describe(self, language: Language) -> str:
+        """Format the figure on one line, with its detail and status in brackets."""
+        remarks = [self.detail, text(f"status_{self.status}") if self.status else None]
+        shown = "; ".join(language(each) for each in remarks if each)
+        return language(self.value) + self.mark + (f" ({shown})" if shown else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +65,11 @@ class Row:
     @property
     def label(self) -> str:
         """The English title and subtitle on one line."""
-        return f"{self.title.en}; {self.subtitle.en}" if self.subtitle else self.title.en
+        return self.describe(ENGLISH)
+
+    def describe(self, language: Language) -> str:
+        """Format the title and subtitle on one line."""
+        return "; ".join(language(each) for each in (self.title, self.subtitle) if each)
 
 
 @dataclass(frozen=True, slots=True)

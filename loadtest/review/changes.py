@@ -6,6 +6,7 @@ the standby's gain is taken with manual failover.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -17,9 +18,11 @@ from deploy.topology import Topology, find
 from deploy.topology.derived import OLD_SYSTEM
 from loadtest.availability.assumptions import YEAR_S, Assumptions, Input, Targets
 from loadtest.availability.estimate import Estimate, downtime_function
-from loadtest.review.costs import Cost, count_items, price
+from loadtest.review.costs import Cost, count_items, price, subtract
+from loadtest.review.ranges import YearlyFigures
 from loadtest.review.summary import MAX_DOWNTIME_MS, Review
 from loadtest.review.targets import TargetStatus, judge
+from loadtest.review.worth import Terms, Worth, assess_worth, saving
 
 THIRD_NODE: Final = "third_node"
 STANDBY: Final = "synchronous_standby"
@@ -33,6 +36,9 @@ _INPUTS: Final = {
     AUTOMATIC_FAILOVER: "operator.response_s",
 }
 """For each change, the model's input for the risk that the change addresses."""
+
+_STANDBY_UPGRADES: Final = ("site", "link")
+"""An identical, synchronous standby needs larger sites and a better link than a lagging one."""
 
 _DEFAULT_PERCENT: Final = 99.999
 _DOUBLINGS: Final = 4
@@ -64,7 +70,7 @@ class Change:
 
     `needed_for` lists the targets that the design misses only without it, and `undetermined` those
     for which that is unknown. The design misses the `unattainable` ones even with it. `break_even`
-    is that of the system without it.
+    is that of the system without it. `worth` has the gains again, with their ranges.
     """
 
     change: str
@@ -76,12 +82,13 @@ class Change:
     undetermined: tuple[str, ...]
     unattainable: tuple[str, ...]
     break_even: BreakEven | None
+    worth: Worth
 
 
 def change_targets(targets: Targets) -> Targets:
     """Return the targets that a change can be needed for: the centre's, or else usual ones."""
     if (targets.rto_s, targets.rpo_s, targets.availability_percent) != (None, None, None):
-        return replace(targets, p99_ms=None)
+        return replace(targets, p99_ms=None, peak_per_s=None)
     return Targets(
         rto_s=MAX_DOWNTIME_MS / 1000,
         rpo_s=0,
@@ -98,27 +105,46 @@ def systems_without(review: Review) -> dict[str, str]:
     return {change: names[change] for change in _INPUTS if change in names}
 
 
+def list_savings(review: Review) -> dict[str, Terms]:
+    """Return the terms of each change's saving."""
+    names = systems_without(review)
+    manual = names.get(AUTOMATIC_FAILOVER, review.design)
+    return {
+        change: saving(name, manual if change == STANDBY else review.design)
+        for change, name in names.items()
+    }
+
+
 def assess_changes(
-    review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions
+    review: Review,
+    estimates: Mapping[str, Estimate],
+    own: Mapping[str, Assumptions],
+    old_system: str,
 ) -> Iterator[Change]:
-    """Assess each change of the design, with the design's own `assumptions`."""
+    """Assess each change of the design. `own` has each system's assumptions, by its name."""
+    assumptions, yearly = own[review.design], YearlyFigures(estimates)
     targets = change_targets(assumptions.targets)
     percent = targets.availability_percent or _DEFAULT_PERCENT
     design = judge(review, review.design, estimates[review.design], targets)
     unattainable = tuple(key for key, each in design.items() if each.status is TargetStatus.MISSED)
     names = systems_without(review)
-    manual = names.get(AUTOMATIC_FAILOVER, review.design)
-    for change, name in names.items():
+    for change, terms in list_savings(review).items():
+        name = names[change]
         before = estimates[name]
-        after = estimates[manual if change == STANDBY else review.design]
+        if change == STANDBY:
+            cost = _price_standby(review, own, old_system)
+        else:
+            cost = price(_added_items(review, change, name), assumptions)
+        worth = assess_worth(cost, terms, yearly, assumptions.business)
         figures = judge(review, name, before, targets)
         statuses = [(key, each.status) for key, each in figures.items() if key not in unattainable]
         yield Change(
             change=change,
             without=name,
-            cost=price(_added_items(review, change, names), assumptions),
-            saved_downtime_s=before.downtime_s - after.downtime_s,
-            saved_payments=before.lost_payments - after.lost_payments,
+            cost=cost,
+            saved_downtime_s=worth.saved_downtime_s.value,
+            saved_payments=worth.saved_payments.value,
+            worth=worth,
             needed_for=tuple(key for key, each in statuses if each is TargetStatus.MISSED),
             undetermined=tuple(key for key, each in statuses if each is TargetStatus.NOT_MEASURED),
             unattainable=unattainable,
@@ -126,16 +152,31 @@ def assess_changes(
         )
 
 
-def _added_items(review: Review, change: str, without: Mapping[str, str]) -> dict[str, int]:
+def _added_items(review: Review, change: str, without: str) -> dict[str, int]:
     """Count what a centre must buy for a change, even if the measured variant kept it."""
     items = count_items(review.systems[review.design].topology)
     if change == AUTOMATIC_FAILOVER:
         return {"witness": items["witness"]}
-    if change == STANDBY:
-        pairs = review.systems[without.get(THIRD_NODE, review.design)].topology
-        return {"server": _standby_servers(pairs) - _standby_servers(find(OLD_SYSTEM))}
-    kept = count_items(review.systems[without[change]].topology)
+    kept = count_items(review.systems[without].topology)
     return {key: count - kept[key] for key, count in items.items()}
+
+
+def _price_standby(review: Review, own: Mapping[str, Assumptions], old_system: str) -> Cost:
+    """Price the servers that the old standby lacks, and the rise in the price of sites and link."""
+    pairs = review.systems[systems_without(review).get(THIRD_NODE, review.design)].topology
+    old = review.systems[old_system].topology if old_system else find(OLD_SYSTEM)
+    cost = price({"server": _standby_servers(pairs) - _standby_servers(old)}, own[review.design])
+    for key in _STANDBY_UPGRADES if old_system else ():
+        new_cost = price({key: count_items(pairs)[key]}, own[review.design])
+        rise = subtract(new_cost, [price({key: count_items(old)[key]}, own[old_system])])
+        if rise.yearly_yen and not rise.unpriced:
+            cost = dataclasses.replace(
+                cost,
+                items=cost.items | rise.items,
+                yearly_yen=(cost.yearly_yen or 0) + rise.yearly_yen,
+                upgrades=cost.upgrades if rise.items else (*cost.upgrades, key),
+            )
+    return cost
 
 
 def _standby_servers(topology: Topology) -> int:

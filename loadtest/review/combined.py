@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from deploy.topology import Topology
 from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms, can_adjust
-from loadtest.evidence.repairs import DowntimeParts
+from loadtest.review.estimated import estimate_runs
 from loadtest.review.observations import Impact, Observation, Run, SteadyState
 from loadtest.review.plan import Plan, ReviewError
 from loadtest.review.scenarios import STEADY
@@ -25,10 +25,12 @@ def combine(
     published: tuple[Plan, Sequence[Run]],
     own: tuple[Plan, Sequence[Run]] = (Plan(), ()),
     rtt_ms: float | None = None,
+    unmeasured: Sequence[str] = (),
 ) -> Review:
     """Summarise the published and the own plan and runs, at `rtt_ms` or the published round trip.
 
-    Raises `ReviewError`.
+    The `unmeasured` topologies, given as built-in names or files, become columns of estimates.
+    Raises `ReviewError` or `TopologyError`.
     """
     plan, published_runs = published
     own_plan, own_runs = own
@@ -40,6 +42,7 @@ def combine(
     published_rtt_ms = plan.columns()[plan.design].rtt_ms
     # One own run is enough to replace a published figure.
     plan = replace(plan, repeat=1, rtt_ms=published_rtt_ms if rtt_ms is None else rtt_ms)
+    plan, estimated = _with_estimated_columns(plan, unmeasured, published_runs)
     plan = _with_own_columns(plan, own_plan, own_runs)
     topologies = plan.all_topologies()
     reasons = [_other_setting(run, plan) or _other_topology(run, topologies) for run in own_runs]
@@ -50,6 +53,10 @@ def combine(
         runs.append(run if is_as_measured else _at_round_trip(run, topologies[run.name].rtt_ms))
         origin = Origin.PUBLISHED if is_as_measured else Origin.ESTIMATED
         origins[run.name] |= dict.fromkeys(runs[-1].observations, origin)
+    guessed = list(_not_replaced(estimated, tuple(runs)))
+    for run in guessed:
+        runs.append(_at_round_trip(run, topologies[run.name].rtt_ms))
+        origins[run.name] |= dict.fromkeys(run.observations, Origin.ESTIMATED)
     review = summarise(plan, runs)
     unused = Counter(filter(None, reasons))
     return dataclasses.replace(
@@ -59,8 +66,32 @@ def combine(
             for name, system in review.systems.items()
         },
         published_rtt_ms=published_rtt_ms,
+        estimated_columns=tuple(dict.fromkeys(run.name for run in guessed)),
         unused_runs=tuple(dataclasses.replace(each, count=n) for each, n in unused.items()),
     )
+
+
+def merge(published: Sequence[Run], own: Sequence[Run]) -> list[Run]:
+    """Return the runs to publish after some scenarios were measured again."""
+    kept = (run for run in _not_replaced(published, own) if run.observations)
+    return [*kept, *own]
+
+
+def _with_estimated_columns(
+    plan: Plan, sources: Sequence[str], published: Sequence[Run]
+) -> tuple[Plan, list[Run]]:
+    """Add topologies to the published plan, and estimate all of their runs."""
+    if not sources:
+        return plan, []
+    before = plan.all_topologies()
+    plan = plan.with_topologies(sources, None)
+    runs: list[Run] = []
+    for name, topology in plan.columns().items():
+        if before.get(name, topology) != topology:
+            raise ReviewError(f"a published topology is named {name!r} too; rename the file")
+        if name in plan.topologies and plan.sources[name] in sources:
+            runs += estimate_runs(name, topology, plan.scenarios(name), published)
+    return plan, runs
 
 
 def _with_own_columns(plan: Plan, own: Plan, runs: Sequence[Run]) -> Plan:
@@ -117,23 +148,10 @@ def _at_round_trip(run: Run, rtt_ms: float) -> Run:
     estimates: dict[str, Observation] = {}
     for name, each in run.observations.items():
         if isinstance(each, Impact):
-            estimates[name] = _longer(each, added_downtime_ms(name, topology, measured_rtt_ms))
+            estimates[name] = each.lengthen(added_downtime_ms(name, topology, measured_rtt_ms))
         elif isinstance(each, SteadyState):
             estimates[name] = _slower(each, added_latency_ms(topology, measured_rtt_ms))
     return replace(run, topology=topology, observations=estimates)
-
-
-def _longer(impact: Impact, added_ms: float) -> Impact:
-    """Add a time, which may be negative, to a failure's downtime and longest wait."""
-    if parts := impact.downtime_parts:
-        parts = DowntimeParts(max(0.0, parts.failure_ms + added_ms), parts.repair_ms)
-    return replace(
-        impact,
-        downtime_parts=parts,
-        downtime_ms=max(0.0, impact.downtime_ms + added_ms),
-        pause_ms=max(0.0, impact.pause_ms + added_ms),
-        longest_wait_ms=impact.longest_wait_ms and max(0.0, impact.longest_wait_ms + added_ms),
-    )
 
 
 def _slower(steady: SteadyState, added_ms: float) -> SteadyState:

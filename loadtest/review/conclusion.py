@@ -7,7 +7,7 @@ from typing import Final
 
 from deploy.bilingual import BilingualText, same
 from loadtest.availability.estimate import Estimate
-from loadtest.availability.labels import format_duration
+from loadtest.availability.labels import format_input, input_label
 from loadtest.evidence.ruling import Ruling
 from loadtest.review import words
 from loadtest.review.changes import THIRD_NODE, Change
@@ -17,6 +17,7 @@ from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import Review
 from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
+from loadtest.review.yearly_cells import format_modelled_money, format_money, format_time
 
 _LITTLE_SHARE: Final = 0.25
 
@@ -32,7 +33,8 @@ def conclusion(
         answer.append(words.headline(design))
         if first is not design and first.unplanned and design.unplanned:
             answer.append(text("compared", first.name, first.tolerated, len(first.unplanned)))
-    groups = [answer[:1], answer[1:]]
+    answer += _worth_sentences(review, decision)
+    groups = [answer[:1], answer[1:], list(_certainty_sentences(review, estimates, decision))]
     for each in decision.changes:
         if each.change == THIRD_NODE:
             groups.append(list(_third_node_sentences(review, estimates, each)))
@@ -40,6 +42,8 @@ def conclusion(
     judged = decision.designs[review.design].targets.keys()
     if not decision.targets.overlapping_failures and judged & {"rto", "rpo"}:
         limits.append(text("single_failures_only"))
+    if decision.targets.peak_per_s is None:
+        limits.append(text("no_peak", review.rate))
     return [words.paragraph(each) for each in (*groups, limits) if each]
 
 
@@ -48,7 +52,10 @@ def tone(review: Review, decision: Decision) -> Ruling:
     design = decision.designs[review.design]
     if design.targets and not review.check_failed:
         met = Ruling.INCONCLUSIVE if review.missing else Ruling.PASS
-        rulings = {TargetStatus.MET: met, TargetStatus.MISSED: Ruling.FAIL}
+        # Red would contradict a first sentence that names another design as meeting the targets.
+        has_alternative = any(e.status is TargetStatus.MET for e in decision.designs.values())
+        missed = Ruling.INCONCLUSIVE if has_alternative else Ruling.FAIL
+        rulings = {TargetStatus.MET: met, TargetStatus.MISSED: missed}
         return rulings.get(design.status, Ruling.INCONCLUSIVE)
     # A pass on distorted measurements must not look like a clean one.
     is_qualified = review.ruling is Ruling.PASS and any(words.problems(review))
@@ -74,7 +81,8 @@ def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualT
             yen = min(each.yearly_yen or 0 for each in costs.values())
             cheapest = [same(name) for name, each in costs.items() if (each.yearly_yen or 0) == yen]
             wording = "cheapest_tie" if len(cheapest) > 1 else "cheapest"
-            yield text(wording if len(costs) > 1 else "costs", joined(cheapest), yen)
+            money = format_money(yen, decision.business.currency)
+            yield text(wording if len(costs) > 1 else "costs", joined(cheapest), money)
             cheaper = [other for other, e in designs.items() if (e.cost.yearly_yen or 0) < yen]
     for name in dict.fromkeys((review.design, *cheaper)):
         for status in (TargetStatus.MISSED, TargetStatus.NOT_MEASURED):
@@ -85,6 +93,40 @@ def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualT
                 yield text("only_overlapping_missed", name)
             else:
                 yield text(f"targets_{status}", name, joined(text(f"target_{key}") for key in keys))
+
+
+def _worth_sentences(review: Review, decision: Decision) -> Iterator[BilingualText]:
+    """Yield whether the best design is worth its price, once outages have a cost."""
+    chosen = decision.recommendation.designs if decision.recommendation else ()
+    name = chosen[0] if chosen else review.design
+    is_best = bool(chosen) and not any(decision.designs[each].cost.unpriced for each in chosen)
+    if is_best and decision.business.has_costs:
+        yield text("best_with_outages", joined(map(same, chosen)))
+    if (worth := decision.designs[name].worth) and worth.net_gain:
+        gain = worth.net_gain.value
+        money = format_modelled_money(abs(gain), decision.business.currency)
+        yield text("net_gain_of" if gain >= 0 else "net_loss_of", name, money, decision.old_system)
+
+
+def _certainty_sentences(
+    review: Review, estimates: Mapping[str, Estimate], decision: Decision
+) -> Iterator[BilingualText]:
+    """Yield the assumption that matters most, and whether the choice holds across the ranges."""
+    if key := decision.largest_influence:
+        value = format_input(key, estimates[review.design].inputs[key].value)
+        yield text("largest_influence", input_label(key), value)
+    if (found := decision.recommendation) is None or not key:
+        return
+    if found.holds:
+        is_open = any(e.status is TargetStatus.NOT_MEASURED for e in decision.designs.values())
+        if found.designs or not is_open:  # else there is no conclusion yet that could hold
+            yield text("holds")
+        return
+    factor = text("doubled" if found.factor > 1 else "halved")
+    choice = (
+        text("choice", joined(map(same, found.becomes))) if found.becomes else text("no_choice")
+    )
+    yield text("does_not_hold", input_label(found.input), factor, choice)
 
 
 def _not_tolerated(review: Review, decision: Decision) -> Iterator[BilingualText]:
@@ -123,5 +165,5 @@ def _third_node_sentences(
     else:
         yield text("third_node_not_needed")
     alone_s = estimates[change.without].single_copy_s - estimates[review.design].single_copy_s
-    times = (format_duration(max(0, each)) for each in (change.saved_downtime_s, alone_s))
+    times = (format_time(max(0, each)) for each in (change.saved_downtime_s, alone_s))
     yield text("third_node_saves", change.without, *times)

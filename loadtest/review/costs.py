@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from deploy.topology import Topology
@@ -14,13 +14,15 @@ class Cost:
     """What a design or a change needs, by the keys of `Prices`.
 
     `yearly_yen` leaves out the `unpriced` items, and is None if no item has a price. `sources` says
-    where the `measured` prices come from.
+    where the `measured` prices come from. The key keeps its name in any currency. A change also
+    bears the difference in the prices of the items that it `upgrades`.
     """
 
     items: dict[str, int]
     yearly_yen: int | None
     unpriced: tuple[str, ...]
     sources: tuple[str, ...] = ()
+    upgrades: tuple[str, ...] = ()
 
 
 def count_items(topology: Topology) -> dict[str, int]:
@@ -43,3 +45,16 @@ def price(counts: Mapping[str, int], assumptions: Assumptions) -> Cost:
     sources = dict.fromkeys(assumptions.sources.get(f"prices.{key}") for key in known)
     unpriced = tuple(key for key in items if key not in known)
     return Cost(items, total, unpriced, tuple(filter(None, sources)))
+
+
+def subtract(cost: Cost, others: Iterable[Cost]) -> Cost:
+    """Return what is left of a cost without some others. Counts and the price may be negative."""
+    items, total, unpriced = dict(cost.items), cost.yearly_yen, list(cost.unpriced)
+    for other in others:
+        for key, count in other.items.items():
+            items[key] = items.get(key, 0) - count
+        if other.yearly_yen is not None:
+            total = (total or 0) - other.yearly_yen
+        unpriced += other.unpriced
+    items = {key: count for key, count in items.items() if count}
+    return Cost(items, total, tuple(dict.fromkeys(unpriced)))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from loadtest.availability.assumptions import Assumptions, Targets
+from deploy.inputs.values import InputError, parse_choice
+from loadtest.availability.assumptions import YEAR_S, Assumptions, Business, Targets
 from loadtest.availability.comparison import assumptions_for
 from loadtest.availability.estimate import Estimate
 from loadtest.review.changes import (
@@ -13,21 +15,31 @@ from loadtest.review.changes import (
     Change,
     assess_changes,
     change_targets,
+    list_savings,
     systems_without,
 )
-from loadtest.review.costs import Cost, count_items, price
+from loadtest.review.costs import Cost, count_items, price, subtract
+from loadtest.review.ranges import Case, Range, YearlyFigures
+from loadtest.review.recommendation import Recommendation, recommend
 from loadtest.review.summary import Review
-from loadtest.review.targets import Figure, TargetStatus, judge, worst
+from loadtest.review.targets import Figure, TargetStatus, can_meet_availability, judge, worst
+from loadtest.review.worth import Worth, assess_worth, saving
 from loadtest.review.yearly import measurements
 
 
 @dataclass(frozen=True, slots=True)
 class Assessment:
-    """One design's status for each target that is set, its cost, and the figures to judge."""
+    """One design's status for each target that is set, its cost, and the figures to judge.
+
+    `worth` compares it with the old system, if there is one and this is another design.
+    """
 
     targets: dict[str, TargetStatus]
     cost: Cost
     figures: dict[str, Figure]
+    downtime_s: Range
+    single_copy_s: Range
+    worth: Worth | None
 
     @property
     def status(self) -> TargetStatus:
@@ -39,24 +51,108 @@ class Assessment:
 class Decision:
     """A centre's targets, and the assessment of each design and change. It is part of review.json.
 
-    `designs` has the review's columns, and the design without its third node.
+    `designs` has the review's columns, and the design without its third node. The `changes` and the
+    `remainder` add up to the design's `worth` against the `old_system`. There is a `recommendation`
+    only with targets, or with prices and the costs of outages. `largest_influence` is the assumed
+    input that moves the design's downtime most.
     """
 
     targets: Targets
     designs: dict[str, Assessment]
     changes: tuple[Change, ...]
     change_targets: Targets
+    business: Business
+    old_system: str
+    remainder: Worth | None
+    recommendation: Recommendation | None
+    largest_influence: str
 
 
 def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> Decision:
-    """Assess a review's designs and changes by the targets and prices in `assumptions`."""
+    """Assess a review's designs and changes by `assumptions`. Raises `InputError`."""
     own = {each.name: assumptions_for(each, assumptions) for each in measurements(review)}
     pair = systems_without(review).get(THIRD_NODE, review.design)
-    designs = {}
-    for name in dict.fromkeys((*review.columns, pair)):
+    names = list(dict.fromkeys((*review.columns, pair)))
+    business = assumptions.business
+    old = _find_old_system(review, names, business)
+    yearly = YearlyFigures(estimates)
+    costs = {name: price(count_items(review.systems[name].topology), own[name]) for name in names}
+
+    def assess(name: str) -> Assessment:
+        """Assess one design."""
         figures = judge(review, name, estimates[name], assumptions.targets)
-        statuses = {key: each.status for key, each in figures.items() if each.status}
-        cost = price(count_items(review.systems[name].topology), own[name])
-        designs[name] = Assessment(statuses, cost, figures)
-    changes = tuple(assess_changes(review, estimates, own[review.design]))
-    return Decision(assumptions.targets, designs, changes, change_targets(assumptions.targets))
+        worth = None
+        if old and old != name:
+            extra_cost = subtract(costs[name], [costs[old]])
+            worth = assess_worth(extra_cost, saving(old, name), yearly, business)
+        return Assessment(
+            targets={key: each.status for key, each in figures.items() if each.status},
+            cost=costs[name],
+            figures=figures,
+            downtime_s=yearly.range_of(lambda case: yearly.at(name, case).downtime_s),
+            single_copy_s=yearly.range_of(lambda case: yearly.at(name, case).single_copy_s),
+            worth=worth,
+        )
+
+    designs = {name: assess(name) for name in names}
+    changes = tuple(assess_changes(review, estimates, own, old))
+    remainder = None
+    if changes and (total := designs[review.design].worth):
+        terms = Counter(saving(old, review.design))
+        for each in list_savings(review).values():
+            terms.subtract(each)
+        other_cost = subtract(total.cost, (change.cost for change in changes))
+        remainder = assess_worth(other_cost, terms, yearly, business)
+    return Decision(
+        targets=assumptions.targets,
+        designs=designs,
+        changes=changes,
+        change_targets=change_targets(assumptions.targets),
+        business=business,
+        old_system=old,
+        remainder=remainder,
+        recommendation=_recommend(review, designs, estimates, assumptions),
+        largest_influence=yearly.find_largest_influence(review.design),
+    )
+
+
+def _find_old_system(review: Review, names: list[str], business: Business) -> str:
+    """Return the design from which gains are counted; "" if there is none. Raises `InputError`."""
+    if business.old_system:
+        try:
+            return parse_choice(business.old_system, (e for e in names if e != review.design))
+        except InputError as problem:
+            raise InputError(f"business.old_system: {problem}") from problem
+    first = review.columns[0]
+    return "" if first in (review.design, *review.derived) else first
+
+
+def _recommend(
+    review: Review,
+    designs: Mapping[str, Assessment],
+    estimates: Mapping[str, Estimate],
+    assumptions: Assumptions,
+) -> Recommendation | None:
+    """Return the recommendation, if the centre has said enough to choose by."""
+    business, percent = assumptions.business, assumptions.targets.availability_percent
+    is_priced = not any(each.cost.unpriced for each in designs.values())
+    if not (designs[review.design].targets or (business.has_costs and is_priced)):
+        return None
+    yearly = YearlyFigures({name: estimates[name] for name in designs})
+    # Only the availability depends on the assumed rates.
+    eligible = {
+        name
+        for name, design in designs.items()
+        if all(s is TargetStatus.MET for key, s in design.targets.items() if key != "availability")
+        and (percent is None or can_meet_availability(review, name, estimates[name]))
+        and (estimates[name].usable or not business.has_costs)
+    }
+
+    def meets_targets(name: str, case: Case) -> bool:
+        """Whether a design meets every target in one case."""
+        available = 100 * (1 - yearly.at(name, case).downtime_s / YEAR_S)
+        return name in eligible and available >= (percent or 0)
+
+    costs = {name: design.cost for name, design in designs.items()}
+    first_input = yearly.find_largest_influence(review.design)
+    return recommend(costs, meets_targets, yearly, business, first_input)

@@ -1,51 +1,62 @@
-"""The review as Markdown, for the manual."""
+"""The review as Markdown, for a committee's papers and for the manual."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 
 from deploy.bilingual import BilingualText
 from loadtest.availability.estimate import Estimate
 from loadtest.reports.markdown import escape_markdown, markdown
-from loadtest.review import overview, tables, words
-from loadtest.review.cells import Table
+from loadtest.review import overview, words
+from loadtest.review.cells import ENGLISH, Language, Table
 from loadtest.review.conclusion import conclusion
 from loadtest.review.decision import Decision
 from loadtest.review.summary import Review
 from loadtest.review.words import text
 
 
-def whole(review: Review, estimates: Mapping[str, Estimate], decision: Decision) -> list[str]:
-    """Format the review's conclusion, and each of its tables under a third-level heading."""
+def first_page(
+    review: Review,
+    estimates: Mapping[str, Estimate],
+    decision: Decision,
+    language: Language = ENGLISH,
+) -> list[str]:
+    """Format the conclusion, and the decision's tables under third-level headings."""
     first, *others = conclusion(review, estimates, decision)
-    lines = [f"**{escape_markdown(first.en)}**", "", *_paragraphs(others), *_conditions(review)]
-    for table in (overview.designs(review, estimates, decision), overview.changes(decision)):
-        if table.rows:
-            lines += [*_section(table), *_paragraphs(table.background)]
-    details = tables.measured(review) + tables.variants(review)
-    for table in details + tables.alternatives(review, estimates):
-        lines += _section(table)
-    return [*lines, words.conditions(review).en, ""] if review.runs else lines
+    lines = [f"**{escape_markdown(language(first))}**", "", *_paragraphs(others, language)]
+    lines += conditions(review, language)
+    for table in overview.list_tables(review, estimates, decision):
+        lines += [*section(table, language), *_paragraphs(table.background, language)]
+    return lines
 
 
-def _conditions(review: Review) -> list[str]:
+def conditions(review: Review, language: Language = ENGLISH) -> list[str]:
     """Format the review's provenance and warnings as paragraphs."""
-    provenance = escape_markdown(f"{words.provenance(review).en}.")
-    return [provenance, "", *_paragraphs(words.warnings(review))]
+    provenance = text("sentence", words.provenance(review))
+    return _paragraphs([provenance, *words.warnings(review)], language)
 
 
-def _section(table: Table) -> list[str]:
+def section(table: Table, language: Language = ENGLISH) -> list[str]:
     """Format a table under its heading."""
-    return [f"### {text(table.key).en}", "", *_table(table)]
+    return [f"### {language(text(table.key))}", "", *format_table(table, language)]
 
 
-def _table(table: Table) -> list[str]:
+def format_table(table: Table, language: Language = ENGLISH) -> list[str]:
     """Format a table and its notes."""
-    heads = [escape_markdown(each.en) for each in (table.corner, *table.heads)]
-    rows = [[escape_markdown(str(each)) for each in (row.label, *row.cells)] for row in table.rows]
-    return [*markdown(heads, rows), "", *_paragraphs(table.notes)]
+    heads = [language(table.corner)]
+    for head in table.heads:
+        heads.append("; ".join(map(language, (head, *table.captions.get(head.en, ())))))
+    rows = [
+        [row.describe(language), *(cell.describe(language) for cell in row.cells)]
+        for row in table.rows
+    ]
+    heads, *rows = (list(map(escape_markdown, cells)) for cells in (heads, *rows))
+    return [*markdown(heads, rows), "", *_paragraphs(table.notes, language)]
 
 
-def _paragraphs(texts: Iterable[BilingualText]) -> list[str]:
-    """Format each text as a paragraph."""
-    return [line for each in texts for line in (escape_markdown(each.en), "")]
+def _paragraphs(texts: Iterable[BilingualText], language: Language) -> list[str]:
+    """Format each text as a paragraph, even if it starts like a heading or a list."""
+    escaped = (escape_markdown(language(each)).lstrip() for each in texts)
+    plain = (re.sub(r"^(\d*)([#+.)|=-])", r"\1\\\2", each) for each in escaped)
+    return [line for each in plain for line in (each, "")]

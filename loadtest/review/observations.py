@@ -124,6 +124,18 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     downtime_parts: DowntimeParts | None = None
     delay_ms: float = 0.0
 
+    def lengthen(self, added_ms: float) -> Impact:
+        """Add a time, which may be negative, to the downtime and the longest wait."""
+        if parts := self.downtime_parts:
+            parts = DowntimeParts(max(0.0, parts.failure_ms + added_ms), parts.repair_ms)
+        return msgspec.structs.replace(
+            self,
+            downtime_parts=parts,
+            downtime_ms=max(0.0, self.downtime_ms + added_ms),
+            pause_ms=max(0.0, self.pause_ms + added_ms),
+            longest_wait_ms=self.longest_wait_ms and max(0.0, self.longest_wait_ms + added_ms),
+        )
+
 
 Observation = SteadyState | Capacity | Impact
 

@@ -1,18 +1,29 @@
-"""Writes a review as a self-contained page and as JSON."""
+"""Writes a review as a self-contained page and as JSON, and its decision as Markdown and CSV."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from deploy.cli.language import is_japanese
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.estimate import Estimate
 from loadtest.availability.page import html_section
 from loadtest.reports.page import both, environment
-from loadtest.review import chart, conclusion, modelled, overview, tables, words
+from loadtest.review import (
+    chart,
+    conclusion,
+    markdown,
+    modelled,
+    overview,
+    spreadsheet,
+    tables,
+    words,
+)
 from loadtest.review.decision import Decision, decide
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import REPORTS
@@ -22,12 +33,14 @@ from loadtest.review.yearly import anchor
 FORMAT: Final = 1
 PAGE: Final = "review.html"
 DOCUMENT: Final = "review.json"
+MARKDOWN: Final = "decision.md"
+SPREADSHEET: Final = "decision.csv"
 
 
 def write(
     review: Review, assumptions: Assumptions, folder: Path
 ) -> tuple[dict[str, Estimate], Decision]:
-    """Write a review's page and JSON; return its yearly estimates and decision."""
+    """Write a review's files; return its yearly estimates and decision. Raises `InputError`."""
     estimates = modelled.estimates(review, assumptions)
     decision = decide(review, estimates, assumptions)
     document = {
@@ -43,6 +56,11 @@ def write(
     (folder / DOCUMENT).write_bytes(msgspec.json.format(msgspec.json.encode(document), indent=2))
     html = _render_html(review, estimates, decision, assumptions)
     (folder / PAGE).write_text(html, encoding="utf-8")
+    language = attrgetter("ja" if is_japanese() else "en")
+    lines = markdown.first_page(review, estimates, decision, language)
+    (folder / MARKDOWN).write_text("\n".join(lines), encoding="utf-8")
+    first_tables = overview.list_tables(review, estimates, decision)
+    spreadsheet.write(folder / SPREADSHEET, first_tables, language)
     return estimates, decision
 
 

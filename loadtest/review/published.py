@@ -1,6 +1,6 @@
-"""The file of published results, which ships with Kessai.
+"""The files of published results, which ship with Kessai.
 
-It is a review's results.json with one run per line, and with each topology stored only once.
+Each is a review's results.json with one run per line, and with each topology stored only once.
 """
 
 from __future__ import annotations
@@ -20,25 +20,35 @@ from loadtest.review.plan import Plan, ReviewError
 from loadtest.review.summary import left_out
 
 PATH: Final = Path(__file__).with_suffix(".json")
+ACQUIRERS: Final = PATH.with_stem("published_acquirers")
+SIZES: Final = PATH.with_stem("published_sizes")
+"""These two have a few scenarios with acquirers, and with five nodes or PostgreSQL."""
 
 _OMITTED: Final = ("topology", "evidence", "seal")  # the evidence does not ship
 _FOLDERS: Final = re.compile(r"(?<![\w:/])/(?:[\w.-]+/)+")
 
 
-def load() -> tuple[Plan, list[Run]]:
-    """Read the published review's plan and runs."""
-    document = msgspec.json.decode(PATH.read_bytes())
+def load(path: Path | None = None) -> tuple[Plan, list[Run]]:
+    """Read the plan and runs of the main published review, or of the one at `path`."""
+    document = msgspec.json.decode((path or PATH).read_bytes())
     runs = [run | {"topology": document["topologies"][run["name"]]} for run in document["runs"]]
     return msgspec.convert(document["plan"], Plan), msgspec.convert(runs, list[Run])
+
+
+def choose_path(plan: Plan) -> Path:
+    """Return the file in which a review is published."""
+    if plan.has_acquirers:
+        return ACQUIRERS
+    return SIZES if any(each.postgres for each in plan.topologies.values()) else PATH
 
 
 def check_publishable(plan: Plan) -> None:
     """Raise `ReviewError` unless a plan covers the worst case, and every user can repeat it."""
     if plan.earlier_procedure:
         raise ReviewError("--write cannot publish an earlier release's review; use a new --out")
-    if plan.has_acquirers or not all(map(is_unchanged_built_in, plan.sources.values())):
-        raise ReviewError("--write publishes only built-in topologies without acquirers")
-    if names := ", ".join(left_out(plan)):
+    if not all(map(is_unchanged_built_in, plan.sources.values())):
+        raise ReviewError("--write publishes only built-in topologies")
+    if choose_path(plan) == PATH and (names := ", ".join(left_out(plan))):
         raise ReviewError(
             f"--write publishes the worst case, so it needs --scenario all; missing: {names}"
         )
@@ -53,7 +63,7 @@ def save(plan: Plan, runs: Sequence[Run]) -> None:
         f'"topologies":{{{_one_per_line(topologies)}}},\n'
         f'"runs":[{_one_per_line(map(_encode_run, runs))}]}}\n'
     )
-    write_atomically(PATH, document.encode())
+    write_atomically(choose_path(plan), document.encode())
 
 
 def _encode_run(run: Run) -> str:

@@ -164,7 +164,7 @@ class Origin(enum.StrEnum):
 
     OWN = "own"
     PUBLISHED = "published"
-    ESTIMATED = "estimated"  # published, and adjusted to another round trip
+    ESTIMATED = "estimated"  # published, and adjusted to another round trip or topology
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,6 +258,7 @@ class Review:
     `derived` names the sizes and variants of the design. The time limits count in every system's
     tolerated failures, but decide the ruling only if the design `is_built_in` and unchanged.
     `published_rtt_ms`, the round trip of the published runs, is set only with `--published`.
+    The `estimated_columns` have figures from similar published topologies.
     """
 
     design: str
@@ -276,6 +277,7 @@ class Review:
     latency_rate: float = 0.0
     published_rtt_ms: float | None = None
     unused_runs: tuple[UnusedRuns, ...] = ()
+    estimated_columns: tuple[str, ...] = ()
 
     @property
     def runs(self) -> list[Run]:

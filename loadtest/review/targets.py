@@ -14,11 +14,12 @@ from loadtest.client.services import OFFERED
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.inheritance import with_inherited
 from loadtest.review.observations import Impact, Run, SteadyState
-from loadtest.review.scenarios import FAILURES, SCENARIOS, STEADY, Scenario
-from loadtest.review.summary import Review, System
+from loadtest.review.scenarios import CAPACITY, FAILURES, SCENARIOS, STEADY, Scenario
+from loadtest.review.summary import NOISE_MS, Review, System
 from loadtest.review.variants import needs_both_sites
 from loadtest.review.yearly import contradictions
 
+_NOISE_S: Final = NOISE_MS / 1000
 _SINGLE: Final = tuple(each for each in FAILURES if len(each.faults) == 1 and not each.planned)
 _OVERLAPPING: Final = tuple(each for each in FAILURES if len(each.faults) > 1)
 
@@ -35,7 +36,9 @@ class Doubt(enum.StrEnum):
     """Why a figure cannot decide a target."""
 
     INCOMPLETE = "incomplete"
-    BUSY = "busy"
+    BUSY = "busy"  # the delay that was measured explains the miss
+    STRADDLED = "straddled"
+    NO_CAPACITY = "no_capacity"
     REDUCED_LOAD = "reduced_load"
     SATURATED = "saturated"
     NOT_FORCED = "not_forced"
@@ -48,6 +51,7 @@ class Figure:
     """The worst result for one target, in the target's unit, and the scenario that gave it.
 
     `value` is None if it is unknown or `is_unlimited`. `status` is None if no target is set.
+    `least` is the lowest result of any run, for the latency.
     """
 
     value: float | None = None
@@ -55,6 +59,7 @@ class Figure:
     scenario: str = ""
     status: TargetStatus | None = None
     doubt: Doubt | None = None
+    least: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,13 +93,29 @@ def judge(review: Review, name: str, estimate: Estimate, targets: Targets) -> di
     ):
         measured = [each.name for each in group if each.name in system.failures]
         gaps = [_Sample(each, doubt=Doubt.INCOMPLETE) for each in _missing(review, system, group)]
-        downtimes = [each for key in measured for each in _downtimes_s(system, key, response_s)]
+        downtimes = [
+            each
+            for key in measured
+            for each in _doubt_straddle(list(_downtimes_s(system, key, response_s)), _NOISE_S)
+        ]
         losses = [_lost_s(system, key, review.rate) for key in measured]
         figures["rto" + suffix] = _worst_figure(downtimes + gaps, limits.rto_s)
         figures["rpo" + suffix] = _worst_figure(losses + gaps, limits.rpo_s)
     figures["availability"] = _availability(review, system, estimate, targets.availability_percent)
-    figures["p99"] = _worst_figure(list(_latencies_ms(system)), targets.p99_ms)
+    # A p99 rests on about 20 payments, so any difference between its runs may be noise.
+    latencies = _doubt_straddle(list(_latencies_ms(system)), math.inf)
+    figures["p99"] = replace(
+        _worst_figure(latencies, targets.p99_ms),
+        least=min((each.value for each in latencies if each.value is not None), default=None),
+    )
+    figures["capacity"] = _capacity(system, targets.peak_per_s)
     return figures
+
+
+def can_meet_availability(review: Review, name: str, estimate: Estimate) -> bool:
+    """Whether a system's yearly estimate is sound enough to meet a target."""
+    system = with_inherited(review, name)
+    return _availability(review, system, estimate, 0).status is TargetStatus.MET
 
 
 def worst(statuses: Iterable[TargetStatus]) -> TargetStatus:
@@ -134,13 +155,47 @@ def _worst_figure(samples: Sequence[_Sample], limit: float | None) -> Figure:
     return replace(figure, value=highest.value, scenario=highest.scenario)
 
 
-def _timing(run: Run, scenario: str, measured: float, assumed: float = 0.0) -> _Sample:
-    """Return a time from one run. Other programs can only have lengthened its measured part."""
+def _doubt_straddle(samples: list[_Sample], noise: float) -> list[_Sample]:
+    """Let the runs of one scenario decide only together, if they are within `noise` of each other.
+
+    A run that is further out is a result by itself.
+    """
+    values = [each.value for each in samples if each.value is not None]
+    if not values or not max(values) - min(values) <= noise:
+        return samples
+    best = min(values)
+    return [
+        replace(each, doubt=Doubt.STRADDLED, least=best, most=each.value or 0.0)
+        if best < (each.least if each.doubt else each.value or 0.0)
+        else each
+        for each in samples
+    ]
+
+
+def _capacity(system: System, peak_per_s: float | None) -> Figure:
+    """Judge the sustained rate of the worst run. A lower bound can meet a peak, but not miss it."""
+    spread = system.capacity
+    figure = Figure(spread.least, scenario=CAPACITY.name) if spread else Figure()
+    if peak_per_s is None:
+        return figure
+    if spread and spread.least >= peak_per_s:
+        return replace(figure, status=TargetStatus.MET)
+    if not spread or system.capacity_limits:
+        return replace(figure, status=TargetStatus.NOT_MEASURED, doubt=Doubt.NO_CAPACITY)
+    if spread.greatest >= peak_per_s:
+        return replace(figure, status=TargetStatus.NOT_MEASURED, doubt=Doubt.STRADDLED)
+    return replace(figure, status=TargetStatus.MISSED)
+
+
+def _timing(
+    run: Run, scenario: str, measured: float, delay: float, assumed: float = 0.0
+) -> _Sample:
+    """Return a time from one run. As in a drill, only its measured `delay` can excuse a miss."""
     value = measured + assumed
     if run.was_reduced:
         return _Sample(scenario, value, Doubt.REDUCED_LOAD, least=assumed)
-    if run.was_busy:
-        return _Sample(scenario, value, Doubt.BUSY, least=assumed, most=value)
+    if delay:
+        return _Sample(scenario, value, Doubt.BUSY, least=value - delay, most=value)
     return _Sample(scenario, value)
 
 
@@ -157,11 +212,12 @@ def _downtimes_s(system: System, name: str, response_s: float) -> Iterator[_Samp
     for run in system.runs:
         if run.waits or not isinstance(impact := run.observations.get(name), Impact):
             continue
-        downtime_s = impact.downtime_ms / 1000
+        downtime_s, delay_s = impact.downtime_ms / 1000, impact.delay_ms / 1000
         if impact.ended_by is DowntimeEnd.OPERATORS:
-            yield _timing(run, name, downtime_s - run.topology.operators.decide_s, response_s)
+            acting_s = downtime_s - run.topology.operators.decide_s
+            yield _timing(run, name, acting_s, min(delay_s, max(0.0, acting_s)), response_s)
         else:
-            yield _timing(run, name, downtime_s)
+            yield _timing(run, name, downtime_s, delay_s)
 
 
 def _latencies_ms(system: System) -> Iterator[_Sample]:
@@ -172,7 +228,7 @@ def _latencies_ms(system: System) -> Iterator[_Sample]:
         if steady.is_saturated:
             yield _Sample(STEADY.name, steady.latency.p99_ms, Doubt.SATURATED)
         else:
-            yield _timing(run, STEADY.name, steady.latency.p99_ms)
+            yield _timing(run, STEADY.name, steady.latency.p99_ms, steady.p99_delay_ms)
 
 
 def _lost_s(system: System, name: str, rate: float) -> _Sample:

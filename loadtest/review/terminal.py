@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import textwrap
 from collections.abc import Mapping
 from dataclasses import replace
@@ -14,7 +15,7 @@ from rich.text import Text
 
 from deploy.cli.terminal import plain_console
 from loadtest.availability.estimate import Estimate
-from loadtest.review import overview, tables, words
+from loadtest.review import change_table, overview, tables, words
 from loadtest.review.cells import Cell, Table
 from loadtest.review.conclusion import conclusion
 from loadtest.review.decision import Decision
@@ -23,6 +24,8 @@ from loadtest.review.targets import TargetStatus
 
 _MAX_WIDTH: Final = 100
 _HEAD_WIDTH: Final = 10
+_LABEL_WIDTH: Final = 20
+_COLUMN_WIDTH: Final = 15
 
 
 def show(
@@ -37,13 +40,14 @@ def show(
         console.print(each.en)
     for each in words.warnings(review):
         console.print(each.en, style="yellow", soft_wrap=True)
-    shown = [overview.designs(review, estimates, decision)]
-    if decision.changes:  # too wide for one table
-        changes = overview.changes(decision)
-        needs = changes.select(3, 4, 5)
-        rows = [replace(row, subtitle=None) for row in needs.rows]
-        shown.append(replace(changes.select(0, 1, 2), notes=()))
-        shown.append(replace(needs, rows=rows, background=()))
+    shown = _split(overview.designs(review, estimates, decision), console.width)
+    changes = change_table.changes(review, decision)
+    if changes.rows:  # in two halves, to fit the width
+        count = len(changes.heads)
+        needs = changes.select(count - 2, count - 1)
+        rows = [replace(row, subtitle=None) for row in needs.rows[: len(decision.changes)]]
+        shown.append(replace(changes.select(*range(count - 2)), notes=()))
+        shown.append(replace(needs, rows=rows))
     for table in shown:
         _print_table(console, table, verbose=verbose)
     if verbose:
@@ -56,6 +60,15 @@ def show(
         console.print("The page has the result of each failure, and --verbose prints them here.")
 
 
+def _split(table: Table, width: int) -> list[Table]:
+    """Divide a table's columns among as many tables as a terminal of this width needs."""
+    most = max(1, (width - _LABEL_WIDTH) // _COLUMN_WIDTH)
+    columns = range(len(table.heads))
+    size = math.ceil(len(columns) / math.ceil(len(columns) / most))
+    *others, last = (table.select(*columns[at : at + size]) for at in columns[::size])
+    return [*(replace(each, notes=(), background=()) for each in others), last]
+
+
 def _print_table(console: Console, table: Table, *, verbose: bool) -> None:
     """Print a table and its notes. Text that is too wide is wrapped, never cut off."""
     grid = rich.table.Table(
@@ -64,6 +77,7 @@ def _print_table(console: Console, table: Table, *, verbose: bool) -> None:
     grid.add_column(table.corner.en, overflow="fold")
     for head in table.heads:
         wrapped = textwrap.fill(head.en, _HEAD_WIDTH, break_long_words=False)
+        wrapped += "".join(f"\n{each.en}" for each in table.captions.get(head.en, ())[:1])
         grid.add_column(wrapped, justify="right", overflow="fold")
     for row in table.rows:
         is_judged = any(each.status for each in row.cells)
@@ -77,8 +91,10 @@ def _print_table(console: Console, table: Table, *, verbose: bool) -> None:
 
 
 def _format_cell(cell: Cell) -> Text:
-    """Format a figure, with its status on a second line."""
+    """Format a figure, with its detail and status on further lines."""
     shown = Text(cell.value.en + cell.mark, "red" if cell.bad else "")
+    if cell.detail:
+        shown.append(f"\n{cell.detail.en}", "dim")
     if cell.status:
         status = words.text(f"status_{cell.status}").en
         shown.append(f"\n{status}", "green" if cell.status is TargetStatus.MET else "bold")

@@ -13,6 +13,7 @@ from msgspec import UNSET
 
 from deploy.bilingual import BilingualText, same
 from deploy.topology import Acquirer
+from loadtest.availability.assumptions import Targets
 from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
@@ -183,7 +184,7 @@ def provenance(review: Review) -> BilingualText:
         parts.append(text("undated"))
     rtt_ms = format_range([f"{each:g}" for each in round_trips]) if round_trips else None
     found = {each for system in review.systems.values() for each in system.origins.values()}
-    if rtt_ms and Origin.ESTIMATED not in found:
+    if rtt_ms and not _is_round_trip_estimated(review):
         parts.append(text("round_trip", rtt_ms))
     if counts:
         parts.append(text("one_run" if counts[-1] == 1 else "runs", format_range(counts)))
@@ -196,6 +197,12 @@ def provenance(review: Review) -> BilingualText:
     for each in _origins(review, found, rtt_ms):
         line = text("two_sentences", line, each)
     return line
+
+
+def _is_round_trip_estimated(review: Review) -> bool:
+    """Whether published figures were adjusted to another round trip."""
+    systems = (e for name, e in review.systems.items() if name not in review.estimated_columns)
+    return any(Origin.ESTIMATED in system.origins.values() for system in systems)
 
 
 def origin_marks(review: Review, origins: Iterable[Origin]) -> str:
@@ -213,8 +220,11 @@ def _origins(
         return
     if Origin.PUBLISHED in found:
         yield text("all_published" if len(found) == 1 else "unmarked_published")
-    if Origin.ESTIMATED in found:
+    if _is_round_trip_estimated(review):
         yield text("estimated_from", _MARKS[Origin.ESTIMATED], rtt_ms, review.published_rtt_ms)
+    if review.estimated_columns:
+        names = joined(map(same, review.estimated_columns))
+        yield text("estimated_columns", _MARKS[Origin.ESTIMATED], names)
     own = [
         text("because", system.name, ", ".join(names))
         for system in review.systems.values()
@@ -222,6 +232,17 @@ def _origins(
     ]
     if own:
         yield text("own_runs", _MARKS[Origin.OWN], joined(own))
+
+
+def format_target(key: str, targets: Targets) -> str:
+    """Format the limit that a target sets."""
+    if key == "availability":
+        return f"{targets.availability_percent:.10g}%"
+    if key == "capacity":
+        return f"{targets.peak_per_s:,.10g}/s"
+    if key == "p99":
+        return f"{targets.p99_ms:,.10g} ms"
+    return f"{targets.rto_s if key.startswith('rto') else targets.rpo_s:,.10g} s"
 
 
 def format_range(ordered: Sequence[object]) -> BilingualText:

@@ -79,10 +79,15 @@ def contradictions(system: System) -> Iterator[str]:
 
 def model_recovers(rules: Rules, scenario: Scenario) -> bool:
     """Whether the availability model predicts recovery from a scenario without an operator."""
+    return state_after(rules, scenario).serving
+
+
+def state_after(rules: Rules, scenario: Scenario) -> State:
+    """Return the model's state once the cluster has reacted to a scenario's faults."""
     state = rules.healthy()
     for fault in scenario.faults:
         state = rules.react(_state_after_failure(fault.target, rules, state))
-    return state.serving
+    return state
 
 
 def _state_after_failure(target: str, rules: Rules, state: State) -> State:

@@ -106,8 +106,8 @@ def test_downtime_from_planned_stops_is_their_count_times_their_duration(per_yea
     values = only(planned_stop__per_year=per_year, planned_stop__duration_s=3 * HOUR)
     model = Model(QuorumLogRules(find("one-site-3node")), values)
     assert model.downtime_s(values) == pytest.approx(per_year * 3 * HOUR)
-    for each in model.sensitivity(values):
-        assert each.doubled_s == pytest.approx(min(YEAR_S, per_year * 6 * HOUR))
+    doubled_s = [each.downtime_s for each in model.vary(values) if each.factor == 2]
+    assert doubled_s == [pytest.approx(min(YEAR_S, per_year * 6 * HOUR))] * 2
 
 
 def test_an_assumptions_file_takes_only_the_documented_tables(tmp_path):

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from loadtest.availability.assumptions import Targets
 from loadtest.availability.estimate import Model, estimate
 from loadtest.availability.labels import format_interval
-from loadtest.review import chart, markdown, modelled, overview, tables, terminal
+from loadtest.review import change_table, chart, markdown, modelled, overview, tables, terminal
 from loadtest.review.changes import _find_limit
 from loadtest.review.conclusion import conclusion
 from loadtest.review.decision import decide
@@ -34,7 +34,7 @@ def reviewed(name=f"{DESIGN}-manual", scenario="site", impact=None):
 @pytest.fixture(scope="module", autouse=True)
 def without_sensitivities():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Model, "sensitivity", lambda *_: [])
+        patch.setattr(Model, "vary", lambda *_: [])
         yield
 
 
@@ -65,14 +65,14 @@ def test_change_is_needed_for_the_targets_that_are_missed_only_without_it(priced
     needed = [each.needed_for for each in priced[2].changes]
     assert needed == [(), (), ("rto", "rpo", "availability"), ("rto", "availability")]
     assert conclusion(*priced)[-2].en.startswith("The third node buys little")
-    assert f"Against {PAIR}," in conclusion(*priced)[-2].en
+    assert f"against {PAIR}," in conclusion(*priced)[-2].en
 
 
 def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_search):
     review = reviewed("renewed-2node", "leader-hangs", OUTAGE)
     decision = decide(review, priced[1], replace(DEFAULTS, targets=Targets(p99_ms=1)))
     assert "third node is needed for: RTO." in conclusion(review, priced[1], decision)[-2].en
-    table = overview.changes(decision)
+    table = change_table.changes(review, decision)
     assert str(table.rows[0].cells[0]) == "2 servers"
     assert "RTO 5 s and RPO 0 s" in table.notes[0].en
 
@@ -80,7 +80,7 @@ def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_sea
 def test_unmeasured_change_is_not_called_unnecessary(priced, no_search):
     review = summarise(PLAN, [run for run in completed(PLAN) if run.name != "renewed-2node"])
     decision = decide(review, priced[1], DEFAULTS)
-    assert str(overview.changes(decision).rows[0].cells[3]) == "undetermined"
+    assert str(change_table.changes(review, decision).rows[0].cells[3]) == "undetermined"
     assert not any("third node" in each.en for each in conclusion(review, priced[1], decision))
 
 
@@ -99,11 +99,11 @@ def test_third_node_that_halves_the_downtime_does_not_buy_little(priced, no_sear
 )
 def test_target_beyond_the_design_makes_no_change_needless(priced, no_search, percent, needed):
     decision = decide(*priced[:2], replace(DEFAULTS, targets=Targets(availability_percent=percent)))
-    assert str(overview.changes(decision).rows[-1].cells[3]) == needed
+    assert str(change_table.changes(priced[0], decision).rows[3].cells[3]) == needed
 
 
 def test_end_of_the_search_for_a_break_even_is_shown_exactly(priced, no_search):
-    row = overview.changes(decide(*priced[:2], DEFAULTS)).rows[-1]
+    row = change_table.changes(priced[0], decide(*priced[:2], DEFAULTS)).rows[3]
     assert str(row.cells[4]) == "over 8 h for the operator"
 
 
@@ -152,12 +152,12 @@ def test_note_gives_the_rate_of_the_choice_and_that_of_the_loss(priced):
 
 
 def test_no_cell_has_two_figures(priced):
-    review, estimates, decision = priced
-    shown = [overview.designs(*priced), overview.changes(decision), *tables.measured(review)]
+    review, estimates, _ = priced
+    shown = [*overview.list_tables(*priced), *tables.measured(review)]
     shown += tables.variants(review) + tables.alternatives(review, estimates)
     for cell in (cell for table in shown for row in table.rows for cell in row.cells):
         assert len(re.findall(r"\d[\d,./–]*(?: of \d+)?", str(cell))) <= 1, cell
-    assert markdown.whole(*priced).count("### The price of each change") == 1
+    assert markdown.first_page(*priced).count("### The price of each change") == 1
 
 
 def test_terminal_starts_with_the_conclusion_and_cuts_no_price(priced, capsys, monkeypatch):

@@ -84,7 +84,7 @@ def test_review_page_has_no_external_resources_and_escapes_user_text(page):
 
 def test_review_page_states_the_yearly_downtime_that_no_topology_prevents(page):
     """A design review's page states how much of the yearly downtime is common to all topologies."""
-    assert page.read_text().count("include about 3 min of") == 1  # 0.1 faults of 30 min
+    assert page.read_text().count("No design avoids 3 min of") == 1  # 0.1 faults of 30 min
 
 
 def test_review_page_starts_with_the_test_conditions_and_lists_the_design_first(page):
@@ -276,7 +276,8 @@ def test_review_page_is_accessible_and_has_no_broken_links(page):
 def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, nodes):
     plan = plan_of(nodes=nodes, repeat=3)
     stored(tmp_path, plan, completed(plan))
-    (own := tmp_path / "own.toml").write_text(TARGETS_AND_PRICES)
+    costs = "[business]\ndowntime_per_hour = 500_000_000\nlost_payment = 10_000"
+    (own := tmp_path / "own.toml").write_text(TARGETS_AND_PRICES + costs)
     assert review(tmp_path, "--no-run", "--assumptions", str(own)).exit_code == 0
     with browser() as chromium:
         for language in ("en", "ja"):

@@ -16,7 +16,7 @@ from loadtest.availability.assumptions import Prices, Targets, load_assumptions
 from loadtest.review import overview, tables, words
 from loadtest.review.conclusion import conclusion, tone
 from loadtest.review.decision import decide
-from loadtest.review.observations import SteadyState
+from loadtest.review.observations import Capacity, SteadyState
 from loadtest.review.scenarios import FAILURES
 from loadtest.review.summary import Origin, UnusedRuns, summarise
 from tests.loadtest.review.results import (
@@ -41,6 +41,9 @@ ESTIMATE = SimpleNamespace(
     single_copy_s=0,
     unavoidable_s=0,
     loss_events=0,
+    lost_payments=0,
+    sensitivity=[],
+    variations=[],
 )
 
 
@@ -78,7 +81,7 @@ def notes(*arguments, **keywords):
 def test_forced_failover_misses_the_targets_for_overlapping_failures_only():
     missed = {key for key, status in statuses().items() if status != "met"}
     assert missed == {"rto_overlapping", "rpo_overlapping"}
-    assert cells("rto_overlapping")[0] == "30 min (missed)"
+    assert cells("rto_overlapping")[0] == "until repair (missed)"  # without the witness
     assert cells("rpo_overlapping")[0] == "unbounded (missed)"
 
 
@@ -132,19 +135,80 @@ def test_rpo_is_judged_by_the_most_that_a_forced_failover_can_lose():
 
 
 @pytest.mark.parametrize(
-    ("impact", "busy_in", "expected"),
+    ("impact", "expected"),
     [
-        (IMPACT, "site", "met"),
-        (replace(IMPACT, downtime_ms=60_001), "site", "not_measured"),
-        (replace(IMPACT, downtime_ms=60_001), "site-hangs", "missed"),
-        (replace(FORCED, services=7), "site", "missed"),  # the operator alone takes too long
+        (replace(IMPACT, delay_ms=90), "met"),
+        (replace(IMPACT, downtime_ms=60_500, delay_ms=500), "not_measured"),
+        (replace(IMPACT, downtime_ms=60_500, delay_ms=499), "missed"),
+        (replace(IMPACT, downtime_ms=600_000), "missed"),
+        (replace(FORCED, services=7, delay_ms=10_000), "missed"),  # the operator takes too long
     ],
 )
-def test_only_a_miss_that_a_busy_machine_can_explain_is_undetermined(impact, busy_in, expected):
-    runs = with_result("site", impact)
-    runs = [replace(run, busy_share=0.9) if busy_in in run.observations else run for run in runs]
+def test_busy_machine_excuses_only_the_delay_that_was_measured(impact, expected):
+    runs = [replace(run, busy_share=0.9) for run in with_result("site", impact)]
     assert statuses(runs)["rto"] == expected
-    assert ("other programs" in notes(runs)) is (expected == "not_measured")
+    assert ("measured delay" in notes(runs)) is (expected == "not_measured")
+
+
+def with_results(scenario, *results):
+    runs = completed(PLAN)
+    measured = [run for run in runs if run.name == DESIGN and scenario in run.observations]
+    for run, result in zip(measured, results, strict=True):
+        run.observations[scenario] = result
+    return runs
+
+
+@pytest.mark.parametrize(
+    ("p99_ms", "expected"), [(76, "met"), (50, "not_measured"), (11, "missed")]
+)
+def test_latency_target_that_the_runs_straddle_is_undetermined(p99_ms, expected):
+    latencies = (SteadyState(dataclasses.replace(LATENCY, p99_ms=each)) for each in (12, 76))
+    runs, targets = with_results("steady", *latencies), Targets(p99_ms=p99_ms)
+    assert statuses(runs, targets=targets) == {"p99": expected}
+    assert ("some runs met" in notes(runs, targets=targets)) is (expected == "not_measured")
+    assert decided(runs, targets=targets)[2].designs[DESIGN].figures["p99"].least == 12
+
+
+@pytest.mark.parametrize(
+    ("downtimes_ms", "expected"),
+    [
+        ((900, 1000), "met"),
+        ((900, 1020), "not_measured"),
+        ((900, 5000), "missed"),
+        ((1010, 1020), "missed"),
+    ],
+)
+def test_downtimes_straddle_a_target_only_within_the_noise(downtimes_ms, expected):
+    runs = with_results("site", *(replace(IMPACT, downtime_ms=each) for each in downtimes_ms))
+    assert statuses(runs, targets=Targets(rto_s=1))["rto"] == expected
+
+
+@pytest.mark.parametrize(
+    ("capacities", "expected"),
+    [
+        ((Capacity(500), Capacity(600, lower_bound=True)), "met"),
+        ((Capacity(400), Capacity(450)), "missed"),
+        ((Capacity(400), Capacity(600)), "not_measured"),
+        ((Capacity(400, lower_bound=True),) * 2, "not_measured"),
+    ],
+)
+def test_peak_is_judged_by_the_measured_capacity(capacities, expected):
+    runs = with_results("capacity", *capacities)
+    assert statuses(runs, targets=Targets(peak_per_s=500)) == {"capacity": expected}
+
+
+def test_page_says_that_capacity_was_not_assessed_unless_it_was():
+    without = replace(PLAN, chosen_scenarios=("leader",))
+    peak = Targets(peak_per_s=1)
+    assert statuses(plan=without, targets=peak) == {"capacity": "not_measured"}
+    assert "--scenario capacity" in notes(plan=without, targets=peak)
+    assert "not assessed" in conclusion(*decided())[-1].en
+    assert "not assessed" not in conclusion(*decided(targets=peak))[-1].en
+
+
+def test_figures_for_two_failures_name_the_pairs_that_were_measured():
+    assert "active site + witness" in notes()
+    assert "witness" not in notes(plan=replace(PLAN, crashes_only=True))
 
 
 @pytest.mark.parametrize(("p99_ms", "expected"), [(200, "met"), (1, "missed")])
@@ -175,7 +239,7 @@ def test_own_and_estimated_figures_are_marked_among_published_ones():
     assert "for a round trip of 0 ms" in estimated
     decision = decide(review, estimates, replace(DEFAULTS, targets=TARGETS))
     shown = {str(row.cells[0]) for row in overview.designs(review, estimates, decision).rows}
-    assert {"0.1 s† (met)", "40 ms‡ (met)", "30 min (missed)"} <= shown
+    assert {"0.1 s† (met)", "40 ms‡ (met)", "until repair (missed)"} <= shown
     assert ["rate = 150" in each.en for each in words.warnings(review)] == [True, False]
 
 
@@ -196,7 +260,7 @@ def test_violation_misses_the_rpo():
     [(True, 0.99998, "missed"), (False, 1.0, "not_measured")],
 )
 def test_availability_target_needs_a_usable_estimate(usable, availability, expected):
-    estimate = SimpleNamespace(usable=usable, availability=availability)
+    estimate = SimpleNamespace(**vars(ESTIMATE) | {"usable": usable, "availability": availability})
     assert statuses(estimate=estimate)["availability"] == expected
 
 
@@ -257,14 +321,16 @@ def test_loss_is_undetermined_if_no_failover_was_forced():
 
 def test_conclusion_without_targets_compares_the_design_with_the_first_column():
     first, second, _ = conclusion(*decided(targets=Targets()))
-    assert first.en.startswith("renewed-3node recovers from 16 of 17")
-    assert "legacy-2node recovers from 9 of 17" in second.en
+    assert first.en.startswith("renewed-3node recovers from 17 of 19")
+    assert "legacy-2node recovers from 10 of 19" in second.en
 
 
 def test_conclusion_separates_the_designs_own_weakness_from_that_of_all():
     assert conclusion(*decided(with_result("leader", OUTAGE)))[-1].en == (
         "renewed-3node does not tolerate the scenario “Leader fails”. "
-        "No design tolerates the scenario “Active site is lost during a standby outage”."
+        "No design tolerates the scenarios “Active site is lost during a standby outage”, "
+        "“Active site is lost after the witness”. "
+        "Peak capacity was not assessed; failures ran at 50 requests/s."
     )
 
 

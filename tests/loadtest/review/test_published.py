@@ -13,6 +13,7 @@ from loadtest.cli import review as command
 from loadtest.review import manual, published
 from loadtest.review.combined import combine
 from loadtest.review.scenarios import CAPACITY, SCENARIOS
+from loadtest.review.summary import summarise
 from loadtest.review.yearly import measurements
 from tests.loadtest.review.results import TARGETS_AND_PRICES, completed, plan_of, stored
 from tests.loadtest.review.test_command import review
@@ -22,7 +23,7 @@ REGENERATE = "run `./kessai review --published --write`"
 
 def test_manual_has_the_tables_of_the_published_results():
     text = manual.PAGE.read_text()
-    assert manual.TABLES.fill(text, manual.results()) == text, REGENERATE
+    assert manual.fill(text) == text, REGENERATE
 
 
 def test_availability_has_the_failover_times_of_the_published_results():
@@ -35,6 +36,14 @@ def test_published_review_is_complete_and_failed_no_check():
     assert (results.missing, results.check_failed, results.chosen_scenarios) == (0, False, ())
 
 
+@pytest.mark.parametrize("path", [published.ACQUIRERS, published.SIZES])
+def test_further_published_review_is_complete_and_failed_no_check(path):
+    plan, runs = published.load(path)
+    results = summarise(plan, runs)
+    assert (results.missing, results.check_failed) == (0, False)
+    assert published.choose_path(plan) == path
+
+
 def test_published_runs_are_of_the_topologies_that_ship():
     """Otherwise a user's runs could not replace them, and the review must be measured again."""
     plan, runs = published.load()
@@ -45,12 +54,12 @@ def test_published_runs_are_of_the_topologies_that_ship():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--published", "renewed-3node"], "cannot take TOPOLOGY;"),
+        (["--published", "postgres-two-sites"], "no published run has PostgreSQL"),
+        (["--published", "renewed-acquirers"], "no published run has acquirers"),
         (["--published", "--full", "--rate=9"], "cannot take --quick/--full, --rate;"),
         (["--published", "--settled=0"], "cannot take --settled;"),
         (["--published", "--scenario=site"], "cannot take --scenario;"),
         (["--write", "--crashes-only"], "leader-hangs"),
-        (["--write", "--acquirers"], "without acquirers"),
         (["--write", str(FOLDER / "renewed-3node.toml")], "only built-in"),
     ],
 )
@@ -86,7 +95,21 @@ def test_write_publishes_the_chosen_runs_without_paths_and_keeps_other_failover_
     names = {each.name for each in load_measurements(command.SHIPPED)}
     assert {"one-site-3node", "renewed-5node", "postgres-two-sites"} <= names
     assert review(new := store.folder / "new", "--published").exit_code == 0
-    assert {path.name for path in new.iterdir()} == {"review.html", "review.json"}
+    written = {"review.html", "review.json", "decision.md", "decision.csv"}
+    assert {path.name for path in new.iterdir()} == written
+
+
+def test_scenario_that_is_measured_again_replaces_only_its_published_runs(store):
+    published.save(store.plan, store.runs)
+    plan = replace(store.plan, chosen_scenarios=("follower",))
+    again = [replace(run, version="2.0.0") for run in completed(plan)]
+    stored(store.folder, plan, again[:1])
+    assert "needs 2 passed runs" in review(store.folder, "--published", "--write").output
+    stored(store.folder, plan, again)
+    assert review(store.folder, "--published", "--write").exit_code == 0
+    versions = {(name, run.version) for run in published.load()[1] for name in run.observations}
+    assert {each for each in versions if each[0] == "follower"} == {("follower", "2.0.0")}
+    assert ("leader", "1.2.3") in versions
 
 
 def test_incomplete_or_failed_review_is_not_published(store):

@@ -1,0 +1,56 @@
+"""Chooses the best design, and finds whether another assumption would change that choice."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from loadtest.availability.assumptions import Business
+from loadtest.review.costs import Cost
+from loadtest.review.ranges import Case, YearlyFigures
+
+
+@dataclass(frozen=True, slots=True)
+class Recommendation:
+    """The `designs` to choose: none if no design meets every target, and several if they tie.
+
+    Unless it `holds` with any one assumed input halved or doubled, `input` times `factor` is a case
+    in which the choice is `becomes`.
+    """
+
+    designs: tuple[str, ...]
+    holds: bool = True
+    input: str = ""
+    factor: float = 1.0
+    becomes: tuple[str, ...] = ()
+
+
+def recommend(
+    costs: Mapping[str, Cost],
+    meets_targets: Callable[[str, Case], bool],
+    yearly: YearlyFigures,
+    business: Business,
+    first_input: str,
+) -> Recommendation:
+    """Choose the design that meets every target at the least cost, including that of its outages.
+
+    Without all their prices, every such design is chosen. `first_input` is tried before the others.
+    """
+
+    def choose(case: Case) -> tuple[str, ...]:
+        """Return the best designs in one case."""
+        totals = {}
+        for name, cost in costs.items():
+            if meets_targets(name, case):
+                figures = yearly.at(name, case)
+                outages = business.cost_of(figures.downtime_s, figures.lost_payments)
+                totals[name] = (cost.yearly_yen or 0) + outages
+        if any(costs[name].unpriced for name in totals):
+            return tuple(totals)
+        return tuple(name for name, total in totals.items() if total == min(totals.values()))
+
+    designs = choose(Case())
+    for case in sorted(yearly.cases, key=lambda each: each.input != first_input):
+        if (other := choose(case)) != designs:
+            return Recommendation(designs, False, case.input, case.factor, other)
+    return Recommendation(designs)

@@ -1,0 +1,200 @@
+"""Net gains, their ranges, the recommendation, and the files that a committee takes away."""
+
+import csv
+import random
+
+import pytest
+from markdown_it import MarkdownIt
+from msgspec.structs import replace
+
+from deploy.bilingual import same
+from deploy.inputs.values import InputError
+from loadtest.availability.assumptions import YEAR_S, Business, Prices, Targets, load_assumptions
+from loadtest.review import change_table, markdown, modelled, overview, spreadsheet
+from loadtest.review.cells import ENGLISH, Cell, Row, Table
+from loadtest.review.conclusion import conclusion
+from loadtest.review.decision import decide
+from loadtest.review.ranges import Range
+from loadtest.review.summary import summarise
+from loadtest.review.yearly_cells import availability_cell, duration_cell, money_cell
+from tests.loadtest.review.results import completed, plan_of
+
+DESIGN, OLD = "renewed-3node", "legacy-2node"
+PRICES = Prices(server=1_000_000, switch=100_000, site=9_000_000, link=500_000, witness=2_000_000)
+COSTS = Business(downtime_per_hour=50_000_000, lost_payment=1000)
+NO_EVENTS = {
+    name: {"per_year": 0}
+    for name in (
+        *("node", "etcd", "switch", "link", "rack", "site", "disaster", "software"),
+        *("maintenance", "standby_maintenance"),
+    )
+}
+# Few kinds of failure keep the model small.
+FEW_EVENTS = load_assumptions().with_tables(
+    {name: table for name, table in NO_EVENTS.items() if name not in ("site", "software")}
+)
+
+
+@pytest.fixture(scope="module")
+def review():
+    plan = plan_of(nodes=(2, 3))
+    return summarise(plan, completed(plan))
+
+
+@pytest.fixture(scope="module")
+def estimates(review):
+    return modelled.estimates(review, FEW_EVENTS)
+
+
+@pytest.fixture
+def decided(review, estimates, monkeypatch):
+    monkeypatch.setattr("loadtest.review.changes._break_even", lambda *_: None)
+    return lambda **tables: (
+        review,
+        estimates,
+        decide(review, estimates, replace(FEW_EVENTS, **tables)),
+    )
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_rows_and_the_remainder_add_up_for_any_prices(decided, seed):
+    rng = random.Random(seed)
+    new, old = (
+        {key: rng.randrange(10**8) for key in Prices.__struct_fields__ if key != "measured"}
+        for _ in range(2)
+    )
+    business = Business(downtime_per_hour=rng.randrange(10**9), lost_payment=rng.randrange(10**5))
+    tables = {"prices": Prices(**new), "topology": {OLD: {"prices": old}}, "business": business}
+    _, estimates, decision = decided(**tables)
+    rows = [*(each.worth for each in decision.changes), decision.remainder]
+    counts = {"server": (6, 3), "switch": (4, 2), "site": (2, 2), "link": (1, 1), "witness": (1, 1)}
+    extra_cost = sum(ours * new[key] - theirs * old[key] for key, (ours, theirs) in counts.items())
+    saved_s = estimates[OLD].downtime_s - estimates[DESIGN].downtime_s
+    assert sum(row.cost.yearly_yen for row in rows) == extra_cost
+    assert sum(row.saved_downtime_s.value for row in rows) == pytest.approx(saved_s)
+    total = decision.designs[DESIGN].worth
+    assert sum(row.net_gain.value for row in rows) == pytest.approx(total.net_gain.value)
+
+
+def test_standby_bears_the_better_link_and_the_larger_sites(decided):
+    old = {OLD: {"prices": {"site": 5_000_000, "link": 100_000, "witness": 0}}}
+    review, _, decision = decided(prices=PRICES, topology=old)
+    assert decision.changes[2].cost.yearly_yen == 1_000_000 + 2 * 4_000_000 + 400_000
+    assert decision.remainder.cost.yearly_yen == 0
+    assert "site upgrade, link upgrade" in change_table.changes(review, decision).rows[2].label
+
+
+def test_net_gain_and_its_range_agree_with_a_calculation_by_hand(review, monkeypatch):
+    """Only sites fail, so automatic failover replaces the operator's time with a short pause."""
+    monkeypatch.setattr("loadtest.review.changes._break_even", lambda *_: None)
+    outages = {"site": {"per_year": 0.1, "duration_s": 36_000, "measured": "a log"}}
+    assumed = load_assumptions().with_tables(NO_EVENTS | outages)
+    assumed = replace(assumed, prices=PRICES, business=Business(downtime_per_hour=100_000_000))
+    decision = decide(review, modelled.estimates(review, assumed), assumed)
+
+    def net_gain(response_s):
+        # The outage ends with the operator or the repair, whichever comes first.
+        outage_s = 1 / (1 / response_s + 1 / 36_000)
+        return 0.1 * (outage_s - 0.06) / 3600 * 100_000_000 - 2_000_000
+
+    gain = decision.changes[3].worth.net_gain
+    by_hand = [net_gain(response_s) for response_s in (1800, 900, 3600)]
+    assert [gain.value, gain.low, gain.high] == pytest.approx(by_hand, abs=10_000)
+    assert decision.changes[3].worth.price_per_hour.value == pytest.approx(42_000_000, rel=0.002)
+
+
+def test_change_shows_a_net_gain_with_the_costs_of_outages_and_else_a_price_per_hour(decided):
+    def heads(**tables):
+        review, _, decision = decided(**tables)
+        return [each.en for each in change_table.changes(review, decision).heads]
+
+    assert "Net gain a year" in heads(prices=PRICES, business=COSTS)
+    assert "Price per hour saved" in heads(prices=PRICES)
+    assert len(heads(business=COSTS)) == len(heads(prices=PRICES)) - 1
+
+
+def test_item_without_a_price_leaves_the_net_gain_open(decided):
+    decision = decided(prices=replace(PRICES, witness=None), business=COSTS)[2]
+    gains = [bool(each.worth.net_gain) for each in decision.changes]
+    assert gains == [True, True, True, False]
+    assert decision.designs[DESIGN].worth.net_gain is decision.recommendation is None
+
+
+@pytest.mark.parametrize(
+    ("per_hour", "is_old_best", "holds"),
+    [(1, True, True), (20_000_000, True, False), (10**12, False, True)],
+)
+def test_recommendation_says_whether_it_holds_across_the_range(
+    decided, per_hour, is_old_best, holds
+):
+    arguments = decided(prices=PRICES, business=Business(downtime_per_hour=per_hour))
+    found = arguments[2].recommendation
+    assert (found.designs == (OLD,), found.holds) == (is_old_best, holds)
+    said = " ".join(each.en for each in conclusion(*arguments))
+    assert ("conclusion holds" in said, "conclusion changes" in said) == (holds, not holds)
+    assert "matters most is “software" in said
+
+
+def test_availability_target_within_the_range_does_not_hold(decided):
+    for percent, holds in ((99.99, True), (99.9993, False)):
+        targets = Targets(availability_percent=percent)
+        found = decided(targets=targets)[2].recommendation
+        assert (DESIGN in found.designs, found.holds) == (True, holds)
+    assert (found.input, found.factor, found.becomes) == (found.input, 2, ())
+
+
+def test_gains_are_counted_from_the_named_old_system(decided):
+    decision = decided(prices=PRICES, business=Business(old_system="renewed-2node"))[2]
+    assert decision.designs[DESIGN].worth.cost.yearly_yen == 2 * PRICES.server
+    with pytest.raises(InputError, match=r"business\.old_system.*did you mean 'legacy-2node'"):
+        decided(business=Business(old_system="legacy-2nod"))
+
+
+@pytest.mark.parametrize(("currency", "shown"), [("USD", "USD 26,900,000"), ("€", "€26,900,000")])
+def test_currency_is_a_setting(decided, currency, shown):
+    lines = markdown.first_page(*decided(prices=PRICES, business=replace(COSTS, currency=currency)))
+    assert shown in "".join(lines)
+    assert "¥" not in "".join(lines)
+
+
+def test_currency_is_a_code_or_a_symbol(tmp_path):
+    (path := tmp_path / "own.toml").write_text('[business]\ncurrency = "=1+1"')
+    with pytest.raises(InputError, match="currency: expected a code or symbol"):
+        load_assumptions(path)
+
+
+def test_yearly_figures_have_two_digits_and_a_range():
+    downtime_s = Range(195.6, 105.6, 375.6)
+    assert duration_cell(downtime_s).describe(ENGLISH) == "3.3 min (110 s to 6.3 min)"
+    assert availability_cell(downtime_s, None).describe(ENGLISH) == "99.9993% (99.998% to 99.9996%)"
+    assert str(availability_cell(Range(*[YEAR_S * 0.000_149] * 3), 99.985)) == "99.985%"
+    cell = money_cell(Range(437e6, -1234, 1.26e9), "JPY")
+    assert (cell.value.ja, cell.detail.en) == ("¥4.4億", "\u2212¥1,200 to ¥1.3B")
+
+
+def read_csv(path, tables):
+    spreadsheet.write(path, tables, ENGLISH)
+    with path.open(encoding="utf-8-sig", newline="") as file:
+        return list(csv.DictReader(file))
+
+
+def test_spreadsheet_has_the_figures_as_numbers(decided, tmp_path):
+    arguments = decided(prices=PRICES, business=COSTS)
+    lines = read_csv(tmp_path / "d.csv", overview.list_tables(*arguments))
+    *rows, total = (float(e["value"]) for e in lines if e["column"] == "Net gain a year")
+    assert sum(rows) == pytest.approx(total)
+    assert total == arguments[2].designs[DESIGN].worth.net_gain.value
+
+
+@pytest.mark.parametrize(
+    "name", ["=1+1", "@a", "a|b", "<b>*x*</b> [y](z) `c` $d$", "# e", "1. f", "- g"]
+)
+def test_users_text_stays_text(tmp_path, name):
+    table = Table(
+        "designs", same("x"), [same(name)], [Row(same("r"), [Cell(same("1"), "")])], [same(name)]
+    )
+    (line,) = read_csv(tmp_path / "d.csv", [table])
+    assert line["column"] == (name if name[0].isalpha() else f"'{name}")
+    tokens = MarkdownIt().enable("table").parse("\n".join(markdown.format_table(table)))
+    texts = [[(e.type, e.content) for e in each.children] for each in tokens if each.children]
+    assert texts.count([("text", name)]) == 2
