@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -69,32 +69,28 @@ def load(path: Path, system: str = "", faults: Collection[str] | None = None) ->
                 raw["load"] = {key: value for key, value in raw["load"].items() if key != "mix"}
             drill = parse_readable(raw | {"name": path.stem}, problems, has_cluster=False)
             _check_steps(drill.steps, faults, problems)
-            for table, prefix, valid, allowed in (
-                (
-                    raw,
-                    "",
-                    Drill.__struct_fields__ + ShortForm.__struct_fields__,
-                    _KEYS | _STEP_KEYS,
-                ),
-                (raw.get("load"), "load.", Load.__struct_fields__, _LOAD_KEYS),
-                (
-                    raw.get("thresholds"),
-                    "thresholds.",
-                    Thresholds.__struct_fields__,
-                    _THRESHOLD_KEYS,
-                ),
-            ):
-                if not isinstance(table, dict):
-                    continue
-                for key in table:
-                    if key in valid and key not in allowed:  # it would have no effect
-                        problems.add(f"{prefix}{key} {_NEEDS_CLUSTER}")
+            _check_keys(raw, problems)
             with problems.catching():
                 check_values(drill)
             problems.raise_if_any()
     except InputError as problem:
         raise DrillError(str(problem)) from problem
     return replace(drill, topology=system)
+
+
+def _check_keys(raw: Mapping[str, object], problems: Problems) -> None:
+    """Add an error for each key that is valid in a drill, but has no effect without a cluster."""
+
+    def check(table: object, prefix: str, valid: Collection[str], allowed: Collection[str]) -> None:
+        """Check one table. A value that is no table has been reported already."""
+        if isinstance(table, dict):
+            for key in table:
+                if key in valid and key not in allowed:
+                    problems.add(f"{prefix}{key} {_NEEDS_CLUSTER}")
+
+    check(raw, "", Drill.__struct_fields__ + ShortForm.__struct_fields__, _KEYS | _STEP_KEYS)
+    check(raw.get("load"), "load.", Load.__struct_fields__, _LOAD_KEYS)
+    check(raw.get("thresholds"), "thresholds.", Thresholds.__struct_fields__, _THRESHOLD_KEYS)
 
 
 def _check_steps(
