@@ -230,7 +230,7 @@ def _resolve_role(role: str, snapshot: RoleSnapshot) -> tuple[str, ...]:
             return tuple(SITE + place for place in topology.places())
     if role == BETWEEN_SITES:
         raise NoTarget("the cluster has only one site")
-    known = (*_PARTS, *_literal_names(topology))
+    known = dict.fromkeys((*_PARTS, *_literal_names(topology)))  # a link is in both
     near = difflib.get_close_matches(role, known, n=1)
     meant = f"did you mean {near[0]!r}?" if near else f"available: {', '.join(known)}"
     raise NoTarget(f"unknown target {role!r}; {meant}")

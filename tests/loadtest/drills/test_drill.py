@@ -136,6 +136,13 @@ def test_invalid_drill_is_rejected_with_its_file_name_and_the_cause(
     assert str(drill_file) in str(refusal.value)
 
 
+def test_unknown_target_lists_each_available_one_once(drill_file: Path) -> None:
+    drill_file.write_text(kill("moon"))
+    with pytest.raises(DrillError) as refusal:
+        load(drill_file)
+    assert str(refusal.value).count("between-sites") == 1
+
+
 def test_short_form_drill_gets_the_standard_warm_up_and_recovery_steps(drill_file: Path) -> None:
     """A drill file that lists only its fault gets default warm-up, repair and recovery steps.
 
