@@ -178,6 +178,8 @@ def _service_definition(
                 os.chown(each, *USER, follow_symlinks=False)  # a container could plant a symlink
     return {
         "image": image,
+        # An image of this name is built locally. In a registry, it would be somebody else's.
+        **({"pull_policy": "never"} if image.startswith("kessai:") else {}),
         "command": [_escape(each) for each in command],
         # Compose injects the proxies of ~/.docker/config.json, and etcd's peers would use them.
         "environment": {"NO_PROXY": "*", "no_proxy": "*", LIMIT_VARIABLE: str(SMALL_MIB)},

@@ -27,6 +27,14 @@ from tests.waiting import until
 KESSAI = [sys.executable, "kessai.py"]
 
 
+@pytest.mark.parametrize(("name", "policy"), [("kessai:1", "never"), ("ours/kessai:1", None)])
+def test_compose_pulls_any_image_but_the_locally_built_one(name, policy, tmp_path, monkeypatch):
+    monkeypatch.setattr(deploy.cli.docker, "CLUSTERS", tmp_path)
+    printed = CliRunner().invoke(main, ["compose", "-t", "one-site-3node", "--image", name])
+    services = json.loads(printed.output)["services"].values()
+    assert {service.get("pull_policy") for service in services} == {policy}
+
+
 def test_compose_file_has_every_process_and_mounts_only_its_own_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
