@@ -92,6 +92,8 @@ def test_help_names_the_two_ways_to_compare_designs():
         ("restore", "backup restore"),
         ("kill a1", "stop"),
         ("start", "up"),
+        ("fetch", "up --download-only"),
+        ("lint", "validate"),
         ("list", "status"),
         ("history", "events"),
         ("run", "drill run"),

@@ -13,7 +13,7 @@ from deploy.cli.options import cli_errors
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
 from deploy.topology import TopologyError
-from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN
+from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN, JunitCommand
 from loadtest.drills.definition.drill import DrillError
 from loadtest.load.generator import GeneratorFailed
 
@@ -24,7 +24,7 @@ class NotRunError(click.UsageError):
     exit_code = EXIT_CODES[NOT_RUN]
 
 
-class DrillCommand(click.Command):
+class DrillCommand(JunitCommand):
     """A command whose exit status is a verdict. Errors exit with 3, since 2 is inconclusive."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

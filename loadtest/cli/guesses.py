@@ -11,6 +11,7 @@ _HANDOVER: Final = Suggestion("handover", "change the leader within a site")
 _STATUS: Final = Suggestion("status", "show sites, nodes and alarms")
 _DRILL: Final = Suggestion("drill run NAME", "inject a fault under load")
 _LOAD: Final = Suggestion("load", "run a load test")
+_DOWNLOAD: Final = Suggestion("up --download-only", "download all tools and libraries")
 
 _SWITCHES: Final = ("failover", "switchover", "failback", "promote")
 
@@ -19,6 +20,8 @@ GUESSES: Final = {
     **{f"site {guess}": (_SWITCH_SITE,) for guess in _SWITCHES},
     **dict.fromkeys(("health", "ps"), (_STATUS,)),
     **dict.fromkeys(("list", "ls"), (_STATUS, Suggestion("drill list", "list the drills"))),
+    **dict.fromkeys(("download", "fetch", "install"), (_DOWNLOAD,)),
+    "lint": (Suggestion("validate FILE", "check an input file"),),
     "restore": (Suggestion("backup restore", "restore the ledger from a backup"),),
     "kill": (Suggestion("stop NAME", "stop a process"), _DRILL),
     "chaos": (_DRILL,),

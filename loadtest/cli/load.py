@@ -42,6 +42,7 @@ from loadtest.cli.load_options import (
     worker_options,
 )
 from loadtest.cli.load_targets import Target, choose_target, reachable_nodes
+from loadtest.cli.locust_flags import LoadCommand
 from loadtest.cli.output import (
     describe_charges,
     explain,
@@ -92,7 +93,7 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
         junit.write_text(_not_run_xml(reason), encoding="utf-8")
 
 
-@click.command()
+@click.command(cls=LoadCommand)
 @running_topology_option(cls=UnlessSystem)
 @system_option
 @traffic_options

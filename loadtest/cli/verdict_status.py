@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -25,10 +26,31 @@ EXIT_CODES: Final[Mapping[str, int]] = {
 """By ruling, worst first."""
 
 
+class JunitCommand(click.Command):
+    """Resets the file of a `junit_option` even if another option is unknown."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments. Click's parser raises these errors before any option's callback."""
+        try:
+            return super().parse_args(ctx, list(args))
+        except (click.NoSuchOption, click.BadOptionUsage):
+            for param in self.params:
+                if param.name == "junit":
+                    with suppress(click.BadParameter):  # the first error is the one to report
+                        param.handle_parse_result(ctx, self.read_known_options(args), [])
+            raise
+
+    def read_known_options(self, args: Sequence[str]) -> dict[str, Any]:
+        """Return the raw values of the options that exist, by name."""
+        lenient = click.Context(self, resilient_parsing=True, ignore_unknown_options=True)
+        values, _, _ = self.make_parser(lenient).parse_args(list(args))
+        return {name: value for name, value in values.items() if isinstance(value, str)}
+
+
 def junit_option(unfinished_xml: Callable[[click.Context], str]) -> Callable[[_Command], _Command]:
     """Build a `--junit` option that writes `unfinished_xml` to its file before anything can fail.
 
-    CI therefore never reads an earlier run's result.
+    CI therefore never reads an earlier run's result. The command must be a `JunitCommand`.
     """
 
     def reset(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:

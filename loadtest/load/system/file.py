@@ -11,6 +11,7 @@ import inspect
 import math
 import os
 import re
+import shlex
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
@@ -29,6 +30,7 @@ _MODULE: Final = "kessai_system"
 _POLICIES: Final = ("retry", "reverse", "give up")
 _MAX_NAME_LENGTH: Final = 64
 _MAX_SECONDS: Final = 3_600
+_LOCUST_IMPORT: Final = re.compile(r"^(from|import) +(locust|loadtest\.load\.locustfile)\b", re.M)
 
 
 def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]:
@@ -41,6 +43,12 @@ def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]
     digest = hashlib.sha256(path.read_bytes()).hexdigest()
     if sha256 not in ("", digest):
         raise InputError(f"{path}: the file has changed since the run began")
+    # Before it runs, because Locust's patches of the standard library would hang this process.
+    if _LOCUST_IMPORT.search(source) and System.__module__ not in source:
+        raise InputError(
+            f"{path}: this is a load scenario, not a system file. "
+            f"To check and run it: kessai load -f {shlex.quote(str(path))}"
+        )
     os.chdir(path.parent)
     # Last, so that a file that is named after its client library can still import that library.
     sys.path.append(str(path.parent))
