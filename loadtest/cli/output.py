@@ -28,7 +28,7 @@ from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
-from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 from loadtest.verdicts.text import describe_check, describe_listing, label_check
 
 _WIDTH = 140
@@ -91,6 +91,14 @@ _MAIN_FIGURES = (
 )
 COLOURS = {Ruling.PASS: "green", Ruling.FAIL: "red", Ruling.INCONCLUSIVE: "yellow"}
 _VERDICT_COLOURS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.UNKNOWN: "yellow"}
+_UNRELATED_TO_LATENCY = {Metric.VIOLATIONS, Metric.CLUSTER_FAULTS, Metric.SCENARIO_ERRORS}
+_CHECKER_LABELS = {
+    "wrong_replay": "wrong responses to retries",
+    "stale_read": "stale reads",
+    "conservation": "wrong totals or balances",
+    "divergence": "differences between replicas",
+    "acquirer_books": "differences from the acquirers' books",
+}
 _MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
 _RULINGS_JA = {Ruling.PASS: "合格", Ruling.FAIL: "不合格", Ruling.INCONCLUSIVE: "判定不能"}
 
@@ -110,11 +118,10 @@ def explain(
     """Return where a run's time went, with a cause only on request or if it did not pass."""
     parts = []
     if breakdown := result.latency_breakdown:
-        has_raised = any(each.metric is Metric.SCENARIO_ERRORS for each in result.measured_checks)
         unmet = {e.metric for e in result.measured_checks if e.status.ruling is not Ruling.PASS}
-        is_unrelated = bool(unmet) and unmet <= {Metric.VIOLATIONS, Metric.CLUSTER_FAULTS}
+        is_unrelated = bool(unmet) and unmet <= _UNRELATED_TO_LATENCY
         may_be_slow = result.ruling is not Ruling.PASS and not is_unrelated
-        causes = is_explaining() or (may_be_slow and not has_raised)
+        causes = is_explaining() or may_be_slow
         parts.append(latency_text.as_text(breakdown, translate, causes=causes))
     if result.usage:
         usage = latency_text.describe_usage(result.usage)
@@ -151,13 +158,20 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
         if not (result.reason and each.status is Status.UNKNOWN)
     ]
     checks.sort(key=lambda each: each.status is Status.MISSED)
-    lines = [f"{_MARKS[e.status.ruling]:4}{describe_check(e, label_check(e))}" for e in checks]
+    lines = [f"{_MARKS[e.status.ruling]:4}{describe_check(e, _label(e))}" for e in checks]
     reason = result.reason or describe_charges(result)
     missed = [e for e in checks if e.status is Status.MISSED and e.metric is not Metric.VIOLATIONS]
     if result.listing and missed:
         reason = f"missed {', '.join(map(label_check, missed))}; {reason}"
     reason = "; ".join(filter(None, (reason, result.degradation)))
     return [*lines, result.ruling.name + (f": {reason}" if reason else "")]
+
+
+def _label(check: MeasuredCheck) -> str:
+    """Return a check's label on the screen. JSON and JUnit keep a checker's own name."""
+    if check.metric is Metric.VIOLATIONS and check.subject in _CHECKER_LABELS:
+        return _CHECKER_LABELS[check.subject]
+    return label_check(check)
 
 
 def show(console: Console, result: DrillResult) -> None:

@@ -24,7 +24,7 @@ class Criteria:
     """What a load test must meet. `exact_rate`: the user chose it. `totals`: those of a replay.
 
     The last fields say how it ended early: by a signal, by another cause that left it `unfinished`,
-    or by an exception in its scenario.
+    or by a failure of its scenario, unless that came only after the load.
     """
 
     workload: Workload
@@ -37,6 +37,7 @@ class Criteria:
     interrupted: bool = False
     unfinished: str = ""
     scenario_error: str = ""
+    scenario_failed_after_load: bool = False
 
     @property
     def is_ramp(self) -> bool:

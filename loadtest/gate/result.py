@@ -126,10 +126,12 @@ def _evaluate_history(
     cluster = read_cluster_health(folder)
     if criteria.thresholds.require_healthy:
         checks.append(_check_health(cluster))
-    if criteria.scenario_error:  # it cut the load short, so the thresholds say nothing
-        checks = [compare(Metric.SCENARIO_ERRORS, 1, 0, detail=criteria.scenario_error)]
+    if criteria.scenario_error and not criteria.scenario_failed_after_load:
+        checks = []  # it cut the load short, so the thresholds say nothing
     elif criteria.unfinished:
         checks = [without_result(Metric.COMPLETED, f"unfinished: {criteria.unfinished}")]
+    if criteria.scenario_error:
+        checks.append(compare(Metric.SCENARIO_ERRORS, 1, 0, detail=criteria.scenario_error))
     checks += ledger_checks
     if verify and figures.unknown_at_end:
         detail = f"{figures.unknown_at_end:,} outcomes are still unknown"

@@ -56,8 +56,7 @@ def run_load_test(
     with running(folder, Started(manifest, criteria)):
         try:
             with reserving_space(folder):
-                scenario_error = _generate(plan, criteria, cluster, reporter, locust_options)
-                criteria = replace(criteria, scenario_error=scenario_error)
+                criteria = _generate(plan, criteria, cluster, reporter, locust_options)
                 target.collect(plan, criteria, reporter)
         except KeyboardInterrupt:
             criteria = replace(criteria, interrupted=True)
@@ -90,8 +89,8 @@ def _generate(
     cluster: Cluster | None,
     reporter: ProgressReporter,
     options: Sequence[str],
-) -> str:
-    """Run the load generator to its end, and return its scenario's error, if any.
+) -> Criteria:
+    """Run the load generator to its end. Return the criteria with its scenario's error, if any.
 
     On Ctrl-C, drain the requests in flight. Once the load is over, a closed terminal stops nothing.
     """
@@ -119,4 +118,8 @@ def _generate(
             raise
         finally:
             outlive_terminal()
-    return generator.scenario_error
+    return replace(
+        criteria,
+        scenario_error=generator.scenario_error,
+        scenario_failed_after_load=bool(generator.scenario_error) and not generator.is_cut_short,
+    )

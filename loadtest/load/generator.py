@@ -112,7 +112,8 @@ class Generator:
     standard input; it exits when that closes, so it cannot outlive this process. `on_host` wraps
     the command to run on the terminals' host. `options` are extra Locust options. `prefix`
     separates the plan and log files of two generators in one folder. After `wait`,
-    `scenario_error` names the failure of the plan's scenario, if any.
+    `scenario_error` names the failure of the plan's scenario, if any, and `is_cut_short` says
+    whether it stopped the load in any process.
     """
 
     def __init__(
@@ -130,6 +131,7 @@ class Generator:
         plan_file.write_bytes(plan.to_json())
         self._on_progress = on_progress
         self.scenario_error = ""
+        self.is_cut_short = False
         self._cause = ""
         self._log = folder / f"{prefix}locust.log"
         self._day_s = plan.duration_s
@@ -270,6 +272,7 @@ class Generator:
             failure = msgspec.json.decode(line, type=Failure)
             if failure.in_scenario:
                 self.scenario_error = self.scenario_error or failure.text
+                self.is_cut_short = self.is_cut_short or not failure.after_load
             else:
                 self._cause = self._cause or failure.text
 

@@ -169,10 +169,12 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """Why the load ended early. After one `in_scenario`, the generator drains and exits with 0."""
+    """Why the load failed. After one `in_scenario`, the generator drains and exits with 0."""
 
     text: str
     in_scenario: bool = False
+    after_load: bool = False
+    """Whether the scenario failed only once the scheduled requests were over."""
 
 
 def load_plan(path: Path) -> LoadPlan:

@@ -105,8 +105,8 @@ def _finish(environment: Any, run: LocustRun) -> None:
         run.finish()
     except GeneratorFailed as problem:
         _fail(problem)
-    if run.pool.scenario_error:
-        _tell_parent(Failure(run.pool.scenario_error, in_scenario=True))
+    if run.pool.scenario_failure:
+        _tell_parent(run.pool.scenario_failure)
     environment.process_exit_code = 0  # the verdict comes from the history
     environment.runner.quit()
 

@@ -74,7 +74,7 @@ class Scenario:
                 modules = read_users_modules(sys.modules[name] for name in names)
                 for path, source in {file.path: file.source, **modules}.items():
                     check_source(path, source, plan.workers.count)
-            options = scenario_runner.parse_options(file.arguments, plan)
+            options = scenario_runner.parse_options(file, plan)
         self._runner = scenario_runner.ScheduledRunner(classes, options, plan, failures)
         with failures.guard(), _collect_exit_handlers(self._exit_handlers):
             self._runner.fire_init()

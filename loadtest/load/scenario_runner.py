@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import math
 import time
-from argparse import Namespace
+from argparse import SUPPRESS, ArgumentParser, HelpFormatter, Namespace
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection
 from typing import Any, Final, NoReturn
 
 import locust
@@ -22,7 +22,7 @@ from locust.exception import InterruptTaskSet, RescheduleTask, RescheduleTaskImm
 from locust.runners import STATE_CLEANUP, STATE_SPAWNING, STATE_STOPPED, LocalRunner
 from locust.user.task import filter_tasks_by_tags
 
-from loadtest.load.plan import LoadPlan
+from loadtest.load.plan import LoadPlan, ScenarioFile
 from loadtest.load.request_stats import RequestFailed, forget_old_seconds
 from loadtest.load.scenario_failures import Failures, ScenarioError, describe
 from loadtest.load.scenario_processes import NO_MASTER
@@ -74,21 +74,24 @@ def install_events(failures: Failures, plan: LoadPlan) -> None:
         setattr(locust.events, name, _StrictHook(failures, refusal))
 
 
-def parse_options(arguments: Sequence[str], plan: LoadPlan) -> Namespace:
-    """Parse the scenario's own options, and describe the plan in Locust's. Raises `ValueError`."""
+def parse_options(file: ScenarioFile, plan: LoadPlan) -> Namespace:
+    """Parse the scenario's options, and describe the plan in Locust's. Raises `ScenarioError`."""
 
     def refuse(status: int = 0, message: str | None = None) -> NoReturn:
         """Raise the parser's message, which would otherwise reach only the log."""
-        reason = (message or "--help is shown by `locust -f FILE --help`").rpartition("error: ")[2]
-        raise ValueError(f"--scenario-args: {reason}")
+        if message is None:  # after --help
+            listed = _describe_options(parser, defaults.keys() - _TAG_OPTIONS)
+            raise ScenarioError(f"{file.path}: nothing was sent. --scenario-args takes:\n{listed}")
+        reason = " ".join(message.rpartition("error: ")[2].split())
+        raise ScenarioError(f"{file.path}: --scenario-args: {reason}")
 
     parser: Any = argument_parser.get_parser(default_config_files=[])
     parser.exit = refuse
-    options: Namespace = parser.parse_args(list(arguments))
     built_in = argument_parser.get_empty_argument_parser(default_config_files=[])
     argument_parser.setup_parser_arguments(built_in)  # type: ignore[no-untyped-call]
     defaults = vars(built_in.parse_args([]))
     defaults |= {name: parser.get_default(name) for name in _PLAIN_LOCUST_OPTIONS}
+    options: Namespace = parser.parse_args(list(file.arguments))
     for name in sorted(defaults.keys() - _TAG_OPTIONS):
         if getattr(options, name, None) not in (defaults[name], parser.get_default(name)):
             refuse(message=f"Locust's setting {name} has no effect; use kessai load's options")
@@ -97,6 +100,17 @@ def parse_options(arguments: Sequence[str], plan: LoadPlan) -> Namespace:
     options.num_users = plan.terminals
     options.run_time = math.ceil(plan.duration_s)
     return options
+
+
+def _describe_options(parser: ArgumentParser, hidden: Collection[str]) -> str:
+    """Return the help of a parser's options, except for the `hidden` ones."""
+    formatter = HelpFormatter(parser.prog)
+    formatter.add_arguments(
+        action
+        for action in parser._actions
+        if action.dest not in hidden and action.default is not SUPPRESS  # --help and --version
+    )
+    return formatter.format_help().rstrip()
 
 
 class _Environment(Environment):

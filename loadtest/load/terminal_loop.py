@@ -96,6 +96,7 @@ class TerminalLoop:
         self._script = Script(Path(plan.script)) if plan.script else None
         self._scenario = Scenario(plan.scenario, plan) if plan.scenario else None
         self.scenario_error = ""
+        self.has_failed_after_load = False
         self._clock = ScheduleClock()
         for at_s, times in plan.tempo:
             self._clock.change(at_s * 1000.0, times)
@@ -232,6 +233,8 @@ class TerminalLoop:
         try:
             step()
         except ScenarioError as problem:
+            if not self.scenario_error:
+                self.has_failed_after_load = self._is_finishing
             self.scenario_error = str(problem)
             self._stop()
 

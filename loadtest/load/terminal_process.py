@@ -85,7 +85,11 @@ class _Child:
             reporting.cancel()
         self._batch.unsent = unsent
         if self._terminals.scenario_error:
-            self._batch.failure = Failure(self._terminals.scenario_error, in_scenario=True)
+            self._batch.failure = Failure(
+                self._terminals.scenario_error,
+                in_scenario=True,
+                after_load=self._terminals.has_failed_after_load,
+            )
         self._send_batch()
 
     async def _read_commands(self, commands: asyncio.StreamReader) -> None:

@@ -30,7 +30,7 @@ from loadtest.client.services import label
 from loadtest.evidence.metrics import is_payment
 from loadtest.load import terminal_process
 from loadtest.load.generator import GeneratorFailed
-from loadtest.load.plan import LoadPlan, Order, Progress, Stop
+from loadtest.load.plan import Failure, LoadPlan, Order, Progress, Stop
 from loadtest.load.request_stats import RequestFailed as RequestFailed
 from loadtest.load.terminal_loop import Report as Report
 from loadtest.load.terminal_loop import reversal_after
@@ -134,7 +134,7 @@ class TerminalPool:
     ) -> None:
         self.plan = plan
         self.unsent = 0
-        self.scenario_error = ""
+        self.scenario_failure: Failure | None = None
         self._recorder = recorder
         self._report = report
         self._on_progress = on_progress
@@ -151,6 +151,11 @@ class TerminalPool:
         batches = self._read_batches()
         next(batches)
         self._receiver = gevent.spawn(self._receive, batches)
+
+    @property
+    def scenario_error(self) -> str:
+        """The text of the scenario's failure, if any."""
+        return self.scenario_failure.text if self.scenario_failure else ""
 
     def begin(self) -> None:
         """Start the terminals' arrival schedules. Further calls have no effect."""
@@ -217,7 +222,7 @@ class TerminalPool:
                 self._progress = batch.progress
                 self._on_progress(batch.progress)
             if batch.failure:
-                self.scenario_error = batch.failure.text
+                self.scenario_failure = batch.failure
             if batch.unsent is not None:
                 self.unsent = batch.unsent
                 return

@@ -39,6 +39,7 @@ class Master:
         self._runner = environment.runner
         self._plan = plan
         self._expected = workers.count
+        self._has_remote_workers = workers.remote > 0
         self._show = show
         self._on_failure = on_failure
         self._members: list[str] = []
@@ -120,8 +121,12 @@ class Master:
             case messages.DONE:
                 self._done.add(worker)
             case messages.SCENARIO_FAILED:
-                self._on_failure(Failure(data, in_scenario=True))
-                self.obey(Stop())
+                failure = msgspec.json.decode(data, type=Failure)
+                self._on_failure(failure)
+                if not failure.after_load:
+                    self.obey(Stop())
+            case messages.FAILED if not self._has_remote_workers:  # its name would say nothing
+                self._failure = data
             case messages.FAILED:
                 self._failure = f"worker {worker} failed: {data}"
 

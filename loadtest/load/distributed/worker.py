@@ -127,8 +127,8 @@ class Worker:
         self._environment.stats.clear_all()  # or Locust's rates include the preparation
         run.pool.begin()
         run.finish()
-        if run.pool.scenario_error:
-            self._runner.send_message(messages.SCENARIO_FAILED, run.pool.scenario_error)
+        if failure := run.pool.scenario_failure:
+            self._runner.send_message(messages.SCENARIO_FAILED, msgspec.json.encode(failure))
         self._runner.send_message(messages.DONE, history.sent_bytes)
 
     def _adopt_wall_clock(self, unix_at_zero_ms: float) -> None:

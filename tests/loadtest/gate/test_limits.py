@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace as changed
 
 from deploy.inputs.values import InputError
+from loadtest.checkers import checkers
 from loadtest.cli.output import explain, load_verdict_lines
 from loadtest.client.history import (
     GeneratorSample,
@@ -23,7 +24,7 @@ from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.gate.baseline import Baseline, read_baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.verdict import LoadThresholds
-from loadtest.verdicts.checks import Status
+from loadtest.verdicts.checks import Metric, Status, compare
 from loadtest.verdicts.text import describe_check, describe_source, label_check
 from tests.loadtest.gate.test_gate import MANIFEST, RAMP, STEADY, WORKLOAD
 from tests.loadtest.timed_history import BUSY, CONTENDED, HEALTHY, IDLE, STARVED, sample_at
@@ -264,6 +265,21 @@ def test_failed_run_names_a_cause_of_latency_unless_its_scenario_raised(run, err
     result = run(lambda at: SLOW_NODE, criteria={"scenario_error": error}, max_p99_ms=100)
     assert result.ruling is Ruling.FAIL
     assert ("Likely cause" in explain(result)) is not bool(error)
+
+
+def test_missed_threshold_keeps_its_cause_beside_a_scenario_that_failed_after_the_load(run):
+    failed = {"scenario_error": "shop.py:3: KeyError", "scenario_failed_after_load": True}
+    assert "Likely cause" in explain(run(lambda at: SLOW_NODE, criteria=failed, max_p99_ms=100))
+    fast = run(lambda at: None, criteria=failed, max_p99_ms=100)
+    assert fast.ruling is Ruling.FAIL
+    assert "Likely cause" not in explain(fast)
+
+
+def test_screen_shows_no_checker_by_its_raw_name(run):
+    checks = tuple(compare(Metric.VIOLATIONS, 0, 0, name) for name in checkers())
+    *rows, _ = load_verdict_lines(replace(run(lambda at: None), measured_checks=checks))
+    assert len(rows) == len(checks)
+    assert not [name for name in checkers() if name in "".join(rows)]
 
 
 def test_quota_is_named_if_it_throttled_the_run(run):

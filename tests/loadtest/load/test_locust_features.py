@@ -465,9 +465,10 @@ def test_documented_feeder_gives_each_process_its_own_rows(topology, tmp_path):
     page = (Path(__file__).parents[3] / "docs/extending.md").read_text()
     source = re.search(r"### Feeders and options.*?```python\n(.*?)```", page, re.DOTALL)[1]
     source += "def unused(runner):\n    if isinstance(runner, MasterRunner): return"
-    (tmp_path / "rows.txt").write_text("\n".join(f"coupon-{row}" for row in range(100)))
-    done = load(tmp_path, topology, source, "--processes=2", "--scenario-args=--coupons rows.txt")
+    (tmp_path / "rows.txt").write_text("\n".join(f"coupon-{row}" for row in range(20 + 4)))
+    options = ("--duration=0.99", "--processes=2", "--scenario-args=--coupons rows.txt")
+    done = load(tmp_path, topology, source, *options)  # 20 requests from 4 terminals
     assert done.returncode == 0, done.stderr
     history = read([Path(json.loads(done.stdout)["evidence"]) / "history-load.ndjson"])
     coupons = [intent.request.card_token for intent in history.intents]
-    assert len(set(coupons)) == len(coupons) >= 20
+    assert len(set(coupons)) == len(coupons) == 20

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -99,8 +100,49 @@ def test_exception_stops_and_fails_the_run_and_names_its_line(
     done = run(f"{HEAD}        {line}", "--duration=1h", f"--processes={workers}")
     assert done.returncode == 1, done.stderr
     assert f"shop.py:7: {error}" in done.stderr
+    assert [check["text"].partition(":")[0] for check in json.loads(done.stdout)["checks"]] == [
+        "scenario"
+    ]
     assert f"shop.py:7: {error}" in (cli_harness.home / "load.xml").read_text()
     assert recheck(Path(json.loads(done.stdout)["evidence"])).holds
+
+
+@SLOW
+@pytest.mark.parametrize("workers", [0, 2])
+def test_failure_after_the_load_is_shown_beside_every_threshold(run, cli_harness, workers):
+    source = f"{HEAD}        self.environment.process_exit_code = 1; self.pay(Service.CREDIT)"
+    limits = ("--max-p99-ms=0.001", "--strict", "--require-healthy")
+    done = run(source, *limits, f"--processes={workers}")
+    assert done.returncode == 1, done.stderr
+    result = json.loads(done.stdout)
+    rulings = {check["text"].partition(":")[0]: check["ruling"] for check in result["checks"]}
+    assert rulings["payments approved"] == "pass"
+    for name in ("scenario", "p99 from the intended start", "cluster health"):
+        assert rulings[name] == "fail"
+        assert f"NO  {name}" in done.stderr
+        assert f'name="{name}"' in (cli_harness.home / "load.xml").read_text()
+    assert recheck(Path(result["evidence"])).holds
+
+
+@SLOW
+def test_scenario_names_its_options_on_request_and_if_one_is_missing(run, cli_harness):
+    source = f"""{HEAD}        self.pay(Service.CREDIT)
+from locust import events
+@events.init_command_line_parser.add_listener
+def add_options(parser):
+    parser.add_argument("--shop", required=True, help="whose till")
+"""
+    listed = run(source, "--scenario-args=--help").stderr.partition("Error:")[2]
+    assert set(re.findall(r"--[\w-]+", listed)) == {
+        "--scenario-args",
+        "--shop",
+        "--tags",
+        "--exclude-tags",
+    }
+    assert "whose till" in listed
+    missing = run(source, "--processes=2")
+    assert re.search(r"Error: /.*shop.py: --scenario-args: .*--shop", missing.stderr)
+    assert (missing.returncode, cli_harness.api.ledger) == (2, {})
 
 
 @SLOW
