@@ -114,7 +114,9 @@ def test_an_assumptions_file_takes_only_the_documented_tables(tmp_path):
     """An availability assumptions file with an unknown top-level key is refused, naming the key."""
     path = tmp_path / "ours.toml"
     path.write_text("defaulted = []")
-    with pytest.raises(InputError, match=r"unknown key 'defaulted'.*failover, targets, prices$"):
+    with pytest.raises(
+        InputError, match=r"unknown key 'defaulted'.*failover, targets, prices, business$"
+    ):
         load_assumptions(path)
 
 

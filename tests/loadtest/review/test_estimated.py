@@ -79,7 +79,9 @@ def test_own_run_replaces_an_estimate(edited):
 
 
 def test_other_timeouts_or_a_published_name_are_refused(edited):
-    slower = edited("renewed-3node", lambda text: f"{text}\n[timings]\neviction_ms = 900\n")
+    slower = edited(
+        "renewed-3node", lambda text: text.replace("eviction_ms = 500", "eviction_ms = 900")
+    )
     with pytest.raises(ReviewError, match=r"no published run has its \[timings\]"):
         combine(PUBLISHED, unmeasured=[slower])
     with pytest.raises(ReviewError, match="rename the file"):

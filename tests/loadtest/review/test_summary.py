@@ -131,7 +131,7 @@ def reviewed(name, repeat=1, crashes_only=False, **first_run):
 def test_failures_that_were_not_measured_are_counted_apart_from_the_others():
     plan = plan_of("renewed-3node")
     design = summarise(plan, completed(plan)[:1]).systems[plan.design]
-    assert re.findall(r" (\d+)", headline(design).en) == ["5", "5", "5", "12"]
+    assert re.findall(r" (\d+)", headline(design).en) == ["5", "5", "5", "14"]
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_failures_that_were_not_measured_are_counted_apart_from_the_others():
 def test_failure_is_not_tolerated_if_one_run_is_beyond_a_limit(beyond):
     review = reviewed("renewed-3node", repeat=3, switch=replace(IMPACT, **beyond))
     design = review.systems[review.design]
-    assert (design.tolerated, review.ruling) == (15, Ruling.FAIL)
+    assert (design.tolerated, review.ruling) == (16, Ruling.FAIL)
     assert "beyond the limits" in shown(design.failures["switch"]).en
 
 
@@ -180,7 +180,7 @@ def test_review_accepts_an_expected_outage_only_if_the_cluster_recovers_without_
     runs = completed(plan)
     runs[-1].observations["site-during-standby-outage"] = impact  # the operator waits
     review = summarise(plan, runs)
-    assert (review.ruling, review.systems[review.design].tolerated) == (ruling, 16)
+    assert (review.ruling, review.systems[review.design].tolerated) == (ruling, 17)
 
 
 def test_longest_wait_is_shown_beside_downtime():
