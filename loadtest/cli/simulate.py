@@ -19,7 +19,7 @@ from deploy.cli.json_output import json_option, print_json
 from loadtest.cli.deprecated import planted_simulations
 from loadtest.simulator import run
 from loadtest.simulator.events import ACQUIRER_POINTS, EventKind, ProtocolPoint
-from loadtest.simulator.nemesis import CoveragePair
+from loadtest.simulator.faults.nemesis import CoveragePair
 from loadtest.simulator.plan import Plan, describe_plan
 from loadtest.simulator.run import RunResult, run_plan
 from loadtest.simulator.run_log import run_log

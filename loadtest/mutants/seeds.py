@@ -12,7 +12,7 @@ from loadtest.mutants import catalogue
 from loadtest.mutants.mutant import Mutant, applied
 from loadtest.reports.markdown import Markers, markdown
 from loadtest.simulator import run
-from loadtest.simulator.generator import profile_of
+from loadtest.simulator.faults.generator import profile_of
 
 MARKERS: Final = Markers(
     "<!-- mutants: made by `kessai mutants --write` -->",

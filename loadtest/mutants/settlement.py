@@ -15,8 +15,8 @@ import msgspec
 
 from coordinator.runtime.clocks import wall_ms
 from loadtest.mutants.mutant import Mutant, Patch, mutant
-from loadtest.simulator.disk import SimDisk
-from loadtest.simulator.store import SimStore
+from loadtest.simulator.hosts.disk import SimDisk
+from loadtest.simulator.hosts.store import SimStore
 from node import timestamps
 from node.command_queue import Answer, CommandQueue, Pending
 from node.embedded.batcher import Batcher

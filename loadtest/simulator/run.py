@@ -27,17 +27,17 @@ from typing import Final
 from loadtest.checkers import Finding, Verdict, run_checkers
 from loadtest.checkers.double_effect import reissued_references
 from loadtest.client.history import SETTLED, ResultRecord
-from loadtest.simulator import acquirer_checks, final_checks, ledger_time
-from loadtest.simulator.acquirer_plans import generate_acquirer_plan
-from loadtest.simulator.acquirer_probes import HeldMessageOperator
+from loadtest.simulator.checks import acquirer_checks, final_checks, ledger_time
+from loadtest.simulator.checks.lasting_faults import LastingFaults
 from loadtest.simulator.events import EventKind, Listener, Observation, Step
-from loadtest.simulator.generator import generate_plan
+from loadtest.simulator.faults.acquirer_plans import generate_acquirer_plan
+from loadtest.simulator.faults.generator import generate_plan
+from loadtest.simulator.faults.nemesis import CoveragePair, FaultScheduler
+from loadtest.simulator.faults.retention_plans import with_retention
+from loadtest.simulator.hosts.acquirer_probes import HeldMessageOperator
 from loadtest.simulator.invariants import Violation
-from loadtest.simulator.lasting_faults import LastingFaults
 from loadtest.simulator.loop import UnhandledError
-from loadtest.simulator.nemesis import CoveragePair, FaultScheduler
 from loadtest.simulator.plan import Plan
-from loadtest.simulator.retention_plans import with_retention
 from loadtest.simulator.world import World, why_unrecoverable
 
 _POLL_MS: Final = 250.0

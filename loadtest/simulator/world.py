@@ -14,23 +14,23 @@ from coordinator.configuration import (
     is_write_quorum,
 )
 from loadtest.client.history import History, Line, gathered
-from loadtest.simulator.acquirer import SimAcquirer
-from loadtest.simulator.acquirer_observer import AcquirerObserver
-from loadtest.simulator.acquirer_probes import (
+from loadtest.simulator.events import EventKind, Listener, Observation, SimEvent
+from loadtest.simulator.hosts.acquirer import SimAcquirer
+from loadtest.simulator.hosts.acquirer_observer import AcquirerObserver
+from loadtest.simulator.hosts.acquirer_probes import (
     HeldMessageOperator,
     ImpatientMerchant,
     PendingInquiryProbe,
 )
-from loadtest.simulator.archiver import SimArchiver
-from loadtest.simulator.coordinators import SimCoordinator
-from loadtest.simulator.events import EventKind, Listener, Observation, SimEvent
+from loadtest.simulator.hosts.archiver import SimArchiver
+from loadtest.simulator.hosts.coordinators import SimCoordinator
+from loadtest.simulator.hosts.node import ClusterContext, SimNode
+from loadtest.simulator.hosts.operators import SimOperator
+from loadtest.simulator.hosts.probes import FollowUpProbe, StaleReadProbe
+from loadtest.simulator.hosts.retention_observer import RetentionObserver
+from loadtest.simulator.hosts.terminals import SimTerminal
 from loadtest.simulator.loop import SeededRandom
-from loadtest.simulator.node import ClusterContext, SimNode
-from loadtest.simulator.operators import SimOperator
 from loadtest.simulator.plan import Setup
-from loadtest.simulator.probes import FollowUpProbe, StaleReadProbe
-from loadtest.simulator.retention_observer import RetentionObserver
-from loadtest.simulator.terminals import SimTerminal
 from node.replication.interface import HaltCause
 
 

@@ -14,10 +14,10 @@ from loadtest.drills.steps.replication import Await, AwaitInSync
 from loadtest.drills.steps.service import Alarm
 from loadtest.evidence.events import sentence
 from loadtest.evidence.ruling import Ruling
-from loadtest.simulator.drill import play_drill
 from tests.compatibility.releases import FIRST, unpack
 from tests.deploy.operations.test_status import both, seen
 from tests.loadtest.drills.test_steps import StepHarness
+from tests.loadtest.simulator.drill import play_drill
 
 
 def old_drill(*steps, **keys):

@@ -20,8 +20,8 @@ from deploy.cli import status_json, view
 from deploy.clusters.interface import Cut
 from deploy.topology import find
 from loadtest.client.history import Result
-from loadtest.simulator.cluster import CLUSTER
 from tests.deploy.operations.lasting_faults import MeteredCluster
+from tests.loadtest.simulator.cluster import CLUSTER
 
 AUTOMATIC = find("renewed-3node")
 MANUAL = replace(AUTOMATIC, switching=Switching(Mode.MANUAL))

@@ -10,8 +10,8 @@ from deploy.clusters.node_client import leader_of
 from loadtest.availability.rules import QuorumLogRules
 from loadtest.availability.transitions import failures
 from loadtest.client.history import Result
-from loadtest.simulator.cluster import SimulatedCluster
 from tests.loadtest.availability.topologies import sized
+from tests.loadtest.simulator.cluster import SimulatedCluster
 
 THREE = sized("renewed-3node", 3)
 TOPOLOGIES = {

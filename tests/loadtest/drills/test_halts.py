@@ -11,8 +11,8 @@ from loadtest.drills.verdict import record
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.events import Healed, Injected, OperatorCommand
 from loadtest.evidence.ruling import Ruling
-from loadtest.simulator.drill import SimLoadGenerator, play_drill
 from tests.loadtest.sample_drill import DRILL, UNIX_AT_ZERO_MS, add_events, seal, write_unsealed
+from tests.loadtest.simulator.drill import SimLoadGenerator, play_drill
 
 DAMAGED = "storage failed: stored data is damaged: page 7"
 FULL = "storage failed: the disk is full"

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from loadtest.drills.definition.drill import Overrides, Thresholds, find
 from loadtest.drills.verdict.result import Ruling, RunSummary, compute_verdict
-from loadtest.simulator.drill import play_drill
 from tests.loadtest.drills.test_verdict import PASSED, figures
+from tests.loadtest.simulator.drill import play_drill
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,9 @@ from collections import Counter
 import pytest
 
 from loadtest.mutants import catalogue, seeds
-from loadtest.simulator import lasting_faults, run
-from loadtest.simulator.acquirer_checks import CHECKER
+from loadtest.simulator import run
+from loadtest.simulator.checks import lasting_faults
+from loadtest.simulator.checks.acquirer_checks import CHECKER
 from loadtest.simulator.events import EventKind
 
 RARE_CASES = (

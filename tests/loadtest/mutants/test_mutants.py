@@ -19,7 +19,7 @@ from loadtest.mutants import catalogue, seeds, trials
 from loadtest.mutants.mutant import Mutant, applied
 from loadtest.mutants.trials import Trial, TrialSettings
 from loadtest.runs.progress import ProgressReporter
-from loadtest.simulator.generator import PROFILES
+from loadtest.simulator.faults.generator import PROFILES
 from tests.deploy.small import topology
 from tests.loadtest.sample_evidence import LEDGER_CHECKERS
 

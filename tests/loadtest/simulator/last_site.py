@@ -21,11 +21,11 @@ from deploy.operations.last_site_rules import (
     known_configurations,
     lost_lines,
 )
-from loadtest.simulator.etcd_client import SimEtcdClient
-from loadtest.simulator.etcd_server import SimEtcd
 from loadtest.simulator.events import EventKind, Observation, Step
-from loadtest.simulator.grpc import CallFailed
-from loadtest.simulator.operators import BY
+from loadtest.simulator.hosts.etcd_client import SimEtcdClient
+from loadtest.simulator.hosts.etcd_server import SimEtcd
+from loadtest.simulator.hosts.grpc import CallFailed
+from loadtest.simulator.hosts.operators import BY
 from loadtest.simulator.plan import CLUSTER, Setup
 from loadtest.simulator.world import World
 from tests.loadtest.simulator.two_sites import A, B

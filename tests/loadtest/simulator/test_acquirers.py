@@ -13,12 +13,12 @@ from loadtest.cli import simulate
 from loadtest.mutants import acquirers
 from loadtest.mutants.mutant import Mutant, applied
 from loadtest.simulator import run, shrink
-from loadtest.simulator.acquirer_checks import CHECKER, find_excuse
-from loadtest.simulator.acquirer_observer import Committed, PaymentTrace
-from loadtest.simulator.acquirer_plans import generate_acquirer_plan
-from loadtest.simulator.context import SimContext
+from loadtest.simulator.checks.acquirer_checks import CHECKER, find_excuse
 from loadtest.simulator.events import EventKind, ProtocolPoint
-from loadtest.simulator.generator import FAST_TIMINGS
+from loadtest.simulator.faults.acquirer_plans import generate_acquirer_plan
+from loadtest.simulator.faults.generator import FAST_TIMINGS
+from loadtest.simulator.hosts.acquirer_observer import Committed, PaymentTrace
+from loadtest.simulator.hosts.context import SimContext
 from loadtest.simulator.plan import (
     AcquirerProfile,
     AcquirerSetup,

@@ -9,9 +9,9 @@ from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import is_in_sync, leader_of
 from deploy.operations.alarms.catch_up import catch_up_alarms
 from deploy.topology import find
-from loadtest.simulator import node as sim_node
-from loadtest.simulator.cluster import SimulatedCluster
+from loadtest.simulator.hosts import node as sim_node
 from node.settings import Limits
+from tests.loadtest.simulator.cluster import SimulatedCluster
 
 
 @contextmanager

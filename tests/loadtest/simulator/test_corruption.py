@@ -5,7 +5,7 @@ import pytest
 from loadtest.mutants import catalogue
 from loadtest.mutants.mutant import applied
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.generator import FAST_TIMINGS
+from loadtest.simulator.faults.generator import FAST_TIMINGS
 from loadtest.simulator.plan import At, Fault, FaultKind, Plan, Setup, Target
 from loadtest.simulator.run import run_plan
 from node.settings import Limits

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from loadtest.client.history import Result, ResultRecord
-from loadtest.simulator import deadlines
-from loadtest.simulator.deadlines import Payment, TimedPayments, why_too_late
+from loadtest.simulator.checks import deadlines
+from loadtest.simulator.checks.deadlines import Payment, TimedPayments, why_too_late
 from loadtest.simulator.plan import Setup
 from loadtest.simulator.world import World
 

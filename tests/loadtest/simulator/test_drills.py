@@ -14,9 +14,9 @@ from deploy.topology import find as topology
 from loadtest.drills.definition.drill import Overrides, find
 from loadtest.evidence.events import sentence
 from loadtest.evidence.ruling import Ruling
-from loadtest.simulator.cluster import SimulatedCluster
-from loadtest.simulator.drill import play_drill
 from node.storage.faults import DiskFault
+from tests.loadtest.simulator.cluster import SimulatedCluster
+from tests.loadtest.simulator.drill import play_drill
 
 
 @pytest.mark.parametrize(

@@ -31,9 +31,9 @@ from coordinator.keyvalue import (
     Unavailable,
     Unchanged,
 )
-from loadtest.simulator.etcd_client import SimEtcdClient
-from loadtest.simulator.etcd_server import SimEtcd
 from loadtest.simulator.events import EventKind
+from loadtest.simulator.hosts.etcd_client import SimEtcdClient
+from loadtest.simulator.hosts.etcd_server import SimEtcd
 from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
 from loadtest.simulator.network import LinkProfile, Network
 from loadtest.simulator.plan import EtcdProfile

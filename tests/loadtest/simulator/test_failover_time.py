@@ -6,8 +6,8 @@ import pytest
 
 from deploy.topology import find
 from loadtest.drills.definition.drill import from_plain
-from loadtest.simulator.cluster import SimulatedCluster
-from loadtest.simulator.drill import play_drill
+from tests.loadtest.simulator.cluster import SimulatedCluster
+from tests.loadtest.simulator.drill import play_drill
 
 SITE_A = ("a1", "a2", "a3", "ca")  # without its etcd member, whose election would hide the waits
 

@@ -9,7 +9,7 @@ import pytest
 
 from loadtest.checkers import Verdict, run_checkers
 from loadtest.client.history import SETTLED, Result, ResultRecord
-from loadtest.simulator import final_checks
+from loadtest.simulator.checks import final_checks
 from loadtest.simulator.plan import Setup
 from loadtest.simulator.world import World
 from node.ledger.commands import Batch, decode_batch, encode_batch

@@ -9,9 +9,9 @@ import pytest
 from coordinator.etcd import superseded
 from loadtest.checkers import Verdict, run_checkers
 from loadtest.checkers.double_effect import reissued_references
-from loadtest.simulator import final_checks
+from loadtest.simulator.checks import final_checks
+from loadtest.simulator.hosts.operators import keys_of
 from loadtest.simulator.invariants import Violation
-from loadtest.simulator.operators import keys_of
 from tests.loadtest.simulator.last_site import LastSiteSimulation, Past, Reach
 
 RETURNS = [

@@ -11,15 +11,10 @@ from coordinator.monitor.settings import Mode, Switching
 from deploy.state import PROJECT
 from loadtest.mutants import liveness
 from loadtest.mutants.mutant import applied
-from loadtest.simulator import deadlines, lasting_faults
-from loadtest.simulator.events import ProtocolPoint
-from loadtest.simulator.exemptions import Exemption
-from loadtest.simulator.generator import FAST_TIMINGS
-from loadtest.simulator.injector import FaultInjector
-from loadtest.simulator.lasting_faults import LastingFaults
-from loadtest.simulator.plan import At, Fault, FaultKind, Plan, Setup, Target, Trigger
-from loadtest.simulator.run import run_plan
-from loadtest.simulator.sufficiency import (
+from loadtest.simulator.checks import deadlines, lasting_faults
+from loadtest.simulator.checks.exemptions import Exemption
+from loadtest.simulator.checks.lasting_faults import LastingFaults
+from loadtest.simulator.checks.sufficiency import (
     ClusterState,
     SiteState,
     can_replace_leader,
@@ -29,6 +24,11 @@ from loadtest.simulator.sufficiency import (
     minimal_sets,
     needs_slow_member,
 )
+from loadtest.simulator.events import ProtocolPoint
+from loadtest.simulator.faults.generator import FAST_TIMINGS
+from loadtest.simulator.faults.injector import FaultInjector
+from loadtest.simulator.plan import At, Fault, FaultKind, Plan, Setup, Target, Trigger
+from loadtest.simulator.run import run_plan
 
 THREE = {"a": ("a1", "a2", "a3")}
 TWO_AND_TWO = {"a": ("a1", "a2"), "b": ("b1", "b2")}

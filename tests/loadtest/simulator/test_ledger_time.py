@@ -6,11 +6,11 @@ from msgspec.structs import replace
 from deploy import topology
 from deploy.clusters.node_client import leader_of
 from deploy.operations.alarms import alarms
-from loadtest.simulator import ledger_time
-from loadtest.simulator.cluster import SimulatedCluster
+from loadtest.simulator.checks import ledger_time
 from loadtest.simulator.invariants import Violation
 from node.replication.messages import Append
 from node.timestamps import TimestampSource
+from tests.loadtest.simulator.cluster import SimulatedCluster
 from tests.node.driver.test_in_flight import make_command
 
 NODES = ["a1", "a2", "a3"]

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from coordinator.monitor.settings import Mode, Switching
-from loadtest.simulator.generator import FAST_TIMINGS
-from loadtest.simulator.nemesis import FaultScheduler
+from loadtest.simulator.faults.generator import FAST_TIMINGS
+from loadtest.simulator.faults.nemesis import FaultScheduler
 from loadtest.simulator.plan import (
     AcquirerProfile,
     AcquirerSetup,

@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.configuration import Configuration, ReplicaId
 from loadtest.simulator.events import EventKind, ProtocolPoint
-from loadtest.simulator.injector import FaultInjector, resolve_target
+from loadtest.simulator.faults.injector import FaultInjector, resolve_target
 from loadtest.simulator.plan import At, Fault, FaultKind, Target, Trigger
 from loadtest.simulator.world import why_unavailable, why_unrecoverable
 from tests.loadtest.simulator.two_sites import TwoSiteSimulation

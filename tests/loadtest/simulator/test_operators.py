@@ -10,10 +10,10 @@ import pytest
 from coordinator.monitor.site_health import ProbeResult
 from coordinator.records import PROBE_KEY, Reach
 from kessai_wire.control_pb2 import FenceReply
-from loadtest.simulator.coordinators import SimProbeChannel
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.grpc import CallFailed
-from loadtest.simulator.node import call
+from loadtest.simulator.hosts.coordinators import SimProbeChannel
+from loadtest.simulator.hosts.grpc import CallFailed
+from loadtest.simulator.hosts.node import call
 from tests.loadtest.simulator.two_sites import A, B, TwoSiteSimulation
 
 

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from loadtest.checkers.double_effect import reissued_references
-from loadtest.simulator import final_checks
+from loadtest.simulator.checks import final_checks
 from loadtest.simulator.events import EventKind
 from node.embedded.batcher import Batcher
 from node.ledger.references import failover_offset, serial_of

@@ -11,10 +11,10 @@ from loadtest.mutants import catalogue
 from loadtest.mutants.mutant import applied
 from loadtest.simulator import run
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.generator import FAST_TIMINGS
-from loadtest.simulator.nemesis import FaultScheduler
+from loadtest.simulator.faults.generator import FAST_TIMINGS
+from loadtest.simulator.faults.nemesis import FaultScheduler
+from loadtest.simulator.faults.retention_plans import clocks_jump_a_year
 from loadtest.simulator.plan import UNIX_AT_ZERO_MS, Plan, Retention, Setup, Target
-from loadtest.simulator.retention_plans import clocks_jump_a_year
 from loadtest.simulator.world import World
 from node.ledger import retention
 from node.ledger.horizon import Horizon, add_days

@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 from loadtest.cli import simulate
 from loadtest.simulator import run, shrink
 from loadtest.simulator.events import Listener, ProtocolPoint
-from loadtest.simulator.generator import FAST_TIMINGS, generate_plan
+from loadtest.simulator.faults.generator import FAST_TIMINGS, generate_plan
 from loadtest.simulator.plan import At, EtcdProfile, Fault, FaultKind, Plan, Setup, Target, Trigger
 from loadtest.simulator.run import SIMULATOR_ERROR, RunResult, ViolationRecord
 from loadtest.simulator.run_log import run_log

@@ -11,10 +11,12 @@ import pytest
 from coordinator.configuration import majority
 from coordinator.monitor.settings import Mode, Switching
 from loadtest.checkers import Finding, Verdict
-from loadtest.simulator import run, scenarios
-from loadtest.simulator.acquirer_plans import generate_acquirer_plan
+from loadtest.simulator import run
 from loadtest.simulator.events import EventKind, Observation, ProtocolPoint, SimEvent, Step
-from loadtest.simulator.generator import FAST_TIMINGS, PROFILES, generate_plan, profile_of
+from loadtest.simulator.faults import scenarios
+from loadtest.simulator.faults.acquirer_plans import generate_acquirer_plan
+from loadtest.simulator.faults.generator import FAST_TIMINGS, PROFILES, generate_plan, profile_of
+from loadtest.simulator.faults.scenarios import Scenario
 from loadtest.simulator.network import LinkProfile
 from loadtest.simulator.plan import (
     SLOW_TIMINGS,
@@ -30,7 +32,6 @@ from loadtest.simulator.plan import (
     earliest,
 )
 from loadtest.simulator.run import RunResult, run_plan
-from loadtest.simulator.scenarios import Scenario
 from loadtest.simulator.world import World
 from node.settings import Limits
 

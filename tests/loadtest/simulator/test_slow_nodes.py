@@ -15,13 +15,13 @@ from deploy.clusters.node_client import leader_of
 from deploy.operations.alarms import alarms
 from deploy.topology import find
 from loadtest.client.history import ResultRecord
-from loadtest.simulator.cluster import SimulatedCluster
-from loadtest.simulator.injector import FaultInjector
-from loadtest.simulator.node import NodeIncarnation
+from loadtest.simulator.faults.injector import FaultInjector
+from loadtest.simulator.hosts.node import NodeIncarnation
 from loadtest.simulator.plan import At, Fault, FaultKind, Target
 from node.replication.interface import HaltCause
 from node.replication.membership import Change
 from node.storage.faults import DiskFault
+from tests.loadtest.simulator.cluster import SimulatedCluster
 
 ONE_SITE, TWO_SITES, TWO_PER_SITE = "one-site-3node", "renewed-3node", "two per site"
 soak = pytest.mark.soak

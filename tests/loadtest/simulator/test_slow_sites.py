@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from coordinator.monitor.settings import Mode
 from deploy.operations.alarms import alarms
-from loadtest.simulator.context import SimContext
-from loadtest.simulator.node import NodeIncarnation
+from loadtest.simulator.hosts.context import SimContext
+from loadtest.simulator.hosts.node import NodeIncarnation
 from node.replication.interface import HaltCause
 from tests.loadtest.simulator.test_slow_nodes import TWO_PER_SITE, TWO_SITES, running
 

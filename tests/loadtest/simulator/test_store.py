@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.events import EventKind
+from loadtest.simulator.hosts.disk import SimDisk
+from loadtest.simulator.hosts.store import SimStore
 from loadtest.simulator.loop import Timeline, VirtualLoop
 from loadtest.simulator.plan import DiskProfile
-from loadtest.simulator.store import SimStore
 from node.ledger.commands import Receipt
 from node.replication.interface import Install, Write
 from node.replication.log import Entry

@@ -19,13 +19,13 @@ from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.drills.control.survey import service_probes
 from loadtest.load.traffic import TrafficGenerator
-from loadtest.simulator import final_checks
+from loadtest.simulator.checks import final_checks
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.grpc import Answer, Attempt, SimRpcServer, Status, service, settlement
+from loadtest.simulator.hosts.grpc import Answer, Attempt, SimRpcServer, Status, service, settlement
+from loadtest.simulator.hosts.terminals import SimTerminal
 from loadtest.simulator.loop import SeededRandom, Timeline, UnhandledError, VirtualLoop
 from loadtest.simulator.network import LinkProfile, Network
 from loadtest.simulator.plan import BUSINESS_DATE, Setup
-from loadtest.simulator.terminals import SimTerminal
 from loadtest.simulator.world import World
 from node.engine import NotLeader
 from node.ledger.apply import inquire

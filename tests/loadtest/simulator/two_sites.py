@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from coordinator.configuration import Configuration
 from coordinator.monitor.settings import Mode, Switching
 from loadtest.simulator.events import EventKind, Observation, SimEvent
-from loadtest.simulator.nemesis import FaultScheduler
+from loadtest.simulator.faults.nemesis import FaultScheduler
 from loadtest.simulator.plan import EtcdProfile, Fault, Setup
 from loadtest.simulator.world import World
 

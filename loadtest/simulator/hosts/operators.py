@@ -19,9 +19,9 @@ from coordinator.runtime.clocks import EventStamp
 from deploy.operations.forced_promotion import NotFenced, PromotionResult, promote
 from kessai_wire.control_pb2 import FenceReply, MoveReply, NodeStatus, WindowsReply
 from loadtest.simulator.events import EventKind, Observation, SimEvent
-from loadtest.simulator.grpc import CallFailed, raise_if_failed
+from loadtest.simulator.hosts.grpc import CallFailed, raise_if_failed
+from loadtest.simulator.hosts.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.invariants import Violation
-from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.plan import CLUSTER
 from node.ledger.commands import WITHOUT_RECORD, Command, Service, Type, decode_batch
 from node.ledger.windows import TERMINAL_ACTS, Stop, Window, Windows, decode_windows, encode_windows

@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from loadtest.simulator.disk import SimDisk
-from loadtest.simulator.etcd_client import SimEtcdClient
-from loadtest.simulator.etcd_server import SimEtcd
 from loadtest.simulator.events import EventKind, Listener, SimEvent
+from loadtest.simulator.hosts.disk import SimDisk
+from loadtest.simulator.hosts.etcd_client import SimEtcdClient
+from loadtest.simulator.hosts.etcd_server import SimEtcd
 from loadtest.simulator.invariants import InvariantChecker, Violation
 from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
 from loadtest.simulator.network import Network

@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from loadtest.simulator.context import SimContext
 from loadtest.simulator.events import EventKind, Observation, Step
+from loadtest.simulator.hosts.context import SimContext
 from loadtest.simulator.loop import VirtualLoop
 from node.acquirers.messages import MESSAGE_TYPE, ONLINE_KINDS, Request, Response
 from node.ledger.commands import RESULT_TYPES, Command, Type, decode_batch

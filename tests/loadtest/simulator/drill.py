@@ -34,9 +34,9 @@ from loadtest.evidence.events import EventLog, ServicesProbed, parse_process_log
 from loadtest.evidence.metrics import quantile
 from loadtest.load.plan import Progress
 from loadtest.runs.watch import ClusterObserver
-from loadtest.simulator import final_checks
-from loadtest.simulator.cluster import SimulatedCluster
+from loadtest.simulator.checks import final_checks
 from loadtest.simulator.plan import BUSINESS_DATE, UNIX_AT_ZERO_MS
+from tests.loadtest.simulator.cluster import SimulatedCluster
 
 _TERMINALS: Final = 20
 _RATE: Final = 25.0

@@ -19,15 +19,15 @@ from typing import Final
 
 from coordinator.keyvalue import Delete, Put
 from coordinator.records import PauseRecord
-from loadtest.simulator import acquirer_checks, deadlines, ledger_time, sufficiency
-from loadtest.simulator.events import EventKind
-from loadtest.simulator.exemptions import (
+from loadtest.simulator.checks import acquirer_checks, deadlines, ledger_time, sufficiency
+from loadtest.simulator.checks.exemptions import (
     HEALTHY_LINK,
     Exemption,
     ExemptionJudge,
     read_cluster_state,
 )
-from loadtest.simulator.injector import FaultInjector
+from loadtest.simulator.events import EventKind
+from loadtest.simulator.faults.injector import FaultInjector
 from loadtest.simulator.invariants import Violation
 from loadtest.simulator.plan import ETCD, At, Fault, FaultKind, Target
 from loadtest.simulator.world import World

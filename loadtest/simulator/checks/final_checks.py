@@ -16,7 +16,7 @@ from coordinator.configuration import ReplicaId
 from loadtest.client.history import History, ResultRecord
 from loadtest.evidence.bundle import to_ledger
 from loadtest.evidence.ledger import Archive, Audit, Evidence
-from loadtest.simulator.operators import STOPPED
+from loadtest.simulator.hosts.operators import STOPPED
 from loadtest.simulator.world import World
 from node.ledger.commands import Type, decode_batch
 from node.ledger.tables import Record, Table, decode_record

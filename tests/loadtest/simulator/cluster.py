@@ -35,10 +35,10 @@ from deploy.clusters.node_client import NodeStatus, leader_of, node_status
 from deploy.topology import Topology
 from kessai_wire.control_pb2 import MoveReply
 from loadtest.evidence.events import Entry
-from loadtest.simulator.coordinators import SimCoordinator
+from loadtest.simulator.hosts.coordinators import SimCoordinator
+from loadtest.simulator.hosts.node import NodeIncarnation, SimNode
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.network import LinkProfile
-from loadtest.simulator.node import NodeIncarnation, SimNode
 from loadtest.simulator.plan import CLUSTER, ETCD, DiskProfile, EtcdProfile, Setup
 from loadtest.simulator.world import World
 from node.storage.faults import DiskFault

@@ -19,7 +19,7 @@ from loadtest.simulator.events import (
     host_of,
     points_reached,
 )
-from loadtest.simulator.injector import FaultInjector, resolve_target
+from loadtest.simulator.faults.injector import FaultInjector, resolve_target
 from loadtest.simulator.plan import At, Fault, FaultKind, Trigger
 from loadtest.simulator.world import World, disks, why_unavailable
 

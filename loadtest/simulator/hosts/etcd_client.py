@@ -19,8 +19,8 @@ from coordinator.keyvalue import (
     Unavailable,
     Unchanged,
 )
-from loadtest.simulator.etcd_server import SimEtcd
-from loadtest.simulator.etcd_state import Watch, WatchResponse
+from loadtest.simulator.hosts.etcd_server import SimEtcd
+from loadtest.simulator.hosts.etcd_state import Watch, WatchResponse
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.network import Network
 

@@ -16,8 +16,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.grpc import CallFailed, raise_if_failed
-from loadtest.simulator.node import ClusterContext, ExternalHost, call
+from loadtest.simulator.hosts.grpc import CallFailed, raise_if_failed
+from loadtest.simulator.hosts.node import ClusterContext, ExternalHost, call
 from loadtest.simulator.plan import Retention
 from node.ledger.commands import Receipt
 from node.ledger.horizon import Horizon, add_days, read_horizon

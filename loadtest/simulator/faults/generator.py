@@ -11,6 +11,7 @@ import msgspec
 
 from coordinator.monitor.settings import Mode, Switching
 from loadtest.simulator.events import ACQUIRER_POINTS, ProtocolPoint
+from loadtest.simulator.faults.scenarios import duration_near, scenarios
 from loadtest.simulator.network import LinkProfile
 from loadtest.simulator.plan import (
     SLOW_TIMINGS,
@@ -27,7 +28,6 @@ from loadtest.simulator.plan import (
     earliest,
     in_order,
 )
-from loadtest.simulator.scenarios import duration_near, scenarios
 from node.settings import Limits, Timings
 
 FAST_TIMINGS: Final = Timings(

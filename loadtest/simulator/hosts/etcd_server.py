@@ -22,8 +22,8 @@ from coordinator.keyvalue import (
     Unchanged,
 )
 from coordinator.records import Keys, LeaderRecord
-from loadtest.simulator.etcd_state import Keyspace, Lease, Lessor, Watches
 from loadtest.simulator.events import EventKind, EventSink
+from loadtest.simulator.hosts.etcd_state import Keyspace, Lease, Lessor, Watches
 from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
 from loadtest.simulator.plan import CLUSTER, ETCD, EtcdProfile
 

@@ -11,12 +11,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from loadtest.simulator.acquirer import SimAcquirer
-from loadtest.simulator.coordinators import SimCoordinator
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.node import SimNode
+from loadtest.simulator.hosts.acquirer import SimAcquirer
+from loadtest.simulator.hosts.coordinators import SimCoordinator
+from loadtest.simulator.hosts.node import SimNode
+from loadtest.simulator.hosts.terminals import SimTerminal
 from loadtest.simulator.plan import ETCD, Fault, FaultKind, Target
-from loadtest.simulator.terminals import SimTerminal
 from loadtest.simulator.world import World
 
 Names = tuple[str, ...]

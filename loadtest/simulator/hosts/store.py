@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from loadtest.simulator.disk import SimDisk, SimSnapshot, SnapshotContents
+from loadtest.simulator.hosts.disk import SimDisk, SimSnapshot, SnapshotContents
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.plan import DiskProfile
 from node.ledger.tables import LedgerStorage, MemoryStorage

@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Final
 
 from coordinator.monitor.settings import Mode
-from loadtest.simulator import sufficiency
+from loadtest.simulator.checks import sufficiency
 from loadtest.simulator.events import EventKind, Observation, SimEvent
 from loadtest.simulator.network import LinkProfile
 from loadtest.simulator.world import World, disks

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from coordinator.configuration import ReplicaId
-from loadtest.simulator.acquirer import SimAcquirer, start_front
-from loadtest.simulator.context import SimContext
-from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.events import EventKind, ReplicaSummary, Step
-from loadtest.simulator.grpc import (
+from loadtest.simulator.hosts.acquirer import SimAcquirer, start_front
+from loadtest.simulator.hosts.context import SimContext
+from loadtest.simulator.hosts.disk import SimDisk
+from loadtest.simulator.hosts.grpc import (
     Attempt,
     CallFailed,
     SimRpcServer,
@@ -22,11 +22,11 @@ from loadtest.simulator.grpc import (
     raise_if_failed,
     service,
 )
-from loadtest.simulator.host import RestartableHost
+from loadtest.simulator.hosts.host import RestartableHost
+from loadtest.simulator.hosts.observer import ObservedReplica, check_step
+from loadtest.simulator.hosts.processor import SimProcessor
+from loadtest.simulator.hosts.store import SimStore
 from loadtest.simulator.loop import VirtualLoop
-from loadtest.simulator.observer import ObservedReplica, check_step
-from loadtest.simulator.processor import SimProcessor
-from loadtest.simulator.store import SimStore
 from node.embedded.driver import Driver, Progress
 from node.embedded.wiring import Environment, Wiring
 from node.group_commit import FixedPacer

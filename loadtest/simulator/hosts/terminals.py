@@ -30,12 +30,12 @@ from loadtest.client.request import TYPE_NAMES, Request, Type
 from loadtest.client.services import Service
 from loadtest.load.schedule import arrivals
 from loadtest.load.traffic import Action, TrafficGenerator
-from loadtest.simulator import observer
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.grpc import Answer, Attempt, Status, settlement
-from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation
+from loadtest.simulator.hosts import observer
+from loadtest.simulator.hosts.grpc import Answer, Attempt, Status, settlement
+from loadtest.simulator.hosts.node import ClusterContext, ExternalHost, NodeIncarnation
+from loadtest.simulator.hosts.traffic import DatedTraffic, FollowUpTraffic
 from loadtest.simulator.plan import BUSINESS_DATE
-from loadtest.simulator.traffic import DatedTraffic, FollowUpTraffic
 
 TAG: Final = "SIM"
 

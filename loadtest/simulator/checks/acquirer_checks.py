@@ -21,9 +21,9 @@ from loadtest.checkers import acquirer_books
 from loadtest.checkers.acquirer_books import WITHOUT_SALE, Discrepancy, Kind
 from loadtest.evidence.books import AcquirerBooks, to_entries
 from loadtest.evidence.ledger import Evidence
-from loadtest.simulator.acquirer import SimAcquirer
-from loadtest.simulator.acquirer_observer import PaymentTrace
 from loadtest.simulator.events import EventKind
+from loadtest.simulator.hosts.acquirer import SimAcquirer
+from loadtest.simulator.hosts.acquirer_observer import PaymentTrace
 from loadtest.simulator.invariants import Violation
 from loadtest.simulator.plan import UNIX_AT_ZERO_MS
 from loadtest.simulator.world import World

@@ -14,10 +14,10 @@ from functools import partial
 from typing import Final
 
 from deploy.acquirer.books import APPROVED, CUTOVER, ISSUER_UNAVAILABLE, NOT_PERMITTED, Books
-from loadtest.simulator.acquirer_observer import AcquirerObserver
-from loadtest.simulator.context import SimContext
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.grpc import raise_if_failed
+from loadtest.simulator.hosts.acquirer_observer import AcquirerObserver
+from loadtest.simulator.hosts.context import SimContext
+from loadtest.simulator.hosts.grpc import raise_if_failed
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.plan import AcquirerProfile, AcquirerSetup
 from node.acquirers import forwarder, tasks

@@ -10,7 +10,8 @@ from typing import Final
 import msgspec
 
 from loadtest.simulator.events import ACQUIRER_POINTS, ProtocolPoint
-from loadtest.simulator.generator import FIRST_MS, LAST_MS, generate_plan, random_fault
+from loadtest.simulator.faults.generator import FIRST_MS, LAST_MS, generate_plan, random_fault
+from loadtest.simulator.faults.scenarios import duration_near
 from loadtest.simulator.plan import (
     AcquirerProfile,
     AcquirerSetup,
@@ -23,7 +24,6 @@ from loadtest.simulator.plan import (
     When,
     in_order,
 )
-from loadtest.simulator.scenarios import duration_near
 from node.settings import Acquirer, Timings
 
 _SCENARIOS: Final = 1

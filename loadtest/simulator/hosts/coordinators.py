@@ -18,7 +18,7 @@ from kessai_client.wire import METHODS
 from kessai_wire import settlement_pb2
 from loadtest.client.request import Call
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.grpc import (
+from loadtest.simulator.hosts.grpc import (
     NO_LISTENER,
     Answer,
     Attempt,
@@ -26,9 +26,9 @@ from loadtest.simulator.grpc import (
     raise_if_failed,
     settlement,
 )
-from loadtest.simulator.host import RestartableHost
+from loadtest.simulator.hosts.host import RestartableHost
+from loadtest.simulator.hosts.node import ClusterContext, NodeIncarnation
 from loadtest.simulator.loop import VirtualLoop
-from loadtest.simulator.node import ClusterContext, NodeIncarnation
 from loadtest.simulator.plan import CLUSTER, ETCD
 
 

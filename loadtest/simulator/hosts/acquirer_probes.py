@@ -10,12 +10,12 @@ from typing import Final
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.load.traffic import RequestBuilder, dcc_offer
-from loadtest.simulator.acquirer import SimAcquirer
-from loadtest.simulator.acquirer_observer import AcquirerObserver, Committed
-from loadtest.simulator.grpc import CallFailed
-from loadtest.simulator.node import ClusterContext, NodeIncarnation, call
+from loadtest.simulator.hosts.acquirer import SimAcquirer
+from loadtest.simulator.hosts.acquirer_observer import AcquirerObserver, Committed
+from loadtest.simulator.hosts.grpc import CallFailed
+from loadtest.simulator.hosts.node import ClusterContext, NodeIncarnation, call
+from loadtest.simulator.hosts.probes import Probe, to_ledger_command
 from loadtest.simulator.plan import BUSINESS_DATE
-from loadtest.simulator.probes import Probe, to_ledger_command
 from node.acquirers.held import HeldMessage
 from node.ledger import commands
 from node.ledger.commands import Outcome, Receipt

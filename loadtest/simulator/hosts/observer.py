@@ -8,9 +8,9 @@ from typing import Any
 from coordinator.configuration import ReplicaId
 from coordinator.election.messages import ChangeConfiguration, ConfigurationSeen, GuardPassed
 from loadtest.client.history import ResultRecord
-from loadtest.simulator.context import SimContext
-from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.events import ReplicaSummary, summarise
+from loadtest.simulator.hosts.context import SimContext
+from loadtest.simulator.hosts.disk import SimDisk
 from loadtest.simulator.invariants import Violation, check, check_integrity
 from node.replication import Replica
 from node.replication.interface import Input, Inquired, Install, Output

@@ -15,8 +15,8 @@ from loadtest.client.request import CardWrite, Request, Type
 from loadtest.client.services import Service
 from loadtest.load.traffic import RequestBuilder
 from loadtest.simulator.events import EventKind
-from loadtest.simulator.grpc import CallFailed, raise_if_failed
-from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
+from loadtest.simulator.hosts.grpc import CallFailed, raise_if_failed
+from loadtest.simulator.hosts.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.plan import BUSINESS_DATE
 from node.api import messages
 from node.engine import EngineError, InquiryResult

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from loadtest.client.history import Line, Result, ResultRecord
-from loadtest.simulator.terminals import SimTerminal
+from loadtest.simulator.hosts.terminals import SimTerminal
 from loadtest.simulator.world import World
 
 DEADLINE_MS: Final = 1_000.0

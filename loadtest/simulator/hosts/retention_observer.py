@@ -17,8 +17,8 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from loadtest.simulator.context import SimContext
 from loadtest.simulator.events import EventKind, Observation, SimEvent, Step
+from loadtest.simulator.hosts.context import SimContext
 from loadtest.simulator.invariants import Violation
 from loadtest.simulator.plan import Retention
 from node.ledger import tables

@@ -7,7 +7,7 @@ import random
 from dataclasses import replace
 from typing import Final
 
-from loadtest.simulator.generator import FIRST_MS, LAST_MS
+from loadtest.simulator.faults.generator import FIRST_MS, LAST_MS
 from loadtest.simulator.plan import At, Fault, FaultKind, Plan, Retention, Target, in_order
 
 _TERMINALS_MAX: Final = 5

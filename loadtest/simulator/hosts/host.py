@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from loadtest.simulator.context import SimContext
 from loadtest.simulator.events import EventKind
+from loadtest.simulator.hosts.context import SimContext
 from loadtest.simulator.loop import VirtualLoop
 
 

@@ -1,0 +1,1 @@
+"""What must hold during lasting faults and at the end of a run."""

@@ -1,0 +1,1 @@
+"""Generates a run's faults from its seed, and injects and reverts them."""

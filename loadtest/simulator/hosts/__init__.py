@@ -1,0 +1,1 @@
+"""The simulated hosts: nodes, etcd, coordinators, acquirers and their clients."""
