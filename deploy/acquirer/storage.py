@@ -110,11 +110,6 @@ def iterate_entries(folder: Path) -> Iterator[Entry]:
         raise BooksError(f"{path} cannot be read: {problem.strerror}") from problem
 
 
-def read_entries(folder: Path) -> list[Entry]:
-    """Return all that `iterate_entries` yields."""
-    return list(iterate_entries(folder))
-
-
 def write_daily_file(folder: Path, out: Path, business_date: int | None = None) -> int:
     """Write the entries of one business date, or of all, as CSV. Return the number of rows.
 

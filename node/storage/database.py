@@ -47,7 +47,9 @@ class Database:
     Implements `rounds.Disk`. Other connections to `file` must use the same `vfs`.
     """
 
-    def __init__(self, folder: Path, fault_file: Path | None = None) -> None:
+    def __init__(
+        self, folder: Path, fault_file: Path | None = None, views: OpenViews | None = None
+    ) -> None:
         """Open the database and its high-water file without changing them.
 
         Raises `StoreRefused`.
@@ -64,7 +66,7 @@ class Database:
         """Whether ledger pages are in the write-ahead log, where reads do not verify them."""
         self._last_ledger_frame = 0
         self._retry_at = 0.0
-        self.views = OpenViews()
+        self.views = OpenViews() if views is None else views
         self._drain: WalDrain | None = None
         self._drained_views = 0  # `views.opened` when the last drain began
         self.flushed: dict[object, Flushed] = {}

@@ -175,6 +175,8 @@ class WriteScheduler:
         flush_rows: int = FLUSH_ROWS,
         prune_entries: int = PRUNE_ENTRIES,
         held_rows_max: int = HELD_ROWS_MAX,
+        views: OpenViews | None = None,
+        before_view: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up the scheduler for a disk whose log ends with the entry `end`.
 
@@ -191,8 +193,8 @@ class WriteScheduler:
         self.changing: AbstractContextManager[object] = threading.Lock()
         self.plan = TransactionPlan(disk.meta, end, self.applied)
         self.stopped = False
-        self.views = OpenViews()
-        self.before_view: Callable[[], None] = lambda: None
+        self.views = OpenViews() if views is None else views
+        self.before_view = before_view
         """Called between a flush and the view that waited for it."""
         self._held_rows_max = held_rows_max
         self._is_idle = is_idle

@@ -44,7 +44,7 @@ from node.storage.snapshot_copy import SnapshotCopier
 from node.storage.snapshot_files import SnapshotFiles
 from node.storage.space import Space, measure
 from node.storage.unflushed_rows import merge
-from node.storage.views import FlushHold, ViewKind
+from node.storage.views import FlushHold, OpenViews, ViewKind
 
 Queue = SimpleQueue[Request]
 T = TypeVar("T")
@@ -54,7 +54,13 @@ class Store(Storage):
     """A replica's SQLite storage with its own writer thread. Call `open`, then `start`."""
 
     def __init__(
-        self, node: str, lock: Lock, database: Database, rounds: WriteScheduler, requests: Queue
+        self,
+        node: str,
+        lock: Lock,
+        database: Database,
+        rounds: WriteScheduler,
+        requests: Queue,
+        wake_ups: SimpleQueue[None],
     ) -> None:
         """Assemble a store from an opened database. Callers use `Store.open` instead."""
         super().__init__(node, database.file, rounds)
@@ -65,17 +71,15 @@ class Store(Storage):
         self._lock = lock
         self._database = database
         self._requests = requests
-        self._wake_ups: SimpleQueue[None] = SimpleQueue()
+        self._wake_ups = wake_ups
         self._working = threading.Lock()  # free only while the writer thread waits for a request
         self._working.acquire()
         self._inline_error: Exception | None = None
         self._ended = False
         self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._readers = Readers(database.file, database.vfs, self.halt_on_read_error)
+        # The readers need the database's file, so they cannot be passed to its constructor.
         database.before_install = self._readers.drain
-        database.views = rounds.views
-        rounds.views.on_release = partial(self._wake_ups.put, None)
-        rounds.before_view = database.protect_rows
         self._scanners: list[Scanner] = []
         self._space = Space()
         self._snapshot_files = SnapshotFiles(database.file.parent)
@@ -111,7 +115,8 @@ class Store(Storage):
                 lock = Lock(path)
                 opened.callback(lock.release)
                 migrated = migration.add_page_checksums(recovery.make_disk(path))
-                database = Database(disk, fault_file)
+                wake_ups: SimpleQueue[None] = SimpleQueue()
+                database = Database(disk, fault_file, OpenViews(partial(wake_ups.put, None)))
                 opened.callback(database.close, tidy=False)
                 at_once = recovery.needs_full_check(database)
                 recovered = recovery.verify(database, entries_in_memory, migrated)
@@ -137,8 +142,10 @@ class Store(Storage):
                     requests.empty,
                     flush_rows=flush_rows,
                     held_rows_max=held_rows,
+                    views=database.views,
+                    before_view=database.protect_rows,
                 )
-                store = Store(node, lock, database, rounds, requests)
+                store = Store(node, lock, database, rounds, requests, wake_ups)
                 opened.pop_all()
         except StoreFull:
             snapshot.delete_leftovers(disk)  # so that the next try may do

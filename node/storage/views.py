@@ -57,12 +57,12 @@ class FlushHold:
 class OpenViews:
     """The holds of all open views. Only `FlushHold.release` may be called off the writer thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_release: Callable[[], None] = lambda: None) -> None:
         self.is_wal_pinned = False
         """Set by the first view, and cleared by the checkpoint that follows the last one."""
         self.opened = 0
         """How many views there have been."""
-        self.on_release: Callable[[], None] = lambda: None
+        self.on_release = on_release
         self._holds: set[FlushHold] = set()
 
     def __bool__(self) -> bool:

@@ -8,8 +8,7 @@ from typing import Final
 
 import msgspec
 
-JST: Final = datetime.timezone(datetime.timedelta(hours=9), "JST")
-"""The time zone of business dates."""
+from kessai_wire.values import JST as JST
 
 STAN_MAX: Final = 999_999
 """The largest system trace audit number. The next one is 1."""

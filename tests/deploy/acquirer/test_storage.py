@@ -11,7 +11,7 @@ from deploy.acquirer.storage import (
     BOOKS_FILE,
     BooksError,
     BooksFile,
-    read_entries,
+    iterate_entries,
     write_daily_file,
 )
 from node.acquirers.messages import Kind
@@ -22,6 +22,10 @@ SALE = Entry(
 REFUND = replace(
     SALE, rrn="00000002B002", original_rrn=SALE.rrn, type=Kind.REFUND, business_date=20261124
 )
+
+
+def read_entries(folder):
+    return list(iterate_entries(folder))
 
 
 def append(folder, *entries):
