@@ -83,9 +83,8 @@ class Project:
     def __init__(self, root: Path, page: str) -> None:
         self.root = root
         self.gateway = root / ".kessai/clusters/one-site/certificates/gateway"
-        ignored = shutil.ignore_patterns("__pycache__")
         for name in ("proto", "node", "coordinator", "deploy", "loadtest"):
-            shutil.copytree(ROOT / name, root / name, ignore=ignored)
+            shutil.copytree(ROOT / name, root / name)  # with bytecode, which saves compiling it
         for name in ("kessai.py", "pyproject.toml"):
             shutil.copy(ROOT / name, root)
         (root / "service.diff").write_text(with_current_paths(printed(page, "A service", "diff")))

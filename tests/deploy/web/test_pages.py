@@ -20,7 +20,6 @@ from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT, STATE
 from deploy.topology import DEFAULT, load
 from deploy.web import observer
-from tests.deploy.cases import soak_except
 from tests.deploy.small import leading, topology, two_sites
 from tests.deploy.web.pages import (
     LONG_MS,
@@ -32,7 +31,10 @@ from tests.deploy.web.pages import (
 )
 
 
-@pytest.mark.parametrize("sites", soak_except([1, 2], 1))
+@pytest.mark.parametrize(
+    "sites",
+    [pytest.param(1, marks=pytest.mark.soak(ci=True)), pytest.param(2, marks=pytest.mark.soak)],
+)
 def test_console_survives_leader_loss_and_warns_when_its_updates_stop(
     tmp_path: Path, sites: int
 ) -> None:
