@@ -99,7 +99,7 @@ _CHECKER_LABELS = {
     "divergence": "differences between replicas",
     "acquirer_books": "differences from the acquirers' books",
 }
-_MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
+_MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "failed", Ruling.INCONCLUSIVE: "inconclusive"}
 _RULINGS_JA = {Ruling.PASS: "合格", Ruling.FAIL: "不合格", Ruling.INCONCLUSIVE: "判定不能"}
 
 
@@ -158,7 +158,7 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
         if not (result.reason and each.status is Status.UNKNOWN)
     ]
     checks.sort(key=lambda each: each.status is Status.MISSED)
-    lines = [f"{_MARKS[e.status.ruling]:4}{describe_check(e, _label(e))}" for e in checks]
+    lines = [f"{_MARKS[e.status.ruling]}  {describe_check(e, _label(e))}" for e in checks]
     reason = result.reason or describe_charges(result)
     missed = [e for e in checks if e.status is Status.MISSED and e.metric is not Metric.VIOLATIONS]
     if result.listing and missed:

@@ -103,7 +103,7 @@ class LocustVerdict:
         if self._has_exception():
             text += "; the scenario raised an exception"
         passed = passed and not total.num_failures and not self._has_exception()
-        logging.getLogger(__name__).warning("%s: %s", "ok" if passed else "NO", text)
+        logging.getLogger(__name__).warning("%s: %s", "ok" if passed else "failed", text)
 
     def set_exit_code(self, **_: Any) -> None:
         """Log the verdict, and set exit status 1 if the run failed and has no other status."""

@@ -18,7 +18,7 @@ LABELS: Final = {
     Metric.DOWNTIME: "downtime (RTO)",
     Metric.P50: "p50",
     Metric.P95: "p95",
-    Metric.P99: "p99 from the intended start",
+    Metric.P99: "p99 from the scheduled start",
     Metric.MAX_LATENCY: "max latency",
     Metric.UNKNOWN: "unknown outcomes at the end",
     Metric.UNSENT: "requests never sent",
@@ -44,7 +44,11 @@ LABELS: Final = {
 
 HARM_LABELS: Final = {Harm.LOST: "lost payments (RPO)", Harm.DUPLICATE: "duplicate charges"}
 
-_NAMES: Final = LABELS | {Metric.DOWNTIME: "downtime", Metric.UNKNOWN: "results unknown at the end"}
+_NAMES: Final = LABELS | {
+    Metric.DOWNTIME: "downtime",
+    Metric.P99: "p99 from the intended start",
+    Metric.UNKNOWN: "results unknown at the end",
+}
 """The released names of a load test's checks in JSON and JUnit, which must not be reworded."""
 
 _SHORT_NAMES: Final = _NAMES | {Metric.P99: "p99", Metric.SUSTAINED_RATE: "sustained rate"}

@@ -148,7 +148,7 @@ def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
     result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, max_wait_ms=100)
     *rows, last = load_verdict_lines(result)
     assert rows[0].startswith("ok  highest sustained rate")
-    assert rows[2].startswith("??  max latency")
+    assert rows[2].startswith("inconclusive  max latency")
     assert last.endswith(REMEDIES[Limit.GENERATOR][0])
 
 
@@ -346,5 +346,5 @@ def test_missed_rate_fails_unless_the_generator_was_late(run, name, where, rulin
 
 def test_failed_check_is_printed_directly_above_the_bare_verdict(run):
     *_, reason, verdict = load_verdict_lines(run(lambda at: None, max_p99_ms=1, strict=True))
-    assert reason.startswith("NO  p99")
+    assert reason.startswith("failed  p99")
     assert verdict == "FAIL"

@@ -413,7 +413,7 @@ def test_load_command_prints_metrics_and_writes_locusts_html_and_csv(
     assert done.exit_code == 0, done.output
     (history,) = cli_harness.histories()
     assert f"{len(history.intents):,} requests: " in done.output
-    assert "ok  p99 from the intended start" in done.output
+    assert "ok  p99 from the scheduled start" in done.output
     assert "ok  requests never sent: 0, limit 0" in done.output
     assert "<html" in html.read_text()
     assert (
@@ -426,7 +426,7 @@ def test_load_command_fails_if_scheduled_requests_were_never_sent(cli_harness: C
     cli_harness.api.leader = None
     done = cli_harness.run("load", *SMALL, "--profile", "burst", "--max-unknown", "999999")
     assert done.exit_code == 1
-    assert "NO  requests never sent" in done.output
+    assert "failed  requests never sent" in done.output
     assert "ok  unknown outcomes at the end" in done.output
 
 

@@ -273,7 +273,7 @@ def test_locust_run_with_refusals_fails_even_under_a_generous_p99_threshold(
         process.send_signal(signal.SIGINT)
         assert process.wait(LIMIT_S) == 1
     (verdict,) = verdicts(tmp_path)
-    assert verdict.startswith("NO: p99" if approvals else "NO: no payment was approved")
+    assert verdict.startswith("failed: p99" if approvals else "failed: no payment was approved")
 
 
 @pytest.mark.soak
@@ -292,7 +292,7 @@ def test_locust_fails_over_to_discovered_nodes_when_given_one_host(fake_api, tmp
 def test_locust_exits_1_if_it_sends_no_request_or_exceeds_a_threshold(fake_api, tmp_path, option):
     with locust(fake_api, tmp_path, 0, "-t", "1", option) as process:
         assert process.wait(LIMIT_S) == 1
-    assert verdicts(tmp_path)[0].startswith("NO")
+    assert verdicts(tmp_path)[0].startswith("failed")
 
 
 @pytest.mark.parametrize("workers", [0, WORKERS])
@@ -353,7 +353,7 @@ def test_load_fails_when_every_payment_is_refused(cli_harness):
     refuse(cli_harness.api)
     done = cli_harness.run("load", *FEW, "--duration", "1200ms", "--max-p99-ms", "1m", "--json")
     assert done.exit_code == 1
-    assert "NO  p99 from the intended start: no payment completed" in done.stderr
+    assert "failed  p99 from the scheduled start: no payment completed" in done.stderr
     assert " s, on average " in done.stderr
     rates = [int(each) for each in re.findall(r" s +(\d+)/s", done.stderr)]
     assert rates

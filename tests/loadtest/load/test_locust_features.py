@@ -451,7 +451,7 @@ def test_exit_handler_runs(command, topology, tmp_path):
 def test_failure_is_not_lost_under_plain_locust(source, option, topology, tmp_path):
     done = locust(tmp_path, topology, HEAD + source, option)
     assert done.returncode == 1, done.stderr
-    assert "NO: p99" in done.stderr
+    assert "failed: p99" in done.stderr
 
 
 @pytest.mark.parametrize(("arguments", "named"), [("--typo 1", "--typo"), ("-u 5", "num_users")])
