@@ -1,0 +1,1 @@
+"""Finds the external programs that Kessai needs, or downloads them without root."""
