@@ -15,7 +15,7 @@ from deploy.state import AGED_LEDGERS, STATE
 RUNS = STATE / "runs"
 
 
-@click.group(hidden=True)
+@click.group()
 def lab() -> None:
     """Manage the temporary clusters of drills and benchmarks."""
 

@@ -179,6 +179,9 @@ def _take_lock() -> None:
 def _publish(comparison: Comparison, today: datetime.date) -> None:
     """Write the comparison's table into this checkout's documentation."""
     try:
+        if TABLE.begin not in (page := PAGE.read_text(encoding="utf-8")):
+            section = f"## Latest comparison\n\n{TABLE.begin}\n{TABLE.end}\n"
+            PAGE.write_text(f"{page}\n{section}", encoding="utf-8")
         TABLE.update(PAGE, lines(comparison, today, downtime=False))  # the review has the times
     except (OSError, ValueError) as problem:
         raise click.ClickException(str(problem)) from problem

@@ -348,7 +348,12 @@ SECTIONS: Final = {
             "Model-check the replication protocol.",
             "複製プロトコルをモデル検査します。",
         ),
-        Entry("lab", "deploy.cli.lab"),
+        Entry(
+            "lab",
+            "deploy.cli.lab",
+            "Delete the data that runs left behind.",
+            "実行後に残ったデータを削除します。",
+        ),
     ),
 }
 

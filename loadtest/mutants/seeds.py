@@ -99,6 +99,6 @@ def table(rows: Sequence[SearchResult]) -> list[str]:
 
 
 def catalogue_summary() -> list[str]:
-    """Format the manual's list of the rules that the simulated mutants break."""
-    rules = ", ".join(sorted({each.rule for each in catalogue.SIMULATED}))
-    return [f"Its {len(catalogue.SIMULATED)} mutants break these invariants and rules: {rules}."]
+    """Format the manual's count of the simulated mutants and of the rules that they break."""
+    rules = {each.rule for each in catalogue.SIMULATED}
+    return [f"Its {len(catalogue.SIMULATED)} mutants break {len(rules)} invariants and rules."]

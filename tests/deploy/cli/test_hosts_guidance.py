@@ -96,6 +96,6 @@ def test_reconfigure_runbook_says_how_a_new_host_allows_drills():
     assert "allow_drills=true" in text.split("## Afterwards")[1].split("\n## ")[0]
 
 
-def test_install_guide_names_every_package_that_the_test_hosts_install():
-    text = (PROJECT / "docs/install.md").read_text().split("tests.deploy.hosts.lab")[1]
+def test_guide_to_test_hosts_names_every_package_that_the_test_hosts_install():
+    text = (PROJECT / "CONTRIBUTING.md").read_text().split("tests.deploy.hosts.lab")[1]
     assert [each for each in PROGRAMS.values() if f"`{each}`" not in text] == []

@@ -268,7 +268,7 @@ def shortest_name(key):
 
 
 def table_lines():
-    lines = ["| keys | to change them | a local `up` with the edit |", "|---|---|---|"]
+    lines = ["| keys | to change them | a local `up` after `down` |", "|---|---|---|"]
     for rule in DECLARED:
         names = dict.fromkeys(shortest_name(key) for key in RULES if RULES[key] == rule)
         at_start = "refuses it" if rule.applied.blocks_start else "accepts it"
