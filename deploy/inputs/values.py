@@ -80,8 +80,12 @@ _NUMBER_HINTS: Final = (
     (r"\d(\.\d+)?e\+\d+", "; a spreadsheet may have rounded it, so format the cell as a number"),
 )
 _ZERO_DECIMALS: Final = re.compile(
-    # Exactly three zeros may be a group of thousands, unless the digits before them rule that out.
-    r"(?:\.(?:00?|0{4,})|(?:(?<=\d{4})|(?<=,\d{3}))\.000|(?<!,\d{3}),(?:00?|0{4,}))(?=\)?$)"
+    r"""(?: \.(?:00?|0{4,})
+          | (?:(?<=\d{4})|(?<=,\d{3}))\.000  # in 12.000, these may be thousands
+          | (?<!,\d{3}),00?
+          | (?<=\d{4}),0{4,}  # 10,0000 may be a mistyped 100,000
+        )(?=\)?$)""",
+    re.VERBOSE,
 )
 _YEARS: Final = range(1970, 9999)
 
@@ -446,7 +450,7 @@ def _fold(name: str) -> str:
 def _invalid_number(expected: str, text: str) -> InputError:
     """The error for an invalid number, with a hint for common mistakes."""
     hint = next((hint for pattern, hint in _NUMBER_HINTS if _match(pattern, text)), "")
-    has_marks = _match(r"\D*(\d{1,3}([. ]\d{3})+(,\d+)?|\d+,\d\d?)\D*", text)
+    has_marks = _match(r"\D*(\d{1,3}([. ]\d{3})+(,\d+)?|\d+,(\d\d?|\d{4,}))\D*", text)
     return (DecimalMarkError if has_marks else InputError)(f"{_invalid(expected, text)}{hint}")
 
 

@@ -50,14 +50,18 @@ def compare_cells(query: Query, columns: Collection[str], acquirer: str) -> Iter
     sums = ", ".join(f"total(NOT {test})" for test in tests.values())
     [(rows, *wrong_rows)] = query(f"SELECT count(*), {sums} {_PAIRS}", acquirer)
     for (name, test), wrong in zip(tests.items(), wrong_rows, strict=True):
-        if 2 * wrong > rows:
+        # One row cannot show that the acquirer writes its own values.
+        if rows > 1 and 2 * wrong > rows:
             yield name
         elif wrong:
             cells = "f.processed_ms, l.at_ms" if name == "processed_at" else f"f.{name}, l.{name}"
             select = f"SELECT {_ROW}, {cells} {_PAIRS} AND NOT {test} ORDER BY f.line"
             for *row, theirs, ours in query(select, acquirer):
                 show = _format_time if name == "processed_at" else quote
-                yield _build_finding(row, f"{name} is {show(theirs)}, not {show(ours)}")
+                text = f"{name} is {show(theirs)}, not {show(ours)}"
+                if rows == 1:
+                    text += f" (if the acquirer writes its own, remove the rule compare={name})"
+                yield _build_finding(row, text)
 
 
 def _format_time(at_ms: int | None) -> str:

@@ -39,7 +39,7 @@ _AMOUNT_PARTS: Final = re.compile(r"(\D*?)(\d{1,3}(?:,\d{3}){1,5}|\d{1,18})(\.\d
 _LIST_ITEM: Final = re.compile(r"[^,;|/，；｜／、､・･\n]+")
 _YEAR_LAST: Final = re.compile(r"(\d\d?)[-/. ] ?(\d\d?)[-/. ] ?(\d{4})(.*)")
 _WITH_DECIMAL_COMMA: Final = re.compile(r"(\D*)(\d{1,3}(?:[. ]\d{3})+|\d+)(?:,(\d+))?(\D*)")
-_ZERO_DECIMALS: Final = re.compile(r"(?<=\d)\.0+(?!\d)")
+_ZERO_DECIMALS: Final = re.compile(r"(?<=\d)\.0+(?=\D*$)")
 _SHOWN_UNITS: Final = 6
 
 
@@ -138,10 +138,7 @@ class AppliedMapping:
         }
         self.filtered = {each.position for each in self._filters}
         self.watched = {at for each in mapping.watched for at in self._locate("watch", each)}
-        self.net_amount_at = found.get(AMOUNT.name) if self.subtracted else None
-        self.declared = DeclaredColumns(
-            mapping.declared, headings, self._locate_column, self.net_amount_at
-        )
+        self.declared = DeclaredColumns(mapping.declared, headings, found, self._locate_column)
         self.ruled = self.ignored | self.filtered | self.watched | self.declared.positions
         """The positions of the columns that a filter tests, or that a rule leaves unread."""
         self.settled = self.ignored | {each.position for each in self._filters if each.keeps}
@@ -369,6 +366,9 @@ def _convert_to_yen(text: str, factor: Decimal) -> str:
     """
     parts = _AMOUNT_PARTS.fullmatch(clean(text))
     if parts is None or parts[1].endswith("."):
+        # A form such as `12,00` must not reach the parser unconverted.
+        with suppress(InputError):
+            return f"{(parse_signed_amount(text) * factor).normalize():f}"
         return text
     before, whole, fraction, after = parts.groups("")
     if unit := fold(after.removesuffix(")")):

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.vocabulary import find_type
-from deploy.inputs.values import clean
+from deploy.inputs.values import InputError, clean, parse_signed_amount
 
 _BATCH_CELLS: Final = 4096
 _NUMBER: Final = re.compile(r"([-+▲△(¥￥\\ ]{0,4})(\d[\d,]{0,20}(?:\.\d{1,9})?) ?円?\)?")
+_DECIMAL_COMMA: Final = re.compile(r"(\D*(?:\d{1,3}(?:[. ]\d{3})+|\d+)),(\d\d?\D*)")
+_LONG_FORM: Final = re.compile(r"\d[eE]\+\d|[.,]0{4}")
+"""An exponent or many zero decimals, which the parser of amounts knows."""
 
 
 class RowKind(NamedTuple):
@@ -86,8 +90,14 @@ class Batcher:
 
 @lru_cache(maxsize=16_384)
 def read_number(text: str) -> float | None:
-    """Return the number in a cell such as `▲1,200.00`, or None."""
-    found = _NUMBER.fullmatch(clean(text))
+    """Return the number in a cell such as `▲1,200.00` or `1.200,00`, or None."""
+    text = clean(text)
+    if parts := _DECIMAL_COMMA.fullmatch(text):
+        text = f"{re.sub('[. ]', '', parts[1])}.{parts[2]}"
+    elif _LONG_FORM.search(text):
+        with suppress(InputError):
+            return float(parse_signed_amount(text))
+    found = _NUMBER.fullmatch(text)
     if found is None:
         return None
     number = float(found[2].replace(",", ""))

@@ -121,11 +121,6 @@ class CsvTable:
         """The headings that an `expect` or `same` rule names."""
         return [self._label(at) for at in sorted(self._rules.declared.positions)]
 
-    @property
-    def net_amount_at(self) -> int | None:
-        """The position of the amount, if a `minus` rule subtracts another column from it."""
-        return self._rules.net_amount_at
-
     def __iter__(self) -> Iterator[Row]:
         """Yield the validated data rows, and count the rows that are skipped."""
         return (row for row in self.rows_and_totals() if not row.skipped)

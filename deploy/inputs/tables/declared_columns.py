@@ -7,7 +7,7 @@ so no list of words can refuse a good file or pass a bad one.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -16,6 +16,9 @@ from deploy.inputs.tables.mapping import Declaration, format_rule, normalise
 from deploy.inputs.values import InputError, quote
 
 _SHOWN_VALUES: Final = 5
+
+Source = str | int
+"""What a column must equal: a reader's column as it is read, or a position as it is written."""
 
 
 class Breach(NamedTuple):
@@ -34,25 +37,25 @@ class _Rules:
     """The allowed values as they were typed, by their normal form."""
     key: str = ""
     """The key of the rule that allows them."""
-    equals: list[int] = field(default_factory=list)
-    """The positions of the columns that it must equal."""
+    equals: list[Source] = field(default_factory=list)
 
 
 class DeclaredColumns:
     """The declarations of a table whose header is known. The constructor raises `InputError`.
 
-    `locate` returns the position of a heading, or of a reader's name for a column, given the rule
-    to blame for an error. If a `minus` rule computes the amount, `net_amount_at` is its position.
+    `found` has the positions of the columns that are read. `locate` returns the position of a
+    heading, or of a reader's name for a column, given the rule to blame for an error.
     """
 
     def __init__(
         self,
         declared: Mapping[Declaration, Sequence[str]],
         headings: Sequence[str],
+        found: Mapping[str, int],
         locate: Callable[[str, str], int],
-        net_amount_at: int | None,
     ) -> None:
-        self._headings, self._net_amount_at = headings, net_amount_at
+        self._headings = headings
+        self._found = found
         self._rules: defaultdict[int, defaultdict[str, _Rules]] = defaultdict(
             lambda: defaultdict(_Rules)
         )
@@ -69,15 +72,24 @@ class DeclaredColumns:
                 position = locate(key.rule, heading)
                 rules = self._rules[position][key.kind]
                 if key.rule == "same":
-                    rules.equals.append(locate(key.rule, key.subject))
-                    self.positions.update(rules.equals)
-                if position in rules.equals:
-                    raise InputError(f"{format_rule(str(key), heading)} names one column twice")
+                    is_read = key.subject in found
+                    other = found[key.subject] if is_read else locate(key.rule, key.subject)
+                    if other == position:
+                        raise InputError(f"{format_rule(str(key), heading)} names one column twice")
+                    rules.equals.append(key.subject if is_read else other)
+                    self.positions.add(other)
         self.positions.update(self._rules)
+        for position, by_kind in self._rules.items():
+            # Such a column would count as declared, although nothing checks it in any row.
+            if not any(rules.values or rules.equals for rules in by_kind.values()):
+                raise InputError(
+                    f"--map when: {self._name(position)} has no expect or same rule to make an "
+                    "exception to; add one, or use ignore.column without when"
+                )
 
     def start_check(self, report: Callable[[Breach], None]) -> Callable[[ColumnBatch], None]:
         """Return the check for one pass over the table, which reports each row at most once."""
-        signs: dict[tuple[int, int, RowKind], int] = {}
+        signs: dict[tuple[int, Source, RowKind], int] = {}
 
         def check(batch: ColumnBatch) -> None:
             """Report the rows of a batch that break a rule."""
@@ -116,13 +128,16 @@ class DeclaredColumns:
         allowed = [quote(each) for each in rules.values.values()]
         if len(allowed) > _SHOWN_VALUES:
             allowed[_SHOWN_VALUES:] = [f"{len(allowed) - _SHOWN_VALUES:,} more"]
+        remedy = format_rule(rules.key, value)
+        if "=" in rules.key:  # a rule on the command line is split at its first equals sign
+            remedy = f"it to {quote(rules.key)} in the mapping file"
         return (
             f"{self._name(position)} is {quote(value)}, not {' or '.join(allowed)} "
-            f"(if that is right, add {format_rule(rules.key, value)})"
+            f"(if that is right, add {remedy})"
         )
 
     def _find_unequal(
-        self, batch: ColumnBatch, position: int, signs: dict[tuple[int, int, RowKind], int]
+        self, batch: ColumnBatch, position: int, signs: dict[tuple[int, Source, RowKind], int]
     ) -> Iterator[tuple[int, str]]:
         """Yield the index of each row whose cell differs from another column, with a description.
 
@@ -134,7 +149,7 @@ class DeclaredColumns:
         cells = batch.values[position]
         for kind in set(batch.kinds):
             for other in self._select(position, kind).equals:
-                wanted = batch["amount"] if other == self._net_amount_at else batch.values[other]
+                wanted = select_cells(batch, other)
                 if cells == wanted and not kind.is_credit:
                     continue
                 for index in (index for index, each in enumerate(batch.kinds) if each == kind):
@@ -146,9 +161,20 @@ class DeclaredColumns:
                         found = f"{self._name(position)} is {quote(cells[index])}"
                         yield index, f"{found}, but {self._name(other)} is {quote(wanted[index])}"
 
-    def _name(self, position: int) -> str:
+    def _name(self, source: Source) -> str:
         """Quote a column's heading."""
+        position = self._found[source] if isinstance(source, str) else source
         return quote(self._headings[position] or f"#{position + 1}")
+
+
+def select_cells(batch: ColumnBatch, source: Source) -> Sequence[str]:
+    """Return a column's cells, either as they are read or as they are written."""
+    return batch[source] if isinstance(source, str) else batch.values[source]
+
+
+def name_as_written(heading: str, read: Collection[str]) -> str:
+    """Return how a `same` rule names a heading, which may be spelt like a column that is read."""
+    return f"{heading}#1" if heading in read else heading
 
 
 def _find_ratio(cell: str, other: str) -> int:

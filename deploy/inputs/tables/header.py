@@ -320,13 +320,19 @@ def locate_heading(wanted: str, headings: Sequence[str]) -> list[int]:
     """
     if re.fullmatch(r"#[1-9]\d{0,4}", wanted) and "" in headings[int(wanted[1:]) - 1 :][:1]:
         return [int(wanted[1:]) - 1]
+    positions = _find_equal_headings(wanted, headings)
+    if not positions and (numbered := re.fullmatch(r"(.+)#([1-9]\d{0,3})", wanted, re.DOTALL)):
+        return _find_equal_headings(numbered[1], headings)[int(numbered[2]) - 1 :][:1]
+    return positions
+
+
+def _find_equal_headings(wanted: str, headings: Sequence[str]) -> list[int]:
+    """Return the positions of the headings that match exactly, or else of those that fold alike."""
     for form in (normalise, fold):
         if key := form(wanted):
             short = ((at, e) for at, e in enumerate(headings) if len(e) <= _MAX_HEADING_CHARS)
             if positions := [at for at, each in short if each and form(each) == key]:
                 return positions
-    if numbered := re.fullmatch(r"([^#]+)#([1-9]\d{0,3})", wanted):
-        return locate_heading(numbered[1], headings)[int(numbered[2]) - 1 :][:1]
     return []
 
 

@@ -14,6 +14,7 @@ import tomlkit
 from coordinator.runtime.installation import doc_path
 from deploy.inputs.tables.column_batch import Batcher
 from deploy.inputs.tables.csv_table import CsvTable
+from deploy.inputs.tables.declared_columns import name_as_written
 from deploy.inputs.tables.header import Column, Header, HeaderError, HeaderFinder, locate_heading
 from deploy.inputs.tables.mapping import COMPARABLE, TableMapping, normalise
 from deploy.inputs.tables.proposals import Proposer
@@ -65,10 +66,13 @@ def draft_mapping(
             note = "  # required" if column.required or column.expected else ""
             lines.append(f'# column.{column.name} = "HEADING"{note}')
 
-    declared = [key.subject for key in mapping.declared if key.rule != "ignore"]
+    declared = [key.subject for key in mapping.declared if key.rule == "expect"]
+    declared += [e.subject for e in mapping.declared if e.rule == "same" and e.subject not in found]
     declared += [e for key, each in mapping.declared.items() if key.rule != "expect" for e in each]
-    ruled = (*mapping.keep, *mapping.skip, *mapping.minus.values(), *mapping.ignored_columns)
+    ruled = (*mapping.keep, *mapping.minus.values(), *mapping.ignored_columns)
     used = {*found.values(), *_locate(header, *ruled, *declared)}
+    skipping = _locate(header, *mapping.skip) - used
+    used |= skipping
     watched = _locate(header, *mapping.watched)
     notes = {
         at: doubts.get(e) or _examples(header, at) for at, e in labels.items() if at not in used
@@ -77,7 +81,7 @@ def draft_mapping(
         lines += _format_other_rules(mapping)
     else:
         undeclared = {at: note for at, note in notes.items() if at not in watched}
-        lines += _format_declarations(clean_day, labels, undeclared)
+        lines += _format_declarations(clean_day, labels, undeclared, skipping - watched)
         notes = {at: note for at, note in notes.items() if at in watched}
     unread = [
         (labels[at], at in watched or (read is not None and labels[at] not in doubts), note)
@@ -102,11 +106,15 @@ def _format_other_rules(mapping: TableMapping) -> Iterator[str]:
 
 
 def _format_declarations(
-    table: CsvTable, labels: Mapping[int, str], notes: Mapping[int, str]
+    table: CsvTable, labels: Mapping[int, str], notes: Mapping[int, str], skipping: set[int]
 ) -> Iterator[str]:
-    """Yield the given rules, and a rule for each column that `notes` describes."""
+    """Yield the given rules, and a rule for each column that `notes` describes.
+
+    A `skip` rule says nothing of the rows that it keeps, so the columns that are `skipping` rows
+    are declared too, where their values allow it.
+    """
     mapping = table.mapping
-    proposer = Proposer(labels, {at: name for name, at in table.found.items()}, table.net_amount_at)
+    proposer = Proposer(labels, {at: name for name, at in table.found.items()})
     batcher = Batcher(len(table.headings), [proposer.add])
     for row in table.scan():
         batcher.add(row.line, row.values, row.cells)
@@ -114,11 +122,15 @@ def _format_declarations(
     # TOML allows a key only once, so the new rules are merged with the given ones.
     declared = {key: list(values) for key, values in mapping.declared.items()}
     free = dict(notes)
-    for at, rules in proposer.propose(notes):
-        del free[at]
+    for at, rules in proposer.propose([*notes, *sorted(skipping)]):
+        free.pop(at, None)
         for key, values in rules.items():
             declared.setdefault(key, []).extend(values)
     repeated = {key.subject for key in declared if key.rule == "same"}
+    ignored = [(each, True, "as given") for each in mapping.ignored_columns]
+    for at, note in free.items():
+        if name_as_written(labels[at], table.found) not in repeated:
+            ignored.append((labels[at], True, note))
     yield from _format_other_rules(replace(mapping, declared={}, compared=[], ignored_columns=[]))
     yield "\n# The columns that must also match the ledger's record."
     compared = mapping.compared or [name for name in COMPARABLE if name in table.found]
@@ -128,8 +140,6 @@ def _format_declarations(
         yield "# Remove a value that marks a problem, and add those that other clean days have."
     for key, values in declared.items():
         yield _format_rule(key.parts, values)
-    ignored = [(each, True, "as given") for each in mapping.ignored_columns]
-    ignored += [(labels[at], True, note) for at, note in free.items() if labels[at] not in repeated]
     yield from _format_list("ignore.column", "Columns whose values allow no rule", ignored)
 
 

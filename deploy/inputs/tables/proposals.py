@@ -7,6 +7,7 @@ commonest kind of sale. Another kind of row gets a `when` rule only if it breaks
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -14,13 +15,16 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from deploy.inputs.tables.column_batch import ColumnBatch, RowKind, read_number
-from deploy.inputs.tables.declared_columns import comparable
+from deploy.inputs.tables.declared_columns import Source, comparable, name_as_written, select_cells
 from deploy.inputs.tables.mapping import Declaration, normalise
 from deploy.inputs.tables.vocabulary import YEN_WORDS
 
+_FEES: Final = RowKind("", is_approved=True).name
 _MAX_VALUES: Final = 12
 _MAX_VALUE_CHARS: Final = 40
-_SERIAL_OR_DATE: Final = re.compile(r"\d{3}|\d[-/:年月時]\d")
+_SERIAL_OR_DATE: Final = re.compile(
+    r"\d{3}|\d[-/:年月時]\d|\d\.\d\d?\.\d|\d[- ]?[A-Za-z]{3}[- ]?\d|[A-Za-z]{3} \d\d?, \d"
+)
 _SHORT_CODE: Final = re.compile(r"\d{3,4}")
 
 Proposal = dict[Declaration, list[str]]
@@ -35,15 +39,26 @@ class _Profile:
     """The rows with each value. Counting stops once there are too many values."""
     digest: int = 0
     """A hash of all cells in order, so that equal columns are found without comparing each pair."""
+    sign: float = 0.0
+    """The sign of the first credit. As for a `same` rule, the others count relative to it."""
 
     def add(self, cells: list[str], *, is_credit: bool) -> None:
-        """Note some more cells. The sign of a credit is disregarded, as by a `same` rule."""
+        """Note some more cells."""
         if len(self.counts) <= _MAX_VALUES:
             self.counts.update(cells)
         values = map(comparable, cells)
         if is_credit:
-            values = map(_drop_sign, values)
+            values = map(self._orient, values)
         self.digest = hash((self.digest, *map(str, values)))
+
+    def _orient(self, value: float | str) -> float | str:
+        """Return a number as if the column's first were positive, or a text as it is."""
+        if isinstance(value, str):
+            return value
+        if not value:
+            return 0.0
+        self.sign = self.sign or math.copysign(1, value)
+        return value * self.sign
 
     @property
     def is_closed(self) -> bool:
@@ -62,14 +77,16 @@ class Proposer:
     """Collects the values of a table's columns.
 
     `labels` has the name by which a rule selects each column, and `read` the reader's names for
-    those that are read. If a `minus` rule computes the amount, `net_amount_at` is its position.
+    those that are read.
     """
 
-    def __init__(
-        self, labels: Mapping[int, str], read: Mapping[int, str], net_amount_at: int | None
-    ) -> None:
-        self._labels, self._read, self._net_amount_at = labels, read, net_amount_at
-        self._profiles: defaultdict[str, defaultdict[int, _Profile]] = defaultdict(
+    def __init__(self, labels: Mapping[int, str], read: Mapping[int, str]) -> None:
+        self._labels = labels
+        self._read = list(read.values())
+        unread = [at for at in labels if at not in read]
+        self._sources: list[Source] = [*self._read, *read, *unread]
+        """What a column may repeat, in the order in which a rule prefers to name it."""
+        self._profiles: defaultdict[str, defaultdict[Source, _Profile]] = defaultdict(
             lambda: defaultdict(_Profile)
         )
         self._rows: Counter[RowKind] = Counter()
@@ -82,31 +99,42 @@ class Proposer:
             indexes[kind.name].append(index)
         for name, rows in indexes.items():
             is_credit = batch.kinds[rows[0]].is_credit
-            for at in self._labels:
-                column = batch["amount"] if at == self._net_amount_at else batch.values[at]
-                self._profiles[name][at].add([column[row] for row in rows], is_credit=is_credit)
+            for source in self._sources:
+                column = select_cells(batch, source)
+                cells = [column[row] for row in rows]
+                self._profiles[name][source].add(cells, is_credit=is_credit)
 
     def propose(self, positions: Iterable[int]) -> Iterator[tuple[int, Proposal]]:
         """Yield the rules for each of these columns that allows any."""
         if not self._rows:
             return
         usual = max(self._rows, key=lambda kind: (kind.is_sale, self._rows[kind])).name
-        equal: defaultdict[int, list[int]] = defaultdict(list)
-        for at in sorted(self._labels, key=lambda at: at not in self._read):
-            equal[self._profiles[usual][at].digest].append(at)
+        first_by_digest: dict[int, Source] = {}
+        for source in self._sources:
+            first_by_digest.setdefault(self._profiles[usual][source].digest, source)
         for at in positions:
             profile = self._profiles[usual][at]
-            first = equal[profile.digest][0]
+            first = first_by_digest[profile.digest]
             values = self._list_values(usual, at)
             # Constant columns are often equal by chance, such as a tip and a chargeback of 0.
-            if first != at and not (values and len(profile.counts) == 1):
-                yield at, self._propose_same(at, first)
+            is_by_chance = bool(values) and len(profile.counts) == 1 and first != "amount"
+            if first != at and not is_by_chance:
+                rules = self._propose_same(at, first)
             elif values:
-                yield at, self._propose_values(at, values)
+                rules = self._propose_values(at, values)
+            else:
+                continue
+            # Fees and payouts are rare, and fill few of a payment's columns.
+            if _FEES not in self._profiles:
+                rules |= self._propose_exception(_FEES, at, [])
+            yield at, rules
 
-    def _propose_same(self, at: int, other: int) -> Proposal:
+    def _propose_same(self, at: int, other: Source) -> Proposal:
         """Return the rules for a column that equals another in the commonest kind of row."""
-        subject = self._read.get(other, self._labels[other])
+        if isinstance(other, str):
+            subject = other
+        else:
+            subject = name_as_written(self._labels[other], self._read)
         rules = {Declaration("", "same", subject): [self._labels[at]]}
         for kind, profiles in self._profiles.items():
             if profiles[at].digest != profiles[other].digest:
@@ -155,8 +183,3 @@ def _may_change_daily(value: str) -> bool:
     """Whether a value may be a date or a batch number, which is constant only within one file."""
     is_fixed = read_number(value) == 0 or normalise(value) in YEN_WORDS
     return bool(_SERIAL_OR_DATE.search(value)) and not is_fixed
-
-
-def _drop_sign(value: float | str) -> float | str:
-    """Return a number's magnitude, or a text as it is."""
-    return abs(value) if isinstance(value, float) else value

@@ -58,6 +58,8 @@ class SecondAmount:
         """The other rows, by their kind and whether the cell is 0."""
         self._examples: dict[tuple[RowKind, bool], str] = {}
         self._equal_sales = self._other_sales = self._implausible_sales = 0
+        self.is_unconverted = False
+        """Whether it repeats the amount as it is written, where a rule converts that."""
 
     def add(self, batch: ColumnBatch) -> None:
         """Compare some more rows, with the amount both as it is written and as rules convert it."""
@@ -71,6 +73,8 @@ class SecondAmount:
             if text == cell or _is_same_number(text, amount) or _is_same_number(text, cell):
                 self._equal[kind] += 1
                 self._equal_sales += kind.is_sale
+                if cell != amount and kind.is_sale:
+                    self.is_unconverted |= read_number(text) != read_number(amount)
                 continue
             self._other_sales += kind.is_sale
             if self._is_dropped():

@@ -52,6 +52,9 @@ _NEUTRAL: Final = (
 )
 """The units in a title that belong to other columns, or that change nothing."""
 _NAMES_A_RATE: Final = re.compile(r"/|per|[tr]ps|秒")
+_PER_SECOND: Final = re.compile(r"(?<![a-z])[tr]ps(?![a-z])|(/ ?|per )s(ec(ond)?)?\b|/ ?秒|毎秒")
+_TIME_OF_PART: Final = {"date": "time", "processed_time": "processed_at"}
+"""The columns that complete a time, and the column whose zone they therefore share."""
 _WORD_BREAK: Final = re.compile(r"_|-(?!\d)|(?<=[a-z])(?=[A-Z])")
 _YEN_SIGN: Final = re.compile(r"^(?:[¥\\]|jpy|jp¥)")
 
@@ -80,16 +83,29 @@ class StatedUnits:
 
         Raises `InputError` for one that needs a rule.
         """
-        timed = next((e for e in self._columns if "utc" in e.units), None)
+        by_name = {column.name: column for column in self._columns}
         for column in self._columns:
             heading = self._headings[column.name]
-            text = _WORD_BREAK.sub(" ", unicodedata.normalize("NFKC", heading)).casefold()
+            text = _separate_words(heading)
             if column.numeric:
                 self._apply_stated(column, heading, _find_units_in_heading(text, column))
-            elif timed and (column.has_dates or column is timed):
-                last_word = text.split()[1:][-1:] if column is timed else []
-                known = [word for word in last_word if word in timed.units]
-                self._apply_stated(timed, heading, [*_find_zones(text), *known])
+            elif "utc" in column.units:
+                words = text.split()
+                suffix = words[-1:] if len(words) > 1 and words[-1] in column.units else []
+                self._apply_stated(column, heading, [*_find_zones(text), *suffix])
+        for part, name in _TIME_OF_PART.items():
+            heading = self._headings.get(part, "")
+            zones = list(_find_zones(_separate_words(heading)))
+            if name in by_name:
+                self._apply_stated(by_name[name], heading, zones)
+            elif zones == ["utc"]:
+                self._units[name] = "utc"
+            elif zones:
+                raise InputError(
+                    f"{quote(heading)} names the time zone {quote(zones[0])}; read the dates with "
+                    f"{format_rule(f'column.{name}', 'HEADING')}, and give the zone with "
+                    f"{format_rule(f'unit.{name}', 'ZONE')}"
+                )
 
     def _apply_stated(self, column: Column, heading: str, units: Iterable[str]) -> None:
         """Give a column the first unit in a heading, unless it already has one."""
@@ -218,6 +234,11 @@ class StatedUnits:
         )
 
 
+def _separate_words(heading: str) -> str:
+    """Return a heading such as `createdUTC` or `created_utc` as words in lower case."""
+    return _WORD_BREAK.sub(" ", unicodedata.normalize("NFKC", heading)).casefold()
+
+
 def _find_zones(text: str) -> Iterator[str]:
     """Yield the time zones other than Japan's that a note names, except after a time."""
     named = _DECLARED_ZONE.findall(text) or [each[0] for each in _ZONE.finditer(text)]
@@ -255,6 +276,8 @@ def _find_units(text: str, column: Column, *, is_open: bool) -> Iterator[str]:
 
 def _find_units_in_heading(text: str, column: Column) -> Iterator[str]:
     """Yield the units that a numeric column's heading names, the most exact first."""
+    if _is_rate(column) and _PER_SECOND.search(text):
+        return  # in `peak TPS per hour`, the hour is only what a row covers
     words = text.split()
     if _is_rate(column):  # as in `count per 5 min`
         endings = ("".join(words[start:]) for start in range(len(words)))

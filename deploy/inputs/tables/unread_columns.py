@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import NamedTuple
 
 from deploy.inputs.tables.column_batch import ColumnBatch, read_number
+from deploy.inputs.tables.declared_columns import name_as_written
 from deploy.inputs.tables.header import Match
 from deploy.inputs.tables.mapping import format_rule, normalise
 from deploy.inputs.tables.meanings import SETTLED_AMOUNT, Meaning, list_meanings
@@ -117,10 +118,14 @@ class UnreadColumns:
             if text := each.describe_differences():
                 heading = self._headings[each.position]
                 is_contradiction = each.is_settled or each.position in self._binding_amounts
+                subject = "amount"
+                if each.is_unconverted:
+                    written = self._headings[self._matches["amount"][0].position]
+                    subject = name_as_written(written, self._matches)
                 remedy = (
                     f"read it with {format_rule('column.amount', heading)}"
                     if is_contradiction
-                    else f"require that it is equal with {format_rule('same.amount', heading)}"
+                    else f"require that it is equal with {format_rule(f'same.{subject}', heading)}"
                 )
                 yield Doubt(heading, f"{text}; {_advise(heading, [remedy])}", is_contradiction)
 

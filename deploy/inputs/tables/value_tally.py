@@ -31,6 +31,8 @@ NOTE_IN_HEADING: Final = re.compile(r"(?<=.)[(\[【].*")
 _MAX_WORD_CHARS: Final = 30
 _MAX_HEADING_CHARS: Final = 100
 _MAX_VALUES: Final = 200
+_MAX_WORDS: Final = 1000
+"""Known words have more room, but a failure may come with another number in each row."""
 _OTHER_VALUES: Final = "..."
 _DIGIT: Final = re.compile("[0-9]")
 _ALTERNATIVES: Final = re.compile(r"\b([a-z])[a-z]* ?(?:/| or ) ?([a-z])")
@@ -75,8 +77,11 @@ class ValueTally:
         for (value, kind), count in Counter(cells).items():
             if value in wanted:
                 cell = value, kind
-                is_surplus = cell not in self.counts and len(self.counts) >= _MAX_VALUES
-                if is_surplus and value and not _is_word(value):
+                limit = _MAX_VALUES
+                if _is_word(value):
+                    # Declined rows must not use up the room for a failure in an approved one.
+                    limit = 2 * _MAX_WORDS if kind.is_approved else _MAX_WORDS
+                if value and cell not in self.counts and len(self.counts) >= limit:
                     cell = _OTHER_VALUES, kind
                 if cell not in self.counts:
                     self.first_lines[cell] = batch.lines[cells.index((value, kind))]

@@ -323,12 +323,12 @@ def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
     for kind in allowed:
         if name in TYPE_NAMES[kind]:
             return kind
-    try:
-        return values.parse_enum(text, allowed)
-    except UnknownValueError as problem:
-        if values.closest(text, (each.name for each in allowed), _LEAST_LIKENESS):
-            raise
-        raise UnknownValueError(str(problem).partition(" (did you mean")[0], text) from problem
+    names = [each.name.lower() for each in allowed]
+    if not values.closest(text, names, _LEAST_LIKENESS):
+        raise UnknownValueError(
+            f"expected one of {', '.join(names)}, not {values.quote(text)}", text
+        )
+    return values.parse_enum(text, allowed)
 
 
 @lru_cache(maxsize=256)

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from deploy.cli import acquirer_reconcile
 from deploy.operations.ledger_export import verify_export
 from deploy.topology import find
+from loadtest.cli.validate import validate
 from tests.deploy.reconciliation.trading_day import TradingDay, format_csv
 
 TOPOLOGY = find("renewed-acquirers")
@@ -80,3 +81,19 @@ def listed(run):
         return found
 
     return listed
+
+
+@pytest.fixture
+def draft(tmp_path):
+    """Return a function that drafts a mapping from a daily file, and gives its path."""
+
+    def draft(text, *options):
+        (tmp_path / "clean.csv").write_text(text, encoding="utf-8")
+        target = tmp_path / "rules.toml"
+        target.unlink(missing_ok=True)
+        arguments = [str(tmp_path / "clean.csv"), "--write-map", str(target), *options]
+        done = CliRunner().invoke(validate, arguments, catch_exceptions=False)
+        assert done.exit_code == 0, done.output
+        return target
+
+    return draft

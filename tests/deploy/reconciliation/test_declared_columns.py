@@ -4,11 +4,9 @@ import random
 import tomllib
 
 import pytest
-from click.testing import CliRunner
 
 from deploy.inputs.tables import column_batch
 from deploy.inputs.tables.mapping import read_mapping
-from loadtest.cli.validate import validate
 from node.ledger.commands import Type
 from node.ledger.horizon import add_days
 from tests.deploy.reconciliation.trading_day import HEADER, TradingDay, format_csv, trade
@@ -102,20 +100,6 @@ def is_checked(name, row):
     if name == "processed_at":  # a follow-up may have waited in a queue
         return row["type"] in ("SALE", "AUTHORISE")
     return name != "approval_code"
-
-
-@pytest.fixture
-def draft(tmp_path):
-    def draft(text, *options):
-        (tmp_path / "clean.csv").write_text(text, encoding="utf-8")
-        target = tmp_path / "rules.toml"
-        target.unlink(missing_ok=True)
-        arguments = [str(tmp_path / "clean.csv"), "--write-map", str(target), *options]
-        done = CliRunner().invoke(validate, arguments, catch_exceptions=False)
-        assert done.exit_code == 0, done.output
-        return target
-
-    return draft
 
 
 @pytest.mark.parametrize(

@@ -126,6 +126,14 @@ def test_unit_in_the_heading_of_an_amount_needs_a_rule(validate, heading):
     assert yen(validate("time,gross_jpy|10:00:00,1200", "column.amount=gross_jpy"))
 
 
+def test_zone_in_the_heading_of_a_lone_date_column_is_applied_or_refused(validate):
+    def read(heading):
+        return validate(f"{heading},amount|2026-12-26 01:00:01,5", f"column.date={heading}")
+
+    assert read("date_utc")["summary"]["start"] == "2026-12-26 10:00:01"
+    assert "column.time=" in read("date_pst")["message"]
+
+
 def test_guessed_time_must_be_near_the_date_column(validate):
     def read(created, rule=""):
         return validate(f"date,created_at,amount|2026-12-26,2026-12-{created} 03:00:00,5", rule)
@@ -155,3 +163,41 @@ def test_replay_that_breaks_a_declaration_is_refused(validate):
     text = "time,amount,c|10:00:00,5,A|10:00:05,5,B"
     assert validate(text, "expect.c=A")["message"].startswith("line 3: 'c' is 'B'")
     assert validate(text, "expect.c=A|expect.c=B")["warnings"] == []
+
+
+@pytest.mark.parametrize(
+    ("cell", "unit", "amount"),
+    [
+        ("12,00", "千円", 12_000),
+        ("1.200E+03", "0.01", 12),
+        ("12.0000000000", "千円", 12_000),
+        ("-1200,00", "-1", 1200),
+    ],
+)
+def test_unit_applies_to_every_form_of_an_amount(validate, cell, unit, amount):
+    assert yen(validate(f"time\tamount|10:00:00\t{cell}", f"unit.amount={unit}")) == {
+        "SALE": amount
+    }
+
+
+@pytest.mark.parametrize(
+    ("cell", "rule"),
+    [
+        ("1,0000", ""),
+        ("10,0000", ""),
+        ("1.000.000", "decimal=point"),
+        ("1.000,00", "decimal=point"),
+    ],
+)
+def test_groups_of_zeros_are_not_dropped_as_decimals(validate, cell, rule):
+    assert not validate(f"time\tamount|10:00:00\t{cell}", rule)["valid"]
+
+
+@pytest.mark.parametrize(
+    "heading",
+    ["peak_tps_per_hour", "毎分平均TPS", "5分間平均TPS", "max req/s per day", "tps_min", "rate_h"],
+)
+def test_period_beside_a_rate_per_second_says_only_what_a_row_covers(validate, heading):
+    result = validate(f"time,{heading}|10:00,60|10:01,60|10:02,0", f"column.rate={heading}")
+    assert result["valid"], result["message"]
+    assert result["summary"]["peak_per_s"] == 60

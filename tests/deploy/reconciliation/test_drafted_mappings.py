@@ -1,0 +1,166 @@
+"""Drafts and declarations work beside other rules, and with awkward headings and small files."""
+
+import shlex
+
+import pytest
+
+from deploy.inputs.tables.column_batch import ColumnBatch, RowKind
+from deploy.inputs.tables.meanings import list_meanings
+from deploy.inputs.tables.value_tally import ValueTally
+from node.ledger.commands import Type
+from tests.deploy.reconciliation.trading_day import HEADER, format_csv
+
+AMOUNTS = 777, 1000, 500
+
+
+@pytest.fixture
+def shop(day):
+    for amount in AMOUNTS[1:]:
+        day.pay(amount=amount)
+    return day
+
+
+def export(day, **columns):
+    """Return the day's file, with these columns replaced or added. `|` separates the cells."""
+    rows = [dict(zip(HEADER.split(","), row, strict=True)) for row in day.rows()]
+    for heading, cells in columns.items():
+        for row, cell in zip(rows, cells.split("|"), strict=True):
+            row[heading] = cell
+    return format_csv([rows[0], *(row.values() for row in rows)], header="").lstrip()
+
+
+@pytest.fixture
+def nightly(run, draft):
+    """Return a function that drafts a mapping, and gives the exit code of a job that uses it."""
+
+    def nightly(day, clean, *rules):
+        mapping = draft(clean, *(f"--map={rule}" for rule in rules))
+
+        def job(text, day=day):
+            return run(day, "--strict", f"--map={mapping}", text=text).exit_code
+
+        assert job(clean) == 0, mapping.read_text()
+        return job
+
+    return nightly
+
+
+@pytest.mark.parametrize(
+    ("rule", "amounts", "clean", "wrong"),
+    [
+        ("unit.amount=千円", "0.777|1|0.5", "777|1000|500", "777|1|500"),
+        ("unit.amount=千円", "0.777|1|0.5", "0.777|1|0.5", "777|1000|500"),
+        ("unit.amount=-1", "-777|-1000|-500", "777|1000|500", "777|-1000|500"),
+        ("decimal=comma", "777|1.000|500", "777,00|1.000,00|500,00", "777,00|100.000|500,00"),
+        ("column.amount=amount", "777|1000|500", "777,00|1000,00|500,00", "77700|1000,00|500,00"),
+    ],
+)
+def test_second_amount_is_declared_in_either_unit(shop, nightly, rule, amounts, clean, wrong):
+    job = nightly(shop, export(shop, amount=amounts, x=clean), rule)
+    assert job(export(shop, amount=amounts, x=wrong)) == 1
+
+
+def test_amount_is_not_mistaken_for_an_unread_heading_of_that_name(shop, nightly):
+    columns = {"amount": "750|970|480", "net": "750|970|480", "gross": "777|1000|500"}
+    job = nightly(shop, export(shop, **columns, x="777|1000|500"), "column.amount=gross")
+    assert job(export(shop, **columns, x="777|1001|500")) == 1
+
+
+@pytest.mark.parametrize("settled", ["777,00|1000,00|500,00", "7.77E+02|1.000E+03|5.00E+02"])
+def test_settled_amount_is_read_like_the_amount(shop, run, settled):
+    assert run(shop, text=export(shop, settled=settled)).exit_code == 0
+    assert run(shop, text=export(shop, settled=settled.replace("1", "2"))).exit_code == 1
+
+
+@pytest.mark.parametrize("original", ["777|1000|900", "0.777|1|0.9"])
+def test_advised_rule_fits_the_unit_of_a_second_amount(shop, run, listed, original):
+    text, unit = export(shop, amount="0.777|1|0.5", x=original), "--map=unit.amount=千円"
+    words = shlex.split(run(shop, unit, text=text).stderr.partition("equal with ")[2])
+    assert len(listed(shop, unit, "--map", words[1].rstrip(","), text=text)) == 1
+
+
+def test_column_of_a_skip_rule_is_declared_too(shop, nightly):
+    job = nightly(shop, export(shop, x="AA|AA|AA"), "skip.x=ZZ")
+    assert job(export(shop, x="AA|QQ|AA")) == 1
+
+
+@pytest.mark.parametrize("form", ["{}-Dec-26", "{}.12.26", "{} Dec 26", "Dec {}, 26"])
+def test_date_with_a_short_year_is_not_expected_again(shop, nightly, form):
+    first, second = ("|".join([form.format(number)] * 3) for number in (29, 30))
+    assert nightly(shop, export(shop, x=first))(export(shop, x=second)) == 0
+
+
+def test_first_fee_stops_nothing(shop, nightly):
+    clean = export(shop, x="AA|AA|AA", y="777|1000|500")
+    assert nightly(shop, clean)(f"{clean},,FEE,-30,,,,,,,,\r\n") == 0
+
+
+def test_copy_of_a_constant_amount_is_not_expected_again(day, nightly):
+    day.books.entries.clear()
+    day.start_next_day()
+    day.pay(amount=50)
+    job = nightly(day, export(day, x="50"))
+    day.pay(amount=60)
+    assert job(export(day, x="50|60")) == 0
+
+
+@pytest.mark.parametrize(
+    "heading", ["a.b", 'a"b', "a\\b", "a'b", "a=b", "a\nb", "Ref #", "12.000", "“a”", "a\x1bb"]
+)
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_awkward_heading_is_declared(shop, nightly, heading, is_repeated):
+    def to_text(cell):
+        columns = {heading: f"A|{cell}|A", "other": "B|B|B"}
+        quoted = '"{}"'.format(heading.replace('"', '""'))
+        return export(shop, **columns).replace("other", quoted if is_repeated else "other")
+
+    assert nightly(shop, to_text("A"))(to_text("C")) == 1
+
+
+def test_finding_advises_no_rule_that_a_command_line_cannot_have(shop, run, draft):
+    mapping = draft(export(shop, **{"a=b": "A|A|A"}))
+    done = run(shop, f"--map={mapping}", text=export(shop, **{"a=b": "A|B|A"}))
+    assert (done.exit_code, "--map" in done.stdout) == (1, False)
+
+
+@pytest.mark.parametrize("change", [{"terminal": "T9"}, {"processed_at": "2019-01-01 10:00:00"}])
+def test_changed_cell_in_the_only_row_stops_the_job(day, nightly, change):
+    assert nightly(day, export(day))(export(day, **change)) == 1
+
+
+def test_refunds_of_both_signs_do_not_make_a_draft_refuse_its_own_day(shop, nightly):
+    sale = shop.pay(amount=900)
+    for amount in (100, 200):
+        shop.pay(Type.REFUND, amount, of=sale)
+    nightly(shop, export(shop, x="777|1000|500|900|-100|200"))
+
+
+def test_exception_without_a_rule_is_refused(shop, run):
+    text = export(shop, status="ok|declined|ok")
+    done = run(shop, "--strict", "--map=when.refund.ignore.column=status", text=text)
+    assert (done.exit_code, "no expect or same rule" in done.stderr) == (2, True)
+
+
+def test_zone_of_the_time_is_not_taken_from_the_business_date(shop, run):
+    def reconcile(old, new, *rules):
+        text = export(shop).replace("+09:00", "").replace(old, new)
+        return run(shop, "--map=compare=processed_at", *rules, text=text)
+
+    done = reconcile("business_date", "day_utc", "--map=column.business_date=day_utc")
+    assert (done.exit_code, done.stderr) == (0, "")
+
+
+def test_zone_in_the_heading_of_the_time_of_day_is_not_dropped(shop, run):
+    text = export(shop, processed_at="|".join(["2026-11-24"] * 3), t_pst="1:00|2:00|3:00")
+    done = run(shop, "--map=column.processed_time=t_pst", text=text)
+    assert (done.exit_code, "unit.processed_at" in done.stderr) == (2, True)
+
+
+def test_failures_with_numbers_of_their_own_are_counted_in_bounded_memory():
+    meanings = list_meanings(["amount"], ["amount"], [], is_in_yen=False)
+    tally = ValueTally(0, "status", meanings, is_strict=False)
+    cells = [f"declined {number}" for number in range(3000)]
+    tally.add(ColumnBatch(range(3000), [cells], {"response_code": ["51"] * 3000}))
+    tally.add(ColumnBatch([3000], [["failed"]], {}))
+    assert len(tally.counts) < 2000
+    assert tally.judge(meanings[0]) == ([("failed", RowKind("SALE", is_approved=True))], True)
