@@ -218,7 +218,12 @@ WORDS: Final = re.compile(
 def mentions_failure(value: str) -> bool:
     """Whether a cell has a word for a failure, as in `取引失敗`, and does not deny it."""
     words = _list_words(value)
-    return _mentions(_FAILURE, words) and not any(re.fullmatch(_NO, word) for word in words)
+    for index, word in enumerate(words):
+        if re.fullmatch(_NO, word):
+            # After the failure, `no` may begin its reason, as in `declined: no funds`.
+            is_reason = word.isascii() and index + 1 < len(words)
+            return is_reason and _mentions(_FAILURE, words[:index])
+    return _mentions(_FAILURE, words)
 
 
 def mentions_undoing(value: str) -> bool:

@@ -49,6 +49,7 @@ class SecondAmount:
 
     If the heading says that it `is_settled`, an empty cell counts as 0. Such a column may instead
     be net of fees throughout, but then it cannot be more than the sales, or less than half.
+    One that does not vary with the sales is no amount of theirs, but a flag, a date or a total.
     """
 
     def __init__(self, read: int, position: int, *, is_settled: bool) -> None:
@@ -58,6 +59,8 @@ class SecondAmount:
         """The other rows, by their kind and whether the cell is 0."""
         self._examples: dict[tuple[RowKind, bool], str] = {}
         self._equal_sales = self._other_sales = self._implausible_sales = 0
+        self._implausible_numbers: dict[str, float] = {}
+        """Some numbers that no fee explains, by the sale's amount."""
         self.is_unconverted = False
         """Whether it repeats the amount as it is written, where a rule converts that."""
 
@@ -84,8 +87,11 @@ class SecondAmount:
                 self._differing[key].add(line)
                 if key not in self._examples:
                     self._examples[key] = f"{quote(text)} beside {quote(amount)}"
-                if self.is_settled and kind.is_sale and number:
-                    self._implausible_sales += not _may_be_net(number, cell, amount)
+                is_settled_sale = self.is_settled and kind.is_sale
+                if is_settled_sale and number and not _may_be_net(number, cell, amount):
+                    self._implausible_sales += 1
+                    if len(self._implausible_numbers) < _TRIAL_CELLS:
+                        self._implausible_numbers[amount] = number
 
     def describe_differences(self) -> str:
         """Name the lines that differ; empty if there are none, or if this is no second amount."""
@@ -96,7 +102,9 @@ class SecondAmount:
         )
         if lines and self._equal_sales >= max(1, self._other_sales):
             return f"repeats the amount, except in {lines}"
-        if 2 * self._implausible_sales > self._other_sales:
+        numbers = self._implausible_numbers.values()
+        varies = 2 * len(set(numbers)) > len(numbers)
+        if varies and 2 * self._implausible_sales > self._other_sales:
             return f"differs from the amount by more than a fee, in {lines}"
         return ""
 

@@ -161,7 +161,10 @@ class ValueTally:
         if successes or meaning in self.named:
             return failures
         bare = [cell for cell in self.counts if _matches(meaning.adverse, cell[0])]
-        return failures if self._count(bare) == self._filled else []
+        if self._count(bare) < self._filled:
+            return []
+        # Such a word beside a reversal or refund is usually the reason for it.
+        return [cell for cell in failures if not cell[1].is_credit]
 
     def _find_reversed_sales(self) -> list[Cell]:
         """Return the sales that have the refunds' side of a column such as `Debit/Credit`.

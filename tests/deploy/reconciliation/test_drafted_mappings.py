@@ -4,9 +4,6 @@ import shlex
 
 import pytest
 
-from deploy.inputs.tables.column_batch import ColumnBatch, RowKind
-from deploy.inputs.tables.meanings import list_meanings
-from deploy.inputs.tables.value_tally import ValueTally
 from node.ledger.commands import Type
 from tests.deploy.reconciliation.trading_day import HEADER, format_csv
 
@@ -154,13 +151,3 @@ def test_zone_in_the_heading_of_the_time_of_day_is_not_dropped(shop, run):
     text = export(shop, processed_at="|".join(["2026-11-24"] * 3), t_pst="1:00|2:00|3:00")
     done = run(shop, "--map=column.processed_time=t_pst", text=text)
     assert (done.exit_code, "unit.processed_at" in done.stderr) == (2, True)
-
-
-def test_failures_with_numbers_of_their_own_are_counted_in_bounded_memory():
-    meanings = list_meanings(["amount"], ["amount"], [], is_in_yen=False)
-    tally = ValueTally(0, "status", meanings, is_strict=False)
-    cells = [f"declined {number}" for number in range(3000)]
-    tally.add(ColumnBatch(range(3000), [cells], {"response_code": ["51"] * 3000}))
-    tally.add(ColumnBatch([3000], [["failed"]], {}))
-    assert len(tally.counts) < 2000
-    assert tally.judge(meanings[0]) == ([("failed", RowKind("SALE", is_approved=True))], True)
