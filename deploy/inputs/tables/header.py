@@ -5,8 +5,9 @@ from __future__ import annotations
 import itertools
 import re
 import unicodedata
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 from deploy.inputs.tables.cell_kinds import is_all_text, kind_of
@@ -329,11 +330,19 @@ def locate_heading(wanted: str, headings: Sequence[str]) -> list[int]:
 def _find_equal_headings(wanted: str, headings: Sequence[str]) -> list[int]:
     """Return the positions of the headings that match exactly, or else of those that fold alike."""
     for form in (normalise, fold):
-        if key := form(wanted):
-            short = ((at, e) for at, e in enumerate(headings) if len(e) <= _MAX_HEADING_CHARS)
-            if positions := [at for at, each in short if each and form(each) == key]:
-                return positions
+        if (key := form(wanted)) and (positions := _index_headings(tuple(headings), form).get(key)):
+            return list(positions)
     return []
+
+
+@lru_cache(maxsize=4)
+def _index_headings(headings: tuple[str, ...], form: Callable[[str], str]) -> dict[str, list[int]]:
+    """Return the positions of each form of a heading. A drafted mapping looks up every column."""
+    positions: dict[str, list[int]] = {}
+    for at, heading in enumerate(headings):
+        if 0 < len(heading) <= _MAX_HEADING_CHARS:
+            positions.setdefault(form(heading), []).append(at)
+    return positions
 
 
 def unit_in_heading(heading: str) -> str:
