@@ -82,7 +82,7 @@ _NUMBER_HINTS: Final = (
 _ZERO_DECIMALS: Final = re.compile(
     r"""(?: \.(?:00?|0{4,})
           | (?:(?<=\d{4})|(?<=,\d{3}))\.000  # in 12.000, these may be thousands
-          | (?<!,\d{3}),00?
+          | (?<![.,]\d{3}),00?
           | (?<=\d{4}),0{4,}  # 10,0000 may be a mistyped 100,000
         )(?=\)?$)""",
     re.VERBOSE,
@@ -406,7 +406,8 @@ def _resolve_zone(name: str, zone: tzinfo, text: str) -> tzinfo:
         moment = datetime(date.today().year, month, 1, tzinfo=zone)
         if moment.tzname() == name.upper():
             return timezone(moment.utcoffset() or timedelta())
-    raise UnknownZoneError(f"{quote(text)} ends in {name.upper()}, which may name several zones")
+    reason = "may name several zones" if zone is JST else f"the zone {zone} does not use"
+    raise UnknownZoneError(f"{quote(text)} ends in {name.upper()}, which {reason}")
 
 
 def _parse_time_zone(name: str) -> timezone:

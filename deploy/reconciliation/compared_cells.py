@@ -58,7 +58,7 @@ def compare_cells(query: Query, columns: Collection[str], acquirer: str) -> Iter
             select = f"SELECT {_ROW}, {cells} {_PAIRS} AND NOT {test} ORDER BY f.line"
             for *row, theirs, ours in query(select, acquirer):
                 show = _format_time if name == "processed_at" else quote
-                text = f"{name} is {show(theirs)}, not {show(ours)}"
+                text = f"{name} is {show(theirs)}, but the ledger has {show(ours)}"
                 if rows == 1:
                     text += f" (if the acquirer writes its own, remove the rule compare={name})"
                 yield _build_finding(row, text)

@@ -165,7 +165,12 @@ def _write_mapping(target: Path, result: _Result, mapping: TableMapping) -> None
             f"{target} accepts all that this file has, also in {list_headings(list(doubts))}. "
             "If the warnings above show a problem, draft the mapping from another day"
         )
-    click.echo(f"Wrote {target}. Edit it, then pass it with --map.", err=True)
+    advice = "Edit it, then pass it with --map"
+    if result.kind == "daily" and not result.valid:
+        advice += (
+            " and another --write-map, which declares the other columns once the file is valid"
+        )
+    click.echo(f"Wrote {target}. {advice}.", err=True)
 
 
 def _validate(file: Path, kind: str | None, mapping: TableMapping) -> tuple[_Result, list[str]]:

@@ -139,6 +139,11 @@ class AppliedMapping:
         self.filtered = {each.position for each in self._filters}
         self.watched = {at for each in mapping.watched for at in self._locate("watch", each)}
         self.declared = DeclaredColumns(mapping.declared, headings, found, self._locate_column)
+        if both := self.ignored & self.declared.checked:
+            raise InputError(
+                f"--map: {quote(headings[min(both)])} is both ignored and declared; "
+                "remove its ignore.column rule, or its expect and same rules"
+            )
         self.ruled = self.ignored | self.filtered | self.watched | self.declared.positions
         """The positions of the columns that a filter tests, or that a rule leaves unread."""
         self.settled = self.ignored | {each.position for each in self._filters if each.keeps}

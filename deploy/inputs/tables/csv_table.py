@@ -298,7 +298,8 @@ class CsvTable:
         if parts:
             raise InputError(
                 f"{self.path}: --strict needs a rule for {', '.join(parts)}; "
-                "`kessai validate FILE --write-map RULES.toml` writes a mapping to edit"
+                "`kessai validate FILE --write-map RULES.toml` drafts the rules, and keeps any "
+                "that you pass with --map"
             )
 
     def _label(self, at: int) -> str:

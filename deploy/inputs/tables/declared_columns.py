@@ -78,7 +78,9 @@ class DeclaredColumns:
                         raise InputError(f"{format_rule(str(key), heading)} names one column twice")
                     rules.equals.append(key.subject if is_read else other)
                     self.positions.add(other)
-        self.positions.update(self._rules)
+        self.checked = set(self._rules)
+        """The columns whose cells a rule checks."""
+        self.positions.update(self.checked)
         for position, by_kind in self._rules.items():
             # Such a column would count as declared, although nothing checks it in any row.
             if not any(rules.values or rules.equals for rules in by_kind.values()):
@@ -128,7 +130,7 @@ class DeclaredColumns:
         allowed = [quote(each) for each in rules.values.values()]
         if len(allowed) > _SHOWN_VALUES:
             allowed[_SHOWN_VALUES:] = [f"{len(allowed) - _SHOWN_VALUES:,} more"]
-        remedy = format_rule(rules.key, value)
+        remedy = f"{format_rule(rules.key, value)}, or add the value to the mapping file's list"
         if "=" in rules.key:  # a rule on the command line is split at its first equals sign
             remedy = f"it to {quote(rules.key)} in the mapping file"
         return (

@@ -122,11 +122,10 @@ class UnreadColumns:
                 if each.is_unconverted:
                     written = self._headings[self._matches["amount"][0].position]
                     subject = name_as_written(written, self._matches)
-                remedy = (
-                    f"read it with {format_rule('column.amount', heading)}"
-                    if is_contradiction
-                    else f"require that it is equal with {format_rule(f'same.{subject}', heading)}"
-                )
+                remedy = f"require that it is equal with {format_rule(f'same.{subject}', heading)}"
+                if is_contradiction:
+                    rule = format_rule("column.amount", heading)
+                    remedy = f"ask the file's sender which is right; read it with {rule}"
                 yield Doubt(heading, f"{text}; {_advise(heading, [remedy])}", is_contradiction)
 
     def _compare_rivals(self) -> Iterator[Doubt]:

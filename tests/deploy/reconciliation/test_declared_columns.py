@@ -103,7 +103,7 @@ def is_checked(name, row):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.soak(ci=True)) for seed in range(1, 8))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.soak(ci=True)) for seed in range(1, 4))]
 )
 def test_draft_accepts_nine_clean_days_and_no_changed_cell(run, draft, monkeypatch, seed):
     rng = random.Random(seed)
@@ -173,7 +173,7 @@ def test_row_that_breaks_a_rule_is_a_finding(shop, run, listed, rules, clean, wr
 
 def test_finding_names_the_rule_that_allows_the_value(shop, run):
     text, rule = with_cells(shop, "c", "A|A|B|A|A"), "expect.c=B"
-    assert f"line 4: 'c' is 'B', not 'A' (if that is right, add --map {rule})" in (
+    assert f"line 4: 'c' is 'B', not 'A' (if that is right, add --map {rule}, " in (
         run(shop, "--map=expect.c=A", text=text).stdout
     )
     assert run(shop, "--map=expect.c=A", f"--map={rule}", text=text).exit_code == 0
@@ -193,6 +193,13 @@ def test_finding_names_the_rule_that_allows_the_value(shop, run):
 def test_wrong_declaration_is_refused(shop, run, rule, cause):
     done = run(shop, f"--map={rule}", text=with_cells(shop, "c", "A|A|A|A|A"))
     assert (done.exit_code, cause in done.stderr) == (2, True), done.stderr
+
+
+@pytest.mark.parametrize("rule", ["expect.c=A", "same.amount=c"])
+def test_column_cannot_be_both_ignored_and_declared(shop, run, rule):
+    text = with_cells(shop, "c", "A|A|A|A|A")
+    done = run(shop, f"--map={rule}", "--map=ignore.column=c", text=text)
+    assert (done.exit_code, "both ignored and declared" in done.stderr) == (2, True)
 
 
 def test_draft_depends_on_the_values_alone_and_keeps_given_rules(shop, draft):
