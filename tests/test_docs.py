@@ -106,8 +106,8 @@ def test_relative_links_and_anchors_resolve(page: Path) -> None:
 HISTORY_PAGES = (ROOT / "CHANGELOG.md", DOCS / "upgrading.md", *DOCS.glob("upgrading/*.md"))
 # An abbreviated commit hash has a letter and a digit; a version is not part of an address.
 COMMIT = re.compile(r"(?<![\w./-])(?=\d*[a-f])(?=[a-f]*\d)(?:[\da-f]{7}|[\da-f]{40})\b")
-# The value of an option is not history, nor is the release on which a figure was measured.
-VERSION = re.compile(r"(?<![\w.])(?<!--client )(?<!, Kessai )0\.\d+\.\d+(?!\.?\d)")
+# An option's value and a link are not history, nor is the release on which a figure was measured.
+VERSION = re.compile(r"(?<![\w.])(?<!--client )(?<!, Kessai )(?<!from-)0\.\d+\.\d+(?!\.?\d)")
 
 
 def past_releases(text: str) -> set[str]:
