@@ -72,6 +72,9 @@ class Scenario:
         """Why the scenario does not apply to a topology; empty if it does."""
         if topology.postgres and self in (SLOW_DISK, SLOW_SITE):
             return "disk faults cannot be injected into PostgreSQL"
+        has_witness = len(topology.places()) > len(topology.sites)
+        if self in (WITNESS, SITE_WITHOUT_WITNESS) and not has_witness:
+            return "the cluster has no witness"
         needed = [fault.target for fault in self.faults]
         if self is HANDOVER:
             needed.append("follower")

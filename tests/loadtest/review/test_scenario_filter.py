@@ -39,7 +39,7 @@ def test_review_warns_of_a_stored_scenario_filter_that_a_new_option_can_replace(
     assert "only chosen scenarios: leader" in document()["warnings"][0]
     wider = document("--scenario", "follower,steady", "--scenario", "leader")["review"]
     assert (wider["failures"], wider["missing"]) == (["leader", "follower"], 2)
-    assert len(document("--scenario", "all")["review"]["failures"]) == 18
+    assert len(document("--scenario", "all")["review"]["failures"]) == 20
 
 
 def test_review_in_file_format_5_needs_the_slow_site_only_once_it_is_chosen(tmp_path):
