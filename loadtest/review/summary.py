@@ -332,6 +332,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
     }
     design = systems[plan.design]
     failures = tuple(each.name for each in plan.scenarios(plan.design) if each.faults)
+    is_partial = any(name not in plan.later_scenarios for name in left_out(plan))
     return Review(
         design=plan.design,
         rate=plan.rate,
@@ -343,7 +344,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         ),
         missing=sum(len(job.batch) for job in plan.missing(runs)),
         crashes_only=plan.crashes_only and not plan.chosen_scenarios,
-        chosen_scenarios=plan.chosen_scenarios if left_out(plan) else (),
+        chosen_scenarios=plan.chosen_scenarios if is_partial else (),
         derived=tuple(name for name in systems if name not in plan.topologies),
         earlier_procedure=plan.earlier_procedure,
         is_built_in=plan.is_design_built_in,

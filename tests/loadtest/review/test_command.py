@@ -18,7 +18,7 @@ from deploy.topology import FOLDER
 from loadtest.cli import review as command
 from loadtest.drills.control.operators import OperatorPolicy
 from loadtest.drills.verdict.verify import verify
-from loadtest.review.scenarios import LEADER, STEADY
+from loadtest.review.scenarios import LEADER, SCENARIOS, STEADY
 from loadtest.review.store import RESULTS, ReviewStore
 from loadtest.review.summary import summarise
 from loadtest.review.words import caveats
@@ -237,6 +237,15 @@ def test_review_results_in_file_format_6_have_the_slow_site():
     systems = summarise(store.plan, store.runs).systems
     assert systems["renewed-3node"].failures["site-slow-disks"].tolerated
     assert not systems["legacy-2node"].failures["site-slow-disks"].tolerated
+
+
+@pytest.mark.parametrize("omitted", ["capacity", "leader"])
+def test_review_in_file_format_6_lacks_no_scenario_that_was_added_later(omitted):
+    plan = ReviewStore(Path(__file__).with_name("format6")).plan
+    chosen = tuple(name for name in SCENARIOS if name not in (omitted, *plan.later_scenarios))
+    results = summarise(replace(plan, chosen_scenarios=chosen), [])
+    is_flagged = any("only chosen scenarios" in each.en for each in caveats(results))
+    assert is_flagged == (omitted == "leader")
 
 
 @pytest.mark.parametrize(("number", "has_parts"), [(6, False), (7, True)])
