@@ -100,6 +100,12 @@ def design_first(review: Review, names: Iterable[str]) -> list[System]:
     return [with_inherited(review, name) for name in ordered]
 
 
+def comparison_mark(review: Review, *names: str) -> str:
+    """Return the footnote marks of a figure that compares these systems."""
+    systems = (with_inherited(review, name) for name in names)
+    return words.origin_marks(review, (each for one in systems for each in one.origins.values()))
+
+
 def measured_cell(
     review: Review, system: System, scenario: str, value: BilingualText | str, *, bad: bool = False
 ) -> Cell:

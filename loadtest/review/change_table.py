@@ -7,7 +7,7 @@ from dataclasses import replace
 from deploy.bilingual import BilingualText, same
 from loadtest.availability import labels
 from loadtest.review import words
-from loadtest.review.cells import Cell, Row, Table, modelled_cell
+from loadtest.review.cells import Cell, Row, Table, comparison_mark, modelled_cell
 from loadtest.review.changes import BreakEven, Change
 from loadtest.review.costs import Cost
 from loadtest.review.decision import Decision
@@ -21,13 +21,14 @@ def changes(review: Review, decision: Decision) -> Table:
     """Build the table of each change's cost and gains, and of the targets that need it."""
     value_head = "net_gain" if decision.business.has_costs else "price_per_hour"
     heads = ("row_cost", "saved_downtime", "saved_payments", value_head, "needed_for", "break_even")
-    rows = [_change_row(each, decision) for each in decision.changes]
+    rows = [_change_row(review, each, decision) for each in decision.changes]
     total = decision.designs[review.design].worth
     if decision.remainder and total:
         blank = [modelled_cell("")] * 2
+        mark = comparison_mark(review, review.design, decision.old_system)
         # The remainder cannot be bought, so it has no price per hour.
-        remainder = _worth_cells(replace(decision.remainder, price_per_hour=None), decision)
-        whole = _worth_cells(total, decision)
+        remainder = _worth_cells(replace(decision.remainder, price_per_hour=None), decision, mark)
+        whole = _worth_cells(total, decision, mark)
         rows.append(Row(text("remainder"), [*remainder, *blank]))
         rows.append(Row(text("total"), [*whole, *blank], text("against", decision.old_system)))
     table = Table("changes", text("change"), list(map(text, heads)), rows, [_explain(decision)])
@@ -47,10 +48,11 @@ def _explain(decision: Decision) -> BilingualText:
     return words.paragraph(sentences)
 
 
-def _change_row(change: Change, decision: Decision) -> Row:
+def _change_row(review: Review, change: Change, decision: Decision) -> Row:
     """Build one change's row. What it takes stands in for a price, or beside the title."""
+    mark = comparison_mark(review, review.design, change.without)
     cells = [
-        *_worth_cells(change.worth, decision),
+        *_worth_cells(change.worth, decision, mark),
         Cell(_needed_for(change), change.change),
         _break_even_cell(change.break_even),
     ]
@@ -58,7 +60,7 @@ def _change_row(change: Change, decision: Decision) -> Row:
     return Row(text(f"change_{change.change}"), cells, subtitle)
 
 
-def _worth_cells(worth: Worth, decision: Decision) -> list[Cell]:
+def _worth_cells(worth: Worth, decision: Decision, mark: str) -> list[Cell]:
     """Build the cells of a cost, its savings, and their value in money."""
     currency = decision.business.currency
     value = modelled_cell("–")
@@ -66,11 +68,10 @@ def _worth_cells(worth: Worth, decision: Decision) -> list[Cell]:
         value = replace(money_cell(worth.net_gain, currency), bad=worth.net_gain.value < 0)
     elif worth.price_per_hour and not decision.business.has_costs:
         value = money_cell(worth.price_per_hour, currency, "/h")
+    savings = (duration_cell(worth.saved_downtime_s), count_cell(worth.saved_payments), value)
     return [
         price_cell(worth.cost, currency, "method", _list_items(worth.cost)),
-        duration_cell(worth.saved_downtime_s),
-        count_cell(worth.saved_payments),
-        value,
+        *(replace(each, mark=mark) if each.amount else each for each in savings),
     ]
 
 

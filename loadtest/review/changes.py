@@ -169,7 +169,7 @@ def _price_standby(review: Review, own: Mapping[str, Assumptions], old_system: s
     for key in _STANDBY_UPGRADES if old_system else ():
         new_cost = price({key: count_items(pairs)[key]}, own[review.design])
         rise = subtract(new_cost, [price({key: count_items(old)[key]}, own[old_system])])
-        if rise.yearly_yen and not rise.unpriced:
+        if rise.yearly_yen:
             cost = dataclasses.replace(
                 cost,
                 items=cost.items | rise.items,

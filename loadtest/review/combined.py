@@ -40,6 +40,8 @@ def combine(
             "with the published ones; choose another --out"
         )
     published_rtt_ms = plan.columns()[plan.design].rtt_ms
+    # A published size or variant keeps the design's prices and rates, even if the user names it.
+    derived = [name for name in plan.all_topologies() if name not in plan.topologies]
     # One own run is enough to replace a published figure.
     plan = replace(plan, repeat=1, rtt_ms=published_rtt_ms if rtt_ms is None else rtt_ms)
     plan, estimated = _with_estimated_columns(plan, unmeasured, published_runs)
@@ -65,6 +67,7 @@ def combine(
             name: dataclasses.replace(system, origins=system.origins | origins[name])
             for name, system in review.systems.items()
         },
+        derived=tuple(dict.fromkeys((*derived, *review.derived))),
         published_rtt_ms=published_rtt_ms,
         estimated_columns=tuple(dict.fromkeys(run.name for run in guessed)),
         unused_runs=tuple(dataclasses.replace(each, count=n) for each, n in unused.items()),

@@ -120,7 +120,7 @@ def _certainty_sentences(
     if found.holds:
         is_open = any(e.status is TargetStatus.NOT_MEASURED for e in decision.designs.values())
         if found.designs or not is_open:  # else there is no conclusion yet that could hold
-            yield text("holds")
+            yield text("holds" if found.designs else "none_holds")
         return
     factor = text("doubled" if found.factor > 1 else "halved")
     choice = (

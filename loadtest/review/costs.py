@@ -48,7 +48,10 @@ def price(counts: Mapping[str, int], assumptions: Assumptions) -> Cost:
 
 
 def subtract(cost: Cost, others: Iterable[Cost]) -> Cost:
-    """Return what is left of a cost without some others. Counts and the price may be negative."""
+    """Return what is left of a cost without some others. Counts and the price may be negative.
+
+    If any item is unpriced, the result has no price, because the rest is not even a lower bound.
+    """
     items, total, unpriced = dict(cost.items), cost.yearly_yen, list(cost.unpriced)
     for other in others:
         for key, count in other.items.items():
@@ -57,4 +60,4 @@ def subtract(cost: Cost, others: Iterable[Cost]) -> Cost:
             total = (total or 0) - other.yearly_yen
         unpriced += other.unpriced
     items = {key: count for key, count in items.items() if count}
-    return Cost(items, total, tuple(dict.fromkeys(unpriced)))
+    return Cost(items, None if unpriced else total, tuple(dict.fromkeys(unpriced)))

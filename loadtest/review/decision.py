@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
+from typing import Final
+
+from msgspec.structs import replace
 
 from deploy.inputs.values import InputError, parse_choice
 from loadtest.availability.assumptions import YEAR_S, Assumptions, Business, Targets
@@ -25,6 +29,9 @@ from loadtest.review.summary import Review
 from loadtest.review.targets import Figure, TargetStatus, can_meet_availability, judge, worst
 from loadtest.review.worth import Worth, assess_worth, saving
 from loadtest.review.yearly import measurements
+
+_RESPONSE: Final = "operator.response_s"
+"""The one assumption that affects more than the yearly figures: it is part of a manual RTO."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,19 +146,26 @@ def _recommend(
     if not (designs[review.design].targets or (business.has_costs and is_priced)):
         return None
     yearly = YearlyFigures({name: estimates[name] for name in designs})
-    # Only the availability depends on the assumed rates.
     eligible = {
         name
-        for name, design in designs.items()
-        if all(s is TargetStatus.MET for key, s in design.targets.items() if key != "availability")
-        and (percent is None or can_meet_availability(review, name, estimates[name]))
+        for name in designs
+        if (percent is None or can_meet_availability(review, name, estimates[name]))
         and (estimates[name].usable or not business.has_costs)
     }
+
+    @cache
+    def meets_other_targets(name: str, response_factor: float) -> bool:
+        """Whether a design meets every target but availability, at another response time."""
+        others = replace(assumptions.targets, availability_percent=None)
+        figures = judge(review, name, estimates[name], others, response_factor).values()
+        return all(each.status in (None, TargetStatus.MET) for each in figures)
 
     def meets_targets(name: str, case: Case) -> bool:
         """Whether a design meets every target in one case."""
         available = 100 * (1 - yearly.at(name, case).downtime_s / YEAR_S)
-        return name in eligible and available >= (percent or 0)
+        is_available = name in eligible and available >= (percent or 0)
+        is_varied = case.input == _RESPONSE and not estimates[name].inputs[_RESPONSE].measured
+        return is_available and meets_other_targets(name, case.factor if is_varied else 1.0)
 
     costs = {name: design.cost for name, design in designs.items()}
     first_input = yearly.find_largest_influence(review.design)

@@ -20,7 +20,16 @@ from loadtest.drills.control.operators import OperatorPolicy, RecoveryPath, reco
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.observations import Impact, Observation, Run
 from loadtest.review.plan import ReviewError
-from loadtest.review.scenarios import CAPACITY, SITE, Scenario
+from loadtest.review.scenarios import (
+    CAPACITY,
+    LOSSY_SWITCH,
+    SITE,
+    SITE_DURING_OUTAGE,
+    SLOW_DISK,
+    SLOW_SITE,
+    STANDBY_OUTAGE_S,
+    Scenario,
+)
 from loadtest.review.yearly import state_after
 
 
@@ -59,19 +68,23 @@ def estimate_runs(
     _require_published_settings(name, topology, donors[0].topology)
     rules = rules_for(replace(topology, hosts=()))  # drills kill processes, not hosts
     as_measured = replace(topology, rtt_ms=donors[0].topology.rtt_ms)
+    can_fail_over = state_after(rules, SITE).serving
     for scenario in scenarios:
         if scenario is CAPACITY or scenario.unsupported(topology):
             continue
         ending = predict(rules, scenario)
-        # Every ending occurs after the loss of a site, on one published topology or another.
-        for source in (scenario, SITE) if ending else (scenario,):
-            fitting = [run for run in donors if _has_ending(run, source, ending)]
+        for source in _list_sources(scenario, ending, topology):
+            unlike = {
+                run.name for run in donors if _is_unlike(run, source, topology, can_fail_over)
+            }
+            similar = (run for run in donors if run.name not in unlike)
+            fitting = [run for run in similar if _has_ending(run, source, ending)]
             if not fitting:
                 continue
             donor = min(fitting, key=lambda run: _differences(run.topology, topology)).name
             for run in donors:
                 if run.name == donor and (found := run.observations.get(source.name)):
-                    adapted = {scenario.name: _adapt(found, run.topology, topology)}
+                    adapted = {scenario.name: _adapt(found, source, run.topology, topology)}
                     yield replace(
                         run, name=name, topology=as_measured, observations=adapted, problem=""
                     )
@@ -92,6 +105,27 @@ def _require_published_settings(name: str, topology: Topology, published: Topolo
             f"{name} cannot be estimated, because no published run has {causes}; "
             "measure it without --published first"
         )
+
+
+def _list_sources(scenario: Scenario, ending: Ending | None, topology: Topology) -> list[Scenario]:
+    """List the published scenarios that can stand in for one, the closest first."""
+    if ending:  # every ending occurs after the loss of a site, on one published topology or another
+        return [scenario, SITE]
+    is_alone = len(topology.site(topology.active_site).nodes) == 1
+    return [SLOW_SITE if scenario is SLOW_DISK and is_alone else scenario]
+
+
+def _is_unlike(run: Run, scenario: Scenario, topology: Topology, can_fail_over: bool) -> bool:
+    """Whether a run's result rests on an automatic site failover, or on other switches."""
+    if scenario is LOSSY_SWITCH:
+        ours, theirs = (each.site(each.active_site).switches for each in (topology, run.topology))
+        if ours != theirs:
+            return True
+    found = run.observations.get(scenario.name)
+    has_moved = isinstance(found, Impact) and Ending(DowntimeEnd.ITSELF, moves_site=True).fits(
+        found
+    )
+    return has_moved and not can_fail_over
 
 
 def _has_ending(run: Run, scenario: Scenario, ending: Ending | None) -> bool:
@@ -125,17 +159,23 @@ def _find_standby(topology: Topology) -> Site | None:
     return next((site for site in topology.sites if site.name != topology.active_site), None)
 
 
-def _adapt(found: Observation, donor: Topology, topology: Topology) -> Observation:
+def _adapt(
+    found: Observation, source: Scenario, donor: Topology, topology: Topology
+) -> Observation:
     """Give a donor's failover the operator, lag and services of another topology."""
-    standby, donors_standby = _find_standby(topology), _find_standby(donor)
-    if not (isinstance(found, Impact) and standby and donors_standby):
+    if not isinstance(found, Impact):
         return found
+    standby, donors_standby = _find_standby(topology), _find_standby(donor)
     if found.ended_by is DowntimeEnd.OPERATORS:
         added_ms = 1000 * (topology.operators.decide_s - donor.operators.decide_s)
         found = found.lengthen(added_ms)
-    if found.services and (found.site_failover or found.ended_by is DowntimeEnd.OPERATORS):
+    has_moved = found.site_failover or found.ended_by is DowntimeEnd.OPERATORS
+    if standby and has_moved and found.services:
         found = replace(found, services=len(standby.services) or len(OFFERED))
-    if standby.batch_every_ms and donors_standby.batch_every_ms:
-        share = standby.batch_every_ms / donors_standby.batch_every_ms
+    elif offered := topology.site(topology.active_site).services:
+        found = replace(found, services=min(found.services, len(offered)))
+    outage_ms = 1000 * STANDBY_OUTAGE_S if source is SITE_DURING_OUTAGE else 0
+    if standby and donors_standby and (behind_ms := outage_ms + donors_standby.batch_every_ms):
+        share = (outage_ms + standby.batch_every_ms) / behind_ms
         found = replace(found, lost=math.ceil(found.lost * share))
     return found

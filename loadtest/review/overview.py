@@ -14,6 +14,7 @@ from loadtest.review.cells import (
     Cell,
     Row,
     Table,
+    comparison_mark,
     design_first,
     measured_cell,
     modelled_cell,
@@ -106,6 +107,7 @@ def _cells(review: Review, system: System, decision: Decision) -> dict[str, Cell
     cells["cost"] = price_cell(assessment.cost, currency, topology, text("no_price"))
     cells["net_gain"] = modelled_cell("–")
     if assessment.worth and (gain := assessment.worth.net_gain):
+        mark = comparison_mark(review, system.name, decision.old_system)
         cells["net_gain"] = replace(money_cell(gain, currency), mark=mark, bad=gain.value < 0)
     for key, status in assessment.targets.items():
         cells[key] = replace(cells[key], status=status, bad=status is TargetStatus.MISSED)
@@ -163,7 +165,11 @@ def _design_notes(
     if doubts := dict.fromkeys(each.doubt for each in figures if each.doubt):
         yield text("undetermined_because", joined(text(f"doubt_{each}") for each in doubts))
     costs = [e.cost for e in decision.designs.values() if e.cost.yearly_yen is not None]
-    if unpriced := dict.fromkeys(key for each in costs for key in each.unpriced):
+    unpriced = dict.fromkeys(key for each in costs for key in each.unpriced)
+    if decision.business.has_costs:
+        outages = ("downtime_per_hour", "lost_payment")
+        unpriced |= dict.fromkeys(key for key in outages if getattr(decision.business, key) is None)
+    if unpriced:
         yield text("unpriced", joined(text(f"item_{key}") for key in unpriced))
     if sources := dict.fromkeys(source for each in costs for source in each.sources):
         yield text("price_source", joined(map(same, sources)))

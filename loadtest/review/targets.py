@@ -81,10 +81,15 @@ class _Sample:
         return TargetStatus.MET if self.most <= limit else TargetStatus.NOT_MEASURED
 
 
-def judge(review: Review, name: str, estimate: Estimate, targets: Targets) -> dict[str, Figure]:
-    """Return a system's figure for every kind of target, with a status for those that are set."""
+def judge(
+    review: Review, name: str, estimate: Estimate, targets: Targets, response_factor: float = 1.0
+) -> dict[str, Figure]:
+    """Return a system's figure for every kind of target, with a status for those that are set.
+
+    The operator's assumed response time is multiplied by `response_factor`.
+    """
     system = with_inherited(review, name)
-    response_s = estimate.inputs["operator.response_s"].value
+    response_s = estimate.inputs["operator.response_s"].value * response_factor
     overlapping = targets if targets.overlapping_failures else Targets()
     figures = {}
     for suffix, group, limits in (

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from loadtest.availability.assumptions import Prices, load_assumptions
 from loadtest.evidence.latency import FaultLatency, Latency
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.observations import Capacity, Impact, Run, SteadyState
@@ -27,6 +28,18 @@ FORCED = replace(
     IMPACT, downtime_ms=10_400, ended_by=DowntimeEnd.OPERATORS, lost=117, services=1, forced=True
 )
 OUTAGE = replace(IMPACT, downtime_ms=12_000, ended_by=DowntimeEnd.REPAIR, services=0)
+PRICES = Prices(server=1_000_000, switch=100_000, site=9_000_000, link=500_000, witness=2_000_000)
+NO_EVENTS = {
+    name: {"per_year": 0}
+    for name in (
+        *("node", "etcd", "switch", "link", "rack", "site", "disaster", "software"),
+        *("maintenance", "standby_maintenance"),
+    )
+}
+# Few kinds of failure keep the model small.
+FEW_EVENTS = load_assumptions().with_tables(
+    {name: table for name, table in NO_EVENTS.items() if name not in ("site", "software")}
+)
 TARGETS_AND_PRICES = """
 [targets]
 rto_s = "1min"

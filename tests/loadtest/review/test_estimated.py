@@ -1,17 +1,20 @@
 """A topology without a run gets a column of estimates from the published ones."""
 
 import pytest
+from msgspec.structs import replace
 
 from deploy.topology import FOLDER
+from loadtest.availability.assumptions import Business, Targets
 from loadtest.availability.rules import rules_for
-from loadtest.review import published, words
+from loadtest.review import modelled, overview, published, words
 from loadtest.review.combined import combine
+from loadtest.review.decision import decide
 from loadtest.review.estimated import predict
 from loadtest.review.observations import Impact
 from loadtest.review.plan import ReviewError
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import Origin
-from tests.loadtest.review.results import IMPACT, completed, plan_of
+from tests.loadtest.review.results import FEW_EVENTS, IMPACT, PRICES, completed, plan_of
 
 PUBLISHED = published.load()
 
@@ -27,8 +30,33 @@ def edited(tmp_path):
     return edited
 
 
+@pytest.fixture
+def decided(monkeypatch):
+    monkeypatch.setattr("loadtest.review.changes._break_even", lambda *_: None)
+
+    def decided(source, **tables):
+        review, assumed = combine(PUBLISHED, unmeasured=[source]), replace(FEW_EVENTS, **tables)
+        estimates = modelled.estimates(review, assumed)
+        return review, estimates, decide(review, estimates, assumed)
+
+    return decided
+
+
+def without(text, *nodes):
+    blocks = text.split("\n\n")
+    return "\n\n".join(block for block in blocks if not any(f'"{n}"' in block for n in nodes))
+
+
 def without_b3(text):
-    return "\n\n".join(block for block in text.split("\n\n") if '"b3"' not in block)
+    return without(text, "b3")
+
+
+def manual(text):
+    return text.replace('mode = "automatic"', 'mode = "manual"')
+
+
+def estimate_failures(source):
+    return combine(PUBLISHED, unmeasured=[source]).systems["ours"].failures
 
 
 def test_model_predicts_how_every_published_failure_ended():
@@ -60,6 +88,70 @@ def test_old_system_with_another_lag_loses_payments_in_proportion(edited):
     systems = combine(PUBLISHED, unmeasured=[path], rtt_ms=20).systems
     ours, old = (systems[name].failures["site"] for name in ("ours", "legacy-2node"))
     assert (ours.lost.greatest, ours.services) == (12 * old.lost.greatest, 1)
+    # The standby's outage of 10 s does not grow with its lag.
+    lost = systems["ours"].failures["site-during-standby-outage"].lost.greatest
+    assert 10 < lost / PUBLISHED[0].rate <= 10 + 60
+
+
+@pytest.mark.parametrize(
+    ("name", "edit", "can_fail_over"),
+    [
+        ("renewed-3node", without_b3, True),
+        ("renewed-3node", manual, False),
+        ("renewed-3node", lambda text: without(text, "b2", "b3"), False),
+        ("one-site-3node", lambda text: text + "\n", False),
+        ("legacy-2node", lambda text: text.replace("= 5000", "= 0"), False),
+    ],
+)
+def test_only_an_automatic_site_failover_escapes_slow_disks(edited, name, edit, can_fail_over):
+    failures = estimate_failures(edited(name, edit))
+    assert failures["site-slow-disks"].tolerated == can_fail_over
+    assert any(e.site_failover and e.tolerated for e in failures.values()) == can_fail_over
+
+
+@pytest.mark.parametrize("switches", [1, 2])
+def test_only_a_second_switch_escapes_packet_loss(edited, switches):
+    def pairs(text):
+        return without(text, "a3", "b3").replace("switches = 2", f"switches = {switches}")
+
+    outcome = estimate_failures(edited("renewed-3node", pairs))["switch-lossy"]
+    assert outcome.tolerated == (switches == 2)
+
+
+def test_lone_server_has_no_follower_to_escape_its_slow_disk(edited):
+    failures = estimate_failures(edited("legacy-2node", lambda text: without(text, "a2")))
+    assert not failures["leader-slow-disk"].tolerated
+
+
+def test_active_site_offers_only_its_own_services(edited):
+    def limited(text):
+        return text.replace('name = "a"\n', 'name = "a"\nservices = ["CREDIT"]\n')
+
+    failures = estimate_failures(edited("renewed-3node", limited))
+    assert failures["leader"].services == 1 < failures["site"].services
+
+
+@pytest.mark.parametrize(("rto_s", "factor"), [(1200, 0.5), (2700, 2), (7200, 1)])
+def test_recommendation_depends_on_the_operator_if_the_rto_does(edited, decided, rto_s, factor):
+    targets = Targets(rto_s=rto_s, overlapping_failures=False)
+    found = decided(edited("renewed-3node", manual), targets=targets)[2].recommendation
+    assert (found.holds, found.factor) == (factor == 1, factor)
+    assert ("ours" in found.designs, "ours" in found.becomes) == (factor >= 1, factor < 1)
+
+
+@pytest.mark.parametrize(("old_system", "mark"), [("ours", "‡"), ("legacy-2node", "")])
+def test_gain_against_an_estimate_is_marked_as_one(edited, decided, old_system, mark):
+    business = Business(downtime_per_hour=1, old_system=old_system)
+    arguments = decided(edited("renewed-3node", manual), prices=PRICES, business=business)
+    designs, changes = overview.list_tables(*arguments)
+    assert designs.rows[-1].cells[0].mark == mark
+    assert [row.cells[3].mark for row in changes.rows] == [""] * 4 + [mark] * 2
+
+
+def test_published_size_keeps_the_designs_prices_when_it_is_named(decided):
+    own = {"renewed-3node": {"prices": {"server": 7}}}
+    designs = decided("renewed-2node", topology=own)[2].designs
+    assert designs["renewed-2node"].cost.yearly_yen == 4 * 7
 
 
 @pytest.mark.parametrize("name", ["renewed-5node", "one-site-3node", "renewed-3node-async"])

@@ -5,7 +5,7 @@ import random
 
 import pytest
 from markdown_it import MarkdownIt
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from deploy.bilingual import same
 from deploy.inputs.values import InputError
@@ -17,22 +17,10 @@ from loadtest.review.decision import decide
 from loadtest.review.ranges import Range
 from loadtest.review.summary import summarise
 from loadtest.review.yearly_cells import availability_cell, duration_cell, money_cell
-from tests.loadtest.review.results import completed, plan_of
+from tests.loadtest.review.results import FEW_EVENTS, NO_EVENTS, PRICES, completed, plan_of
 
 DESIGN, OLD = "renewed-3node", "legacy-2node"
-PRICES = Prices(server=1_000_000, switch=100_000, site=9_000_000, link=500_000, witness=2_000_000)
 COSTS = Business(downtime_per_hour=50_000_000, lost_payment=1000)
-NO_EVENTS = {
-    name: {"per_year": 0}
-    for name in (
-        *("node", "etcd", "switch", "link", "rack", "site", "disaster", "software"),
-        *("maintenance", "standby_maintenance"),
-    )
-}
-# Few kinds of failure keep the model small.
-FEW_EVENTS = load_assumptions().with_tables(
-    {name: table for name, table in NO_EVENTS.items() if name not in ("site", "software")}
-)
 
 
 @pytest.fixture(scope="module")
@@ -121,6 +109,33 @@ def test_item_without_a_price_leaves_the_net_gain_open(decided):
 
 
 @pytest.mark.parametrize(
+    "tables",
+    [
+        {"prices": replace(PRICES, witness=None)},
+        {"topology": {DESIGN: {"prices": asdict(PRICES)}}},
+    ],
+)
+def test_difference_from_an_unknown_price_is_not_a_lower_bound(decided, tables):
+    review, _, decision = decided(**tables)
+    *_, remainder, total = change_table.changes(review, decision).rows
+    assert "¥" not in f"{remainder.cells[0]} {total.cells[0]}"
+
+
+@pytest.mark.parametrize(
+    ("business", "notes"),
+    [
+        (Business(lost_payment=1), ["No price for: downtime (counted as 0)."]),
+        (Business(downtime_per_hour=1), ["No price for: lost payments (counted as 0)."]),
+        (Business(downtime_per_hour=1, lost_payment=0), []),
+        (Business(), []),
+    ],
+)
+def test_page_says_which_cost_of_an_outage_is_left_out(decided, business, notes):
+    table = overview.designs(*decided(prices=PRICES, business=business))
+    assert [each.en for each in table.notes if "No price" in each.en] == notes
+
+
+@pytest.mark.parametrize(
     ("per_hour", "is_old_best", "holds"),
     [(1, True, True), (20_000_000, True, False), (10**12, False, True)],
 )
@@ -131,7 +146,7 @@ def test_recommendation_says_whether_it_holds_across_the_range(
     found = arguments[2].recommendation
     assert (found.designs == (OLD,), found.holds) == (is_old_best, holds)
     said = " ".join(each.en for each in conclusion(*arguments))
-    assert ("conclusion holds" in said, "conclusion changes" in said) == (holds, not holds)
+    assert ("recommendation holds" in said, "recommendation changes" in said) == (holds, not holds)
     assert "matters most is “software" in said
 
 
@@ -141,6 +156,12 @@ def test_availability_target_within_the_range_does_not_hold(decided):
         found = decided(targets=targets)[2].recommendation
         assert (DESIGN in found.designs, found.holds) == (True, holds)
     assert (found.input, found.factor, found.becomes) == (found.input, 2, ())
+
+
+def test_unattainable_target_leaves_no_recommendation_that_could_hold(decided):
+    said = " ".join(each.en for each in conclusion(*decided(targets=Targets(rto_s=0))))
+    assert "lets no design meet every target" in said
+    assert "recommendation" not in said
 
 
 def test_gains_are_counted_from_the_named_old_system(decided):
