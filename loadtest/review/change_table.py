@@ -7,14 +7,20 @@ from dataclasses import replace
 from deploy.bilingual import BilingualText, same
 from loadtest.availability import labels
 from loadtest.review import words
-from loadtest.review.cells import Cell, Row, Table, comparison_mark, modelled_cell
+from loadtest.review.cells import Amount, Cell, Row, Table, comparison_mark, modelled_cell
 from loadtest.review.changes import BreakEven, Change
 from loadtest.review.costs import Cost
 from loadtest.review.decision import Decision
 from loadtest.review.summary import Review
 from loadtest.review.words import joined, text
 from loadtest.review.worth import Worth
-from loadtest.review.yearly_cells import count_cell, duration_cell, money_cell, price_cell
+from loadtest.review.yearly_cells import (
+    count_cell,
+    duration_cell,
+    format_time,
+    money_cell,
+    price_cell,
+)
 
 
 def changes(review: Review, decision: Decision) -> Table:
@@ -99,9 +105,12 @@ def _break_even_cell(found: BreakEven | None) -> Cell:
     if found is None:
         return modelled_cell("–")
     limit = float(f"{found.value:.2g}") if found.is_found else found.value
-    shown = labels.format_input(found.input, limit)
+    is_time = found.input.endswith("_s")
+    shown = format_time(found.value) if is_time else labels.format_input(found.input, limit)
     value = text(f"input_{found.input.partition('.')[0]}", shown)
     if not found.is_found:
         value = text("met_even_at" if found.is_met else "missed_even_at", value)
     assumed = text("assumed", same(labels.format_input(found.input, found.assumed)))
-    return Cell(value, f"input-{found.input}", detail=assumed)
+    unit = "s" if is_time else "failures/year"
+    amount = Amount(found.value, unit) if found.is_found else None
+    return Cell(value, f"input-{found.input}", detail=assumed, amount=amount)

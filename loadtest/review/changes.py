@@ -14,9 +14,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from deploy.inputs.values import InputError, parse_choice
 from deploy.topology import Topology, find
 from deploy.topology.derived import OLD_SYSTEM
-from loadtest.availability.assumptions import YEAR_S, Assumptions, Input, Targets
+from loadtest.availability.assumptions import YEAR_S, Assumptions, Business, Input, Targets
 from loadtest.availability.estimate import Estimate, downtime_function
 from loadtest.review.costs import Cost, count_items, price, subtract
 from loadtest.review.ranges import YearlyFigures
@@ -103,6 +104,24 @@ def systems_without(review: Review) -> dict[str, str]:
     if pair := names.get("third_node_one_copy"):
         names[THIRD_NODE] = pair
     return {change: names[change] for change in _INPUTS if change in names}
+
+
+def list_designs(review: Review) -> list[str]:
+    """List the review's columns, and the design without its third node."""
+    pair = systems_without(review).get(THIRD_NODE, review.design)
+    return list(dict.fromkeys((*review.columns, pair)))
+
+
+def find_old_system(review: Review, business: Business) -> str:
+    """Return the design from which gains are counted; "" if there is none. Raises `InputError`."""
+    if business.old_system:
+        others = (name for name in list_designs(review) if name != review.design)
+        try:
+            return parse_choice(business.old_system, others)
+        except InputError as problem:
+            raise InputError(f"business.old_system: {problem}") from problem
+    first = review.columns[0]
+    return "" if first in (review.design, *review.derived) else first
 
 
 def list_savings(review: Review) -> dict[str, Terms]:

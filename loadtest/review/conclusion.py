@@ -11,11 +11,11 @@ from loadtest.availability.labels import format_input, input_label
 from loadtest.evidence.ruling import Ruling
 from loadtest.review import words
 from loadtest.review.changes import THIRD_NODE, Change
-from loadtest.review.decision import Decision
+from loadtest.review.decision import Decision, is_peak_open
 from loadtest.review.inheritance import with_inherited
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import Review
-from loadtest.review.targets import TargetStatus
+from loadtest.review.targets import TargetStatus, worst
 from loadtest.review.words import joined, text
 from loadtest.review.yearly_cells import format_modelled_money, format_money, format_time
 
@@ -70,13 +70,18 @@ def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualT
     design, designs = decision.designs[review.design], decision.designs
     if not design.targets:
         return
-    costs = {name: e.cost for name, e in designs.items() if e.status is TargetStatus.MET}
+    open_keys = ("capacity",) if is_peak_open(designs) else ()
+    judged = {
+        name: {key: status for key, status in each.targets.items() if key not in open_keys}
+        for name, each in designs.items()
+    }
+    costs = {n: e.cost for n, e in designs.items() if worst(judged[n].values()) is TargetStatus.MET}
     cheaper: list[str] = []
     if not costs:
         is_certain = all(each.status is TargetStatus.MISSED for each in designs.values())
         yield text("none_meets" if is_certain else "none_shown")
     else:
-        yield text("meets_all", joined(map(same, costs)))
+        yield text("meets_all_but_peak" if open_keys else "meets_all", joined(map(same, costs)))
         if not any(each.unpriced for each in costs.values()):
             yen = min(each.yearly_yen or 0 for each in costs.values())
             cheapest = [same(name) for name, each in costs.items() if (each.yearly_yen or 0) == yen]
@@ -86,7 +91,8 @@ def _target_sentences(review: Review, decision: Decision) -> Iterator[BilingualT
             cheaper = [other for other, e in designs.items() if (e.cost.yearly_yen or 0) < yen]
     for name in dict.fromkeys((review.design, *cheaper)):
         for status in (TargetStatus.MISSED, TargetStatus.NOT_MEASURED):
-            keys = [key for key, each in designs[name].targets.items() if each is status]
+            statuses = judged[name] if costs else designs[name].targets
+            keys = [key for key, each in statuses.items() if each is status]
             if not keys:
                 continue
             if status is TargetStatus.MISSED and all(key.endswith("_overlapping") for key in keys):
@@ -113,8 +119,10 @@ def _certainty_sentences(
 ) -> Iterator[BilingualText]:
     """Yield the assumption that matters most, and whether the choice holds across the ranges."""
     if key := decision.largest_influence:
-        value = format_input(key, estimates[review.design].inputs[key].value)
-        yield text("largest_influence", input_label(key), value)
+        inputs = (estimates[e].inputs.get(key) for e in (review.design, decision.old_system) if e)
+        values = sorted(each.value for each in inputs if each and not each.measured)
+        shown = words.format_range([format_input(key, each) for each in values])
+        yield text("largest_influence", input_label(key), shown)
     if (found := decision.recommendation) is None or not key:
         return
     if found.holds:

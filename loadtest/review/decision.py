@@ -10,17 +10,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from deploy.inputs.values import InputError, parse_choice
 from loadtest.availability.assumptions import YEAR_S, Assumptions, Business, Targets
 from loadtest.availability.comparison import assumptions_for
 from loadtest.availability.estimate import Estimate
 from loadtest.review.changes import (
-    THIRD_NODE,
     Change,
     assess_changes,
     change_targets,
+    find_old_system,
+    list_designs,
     list_savings,
-    systems_without,
 )
 from loadtest.review.costs import Cost, count_items, price, subtract
 from loadtest.review.ranges import Case, Range, YearlyFigures
@@ -61,7 +60,7 @@ class Decision:
     `designs` has the review's columns, and the design without its third node. The `changes` and the
     `remainder` add up to the design's `worth` against the `old_system`. There is a `recommendation`
     only with targets, or with prices and the costs of outages. `largest_influence` is the assumed
-    input that moves the design's downtime most.
+    input that moves the design's gain most, or its downtime if there is no old system.
     """
 
     targets: Targets
@@ -78,10 +77,9 @@ class Decision:
 def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> Decision:
     """Assess a review's designs and changes by `assumptions`. Raises `InputError`."""
     own = {each.name: assumptions_for(each, assumptions) for each in measurements(review)}
-    pair = systems_without(review).get(THIRD_NODE, review.design)
-    names = list(dict.fromkeys((*review.columns, pair)))
+    names = list_designs(review)
     business = assumptions.business
-    old = _find_old_system(review, names, business)
+    old = find_old_system(review, business)
     yearly = YearlyFigures(estimates)
     costs = {name: price(count_items(review.systems[name].topology), own[name]) for name in names}
 
@@ -110,6 +108,18 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
             terms.subtract(each)
         other_cost = subtract(total.cost, (change.cost for change in changes))
         remainder = assess_worth(other_cost, terms, yearly, business)
+
+    def outages(name: str, case: Case) -> float:
+        """Return the cost of a design's outages in one case, or else its downtime."""
+        found = yearly.at(name, case)
+        if business.has_costs:
+            return business.cost_of(found.downtime_s, found.lost_payments)
+        return found.downtime_s
+
+    # A fault that stops every design alike has no bearing on the choice.
+    influence = yearly.find_largest_influence(
+        lambda case: outages(review.design, case) - (outages(old, case) if old else 0)
+    )
     return Decision(
         targets=assumptions.targets,
         designs=designs,
@@ -118,20 +128,17 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
         business=business,
         old_system=old,
         remainder=remainder,
-        recommendation=_recommend(review, designs, estimates, assumptions),
-        largest_influence=yearly.find_largest_influence(review.design),
+        recommendation=_recommend(review, designs, estimates, assumptions, influence),
+        largest_influence=influence,
     )
 
 
-def _find_old_system(review: Review, names: list[str], business: Business) -> str:
-    """Return the design from which gains are counted; "" if there is none. Raises `InputError`."""
-    if business.old_system:
-        try:
-            return parse_choice(business.old_system, (e for e in names if e != review.design))
-        except InputError as problem:
-            raise InputError(f"business.old_system: {problem}") from problem
-    first = review.columns[0]
-    return "" if first in (review.design, *review.derived) else first
+def is_peak_open(designs: Mapping[str, Assessment]) -> bool:
+    """Whether a peak is undetermined for every design, and other targets can decide instead."""
+    return all(
+        each.targets.get("capacity") is TargetStatus.NOT_MEASURED and len(each.targets) > 1
+        for each in designs.values()
+    )
 
 
 def _recommend(
@@ -139,6 +146,7 @@ def _recommend(
     designs: Mapping[str, Assessment],
     estimates: Mapping[str, Estimate],
     assumptions: Assumptions,
+    first_input: str,
 ) -> Recommendation | None:
     """Return the recommendation, if the centre has said enough to choose by."""
     business, percent = assumptions.business, assumptions.targets.availability_percent
@@ -157,6 +165,8 @@ def _recommend(
     def meets_other_targets(name: str, response_factor: float) -> bool:
         """Whether a design meets every target but availability, at another response time."""
         others = replace(assumptions.targets, availability_percent=None)
+        if is_peak_open(designs):
+            others = replace(others, peak_per_s=None)
         figures = judge(review, name, estimates[name], others, response_factor).values()
         return all(each.status in (None, TargetStatus.MET) for each in figures)
 
@@ -168,5 +178,4 @@ def _recommend(
         return is_available and meets_other_targets(name, case.factor if is_varied else 1.0)
 
     costs = {name: design.cost for name, design in designs.items()}
-    first_input = yearly.find_largest_influence(review.design)
     return recommend(costs, meets_targets, yearly, business, first_input)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
+from deploy.topology import Topology
 from loadtest.availability import majority
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.comparison import (
@@ -14,6 +17,7 @@ from loadtest.availability.comparison import (
 )
 from loadtest.availability.estimate import Estimate, estimate
 from loadtest.availability.measurements import MeasuredTopology
+from loadtest.review.changes import STANDBY, find_old_system, systems_without
 from loadtest.review.summary import Review
 from loadtest.review.yearly import measurements
 
@@ -31,6 +35,9 @@ def estimates(review: Review, assumptions: Assumptions) -> dict[str, Estimate]:
     """
     by_name = {each.name: each for each in subjects(review)}
     rates = {name: assumptions_for(each, assumptions) for name, each in by_name.items()}
+    old = find_old_system(review, assumptions.business)
+    if old and (lagging := systems_without(review).get(STANDBY)):
+        by_name[lagging] = _with_lag_of(by_name[lagging], by_name[old].topology)
     first = by_name[review.columns[0]]
     for name in server_comparison(review):
         by_name[with_old_servers(name)] = by_name[name]
@@ -41,6 +48,16 @@ def estimates(review: Review, assumptions: Assumptions) -> dict[str, Estimate]:
         name: estimate(name, each.topology, rates[name], each.measured)
         for name, each in by_name.items()
     }
+
+
+def _with_lag_of(variant: MeasuredTopology, old: Topology) -> MeasuredTopology:
+    """Give a lagging standby the old system's lag, which is what a synchronous one replaces."""
+    lag_ms = max(site.batch_every_ms for site in old.sites)
+    sites = tuple(
+        replace(site, batch_every_ms=lag_ms) if lag_ms and site.batch_every_ms else site
+        for site in variant.topology.sites
+    )
+    return replace(variant, topology=replace(variant.topology, sites=sites))
 
 
 def server_comparison(review: Review) -> Iterator[str]:

@@ -31,6 +31,7 @@ from loadtest.review.yearly import anchor
 from loadtest.review.yearly_cells import (
     availability_cell,
     duration_cell,
+    format_money,
     format_time,
     money_cell,
     price_cell,
@@ -93,7 +94,8 @@ def _cells(review: Review, system: System, decision: Decision) -> dict[str, Cell
     cells = {"tolerated": unmeasured_cell(system)}
     if system.unplanned:
         count = text("count_of", system.tolerated, len(system.unplanned))
-        cells["tolerated"] = Cell(count, anchor(system.name, "evidence"), mark=mark)
+        amount = Amount(system.tolerated, "scenarios")
+        cells["tolerated"] = Cell(count, anchor(system.name, "evidence"), mark=mark, amount=amount)
     for key in ("rto", "rpo", "rto_overlapping", "rpo_overlapping", "p99", "capacity"):
         cells[key] = _figure_cell(review, system, key, figures[key])
     yearly = {
@@ -153,10 +155,13 @@ def _design_notes(
     sentences = [text("assumptions_about", response)]
     if common_s := min(each.unavoidable_s for each in estimates.values()):
         sentences.append(text("unavoidable", format_time(common_s)))
-    yield words.paragraph(sentences)
+    old = review.systems.get(decision.old_system)
+    if old and not old.topology.operators.network_failures:  # most of its downtime rests on this
+        sentences.append(text("no_network_failover_of", old.name))
     design = review.systems[review.design]
     if pairs := [name for name in design.failures if len(SCENARIOS[name].faults) > 1]:
-        yield text("pairs", joined(text(f"pair_{name}") for name in pairs))
+        sentences.append(text("pairs", joined(text(f"pair_{name}") for name in pairs)))
+    yield words.paragraph(sentences)
     if unusable := [same(name) for name in review.systems if not estimates[name].usable]:
         yield text("unusable", joined(unusable))
     if saturated := [same(each.name) for each in systems if each.is_latency_saturated]:
@@ -164,12 +169,18 @@ def _design_notes(
     figures = [figure for each in decision.designs.values() for figure in each.figures.values()]
     if doubts := dict.fromkeys(each.doubt for each in figures if each.doubt):
         yield text("undetermined_because", joined(text(f"doubt_{each}") for each in doubts))
+    if about_money := list(_price_sentences(decision)):
+        yield words.paragraph(about_money)
+
+
+def _price_sentences(decision: Decision) -> Iterator[BilingualText]:
+    """Yield what an outage costs, which prices are missing, and where the others come from."""
+    business = decision.business
+    if business.has_costs:
+        outages = (business.downtime_per_hour, business.lost_payment)
+        yield text("outage_costs", *(format_money(e or 0, business.currency) for e in outages))
     costs = [e.cost for e in decision.designs.values() if e.cost.yearly_yen is not None]
-    unpriced = dict.fromkeys(key for each in costs for key in each.unpriced)
-    if decision.business.has_costs:
-        outages = ("downtime_per_hour", "lost_payment")
-        unpriced |= dict.fromkeys(key for key in outages if getattr(decision.business, key) is None)
-    if unpriced:
+    if unpriced := dict.fromkeys(key for each in costs for key in each.unpriced):
         yield text("unpriced", joined(text(f"item_{key}") for key in unpriced))
     if sources := dict.fromkeys(source for each in costs for source in each.sources):
         yield text("price_source", joined(map(same, sources)))

@@ -60,7 +60,9 @@ def write(
     lines = markdown.first_page(review, estimates, decision, language)
     (folder / MARKDOWN).write_text("\n".join(lines), encoding="utf-8")
     first_tables = overview.list_tables(review, estimates, decision)
-    spreadsheet.write(folder / SPREADSHEET, first_tables, language)
+    notes = [*conclusion.conclusion(review, estimates, decision), words.provenance(review)]
+    notes += [*words.warnings(review), *(note for each in first_tables for note in each.notes)]
+    spreadsheet.write(folder / SPREADSHEET, first_tables, language, notes)
     return estimates, decision
 
 

@@ -58,8 +58,8 @@ class YearlyFigures:
         values = [figure(case) for case in (Case(), *self.cases)]
         return Range(values[0], min(values), max(values))
 
-    def find_largest_influence(self, name: str) -> str:
-        """Return the assumed input that moves a design's downtime most; "" if none does."""
-        estimate = self._estimates[name]
-        ranked = (each.input for each in estimate.sensitivity)
-        return next((key for key in ranked if not estimate.inputs[key].measured), "")
+    def find_largest_influence(self, figure: Callable[[Case], float]) -> str:
+        """Return the assumed input that moves a figure most; "" if none does."""
+        expected = figure(Case())
+        largest = max((Case(), *self.cases), key=lambda case: abs(figure(case) - expected))
+        return largest.input

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from deploy.bilingual import BilingualText
 from deploy.inputs.spreadsheet import as_text
 from loadtest.review.cells import Language, Table
 
@@ -16,14 +17,21 @@ _HEADINGS: Final = (
 )
 
 
-def write(path: Path, tables: Iterable[Table], language: Language) -> None:
-    """Write the file. Its byte order mark is for Excel. Raises `OSError`."""
+def write(
+    path: Path, tables: Iterable[Table], language: Language, notes: Iterable[BilingualText] = ()
+) -> None:
+    """Write the tables, then the `notes`. The byte order mark is for Excel. Raises `OSError`."""
     with path.open("w", encoding="utf-8-sig", newline="") as file:
         writer = csv.writer(file)
         writer.writerow(_HEADINGS)
         for table in tables:
-            for line in _list_lines(table, language):
-                writer.writerow(as_text(each) if isinstance(each, str) else each for each in line)
+            writer.writerows(_list_lines(table, language))
+        writer.writerows(("notes", "", "", _as_figure(language(each))) for each in notes)
+
+
+def _as_figure(text: str) -> str:
+    """Guard a generated text. It may begin with a user's currency or name, but not usually."""
+    return text if text[:1].isdigit() or text[:1] in "\u2212¥%–" else as_text(text)
 
 
 def _list_lines(table: Table, language: Language) -> Iterator[tuple[str | float | None, ...]]:
@@ -34,7 +42,8 @@ def _list_lines(table: Table, language: Language) -> Iterator[tuple[str | float 
                 continue
             value, unit, low, high = cell.amount or (None, "", None, None)
             yield (
-                *(table.key, language(row.title), language(head), language(cell.value)),
-                *(value, low, high, unit, cell.status, cell.mark),
-                language(row.subtitle) if row.subtitle else "",
+                *(table.key, as_text(language(row.title)), as_text(language(head))),
+                *(_as_figure(language(cell.value)), value, low, high, _as_figure(unit)),
+                *(cell.status, cell.mark),
+                _as_figure(language(row.subtitle)) if row.subtitle else "",
             )

@@ -281,13 +281,17 @@ def test_review_page_is_accessible_and_has_no_broken_links(page):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("nodes", [(2, 3), (2, 3, 5)])
-def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, nodes):
-    plan = plan_of(nodes=nodes, repeat=3)
-    stored(tmp_path, plan, completed(plan))
+@pytest.mark.parametrize(
+    "arguments",
+    ["--no-run", "--published --rtt-ms=14", "--published --rtt-ms=14 renewed-5node"],
+)
+def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, arguments):
+    if arguments == "--no-run":
+        plan = plan_of(nodes=(2, 3, 5), repeat=3)
+        stored(tmp_path, plan, completed(plan))
     costs = "[business]\ndowntime_per_hour = 500_000_000\nlost_payment = 10_000"
     (own := tmp_path / "own.toml").write_text(TARGETS_AND_PRICES + costs)
-    assert review(tmp_path, "--no-run", "--assumptions", str(own)).exit_code == 0
+    assert review(tmp_path, *arguments.split(), "--assumptions", str(own)).exit_code == 0
     with browser() as chromium:
         for language in ("en", "ja"):
             tab = chromium.new_page()

@@ -178,3 +178,14 @@ def test_other_timeouts_or_a_published_name_are_refused(edited):
         combine(PUBLISHED, unmeasured=[slower])
     with pytest.raises(ReviewError, match="rename the file"):
         combine(PUBLISHED, unmeasured=[edited("renewed-3node", without_b3, "legacy-2node")])
+
+
+@pytest.mark.soak(ci=True)
+def test_identical_standby_saves_the_payments_of_the_old_systems_own_lag(edited, decided):
+    source = edited("legacy-2node", lambda text: text.replace("y_ms = 5000", "y_ms = 60000"))
+
+    def saved(old):
+        changes = decided(source, business=Business(old_system=old))[2].changes
+        return next(e.saved_payments for e in changes if e.change == "synchronous_standby")
+
+    assert saved("ours") > 5 * saved("legacy-2node") > 0

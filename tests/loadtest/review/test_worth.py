@@ -15,6 +15,7 @@ from loadtest.review.cells import ENGLISH, Cell, Row, Table
 from loadtest.review.conclusion import conclusion
 from loadtest.review.decision import decide
 from loadtest.review.ranges import Range
+from loadtest.review.scenarios import FAILURES
 from loadtest.review.summary import summarise
 from loadtest.review.yearly_cells import availability_cell, duration_cell, money_cell
 from tests.loadtest.review.results import FEW_EVENTS, NO_EVENTS, PRICES, completed, plan_of
@@ -124,15 +125,14 @@ def test_difference_from_an_unknown_price_is_not_a_lower_bound(decided, tables):
 @pytest.mark.parametrize(
     ("business", "notes"),
     [
-        (Business(lost_payment=1), ["No price for: downtime (counted as 0)."]),
-        (Business(downtime_per_hour=1), ["No price for: lost payments (counted as 0)."]),
-        (Business(downtime_per_hour=1, lost_payment=0), []),
+        (Business(lost_payment=1), ["Downtime costs ¥0 an hour, and a lost payment ¥1."]),
+        (Business(downtime_per_hour=1), ["Downtime costs ¥1 an hour, and a lost payment ¥0."]),
         (Business(), []),
     ],
 )
-def test_page_says_which_cost_of_an_outage_is_left_out(decided, business, notes):
+def test_page_shows_the_costs_of_an_outage_and_that_a_missing_one_is_zero(decided, business, notes):
     table = overview.designs(*decided(prices=PRICES, business=business))
-    assert [each.en for each in table.notes if "No price" in each.en] == notes
+    assert [e.en[: len(notes[0])] for e in table.notes if "Downtime costs" in e.en] == notes
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_recommendation_says_whether_it_holds_across_the_range(
     assert (found.designs == (OLD,), found.holds) == (is_old_best, holds)
     said = " ".join(each.en for each in conclusion(*arguments))
     assert ("recommendation holds" in said, "recommendation changes" in said) == (holds, not holds)
-    assert "matters most is “software" in said
+    assert "matters most is “site" in said  # software faults stop both systems alike
 
 
 def test_availability_target_within_the_range_does_not_hold(decided):
@@ -162,6 +162,23 @@ def test_unattainable_target_leaves_no_recommendation_that_could_hold(decided):
     said = " ".join(each.en for each in conclusion(*decided(targets=Targets(rto_s=0))))
     assert "lets no design meet every target" in said
     assert "recommendation" not in said
+
+
+def test_peak_that_no_run_assessed_leaves_the_choice_to_the_other_targets(monkeypatch):
+    monkeypatch.setattr("loadtest.review.changes._break_even", lambda *_: None)
+    plan = plan_of(chosen_scenarios=tuple(each.name for each in FAILURES), attribution=False)
+    review = summarise(plan, completed(plan))
+    estimates = modelled.estimates(review, FEW_EVENTS)
+
+    def choose(**targets):
+        decision = decide(review, estimates, replace(FEW_EVENTS, targets=Targets(**targets)))
+        return decision.recommendation.designs, conclusion(review, estimates, decision)[0].en
+
+    others = {"rto_s": 60, "overlapping_failures": False}
+    designs, said = choose(peak_per_s=1, **others)
+    assert designs == choose(**others)[0] != ()
+    assert said.startswith("Peak capacity is undetermined. The other targets are met by")
+    assert choose(peak_per_s=1)[1] == "No design has been shown to meet every target."
 
 
 def test_gains_are_counted_from_the_named_old_system(decided):
@@ -205,6 +222,7 @@ def test_spreadsheet_has_the_figures_as_numbers(decided, tmp_path):
     *rows, total = (float(e["value"]) for e in lines if e["column"] == "Net gain a year")
     assert sum(rows) == pytest.approx(total)
     assert total == arguments[2].designs[DESIGN].worth.net_gain.value
+    assert [cell for line in lines for cell in line.values() if cell.startswith("'")] == []
 
 
 @pytest.mark.parametrize(
