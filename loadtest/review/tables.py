@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
@@ -57,7 +58,10 @@ def measured(review: Review) -> list[Table]:
     found = [failures(review), consequences(review), acquirers(review)]
     outcomes = [each for name in review.columns for each in review.systems[name].failures.values()]
     if any(each.repair_ms for each in outcomes):
-        found.append(_by_failure(review, "repairs", _format_parts))
+        parts = _by_failure(review, "repairs", _format_parts)
+        # Runs of earlier releases did not record the two parts.
+        rows = [row for row in parts.rows if any(e.value.en != _NO_FIGURE for e in row.cells)]
+        found.append(dataclasses.replace(parts, rows=rows))
     if any(each.runs > 1 for each in outcomes):
         found.append(_by_failure(review, "ranges", _format_downtime_range))
     found += [_by_failure(review, "waits", _format_longest_wait), steady_state(review)]
