@@ -8,7 +8,8 @@ from typing import Final
 
 import msgspec
 
-from kessai_wire.values import JST as JST
+JST: Final = datetime.timezone(datetime.timedelta(hours=9), "JST")
+"""The time zone of business dates. The checkers use it, and must not import `kessai_wire`."""
 
 STAN_MAX: Final = 999_999
 """The largest system trace audit number. The next one is 1."""
