@@ -6,7 +6,7 @@ import os
 import select
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 
 
@@ -48,26 +48,27 @@ def outlive_terminal() -> None:
 
 
 def hang_up_on_error(log: Callable[[str], None], descriptor: int) -> Callable[[str], None]:
-    """Wrap `log`, so that a failure to print to `descriptor` acts like a closed terminal."""
+    """Wrap `log`, so that the loss of the reader of `descriptor` acts like a closed terminal."""
 
     def log_or_hang_up(text: str) -> None:
         """Print a line, on any thread."""
-        try:
+        with suppress(OSError):  # a command's own streams never raise
             log(text)
-        except OSError:
-            _discard_output(descriptor)
+        if _discard_closed_outputs((descriptor,)):
             os.kill(os.getpid(), signal.SIGHUP)
 
     return log_or_hang_up
 
 
-def _discard_closed_outputs() -> None:
-    """Discard standard output and error if their reader is gone, so that printing cannot fail."""
+def _discard_closed_outputs(descriptors: tuple[int, ...] = (1, 2)) -> bool:
+    """Discard each output whose reader is gone, so that printing cannot fail. Say if any was."""
     outputs = select.poll()
-    for descriptor in (1, 2):
+    for descriptor in descriptors:
         outputs.register(descriptor, select.POLLHUP)
-    for descriptor, _ in outputs.poll(0):
+    closed = outputs.poll(0)
+    for descriptor, _ in closed:
         _discard_output(descriptor)
+    return bool(closed)
 
 
 def _discard_output(descriptor: int) -> None:

@@ -25,6 +25,7 @@ WITHOUT_JSON = {
     "drill show",
     "etcdctl",
     "etcdutl",
+    "lab clean",
     "logs",
     "merchants export",
     "notices serve",

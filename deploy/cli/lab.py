@@ -20,7 +20,7 @@ def lab() -> None:
     """Manage the temporary clusters of drills and benchmarks."""
 
 
-@lab.command()
+@lab.command(short_help="Kill the processes that runs left behind, and delete their data.")
 def clean() -> None:
     """Kill leftover processes of finished or killed runs, and delete their data.
 

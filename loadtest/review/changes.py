@@ -185,7 +185,9 @@ def _price_standby(review: Review, own: Mapping[str, Assumptions], old_system: s
     pairs = review.systems[systems_without(review).get(THIRD_NODE, review.design)].topology
     old = review.systems[old_system].topology if old_system else find(OLD_SYSTEM)
     cost = price({"server": _standby_servers(pairs) - _standby_servers(old)}, own[review.design])
-    for key in _STANDBY_UPGRADES if old_system else ():
+    if not old_system:
+        return cost
+    for key in _STANDBY_UPGRADES:
         new_cost = price({key: count_items(pairs)[key]}, own[review.design])
         rise = subtract(new_cost, [price({key: count_items(old)[key]}, own[old_system])])
         if rise.yearly_yen:

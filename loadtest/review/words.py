@@ -223,8 +223,8 @@ def _origins(
     if _is_round_trip_estimated(review):
         yield text("estimated_from", _MARKS[Origin.ESTIMATED], rtt_ms, review.published_rtt_ms)
     if review.estimated_columns:
-        names = joined(map(same, review.estimated_columns))
-        yield text("estimated_columns", _MARKS[Origin.ESTIMATED], names)
+        columns = joined(map(same, review.estimated_columns))
+        yield text("estimated_columns", _MARKS[Origin.ESTIMATED], columns)
     own = [
         text("because", system.name, ", ".join(names))
         for system in review.systems.values()

@@ -57,8 +57,10 @@ def price_cell(cost: Cost, currency: str, source: str, otherwise: BilingualText)
 
 def format_money(amount: float, currency: str) -> str:
     """Format a sum, such as `¥1,200` or `USD 1,200`."""
-    prefix = "¥" if currency.upper() == "JPY" else currency + " " * currency[-1].isalpha()
-    return f"{_MINUS * (round(amount) < 0)}{prefix}{abs(amount):,.0f}"
+    prefix = "¥" if currency.upper() == "JPY" else currency
+    if prefix[-1].isalpha():
+        prefix += " "
+    return f"{_MINUS if round(amount) < 0 else ''}{prefix}{abs(amount):,.0f}"
 
 
 def format_modelled_money(amount: float, currency: str) -> BilingualText:
@@ -108,7 +110,7 @@ def _format_percent(percent: float, least_decimals: int) -> str:
 
 def _format_rounded(value: float) -> str:
     """Format a number to two significant digits, without an exponent."""
-    return f"{_MINUS * (value < 0)}{abs(_round(value)):,.12g}"
+    return f"{_MINUS if value < 0 else ''}{abs(_round(value)):,.12g}"
 
 
 def _round(value: float) -> float:

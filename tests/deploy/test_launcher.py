@@ -241,8 +241,10 @@ def test_launcher_reports_missing_flock_or_a_non_linux_system(checkout):
 
 def test_launcher_advises_google_chrome_on_ubuntu_instead_of_installing_chromium(installed):
     installed.program("grep", '#!/bin/sh\ntest "$2" = ^ID=ubuntu\n')
-    assert "install Google Chrome" in installed.run("test")[2]
-    assert "pytest" in installed.calls()
+    assert "Chrome" not in installed.run("test")[2]
+    installed.program("gcc", "#!/bin/sh\n")
+    assert "install Google Chrome" in installed.run("soak")[2]
+    assert "tests.soak" in installed.calls()
 
 
 def test_launcher_lists_the_supported_pythons_when_none_is_found(checkout: Checkout) -> None:

@@ -234,7 +234,7 @@ def locust(fake_api, folder, workers, *options):
 
 
 def verdicts(folder):
-    return re.findall(r": ((?:ok|NO): .*)", (folder / "stderr").read_text())
+    return re.findall(r": ((?:ok|failed): .*)", (folder / "stderr").read_text())
 
 
 def counts_in_files(folder):
