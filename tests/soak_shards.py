@@ -99,7 +99,9 @@ def shard_of(test_id: str) -> int:
 
 
 def _shard_of_item(item: pytest.Item) -> int:
-    is_in_ci = any(mark.kwargs.get("ci") for mark in item.iter_markers("soak"))
+    # A case's own mark comes last, and overrides those of its function and its module.
+    marks = [each for node in item.listchain() for each in node.own_markers if each.name == "soak"]
+    is_in_ci = bool(marks) and marks[-1].kwargs.get("ci")
     return CI_SHARD if is_in_ci else shard_of(item.nodeid)
 
 

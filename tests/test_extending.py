@@ -149,6 +149,7 @@ def test_documented_plain_locust_command_runs_against_a_cluster(project: Project
     assert len({name.split()[0] for name in names}) > 2, "every service takes part"
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("page", versions("A load scenario", "python"))
 def test_documented_load_scenario_runs_from_its_own_file(project: Project, page: str) -> None:
     (project.root / "credit.py").write_text(printed(page, "A load scenario", "python"))
@@ -179,6 +180,7 @@ def test_documented_checker_is_discovered_and_passes_on_valid_evidence(project, 
     assert {found[f"reference_numbers_{page}"] for page in PAGES} == {"pass"}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("page", versions("A drill", "toml"))
 def test_documented_new_drill_is_valid(page, tmp_path):
     (tmp_path / "mine.toml").write_text(printed(page, "A drill", "toml"))
@@ -199,6 +201,7 @@ def test_documented_new_drill_runs_with_the_new_checker(project: Project, page: 
     assert {found[f"reference_numbers_{each}"] for each in PAGES} == {"pass"}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "page",
     [

@@ -73,6 +73,7 @@ def test_service_stubs_accept_the_declared_oldest_grpcio():
     assert pin in lower_bounds(PROJECT / "proto")
 
 
+@pytest.mark.soak(ci=True)
 def test_client_and_cli_work_beside_application_packages_with_clashing_names(tmp_path):
     add_application(tmp_path)
     program = "from kessai import Client; import node; print(node.OWNER)"

@@ -65,6 +65,7 @@ def checkout_only_strings(tree):
             yield node.value
 
 
+@pytest.mark.soak(ci=True)
 def test_messages_have_no_checkout_only_path_or_command():
     """User-facing text names no path or command that exists only in a source checkout.
 
@@ -176,6 +177,7 @@ def test_wheel_has_the_pages_and_sample_files_that_its_docs_name(site):
     assert {path.relative_to(site).parts[0] for path in missing} <= checkout_only
 
 
+@pytest.mark.soak(ci=True)
 def test_installed_help_names_existing_pages_and_the_state_directory(site, tmp_path):
     script = (
         "import kessai\n"

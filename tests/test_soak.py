@@ -119,6 +119,7 @@ def test_each_soak_test_of_a_new_file_is_in_exactly_one_shard(write_tests, tmp_p
     ]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "folder", ["new", pytest.param("loadtest/model", marks=pytest.mark.soak(ci=True))]
 )

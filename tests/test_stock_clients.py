@@ -119,6 +119,7 @@ def assert_all_settle_once(cluster, fault, terminal, *target):
     assert (total.count, total.captured_minor) == (SALES, SALES * 1200)
 
 
+@pytest.mark.soak(ci=True)
 def test_documented_python_example_settles_a_payment(cluster):
     assert output_of(sys.executable, "example.py") == "PY1.20261123.000001.0200 OUTCOME_APPROVED\n"
 
@@ -133,6 +134,7 @@ def test_the_grpcurl_example_pays_and_finds_the_payment(cluster, monkeypatch):
     assert output.count("OUTCOME_APPROVED") == 2
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "fault",
     ["kill", *(pytest.param(each, marks=pytest.mark.soak) for each in ("pause", "handover"))],
@@ -149,6 +151,7 @@ def test_grpc_channel_behind_haproxy_settles_every_sale_across_a_leader_change(
     assert_all_settle_once(cluster, fault, f"H-{fault}", haproxy)
 
 
+@pytest.mark.soak(ci=True)
 async def test_documented_grpc_service_config_retries_not_leader_and_overloaded_errors():
     """With the documented gRPC retry config, a sale survives overload and not-leader errors.
 

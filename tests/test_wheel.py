@@ -19,6 +19,7 @@ PROJECT = Path(__file__).resolve().parents[1]
 LEFT_OUT = (".git", ".venv", ".kessai", ".*cache", "__pycache__", "dist", "tests", "*.png")
 
 
+@pytest.mark.soak(ci=True)
 def test_wheel_has_no_clashing_package_name_and_works_outside_the_checkout(tmp_path: Path) -> None:
     copy, site, home = tmp_path / "copy", tmp_path / "site", tmp_path / "home"
     shutil.copytree(PROJECT, copy, ignore=shutil.ignore_patterns(*LEFT_OUT))

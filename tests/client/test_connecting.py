@@ -49,6 +49,7 @@ def short_wait(monkeypatch):
     monkeypatch.setattr(base_pool, "CONNECT_WAIT_MS", 50)
 
 
+@pytest.mark.soak(ci=True)
 async def test_connection_that_takes_1200_ms_succeeds_at_the_first_dial(caller, link):
     call = asyncio.ensure_future(caller.call(link.address))
     await until_async(lambda: link.connections)
@@ -227,6 +228,7 @@ async def test_hedges_of_a_pool_pass_over_a_site_that_it_is_dialling(caller, fak
         assert list(caller.pool._channels) == [a1.address, a2.address, target]
 
 
+@pytest.mark.soak(ci=True)
 def test_unanswered_syn_ends_its_dial_before_the_connect_timeout():
     """Otherwise TCP's growing backoff would delay the first call after a partition."""
     with (

@@ -72,6 +72,7 @@ async def captured(gateway, terminal):
     return sum(each.captured_minor - each.voided_minor - each.refunded_minor for each in totals)
 
 
+@pytest.mark.soak(ci=True)
 async def test_gateway_runs_a_business_day_without_files(gateway, terminal, tmp_path, monkeypatch):
     """The stateless gateway client takes payments and closes the day without writing to disk."""
     monkeypatch.chdir(tmp_path)
@@ -168,6 +169,7 @@ def test_documented_gateway_example_pays_and_recovers_after_a_crash(
     assert all(re.fullmatch("[0-9A-Z]{12}", rrn) for rrn in results)
 
 
+@pytest.mark.soak(ci=True)
 def test_two_processes_that_resume_the_same_payments_charge_once(tls_cluster, terminal):
     script = (
         "import sys\n"

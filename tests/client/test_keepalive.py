@@ -4,6 +4,7 @@ import asyncio
 from contextlib import closing, suppress
 
 import grpc
+import pytest
 
 from kessai_client import wire
 from kessai_wire import settlement_pb2 as pb
@@ -46,5 +47,6 @@ async def call_through_a_stalled_proxy():
         await server.stop(0)
 
 
+@pytest.mark.soak(ci=True)
 def test_call_through_a_stalled_proxy_fails_before_its_deadline():
     assert asyncio.run(call_through_a_stalled_proxy()) is grpc.StatusCode.UNAVAILABLE

@@ -97,6 +97,7 @@ def remote(request):
         assert (local.received, local.ledger) == ([], {})
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("proxy", [None, True])
 async def test_sale_through_a_tunnel_is_approved_with_tls(connect, tls_cluster, follower, proxy):
     nodes = directory(tls_cluster.topology)
@@ -194,6 +195,7 @@ def test_cli_pays_through_the_tunnel_addresses_in_its_topology(
     assert remote.ledger
 
 
+@pytest.mark.soak(ci=True)
 async def test_client_switches_to_direct_node_addresses_when_the_proxy_goes_down(
     connect, monkeypatch
 ):

@@ -21,6 +21,7 @@ def test_released_links_resolve(release):
     assert [link for link in links if not resolves(link)] == []
 
 
+@pytest.mark.soak(ci=True)
 def test_next_snapshot_has_every_alarms_runbook_and_no_broken_link():
     links = current_links()
     assert {f"operations/{each.runbook}.md" for each in ALARM_TYPES.values()} <= links

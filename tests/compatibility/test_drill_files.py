@@ -79,6 +79,7 @@ SLOWER = (
 )
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "name", ["two-crashes-two-copies", *(pytest.param(n, marks=pytest.mark.soak) for n in SLOWER)]
 )
@@ -88,6 +89,7 @@ def test_drill_in_the_old_file_format_passes_on_the_simulator(name, tmp_path):
     assert verdict.ruling is Ruling.PASS, "\n".join(map(sentence, log.events))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("size", [{"in_sync": 2}, {"standby_in_sync": 1}])
 def test_drill_await_step_times_out_if_the_in_sync_replica_count_differs(size, tmp_path):
     drill = old_drill({"do": "await", "within_s": 1, **size}, topology="one-site-3node")

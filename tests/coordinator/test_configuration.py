@@ -85,6 +85,7 @@ def test_quorum_index_is_the_highest_log_index_stored_on_a_write_quorum() -> Non
     assert quorum_index(configured(1, 0), {A[0]: 4, A[1]: 9}) == 4
 
 
+@pytest.mark.soak(ci=True)
 @given(
     a=st.integers(1, 5),
     b=st.integers(0, 5),

@@ -305,6 +305,7 @@ async def promote(
     )
 
 
+@pytest.mark.soak(ci=True)
 async def test_E5_site_change_reports_an_unknown_outcome_if_all_responses_are_lost(
     world: SessionHarness,
 ) -> None:

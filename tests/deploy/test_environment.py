@@ -55,6 +55,7 @@ def test_child_processes_do_not_inherit_settings_meant_for_other_systems(
         cluster.kill(["e1"])
 
 
+@pytest.mark.soak(ci=True)
 def test_cli_ignores_proxy_variables(corporate, etcd):
     script = f"""
 import kessai

@@ -66,6 +66,7 @@ def run(tmp_path):
     return run_program
 
 
+@pytest.mark.soak(ci=True)
 def test_extras_are_added_on_first_use_and_only_with_the_locked_hash(run, tmp_path):
     assert run("python", "-m", "deploy.packages").stderr == "kessai: installing base\n"
     (wheel,) = tmp_path.glob("matrix*.whl")
@@ -81,6 +82,7 @@ def test_extras_are_added_on_first_use_and_only_with_the_locked_hash(run, tmp_pa
     assert run("ansible-playbook", "-i", "two words").stdout == "['-i', 'two words']\n"
 
 
+@pytest.mark.soak(ci=True)
 def test_offline_setting_refuses_a_missing_package_and_accepts_an_installed_one(run):
     install = ("python", "-m", "deploy.packages")
     refused = run(*install, KESSAI_OFFLINE="1")

@@ -159,6 +159,7 @@ async def test_a_registry_update_applies_to_the_next_payment(engine, command):
     assert list(await engine.read_rows(Table.REGISTRY, keys)) == [registry.HEAD_KEY]
 
 
+@pytest.mark.soak(ci=True)
 async def test_audit_and_export_both_include_a_settled_sale(engine, command):
     receipt = await engine.submit(command(CREDIT, Type.SALE))
     report = await engine.audit(0)
@@ -170,6 +171,7 @@ async def test_audit_and_export_both_include_a_settled_sale(engine, command):
     assert engine.status().log_format == newest_format()
 
 
+@pytest.mark.soak(ci=True)
 async def test_an_archived_payment_is_gone_but_is_never_settled_again_or_denied(start, command):
     sale, unclosed = command(CREDIT, Type.SALE), command(CREDIT, Type.SALE, terminal="T2")
     async with start() as engine:
@@ -242,6 +244,7 @@ def days_with_retention(embedded):
     assert read_horizon(ledger).removed > 20
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "batches", [plain_day, pytest.param(days_with_retention, marks=pytest.mark.soak)]
 )
@@ -311,6 +314,7 @@ def pay(replicas, stan):
     return reply
 
 
+@pytest.mark.soak(ci=True)
 def test_approved_payments_survive_a_failover(replicas):
     before = [pay(replicas, stan) for stan in range(1, 6)]
     replicas.fail_over()
@@ -320,6 +324,7 @@ def test_approved_payments_survive_a_failover(replicas):
     assert pay(replicas, 6).rrn > before[-1].rrn
 
 
+@pytest.mark.soak(ci=True)
 def test_other_payments_continue_when_a_page_is_damaged(replicas):
     first, *_, last = (pay(replicas, stan) for stan in range(1, 51))  # more than one page
     replicas.damage_payment(first.idempotency_key)

@@ -65,6 +65,7 @@ def test_node_refuses_to_start_with_a_missing_certificate_or_a_public_plaintext_
     assert said in done.stderr
 
 
+@pytest.mark.soak(ci=True)
 def test_node_on_a_full_disk_reports_the_cause_until_sigterm(tmp_path: Path) -> None:
     faults, topology = tmp_path / "faults", small.topology()
     settings = replace(topology.settings("a1", tmp_path), disk_fault_file=str(faults))

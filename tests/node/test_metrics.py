@@ -168,6 +168,7 @@ async def test_metrics_server_closes_an_idle_connection(
         server.server_close()
 
 
+@pytest.mark.soak(ci=True)
 async def test_metrics_over_tls_accept_a_watcher_but_not_etcd_or_a_revoked_certificate(
     tmp_path: Path,
 ) -> None:

@@ -110,6 +110,7 @@ async def test_stopping_an_etcd_session_deletes_its_leader_key_and_node_record(
 # --- Faults of etcd in a campaign -------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 async def test_election_is_won_if_its_etcd_transaction_commits_after_the_timeout(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
@@ -161,6 +162,7 @@ async def test_node_record_is_republished_under_a_new_etcd_lease_after_lease_los
     assert after.lease != before.lease
 
 
+@pytest.mark.soak(ci=True)
 async def test_node_record_that_disappears_under_a_valid_lease_is_republished(
     world: SessionHarness,
 ) -> None:
@@ -185,6 +187,7 @@ async def test_leaders_configuration_change_is_visible_to_other_sessions(
     await until_async(lambda: ConfigurationSeen(smaller, passed.revision) in b.events)
 
 
+@pytest.mark.soak(ci=True)
 async def test_configuration_change_is_unknown_without_etcd_quorum_and_passes_on_retry(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:

@@ -95,6 +95,7 @@ async def test_etcd_put_raises_unavailable_if_no_member_is_reachable() -> None:
     await etcd_client.close()
 
 
+@pytest.mark.soak(ci=True)
 async def test_etcd_put_to_a_paused_member_has_unknown_outcome_and_causes_failover(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
@@ -111,6 +112,7 @@ async def test_etcd_put_to_a_paused_member_has_unknown_outcome_and_causes_failov
     await etcd_client.close()
 
 
+@pytest.mark.soak(ci=True)
 async def test_read_fails_over_from_a_paused_etcd_member(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
@@ -123,6 +125,7 @@ async def test_read_fails_over_from_a_paused_etcd_member(
     await etcd_client.close()
 
 
+@pytest.mark.soak(ci=True)
 async def test_committed_etcd_write_has_unknown_outcome_if_its_response_is_lost(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
@@ -247,6 +250,7 @@ async def test_client_proactively_leaves_an_etcd_member_that_lost_its_leader(
             assert etcd_client.endpoint in etcd.endpoints
 
 
+@pytest.mark.soak(ci=True)
 async def test_etcd_watch_stream_ends_when_the_client_fails_over_to_another_member(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:
@@ -406,6 +410,7 @@ class RecordingLeaseKeeper:
         await until_async(lambda: len(self.granted) >= times)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("fault", [pytest.param("kill", marks=pytest.mark.soak), "pause"])
 async def test_lease_survives_the_failure_of_the_etcd_member_that_renewed_it(
     etcd: EtcdCluster, fault: str

@@ -99,6 +99,7 @@ async def test_operators_move_stands_until_that_disk_is_slow(etcd, placement, at
     await until_async(lambda: etcd.leader() == 2)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.asyncio
 async def test_new_term_after_a_silence_is_an_election(etcd, placement, at_witness, monkeypatch):
     monkeypatch.setattr(leader_placement, "SHORTEST_ELECTION_S", 0.4)

@@ -56,6 +56,7 @@ def simulation() -> Iterator[AutomaticFailoverCluster]:
     made.close()
 
 
+@pytest.mark.soak(ci=True)
 def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(
     simulation: AutomaticFailoverCluster,
 ) -> None:
@@ -169,6 +170,7 @@ def test_a_failover_event_names_the_old_leader_and_the_cause(simulation):
     assert 0 < int(found[1]) < 3_000
 
 
+@pytest.mark.soak(ci=True)
 def test_coordinators_only_propose_a_failover_while_paused_and_fail_over_on_resume(simulation):
     """While automatic failover is paused, a site outage is only logged; on resume it fails over."""
     simulation.etcd.transact("operator", (), (Put(KEYS.pause, b"{}"),))
@@ -183,6 +185,7 @@ def test_coordinators_only_propose_a_failover_while_paused_and_fail_over_on_resu
     assert simulation.events("failover")[0].why.startswith("a1 to b")
 
 
+@pytest.mark.soak(ci=True)
 def test_coordinator_report_lists_the_probe_result_of_each_node(
     simulation: AutomaticFailoverCluster,
 ) -> None:

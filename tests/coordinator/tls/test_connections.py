@@ -189,6 +189,7 @@ def test_tls_session_cannot_be_resumed_after_its_ca_is_replaced(folder: Path) ->
     assert said == b""
 
 
+@pytest.mark.soak(ci=True)
 def test_cached_peer_certificate_is_rejected_once_its_ca_is_replaced(folder: Path) -> None:
     node = Credentials(folder / "a1")
     operator = (folder / "operator" / "certificate.pem").read_text()

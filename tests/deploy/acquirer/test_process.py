@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
+import pytest
 from msgspec.structs import replace
 
 from coordinator.runtime.settings import dump
@@ -28,6 +29,7 @@ def start_process(settings_file):
             process.kill()
 
 
+@pytest.mark.soak(ci=True)
 async def test_books_and_duplicate_detection_survive_a_kill_with_a_torn_line(tmp_path):
     ca, (address,), folder = generate_ca("bank"), free_addresses(1), tmp_path / "data"
     file = tmp_path / "settings.json"

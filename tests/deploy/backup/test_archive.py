@@ -44,6 +44,7 @@ def archived_records(harness):
     return [line for line in lines if line["kind"] == "record"]
 
 
+@pytest.mark.soak(ci=True)
 def test_planning_in_small_parts_archives_each_record_once(cluster, harness, monkeypatch):
     monkeypatch.setattr(archiver, "PART_ROWS", 7)
     for cluster.now_ms, batch in retained_days(3, 150):
@@ -61,6 +62,7 @@ def test_planning_in_small_parts_archives_each_record_once(cluster, harness, mon
     assert plan_for(cluster.storage, cluster.horizon, cluster.now_ms) == ([], kept)
 
 
+@pytest.mark.soak(ci=True)
 def test_a_first_pass_takes_a_few_dates_at_a_time_and_later_ones_take_one(cluster, harness):
     approved(*cluster.apply(cluster.command(CREDIT, Type.SALE, date=20000101, terminal="WRONG")))
     cluster.trade(60)
@@ -167,6 +169,7 @@ def test_a_record_that_changes_after_it_was_archived_is_read_in_its_newest_versi
     assert harness.command("verify")[1]["archived"] == 5
 
 
+@pytest.mark.soak(ci=True)
 def test_two_services_archive_together_and_stop_when_cancelled(cluster, harness):
     cluster.age(10)
     services, start = [cluster.archiver(), cluster.archiver()], threading.Barrier(2)
@@ -293,6 +296,7 @@ def test_another_ledger_of_the_same_name_may_use_the_archive_only_if_it_was_rest
     cluster.archiver().run_once()
 
 
+@pytest.mark.soak(ci=True)
 def test_verify_compares_the_archive_with_what_the_backed_up_ledger_has_deleted(cluster, harness):
     cluster.age()
     cluster.archiver().run_once()

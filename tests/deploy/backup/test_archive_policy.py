@@ -96,6 +96,7 @@ def test_the_archive_follows_its_ledger_to_another_engine_and_admits_no_other(cl
         cluster.archiver().run_once()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("is_service", [False, True])
 def test_archiving_continues_through_an_upgrade_without_a_step(cluster, harness, is_service):
     cluster.log_format = 8
@@ -119,6 +120,7 @@ def test_archiving_continues_through_an_upgrade_without_a_step(cluster, harness,
     assert cluster.read("find", sales[0]).exit_code == 2
 
 
+@pytest.mark.soak(ci=True)
 def test_duplicates_do_not_hide_that_an_older_copy_of_format_1_is_adopted(cluster, harness):
     cluster.log_format = 8
     sales = cluster.trade(35)
@@ -164,6 +166,7 @@ def test_A7_an_older_copy_never_denies_a_record_that_left_the_ledger_late(cluste
     assert cluster.read("list").exit_code == 1
 
 
+@pytest.mark.soak(ci=True)
 def test_A7_the_service_finds_a_damaged_object_and_only_its_date_is_in_doubt(
     cluster, harness, monkeypatch
 ):

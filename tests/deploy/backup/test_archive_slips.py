@@ -265,6 +265,7 @@ class Operator:
         print(self.seen)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("seed", "rounds"),
     [(0, 1), *(pytest.param(seed, 3, marks=pytest.mark.soak(ci=True)) for seed in range(1, 11))],

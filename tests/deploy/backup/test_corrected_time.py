@@ -26,6 +26,7 @@ def correct(harness, to_ms):
         replica.commit(encode_batch(to_ms, (correction_command(to_ms),)))
 
 
+@pytest.mark.soak(ci=True)
 def test_restore_to_a_time_after_a_correction_has_every_earlier_payment(harness, service):
     at_ms = wall_ms() + 1000
     correct(harness, at_ms)

@@ -94,6 +94,7 @@ def test_a_lagging_follower_does_not_make_the_backup_look_current(harness):
     assert harness.ship()[1] == before
 
 
+@pytest.mark.soak(ci=True)
 def test_backup_starts_a_new_timeline_only_when_every_node_has_pruned_the_needed_log(harness):
     """The backup starts a separate log history only if no node still has the entries it needs."""
     for replicas, number in (([harness.a2], 1), ([harness.a1, harness.a2], 2)):
@@ -148,6 +149,7 @@ def test_overlapping_log_segments_of_two_backup_services_restore_the_exact_ledge
     assert harness.restored_digest() == harness.a1.digest()
 
 
+@pytest.mark.soak(ci=True)
 def test_backup_target_refuses_another_cluster_unless_it_was_restored_from_there(harness):
     """A backup location accepts only its own cluster, or one that was restored from it."""
     with pytest.raises(BackupError, match="holds backups of test, not other"):
@@ -243,6 +245,7 @@ def test_interrupted_snapshot_upload_is_deleted_from_the_backup(harness):
     assert not (harness.folder / snapshot.path).exists()
 
 
+@pytest.mark.soak(ci=True)
 def test_retention_keeps_the_snapshots_and_segments_needed_to_restore_its_period(harness):
     repository = harness.repository
     for minutes in (1, 2):
@@ -432,6 +435,7 @@ def test_one_off_backup_deletes_expired_snapshots_even_if_the_target_is_full(har
     assert harness.command("verify")[1]["snapshots"] == 1
 
 
+@pytest.mark.soak(ci=True)
 def test_backup_service_retries_failed_pruning_and_counts_each_error(harness, monkeypatch):
     def denied(*arguments):
         raise BackupError("cannot delete")

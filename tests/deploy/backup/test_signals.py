@@ -34,6 +34,7 @@ with interrupt_on_signals():
 """
 
 
+@pytest.mark.soak(ci=True)
 def test_sigterm_ends_the_backup_service_while_its_target_hangs(tmp_path):
     options = ["-t", "one-site-3node", "--to", tmp_path, "-r", keys.generate(tmp_path / "key")]
     command = [sys.executable, "-c", STUCK_TARGET, *options, "--json"]

@@ -62,6 +62,7 @@ def document(result: Result) -> dict[str, object]:
     return found
 
 
+@pytest.mark.soak(ci=True)
 def test_stop_and_restart_act_on_the_named_processes_only(shell):
     cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
     before = {name: cluster.pid(name) for name in cluster.running()}
@@ -86,12 +87,14 @@ def test_status_shows_the_leader_and_nodes_as_text_and_json(shell: Shell) -> Non
     assert isinstance(as_json["alarms"], list)
 
 
+@pytest.mark.soak(ci=True)
 def test_up_prints_the_gateway_certificate(shell: Shell) -> None:
     folder = str(document(shell.run("up", "--json"))["gateway_certificate"])
     assert Path(folder, "certificate.pem").is_file()
     assert folder in shell.run("up").output
 
 
+@pytest.mark.soak(ci=True)
 def test_repeating_the_up_and_init_commands_changes_nothing(shell: Shell) -> None:
     cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
     before = [cluster.pid(name) for name in cluster.running()]
@@ -110,6 +113,7 @@ def test_audit_reports_that_all_replicas_agree(shell: Shell) -> None:
     assert as_json["ok"] is True
 
 
+@pytest.mark.soak(ci=True)
 def test_handover_moves_leadership_to_the_target_and_rejects_invalid_targets(shell: Shell) -> None:
     for _ in range(10):
         leader = document(shell.run("status", "--json"))["leader"]
@@ -128,6 +132,7 @@ def test_handover_moves_leadership_to_the_target_and_rejects_invalid_targets(she
     assert f"JST  {operator()}  handover-requested" in shell.run("events").output
 
 
+@pytest.mark.soak(ci=True)
 def test_failover_pause_shows_in_status_until_it_is_resumed(shell):
     assert document(shell.run("pause", "--reason", "cabling", "--json"))["changed"]
     assert document(shell.run("status", "--json"))["pause"]["reason"] == "cabling"
@@ -146,6 +151,7 @@ def site(shell: Shell, *arguments: str) -> Result:
     return result
 
 
+@pytest.mark.soak(ci=True)
 def test_site_switch_moves_the_active_site_to_the_standby_and_back(shell: Shell) -> None:
     assert site(shell, "switch", "--to", "c").exit_code == 1
     assert "dry run: site a -> site b" in site(shell, "switch", "--to", "b", "--dry-run").output
@@ -170,6 +176,7 @@ def test_new_disk_is_refused_for_an_in_sync_replica(shell: Shell) -> None:
     assert "reinitialising b3 would remove an in-sync replica" in result.output
 
 
+@pytest.mark.soak(ci=True)
 def test_logs_prints_the_requested_lines_and_rejects_an_unknown_process(shell: Shell) -> None:
     assert len(shell.run("logs", "a1", "-n", "1").output.splitlines()) == 1
     assert shell.run("logs", "a1", "-n", "0").output == ""

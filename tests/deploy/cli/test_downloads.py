@@ -102,6 +102,7 @@ def test_offline_setting_stops_pip(tmp_path, monkeypatch):
         wheels.install(wheels.requirements({"click"}, "3.11"), "3.11", tmp_path)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("variable", ["PIP_INDEX_URL", "PIP_PROXY"])
 def test_error_of_pip_holds_no_credential(variable, tmp_path, monkeypatch):
     for name in [name for name in os.environ if re.search("^PIP_|_PROXY$", name.upper())]:

@@ -61,6 +61,7 @@ def cluster(tmp_path):
     return local
 
 
+@pytest.mark.soak(ci=True)
 def test_up_after_total_data_loss_needs_the_new_ledger_option(cluster):
     """`kessai up` starts an empty ledger in place of a lost one only with `--new-ledger`."""
     lost_id = cluster.record.read()
@@ -83,6 +84,7 @@ def test_up_after_total_data_loss_needs_the_new_ledger_option(cluster):
     assert "changed nothing" in cluster.run("up", "--new-ledger")
 
 
+@pytest.mark.soak(ci=True)
 def test_unrecorded_cluster_id_is_saved_by_the_status_up_init_and_down_commands(cluster):
     """If the local cluster id file is missing, everyday commands write it again."""
     cluster_id = cluster.record.read()
@@ -103,6 +105,7 @@ def test_up_is_refused_when_nodes_lost_their_data_but_etcd_is_intact(cluster):
     cluster.run("up")
 
 
+@pytest.mark.soak(ci=True)
 def test_new_disk_command_needs_force_for_an_in_sync_node_during_an_outage(cluster, monkeypatch):
     """`kessai new-disk` needs `--force` to wipe an in-sync node while there is no leader."""
     monkeypatch.setattr(deploy.cli.new_disk, "_ELECTION_WAIT_S", 0)
@@ -113,6 +116,7 @@ def test_new_disk_command_needs_force_for_an_in_sync_node_during_an_outage(clust
     assert (cluster.root / "data/a1/aside-1").exists()
 
 
+@pytest.mark.soak(ci=True)
 def test_edited_topology_is_refused_by_new_disk_command_but_down_stops_every_process(cluster):
     """After a topology edit, `new-disk` refuses to act, but `down` still stops the old nodes."""
     cluster.file.write_text(cluster.file.read_text().replace('"a1"', '"a9"'))

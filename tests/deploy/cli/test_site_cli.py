@@ -130,6 +130,7 @@ def audited(endpoints: dict[str, Endpoint], *arguments: str) -> Result:
         patch.undo()
 
 
+@pytest.mark.soak(ci=True)
 def test_repeated_audit_prints_each_round_and_a_summary() -> None:
     names = ("a1", "a2", "a3", "b1", "b2", "b3")
     with serving(*(FakeReplica(name) for name in names)) as endpoints:

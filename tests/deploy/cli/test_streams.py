@@ -112,6 +112,7 @@ def test_non_blocking_pipe_gets_all_output():
     assert received == 4_000_000 + len("\nbytes\n")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("command", "status"),
     [("validate renewed-3node", 0), ("drill run --no-such-option --json", 3)],
@@ -121,6 +122,7 @@ def test_any_command_keeps_its_exit_status(command, status, full_disk, closed_pi
     assert done.returncode == status
 
 
+@pytest.mark.soak(ci=True)
 def test_command_whose_product_is_its_output_fails_without_it(full_disk, closed_pipe):
     done = run_python("kessai.py", "drill", "show", "demo", stdout=full_disk)
     assert done.returncode == 1

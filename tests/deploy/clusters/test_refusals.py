@@ -57,6 +57,7 @@ def raised(cluster):
     return {each.kind: each.sentence for each in alarms(fetch_status(cluster, LIMIT_S))}
 
 
+@pytest.mark.soak(ci=True)
 def test_status_prints_one_error_and_no_grpc_log_with_certificates_of_another_ca(own, tmp_path):
     file = tmp_path / "foreign.toml"
     file.write_bytes(topology_toml(msgspec.structs.replace(own, tls=str(tmp_path / "foreign"))))

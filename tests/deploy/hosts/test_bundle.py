@@ -163,6 +163,7 @@ def test_bundle_is_not_written_into_an_existing_non_bundle_directory(staging, tm
         write_bundle(staging(), tmp_path, package.OWN_PYTHON, print)
 
 
+@pytest.mark.soak(ci=True)
 def test_installation_bundle_can_be_rewritten_after_an_interrupted_write(
     staging, tmp_path, monkeypatch
 ):

@@ -120,6 +120,7 @@ def test_environment_file_in_another_encoding_is_refused(tmp_path, encoding):
         read_environment(file)
 
 
+@pytest.mark.soak(ci=True)
 @settings(max_examples=200, derandomize=True, deadline=None, database=None)
 @given(st.lists(st.sampled_from(["A=", "export ", "x", *" \n'\"\\#="]), max_size=10).map("".join))
 def test_environment_file_is_refused_or_converted_idempotently(tmp_path_factory, text):

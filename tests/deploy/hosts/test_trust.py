@@ -78,6 +78,7 @@ def test_install_is_refused_when_only_the_merchant_ca_differs_from_the_installed
         first.install()
 
 
+@pytest.mark.soak(ci=True)
 def test_ca_replacement_runbook_is_accepted_at_each_step(first, config, tmp_path):
     """A host accepts each step of a CA rotation: trust both, swap the key, drop the old CA."""
     new, own = Operator(tmp_path / "next").certificates, first.certificates

@@ -349,6 +349,7 @@ def test_values_under_an_empty_heading_are_reported(text):
     assert table.summary().warnings == ["line 2: column 2 has no heading, and is ignored"]
 
 
+@pytest.mark.soak(ci=True)
 def test_random_workbook_gives_all_its_yen_or_is_refused(book):
     draw, outcomes = random.Random(1), set()
     for _ in range(40):

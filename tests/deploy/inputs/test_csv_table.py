@@ -54,6 +54,7 @@ def test_csv_error_names_its_cause(tmp_path, text, message):
         read(tmp_path, text.encode())
 
 
+@pytest.mark.soak(ci=True)
 def test_random_csv_round_trips_and_a_corrupt_byte_raises_only_input_errors(tmp_path):
     draw, path, errors = random.Random(1), tmp_path / "t.csv", []
     for _ in range(100):

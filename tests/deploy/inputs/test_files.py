@@ -87,6 +87,7 @@ def test_toml_load_error_names_the_file_and_the_cause(load, old, new, message):
         load(TEXT.replace(old, new))
 
 
+@pytest.mark.soak(ci=True)
 def test_oversized_and_binary_files_are_refused_in_one_short_line(load):
     assert load("#" * files.MAX_BYTES) == Plan()
     for content, message in [

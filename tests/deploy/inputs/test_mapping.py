@@ -61,6 +61,7 @@ def to_toml(rules):
     )
 
 
+@pytest.mark.soak(ci=True)
 def test_random_rules_mean_the_same_inline_in_a_file_and_pasted_from_a_message(tmp_path):
     rng, path = random.Random(54), tmp_path / "m.toml"
     for _ in range(200):
@@ -74,6 +75,7 @@ def test_random_rules_mean_the_same_inline_in_a_file_and_pasted_from_a_message(t
         assert read_mapping(shlex.split(format_rule(*each))[1] for each in pairs) == mapping
 
 
+@pytest.mark.soak(ci=True)
 def test_damaged_rules_raise_only_input_errors(tmp_path):
     rng, path, errors = random.Random(54), tmp_path / "m.toml", 0
     for _ in range(400):

@@ -230,6 +230,7 @@ def test_workbook_past_a_limit_is_refused_before_any_row_is_read(
         CsvTable(path, COLUMNS)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [

@@ -127,6 +127,7 @@ def test_tool_and_its_library_come_from_a_mirror_with_its_own_key(
     assert not (tmp_path / "hook-ran").exists()
 
 
+@pytest.mark.soak(ci=True)
 def test_mirror_with_an_unknown_key_is_refused_with_the_reason(mirror, etc, tmp_path):
     (etc / "a.list").write_text(f"deb {mirror.url} bookworm main\n")
     with pytest.raises(ToolMissing, match=r"404.*trixie: .*is not signed") as failure:
@@ -150,6 +151,7 @@ def test_unreachable_mirror_is_asked_for_one_suite_only(is_silent, reason, etc, 
     assert PASSWORD not in str(failure.value)
 
 
+@pytest.mark.soak(ci=True)
 def test_offline_setting_sends_no_request_and_accepts_an_earlier_download(
     mirror, etc, tmp_path, monkeypatch
 ):
@@ -202,6 +204,7 @@ def test_message_without_a_credential_is_unchanged():
     assert without_credentials(text) == text
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("is_garbled", [False, True])
 def test_token_in_a_mirror_s_path_is_masked(is_garbled, archive, mirror, etc, tmp_path):
     token = f"path-token-{is_garbled}"

@@ -104,6 +104,7 @@ def test_killing_a_site_ends_only_its_processes_and_start_restarts_them(
     await_etcd_healthy(cluster)
 
 
+@pytest.mark.soak(ci=True)
 def test_paused_processes_stop_responding_until_resumed(cluster: ProcessCluster) -> None:
     cluster.pause(["b1", "e1", "e2"])
     assert cluster.statuses(timeout_s=0.3)["b1"] is None
@@ -193,6 +194,7 @@ def test_cluster_rejects_disk_clock_and_network_faults_it_was_not_set_up_for(
     assert Folder(tmp_path).clock("a1").read_bytes() == b"-3600\n"
 
 
+@pytest.mark.soak(ci=True)
 def test_failed_node_start_shows_the_log_and_leaves_no_process(tmp_path: Path) -> None:
     cluster = small.stub_cluster(tmp_path, owned=False)
     (tmp_path / "data" / "a2").mkdir(parents=True)
@@ -212,6 +214,7 @@ def test_port_in_use_error_names_the_port_and_the_listening_process(tmp_path: Pa
     check_free([("metrics of a2", address)])
 
 
+@pytest.mark.soak(ci=True)
 def test_start_is_refused_while_the_cluster_runs_with_another_topology(tmp_path: Path) -> None:
     first = small.stub_cluster(tmp_path, owned=False)
     changed = msgspec.structs.replace(first.topology, copies_min=1)
@@ -236,6 +239,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.soak(ci=True)
 def test_temporary_cluster_exits_when_the_process_that_started_it_is_killed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", OWNER, str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as owner:
@@ -254,6 +258,7 @@ def test_temporary_cluster_exits_when_the_process_that_started_it_is_killed(tmp_
 # --- members of etcd, and which kind of cluster will do -------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 def test_etcd_leader_is_found_before_and_after_an_election(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path) as cluster:
         members = cluster.members
@@ -439,6 +444,7 @@ def test_cluster_refuses_to_start_after_its_ledger_was_moved_to_postgres(tmp_pat
     assert not cluster.running()
 
 
+@pytest.mark.soak(ci=True)
 def test_non_local_server_address_is_refused_unless_a_local_listen_address_is_set():
     """A local cluster rejects another machine's IP address, unless `listen` gives a local one."""
     topology = find("one-site-3node")

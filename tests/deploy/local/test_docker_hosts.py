@@ -97,6 +97,7 @@ def test_installed_docker_compose_plugin_is_preferred_to_downloading_one(tmp_pat
     assert engine.compose_command(print) == ("docker", "compose")
 
 
+@pytest.mark.soak(ci=True)
 def test_a_compose_file_quotes_paths_and_disables_proxies(tmp_path):
     root = tmp_path / "it's (決済) $HOME"
     services = compose.document(find("one-site-3node"), root, "kessai:1")["services"]
@@ -111,6 +112,7 @@ def test_a_compose_file_quotes_paths_and_disables_proxies(tmp_path):
     assert subprocess.run(check).returncode == 1
 
 
+@pytest.mark.soak(ci=True)
 def test_a_regenerated_compose_file_lets_a_replaced_etcd_member_join(tmp_path):
     """In a regenerated Compose file, a wiped etcd member joins instead of bootstrapping."""
 

@@ -122,6 +122,7 @@ def hosts_file(tmp_path):
     return file
 
 
+@pytest.mark.soak(ci=True)
 def test_bundle_names_its_etcd_and_the_next_bundle_keeps_it(
     hosts_file, binary, tmp_path, monkeypatch
 ):

@@ -31,6 +31,7 @@ def test_ports_move_only_if_one_is_held_on_every_address(monkeypatch, busy, chos
         assert peer_address(moved)[1] == chosen
 
 
+@pytest.mark.soak(ci=True)
 def test_busy_address_that_cannot_move_is_named_with_its_holder():
     with socket.create_server(("127.0.1.1", 0)) as holder:
         address = f"127.0.1.1:{holder.getsockname()[1]}"

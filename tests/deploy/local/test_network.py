@@ -75,6 +75,7 @@ def assert_full_connectivity(net: NetworkHarness) -> None:
         assert net.probe((each, "tcp", "terminals", PATIENCE_S)) == ["unreachable"]
 
 
+@pytest.mark.soak(ci=True)
 def test_hosts_reach_each_other_in_the_default_topology(built: NetworkHarness) -> None:
     assert_full_connectivity(built)
 
@@ -90,6 +91,7 @@ def test_hosts_reach_each_other_in_every_built_in_topology(path: Path) -> None:
         assert_full_connectivity(net)
 
 
+@pytest.mark.soak(ci=True)
 def test_site_partition_drops_packets_but_the_management_host_reaches_both_sides(
     net: NetworkHarness,
 ) -> None:
@@ -99,6 +101,7 @@ def test_site_partition_drops_packets_but_the_management_host_reaches_both_sides
     assert net.probe(("room", "tcp", "a1", 20.0), ("b1", "tcp", "room", 20.0)) == ["ok", "ok"]
 
 
+@pytest.mark.soak(ci=True)
 def test_tcp_connection_survives_a_temporary_partition(net: NetworkHarness) -> None:
     assert net.probe(("a1", "hold", "b1", PATIENCE_S)) == ["ok"]
     net.set(*APART)
@@ -107,6 +110,7 @@ def test_tcp_connection_survives_a_temporary_partition(net: NetworkHarness) -> N
     assert net.probe(("a1", "talk", "b1", PATIENCE_S)) == ["ok"]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("wrong", "hears"), [(APART[0], 0), (APART[1], 30)])
 def test_one_way_partition_drops_packets_in_that_direction_only(
     net: NetworkHarness, wrong: Cut, hears: int
@@ -125,6 +129,7 @@ def counter(net: NetworkHarness, host: str, protocol: str, name: str) -> int:
     return int(values[names.index(name)])
 
 
+@pytest.mark.soak(ci=True)
 def test_partition_between_two_hosts_applies_on_every_switch(net: NetworkHarness) -> None:
     net.set(Cut("a1", "a2"), Cut("a2", "a1"))
     for switch in (0, 1, 2):
@@ -132,6 +137,7 @@ def test_partition_between_two_hosts_applies_on_every_switch(net: NetworkHarness
         assert counted(net, "a1", "a3", 20, switch)[0] == 20
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("number", soak_except([1, 2], 1))
 def test_traffic_continues_without_loss_when_one_switch_is_down(
     net: NetworkHarness, number: int
@@ -168,6 +174,7 @@ def test_host_with_one_port_down_is_reached_through_the_other_switch(net: Networ
         assert counter(net, switch, "Icmp", "OutTimeExcds") == 0
 
 
+@pytest.mark.soak(ci=True)
 def test_lossy_switch_drops_its_share_of_packets_without_rerouting(net: NetworkHarness) -> None:
     net.set(SwitchLoss("switch:a/1", 0.4))
     expected = MANY * 0.6**2  # there and back
@@ -178,6 +185,7 @@ def test_lossy_switch_drops_its_share_of_packets_without_rerouting(net: NetworkH
     assert counted(net, "a1", "a2", 200)[0] == 200
 
 
+@pytest.mark.soak(ci=True)
 def test_delay_and_loss_apply_to_the_link_between_sites(net: NetworkHarness) -> None:
     ways = ("site:a", "site:b"), ("site:b", "site:a")
     net.set(*(Delay(*way, 30) for way in ways), *(Loss(*way, 0.3) for way in ways))
@@ -272,6 +280,7 @@ def users_of(namespaces: set[str]) -> list[str]:
     return found
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("number", soak_except([None, signal.SIGKILL], signal.SIGKILL))
 def test_network_leaves_no_process_or_namespace_after_exit_or_sigkill(
     number: signal.Signals | None,
@@ -291,6 +300,7 @@ def test_network_leaves_no_process_or_namespace_after_exit_or_sigkill(
     assert machine() == before
 
 
+@pytest.mark.soak(ci=True)
 def test_entering_namespaces_re_executes_once_and_networks_can_be_rebuilt() -> None:
     """Entering a network namespace re-executes once; torn-down networks leave no routes."""
     code = (

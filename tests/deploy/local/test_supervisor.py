@@ -76,6 +76,7 @@ def await_inner_test(run: subprocess.Popen[bytes], file: Path) -> tuple[int, str
     return int(tests), namespace
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("end", "in_order"),
     [
@@ -125,6 +126,7 @@ def test_signalled_test_run_leaves_no_process_namespace_or_file(
     assert (tmp_path / "teardown").exists() or not in_order
 
 
+@pytest.mark.soak(ci=True)
 def test_supervisor_exits_with_the_status_of_its_command() -> None:
     assert subprocess.run([*SUPERVISOR, "sh", "-c", "exit 7"], check=False).returncode == 7
     killed = [*SUPERVISOR, "sh", "-c", "kill -KILL $$"]

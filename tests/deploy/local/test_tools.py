@@ -215,6 +215,7 @@ def test_unusable_tool_path_in_the_environment_is_an_error(tmp_path, monkeypatch
 # --- apt ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 def test_apt_mirrors_are_read_from_the_system_configuration(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

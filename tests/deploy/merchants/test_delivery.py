@@ -67,6 +67,7 @@ async def dispatching(outbox, channels):
         task.cancel()
 
 
+@pytest.mark.soak(ci=True)
 async def test_hanging_recipients_do_not_block_ordered_delivery_to_the_others(tmp_path):
     """Merchants get maintenance notices in order even while another's mail or webhook hangs."""
     name = "=?utf-8?q?=0ABcc:_x@y.example?= <b>"

@@ -36,6 +36,7 @@ def no_pauses(monkeypatch):
     monkeypatch.setattr(registry, "_MAX_PAUSE_S", 0)
 
 
+@pytest.mark.soak(ci=True)
 async def test_merchant_registry_is_previewed_applied_exported_and_enforced(
     harness, tmp_path, monkeypatch
 ):

@@ -150,6 +150,7 @@ async def test_mail_refused_after_data_fails_without_blocking_the_next_notice(
         assert states(outbox) == ["failed", "delivered"]
 
 
+@pytest.mark.soak(ci=True)
 async def test_mail_refused_for_relaying_is_delivered_after_the_repair(
     tmp_path, receiver, channels
 ):
@@ -162,6 +163,7 @@ async def test_mail_refused_for_relaying_is_delivered_after_the_repair(
         assert states(outbox) == ["delivered"] * 4
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.filterwarnings("ignore:Session.login_data")
 async def test_refused_login_pauses_the_channel_until_a_manual_retry(tmp_path, receiver, channels):
     """A rejected SMTP login pauses mail; a manual retry tries one, and sends all if it works."""
@@ -230,6 +232,7 @@ async def disconnect(server):
     server.transport.abort()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("fault", "timeout_s"), [(hang, 0.2), (disconnect, LIMIT_S)])
 async def test_mail_without_a_final_reply_is_sent_at_most_three_times(
     tmp_path, receiver, channels, fault, timeout_s
@@ -266,6 +269,7 @@ async def test_sender_restarts_do_not_raise_the_limit_of_three_unconfirmed_copie
             await until_async(lambda: states(outbox) == ["delivered"])
 
 
+@pytest.mark.soak(ci=True)
 async def test_copies_that_the_relay_refused_do_not_count_as_unconfirmed(
     tmp_path, receiver, channels
 ):

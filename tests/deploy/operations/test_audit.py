@@ -39,6 +39,7 @@ def test_busy_cluster_is_audited_at_a_future_index() -> None:
     assert len({each.chain_hash for each in found.replicas}) == 1
 
 
+@pytest.mark.soak(ci=True)
 def test_busy_node_that_takes_over_a_second_to_reply_is_audited() -> None:
     class Busy(FakeReplica):
         def Status(self, request, context):
@@ -50,6 +51,7 @@ def test_busy_node_that_takes_over_a_second_to_reply_is_audited() -> None:
     assert (found.ok, len(found.replicas)) == (True, 2)
 
 
+@pytest.mark.soak(ci=True)
 def test_audit_retries_when_the_cluster_goes_idle_before_the_chosen_index() -> None:
     """If payments stop before the log reaches the audit's index, it picks a lower index."""
     # Moving while the index is chosen, it stops before it gets there.
@@ -79,6 +81,7 @@ def test_audit_reports_diverged_replicas_and_local_inconsistencies(
         assert "a2" in told
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("third", "why"),
     [

@@ -114,6 +114,7 @@ def test_etcd_health_and_leader_can_be_queried_with_authentication_on(topology):
     assert etcd_health.leader(topology.etcd, topology.credentials(), 60) == "e1"
 
 
+@pytest.mark.soak(ci=True)
 def test_new_certificate_has_etcd_access_from_user_creation_until_revocation(topology):
     """A certificate can read etcd only after its etcd user is added, and not once revoked."""
     certificates.issue(Path(topology.tls), "small", Role.WATCHER, "noc")
@@ -126,6 +127,7 @@ def test_new_certificate_has_etcd_access_from_user_creation_until_revocation(top
     assert not allowed(topology, "watcher/noc", Get(KEYS.leader))
 
 
+@pytest.mark.soak(ci=True)
 def test_backup_restore_removes_etcd_access_from_a_revoked_operator(topology):
     certificates.issue(Path(topology.tls), "small", Role.OPERATOR, "former")
     etcd_auth.add_users(topology)  # as at the first start, from an older copy of the directory

@@ -39,6 +39,7 @@ def after_takeover(**returned):
     return with_nodes(cluster, a1=leader, **returned)
 
 
+@pytest.mark.soak(ci=True)
 def test_printed_last_site_command_is_accepted():
     advised = 0
     for count in range(len(PARTS)):

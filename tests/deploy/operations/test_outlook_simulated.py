@@ -161,6 +161,7 @@ def check_pair(topology, first, second):
     return predicted["recovery"]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("first", "second", "recovery"),
     [("ca", "a", "failover"), ("cw", "a", "manual-failover")],
@@ -203,6 +204,7 @@ def test_loss_of_the_active_site_with_manual_failover(first):
     assert check_pair(MANUAL, first, "a") not in ("in-place", "failover")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("follows_remedy", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_cooldown_delays_the_failover_as_predicted_unless_the_remedy_is_run(follows_remedy):
     with after(AUTOMATIC, "a") as cluster:

@@ -87,6 +87,7 @@ def test_switchover_is_refused_with_only_one_site(etcd: EtcdCluster) -> None:
             site_switch.switch(alone, "a", by=BY)
 
 
+@pytest.mark.soak(ci=True)
 def test_switchover_is_written_directly_to_etcd_without_a_leader(etcd: EtcdCluster) -> None:
     """With no leader reachable, `site switch` changes the active site by writing to etcd itself."""
     with two_sites(etcd, following, silent=A_SITE) as two:
@@ -104,6 +105,7 @@ def test_switchover_is_written_directly_to_etcd_without_a_leader(etcd: EtcdClust
         assert [event.kind for event in two.events()] == ["site-switch"]
 
 
+@pytest.mark.soak(ci=True)
 def test_direct_switchover_is_refused_when_the_standby_is_not_in_sync(etcd: EtcdCluster) -> None:
     """Without a leader, a site switchover is refused unless the standby has every payment."""
     with two_sites(etcd, following, silent=A_SITE, standby=("b1",)) as two:
@@ -112,6 +114,7 @@ def test_direct_switchover_is_refused_when_the_standby_is_not_in_sync(etcd: Etcd
         assert two.active_site() == "a"
 
 
+@pytest.mark.soak(ci=True)
 def test_switchover_times_out_when_no_leader_is_elected(etcd: EtcdCluster) -> None:
     with (
         two_sites(etcd, following, silent=A_SITE) as two,

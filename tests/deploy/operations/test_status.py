@@ -477,6 +477,7 @@ def test_status_wait_with_json_prints_a_json_error_on_ctrl_c(run_status):
     assert json.loads(result.stdout)["error"]["exit_code"] == result.exit_code == 1
 
 
+@pytest.mark.soak(ci=True)
 def test_an_abandoned_etcd_connection_logs_no_error_in_the_next_request(caplog):
     topology = small.topology()
 

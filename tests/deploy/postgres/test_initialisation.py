@@ -21,6 +21,7 @@ def emptied(tmp_path, postgres, empty_database):
     return cluster
 
 
+@pytest.mark.soak(ci=True)
 def test_start_refuses_an_emptied_database_even_after_node_data_is_lost(emptied, postgres):
     """A cluster whose PostgreSQL ledger was emptied does not start over with an empty one."""
     lost_id = emptied.record.read()

@@ -52,6 +52,7 @@ def generate_days(seed):
     return day, cuts, files
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 20))]
 )

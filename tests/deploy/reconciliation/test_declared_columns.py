@@ -102,6 +102,7 @@ def is_checked(name, row):
     return name != "approval_code"
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.soak(ci=True)) for seed in range(1, 4))]
 )

@@ -78,6 +78,7 @@ def test_most_rows_of_an_ordinary_daily_file_are_read_in_chunks(tmp_path, seed):
     assert plain >= 0.7 * ROWS
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seeds", planted.seeds(40, 800), ids=["quick", "soak"])
 def test_chunks_change_no_row_warning_or_error_of_a_spoilt_daily_file(tmp_path, seeds):
     plain = 0

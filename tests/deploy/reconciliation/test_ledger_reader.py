@@ -69,6 +69,7 @@ def reconcile(path, ledger, period, has_previous):
         return [each for kind in Category for each in opened.read_findings(kind)], summary
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.soak) for each in range(3, 40))]
 )
@@ -89,6 +90,7 @@ def test_result_is_the_same_as_from_the_whole_export(stored, tmp_path, seed):
             results += not isinstance(expected, str)
 
 
+@pytest.mark.soak(ci=True)
 def test_day_and_an_old_rrn_are_found_without_reading_the_other_days(stored, monkeypatch):
     ledger = LongLedger(0, steps=1200)
     records = list_records(ledger.export())

@@ -238,6 +238,7 @@ def test_planted_difference_is_never_agreement(listed, plant, seeds):
             assert found == {PLANTS[plant]}, (seed, traits)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seeds", seeds(30, 150), ids=["quick", "soak"])
 def test_day_without_a_difference_agrees_if_it_has_its_full_times(listed, seeds):
     for seed in seeds:

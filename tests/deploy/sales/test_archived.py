@@ -1,8 +1,11 @@
 """An archived date never looks empty or complete on the sales site."""
 
+import pytest
+
 from tests.deploy.sales.harness import DAY
 
 
+@pytest.mark.soak(ci=True)
 def test_archived_date_has_no_totals_and_no_download(harness):
     remaining = harness.pay(1234)
     assert 'id="net"' in harness.get(f"/?day={DAY}").text

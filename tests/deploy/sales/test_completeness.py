@@ -15,6 +15,7 @@ from tests.deploy.small import status, topology
 WARNING = 'id="incomplete"'
 
 
+@pytest.mark.soak(ci=True)
 def test_sales_are_marked_or_refused_while_no_leader_confirms_them(tmp_path, monkeypatch):
     """With no leader, sales pages warn of incomplete data, and CSV export needs an opt-in."""
     monkeypatch.setattr(app, "_DOWNLOAD_WAIT_S", 0)

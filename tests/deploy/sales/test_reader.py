@@ -48,6 +48,7 @@ def scans_in_a_read(reader, batches):
         return day_cursors(batches).count("")
 
 
+@pytest.mark.soak(ci=True)
 def test_merchant_terminals_are_discovered_as_they_appear_or_change_owner(tmp_path, discovery):
     """The sales site finds a merchant's new terminals, and follows those that change merchant."""
     with open_harness(tmp_path) as harness:
@@ -92,6 +93,7 @@ def test_sales_stored_by_an_earlier_release_appear_on_the_sales_site(
         assert_shown(harness, booked)
 
 
+@pytest.mark.soak(ci=True)
 def test_sales_stored_by_an_earlier_release_appear_after_a_move_to_postgres(
     tmp_path, empty_database
 ):
@@ -101,6 +103,7 @@ def test_sales_stored_by_an_earlier_release_appear_after_a_move_to_postgres(
         assert_shown(harness, booked)
 
 
+@pytest.mark.soak(ci=True)
 def test_sales_as_of_time_equals_the_snapshot_time_after_a_replica_installs_a_snapshot(tmp_path):
     """After a replica installs a snapshot, its sales data is dated by that snapshot."""
     ahead, _, _ = settled_and_flushed(tmp_path / "ahead", 3)
@@ -138,6 +141,7 @@ def test_scanned_date_is_not_scanned_again_after_the_log_is_pruned(tmp_path, bat
         assert [scans_in_a_read(reader, batches) for _ in range(2)] == [1, 0]
 
 
+@pytest.mark.soak(ci=True)
 def test_scan_that_outlasts_a_request_is_continued_by_its_retries(tmp_path, monkeypatch, batches):
     """Each request scans one batch here, and payments arrive before and behind the scan."""
     monkeypatch.setattr(sales, "_BATCH_ROWS", 10)

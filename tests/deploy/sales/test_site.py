@@ -41,6 +41,7 @@ def net(totals):
     return sum(each.captured_minor - each.voided_minor - each.refunded_minor for each in totals)
 
 
+@pytest.mark.soak(ci=True)
 def test_sales_totals_equal_the_closed_and_open_terminal_totals(harness):
     """The sales site's totals match the terminals' own totals, before and after a daily close."""
     e_money = {"service": Service.E_MONEY}
@@ -111,6 +112,7 @@ def test_sales_page_totals_loyalty_points_separately_from_yen(tmp_path):
         assert "30 pt" in page.text
 
 
+@pytest.mark.soak(ci=True)
 @POSTGRES_IN_SOAK
 def test_new_sales_do_not_shift_the_pages_of_the_transaction_list(harness, monkeypatch):
     monkeypatch.setattr(transactions, "PAGE_SIZE", 3)
@@ -124,6 +126,7 @@ def test_new_sales_do_not_shift_the_pages_of_the_transaction_list(harness, monke
     assert seen == sold[::-1]
 
 
+@pytest.mark.soak(ci=True)
 def test_a_merchant_sees_only_its_own_data_on_a_terminal_that_changed_hands(harness):
     """If a terminal moves to another merchant, neither merchant sees the other's sales."""
     mine = harness.pay(100)
@@ -195,6 +198,7 @@ def test_values_shown_or_exported_by_the_sales_site_work_as_search_terms(tmp_pat
         assert harness.rows(f"terminal={rows[0]['terminal']}") == rows[:1]
 
 
+@pytest.mark.soak(ci=True)
 def test_a_merchant_is_warned_before_its_certificate_expires(tmp_path):
     with open_harness(tmp_path) as harness:
         for days, warned in ((1, False), (80, True)):
@@ -248,6 +252,7 @@ SECOND_NIGHT = [
 ]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("engine", soak_except(["embedded", "postgres"], "embedded"))
 def test_sales_site_and_payments_stop_and_resume_during_a_service_window(
     request, tmp_path, monkeypatch, engine
@@ -266,6 +271,7 @@ def test_sales_site_and_payments_stop_and_resume_during_a_service_window(
         assert len(harness.rows(f"day={DAY}")) == 4
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("now_ms", "site", "payment"), soak_except(SECOND_NIGHT, SECOND_NIGHT[1]))
 def test_staged_service_window_stops_the_sales_site_before_payments(
     tmp_path, now_ms, site, payment

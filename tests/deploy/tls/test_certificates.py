@@ -173,6 +173,7 @@ def test_certificate_renewal_changes_no_file_if_the_revocation_list_is_unavailab
     assert pki.snapshot(tmp_path / "tls") == before
 
 
+@pytest.mark.soak(ci=True)
 def test_revoke_warns_that_etcd_ignores_it_and_renew_skips_revoked_certificates(cli, tmp_path):
     """Revoking an etcd client certificate warns that etcd ignores it; renew skips revoked ones."""
     topology, saved = load(tmp_path / "cluster.toml"), tmp_path / "tls/revoked.json"
@@ -235,6 +236,7 @@ def sale(shop: str, terminal: str, stan: int) -> pb.SettleRequest:
     return fake_server.sale(merchant_id=shop, terminal_id=terminal, stan=stan)
 
 
+@pytest.mark.soak(ci=True)
 def test_gateway_is_limited_to_its_own_terminals_and_its_call_rate(tmp_path: Path) -> None:
     """A gateway's calls are refused for terminals not assigned to it, or over its rate limit."""
     made_of = small.topology("gates")

@@ -122,6 +122,7 @@ def test_up_explains_a_wrongly_assembled_certificate_file(issued, company, parts
         prepare(company)
 
 
+@pytest.mark.soak(ci=True)
 def test_node_refuses_to_start_if_it_trusts_a_root_ca_shared_with_terminals(
     issued, company, tmp_path
 ):

@@ -20,6 +20,7 @@ def load(tmp_path, name, more=""):
     return topology.load(tmp_path / "t.toml")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("role", [Role.BACKUP, Role.SALES, Role.MERCHANT])
 def test_node_with_the_name_of_a_client_role_keeps_its_own_certificate(tmp_path, role):
     """A node named like a client role does not share its certificate with that role."""

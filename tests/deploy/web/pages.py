@@ -31,7 +31,7 @@ LONG_MS = 60_000
 def browser() -> Iterator[Browser]:
     with sync_playwright() as playwright:
         found = shutil.which("chromium") or shutil.which("google-chrome")
-        assert found, "no Chromium: `./kessai test` installs it"
+        assert found, "no Chromium: `./kessai soak` installs it"
         started = playwright.chromium.launch(executable_path=found)
         try:
             yield started

@@ -96,6 +96,7 @@ def disagreements(topology, depth):
     return found
 
 
+@pytest.mark.soak(ci=True)
 def test_availability_model_agrees_with_the_simulator_on_single_failures():
     assert disagreements(TOPOLOGIES["one-site"], depth=1) == []
 

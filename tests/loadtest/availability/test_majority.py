@@ -84,6 +84,7 @@ def test_destruction_of_every_location_loses_payments_since_the_last_backup(untr
     assert events == pytest.approx(3 * d**2, rel=0.05)
 
 
+@pytest.mark.soak(ci=True)
 def test_majority_layout_uses_the_election_time_measured_for_the_reviewed_design():
     """The modelled majority-quorum alternative borrows Kessai's measured election time."""
     arguments = ("-t", "renewed-3node", "-t", "majority-2+2+1")

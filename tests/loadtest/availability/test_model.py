@@ -211,6 +211,7 @@ def test_a_site_loss_is_unprotected_for_the_time_that_the_standby_is_out_of_sync
     assert model.unprotected_site_losses(counts) == pytest.approx(0.01 * share, rel=0.03)
 
 
+@pytest.mark.soak(ci=True)
 def test_downtime_function_agrees_with_a_new_estimate():
     topology = find("legacy-2node")
     downtime_with = downtime_function(topology, estimate("old", topology, DEFAULTS, {}))

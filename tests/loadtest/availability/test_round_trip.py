@@ -74,6 +74,7 @@ def test_measurements_do_not_carry_over_to_another_size_engine_or_timeout():
         assert leader_time(other) is None
 
 
+@pytest.mark.soak(ci=True)
 def test_yearly_downtime_grows_smoothly_and_keeps_the_ranking_from_1_to_40_ms():
     stored = {each.name: each for each in load_measurements(SHIPPED)}
     round_trips = (1, 8, 9, 40)

@@ -33,6 +33,7 @@ def test_leader_failover_time_is_a_weighted_mean_of_crashes_and_hangs(solve, sha
     assert mixed.silent_unknown == []
 
 
+@pytest.mark.soak(ci=True)
 def test_site_failover_downtime_includes_the_time_measured_for_a_hung_site(solve):
     crash, topology = {"site": Measurement((1,))}, "renewed-3node"
     hung = solve(crash | {"site-hangs": Measurement((5,))}, topology=topology)

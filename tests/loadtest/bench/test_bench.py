@@ -219,6 +219,7 @@ def test_a_cpu_limit_pauses_a_busy_process_and_always_resumes_it():
             busy.kill()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("isolate", "expected"),
     [(False, "echo b /b /echo"), (True, "echo /echo b /b b /b echo /echo")],
@@ -341,6 +342,7 @@ def test_bench_runs_the_overload_experiment_on_a_cluster_and_its_baseline(tmp_pa
 # --- a ledger made for measuring ------------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 def test_preloaded_ledger_equals_a_settled_one_and_keeps_each_disk_id(tmp_path: Path) -> None:
     """A benchmark's prefilled ledger is identical to one built by real payments.
 

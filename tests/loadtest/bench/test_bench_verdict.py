@@ -14,6 +14,7 @@ def run(tmp_path, monkeypatch):
     assert list((tmp_path / "runs").iterdir()) == []
 
 
+@pytest.mark.soak(ci=True)
 def test_benchmark_measures_every_step_and_finds_the_planted_faults(run):
     result = run("--requests 2000 --rounds 1 --verify")
     assert result.exit_code == 0, result.output

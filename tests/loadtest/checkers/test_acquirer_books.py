@@ -154,6 +154,7 @@ def test_different_approval_code_is_reported(valid: Evidence) -> None:
     assert problems(changed) == {(Kind.APPROVAL_CODE_DIFFERS, sale.rrn, 0)}
 
 
+@pytest.mark.soak(ci=True)
 def test_pending_payment_fails_only_the_acquirer_checker(tmp_path: Path) -> None:
     sample = generate_acquired_sample()
     sale = next(

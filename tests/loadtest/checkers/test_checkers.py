@@ -492,6 +492,7 @@ def test_checkers_pass_pruned_logs_with_a_note_on_the_unchecked_entries(folder: 
     assert note.startswith("entries 1 to 200 are in no log: ")
 
 
+@pytest.mark.soak(ci=True)
 def test_divergence_in_pruned_entries_is_detected_by_the_final_chain_hash(folder: Path) -> None:
     """The checkers detect differing logs by their hash, even if the entries were pruned."""
     for node in NODES:

@@ -284,6 +284,7 @@ def test_drill_requires_the_exact_rate_only_if_the_user_set_it(fake_runner, opti
     assert fake_runner.exact is exact
 
 
+@pytest.mark.soak(ci=True)
 def test_capacity_command_does_not_require_the_load_to_reach_the_peak_rate(fake_runner, tmp_path):
     """`kessai capacity --peak` does not make the peak a request rate that its drill must reach."""
     CliRunner().invoke(main, ["capacity", "--peak", "9000", "--out", str(tmp_path / "c.html")])

@@ -118,6 +118,7 @@ def test_a_key_reused_with_other_content_is_refused(fake_api: FakeSettlementApi)
     assert (heard.result, heard.code) == (Result.REFUSED, "ALREADY_EXISTS")
 
 
+@pytest.mark.soak(ci=True)
 def test_outage_past_the_deadline_records_an_unknown_result_and_then_resolves_it(
     fake_api: FakeSettlementApi,
 ) -> None:

@@ -202,6 +202,7 @@ VALUES = st.recursive(
 TABLES = st.dictionaries(WORDS, VALUES, max_size=1)
 
 
+@pytest.mark.soak(ci=True)
 @settings(derandomize=True, max_examples=150)
 @given(TABLES, WORDS, TABLES)
 def test_arbitrary_toml_table_parses_as_a_drill_or_raises_value_error(top, do, keys):

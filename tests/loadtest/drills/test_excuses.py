@@ -146,6 +146,7 @@ def test_crowding_excuses_a_failover_with_a_slow_commit_only_if_it_met_it(judge,
     assert verdict.ruling is ruling
 
 
+@pytest.mark.soak(ci=True)
 def test_report_of_an_excused_drill_has_the_reason(judge, tmp_path):
     verdict = judge(STARVED, thresholds=TIGHT, evidence_format=6)
     assert verdict.reason

@@ -194,6 +194,7 @@ def test_lossy_switch_overlaps_with_a_fault_only_if_etcd_has_a_majority_elsewher
     assert is_tolerated([Loss.ACTIVE_LOSSY_SWITCH, *others], TOPOLOGIES[name]) is expected
 
 
+@pytest.mark.soak(ci=True)
 def test_game_days_use_every_kind_of_fault_except_corruption_and_switchover():
     """Randomly generated drills use every fault on a cluster except `corrupt-disk` and `switch`."""
     drills = [game_day(RENEWED, seed, 900) for seed in range(5)] + [game_day(POSTGRES, 1, 1500)]

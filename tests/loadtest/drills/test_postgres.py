@@ -33,6 +33,7 @@ def test_topology_comparison_skips_drills_that_a_postgres_cluster_cannot_run():
     assert set(plan.lacking()) == {(each.name, plan.before) for each in drills[2:]}
 
 
+@pytest.mark.soak(ci=True)
 def test_running_all_drills_skips_those_for_another_storage_engine(built_in_drills, monkeypatch):
     monkeypatch.setattr("loadtest.cli.drill_batch.catalogue", lambda: built_in_drills)
     names = {"leader-disk-error", "postgres-patroni-crash"}
@@ -57,6 +58,7 @@ def test_divergence_checker_reports_problems_from_an_external_databases_audit():
             divergence.check(evidence)
 
 
+@pytest.mark.soak(ci=True)
 def test_preloaded_database_matches_a_ledger_built_by_applying_the_same_log(database):
     indexes = "SELECT indexdef FROM pg_indexes WHERE schemaname = 'kessai' ORDER BY 1"
     before = sql(database, indexes)

@@ -156,6 +156,7 @@ def test_alert_step_is_inconclusive_if_prometheus_is_unreachable(step):
     assert not summary.broken
 
 
+@pytest.mark.soak(ci=True)
 def test_query_guard_aborts_while_prometheus_hangs(monkeypatch):
     cluster = FakeCluster()
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -26,6 +26,7 @@ def with_other_names(topology_text):
     return re.sub(r'"([abe]\d|c[abw])"', lambda found: f'"pay-{found[1][::-1]}"', text)
 
 
+@pytest.mark.soak(ci=True)
 def test_every_built_in_drill_is_accepted_for_sites_east_and_west(tmp_path):
     for name in ("renewed-3node", "renewed-acquirers", "postgres-two-sites"):
         path = tmp_path / f"{name}.toml"

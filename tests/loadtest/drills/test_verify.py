@@ -79,6 +79,7 @@ def test_drill_verify_detects_changed_added_and_missing_evidence_files(folder: P
     assert not verified.holds
 
 
+@pytest.mark.soak(ci=True)
 def test_drill_verify_detects_a_sale_removed_from_every_ledger_despite_a_new_manifest(
     folder: Path,
 ) -> None:

@@ -24,6 +24,7 @@ def findings(evidence):
     ]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_damaged_evidence_gives_the_same_results_from_disk(tmp_path, seed):
     loaded = bundle.read(write_damaged_evidence(tmp_path, seed))

@@ -18,6 +18,7 @@ def copy(tmp_path):
     copy.ctl("down")
 
 
+@pytest.mark.soak(ci=True)
 def test_commands_name_the_remedy_if_the_servers_are_down_or_already_up(copy):
     assert "./ctl up" in copy.ctl("count", "old").stderr
     with copy.up():
@@ -26,6 +27,7 @@ def test_commands_name_the_remedy_if_the_servers_are_down_or_already_up(copy):
         assert copy.ctl("healthy", "old").returncode == 0
 
 
+@pytest.mark.soak(ci=True)
 def test_up_shows_the_log_and_stops_the_rest_if_a_server_cannot_start(copy):
     script = copy.folder / "server.py"
     failure = "import sys; assert '--idempotent' not in sys.argv, 'planted'\n"
@@ -36,6 +38,7 @@ def test_up_shows_the_log_and_stops_the_rest_if_a_server_cannot_start(copy):
     copy.assert_nothing_is_left()
 
 
+@pytest.mark.soak(ci=True)
 def test_down_spares_a_process_that_has_reused_a_recorded_pid(copy):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
         with copy.up():

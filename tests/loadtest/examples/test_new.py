@@ -13,6 +13,7 @@ from tests.compatibility.command_line import kessai
 from tests.loadtest.examples.copies import Copy
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_copy_runs_from_any_directory_and_imports_its_own_files(example, tmp_path):
     folder = tmp_path / "with a space" / example
@@ -88,6 +89,7 @@ def test_system_template_refuses_a_name_that_would_hide_a_standard_module(tmp_pa
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.soak(ci=True)
 def test_system_template_pays_and_lists_charges_once_it_has_a_port(tmp_path):
     copy = Copy("http", tmp_path / "http")
     file = tmp_path / "shop.py"

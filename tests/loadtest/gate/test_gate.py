@@ -116,6 +116,7 @@ def test_required_health_fails_without_a_record_but_not_an_unfinished_run(run):
     assert run(limits=limits, unfinished="disk full").ruling is Ruling.INCONCLUSIVE
 
 
+@pytest.mark.soak(ci=True)
 def test_load_ramp_reports_the_highest_rate_within_the_limits(run):
     saturating = {"profile": RAMP, "latency": lambda rate: 50 if rate <= 20 else 900}
     assert run(**saturating).sustained_rate == 20
@@ -125,6 +126,7 @@ def test_load_ramp_reports_the_highest_rate_within_the_limits(run):
     assert run(RAMP, limits={"min_rate": 31}).ruling is Ruling.INCONCLUSIVE
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("code", ["68", "91"])
 def test_load_test_fails_if_an_acquirer_leaves_payments_undecided(run, code):
     assert (run(code="05").ruling, run(code=code).ruling) == (Ruling.PASS, Ruling.FAIL)
@@ -232,6 +234,7 @@ def test_stored_load_test_evidence_of_each_format_passes_verification(tmp_path, 
     assert (verified.holds, verified.now, len(verified.findings)) == (True, Ruling.PASS, 6)
 
 
+@pytest.mark.soak(ci=True)
 def test_load_replay_writes_json_junit_and_verifiable_evidence(cli_harness):
     junit = cli_harness.home / "junit.xml"
     replay = ("--replay", str(EXAMPLES / "sales.csv"), "--speed", "100")

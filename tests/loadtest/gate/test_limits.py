@@ -173,6 +173,7 @@ def test_starved_machine_does_not_excuse_a_run_with_only_errors(run, profile, re
     assert failed.ruling is Ruling.FAIL
 
 
+@pytest.mark.soak(ci=True)
 def test_starved_machine_does_not_excuse_refusals_or_wrong_totals(run):
     refusing = run(lambda at: {"result": Result.REFUSED} if at > 8000 else SLOW_NODE, STARVED)
     totals = {"totals": {"CREDIT SALE": (270, 1)}}
@@ -318,6 +319,7 @@ def test_baseline_tells_a_regression_from_one_hiccup(run, tmp_path, trouble, rul
     assert any("too short" in each.text for each in result.checks) is is_too_short
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("profile", [STEADY, RAMP])
 def test_outage_fails_against_a_baseline_and_cannot_be_one(run, tmp_path, profile):
     run(lambda at: None, profile=profile)

@@ -16,6 +16,7 @@ from loadtest.runs.seal import EVENTS
 from tests.loadtest.damaged_evidence import write_damaged_evidence
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("seed", "name"), list(enumerate(["steady", "replay", "ramp"] * 2)))
 def test_result_from_disk_equals_that_in_memory_on_a_full_disk(tmp_path, monkeypatch, seed, name):
     (write_damaged_evidence(tmp_path, seed) / EVENTS).touch()

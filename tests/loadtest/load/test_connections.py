@@ -26,6 +26,7 @@ def accepted(fake_api):
     return [ports.count(int(each.rpartition(":")[2])) for each in fake_api.endpoints]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("connections", "expected"), [(1, [1, 1, 1]), (7, [7, 0, 0])])
 def test_gateway_connects_to_every_node_and_a_fleet_to_the_leader_only(
     fake_api, plan, tmp_path, connections, expected

@@ -49,6 +49,7 @@ def reason_in_report(folder="latest"):
     return report["reason"]
 
 
+@pytest.mark.soak(ci=True)
 def test_killed_run_with_a_torn_line_has_a_report_but_cannot_be_confirmed(start):
     load, folder = start()
     assert "still running" in reason_in_report(folder)
@@ -66,6 +67,7 @@ def test_killed_run_with_a_torn_line_has_a_report_but_cannot_be_confirmed(start)
     assert "unfinished" in verified.output
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "signals", [(), *(pytest.param((each, "SIGHUP"), marks=SLOW) for each in ("SIGHUP", "SIGINT"))]
 )

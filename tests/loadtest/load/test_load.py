@@ -106,6 +106,7 @@ def test_load_generator_measures_an_outage_and_accounts_for_every_request(
     assert [mark.name for mark in history.marks] == ["load began", "arrivals stopped", "drained"]
 
 
+@pytest.mark.soak(ci=True)
 def test_load_generator_that_cannot_start_reports_the_cause(plan: LoadPlan, tmp_path: Path) -> None:
     Path(plan.history).mkdir()
     with (
@@ -180,6 +181,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
+@pytest.mark.soak(ci=True)
 def test_load_generator_exits_when_its_parent_process_is_killed(
     plan: LoadPlan, tmp_path: Path
 ) -> None:
@@ -203,6 +205,7 @@ def test_load_generator_exits_when_its_parent_process_is_killed(
 # --- what it is told while it runs ----------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 def test_running_generator_accepts_rate_change_roll_over_and_extra_requests(
     plan: LoadPlan, tmp_path: Path
 ) -> None:
@@ -255,6 +258,7 @@ def check_rolled_over(load: LoadPlan, history: History) -> None:
 # --- the terminals of one process, without Locust -------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 def test_history_is_complete_and_no_process_is_left_after_the_terminal_pool_closes(plan):
     before = set(psutil.Process().children())
     reported = []
@@ -271,6 +275,7 @@ def test_history_is_complete_and_no_process_is_left_after_the_terminal_pool_clos
     assert len(reported) == len(history.heard) == len(history.intents)
 
 
+@pytest.mark.soak(ci=True)
 def test_terminal_pool_passes_its_history_to_a_writer_that_is_not_a_file(plan):
     lines = []
     writer = SimpleNamespace(write=lines.append, close=lambda: None)
@@ -302,6 +307,7 @@ def test_pause_of_the_terminals_is_recorded_and_not_booked_as_network(plan, tmp_
     assert max(each.stages[Stage.GENERATOR] for each in attribute(history)) > 200
 
 
+@pytest.mark.soak(ci=True)
 def test_load_generator_fails_if_its_terminals_are_killed(plan, tmp_path):
     listener = Listener()
     with Generator(plan, tmp_path, listener) as running:
@@ -456,6 +462,7 @@ def test_load_command_exits_2_if_the_web_port_is_taken_or_no_node_is_reachable(
     assert "no node of fake is reachable" in nobody.output
 
 
+@pytest.mark.soak(ci=True)
 def test_interrupted_load_command_drains_requests_and_exits_130(cli_harness: CliHarness) -> None:
     command = load_command(cli_harness, *FEW, "--duration", "600")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:

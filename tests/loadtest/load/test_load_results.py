@@ -262,6 +262,7 @@ def refuse(fake_api, after=0):
     fake_api.settle = refusing
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("workers", [0, WORKERS])
 @pytest.mark.parametrize("approvals", [0, pytest.param(5, marks=pytest.mark.soak)])
 def test_locust_run_with_refusals_fails_even_under_a_generous_p99_threshold(
@@ -295,6 +296,7 @@ def test_locust_exits_1_if_it_sends_no_request_or_exceeds_a_threshold(fake_api, 
     assert verdicts(tmp_path)[0].startswith("failed")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("workers", [0, WORKERS])
 def test_an_unreadable_certificate_ends_locust_at_once(fake_api, tmp_path, monkeypatch, workers):
     monkeypatch.setenv("KESSAI_TLS", "typo")
@@ -303,6 +305,7 @@ def test_an_unreadable_certificate_ends_locust_at_once(fake_api, tmp_path, monke
     assert "cannot load the certificate typo" in (tmp_path / "stderr").read_text()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("workers", [0, WORKERS])
 @pytest.mark.parametrize(
     "end", ["SIGINT", *(pytest.param(e, marks=pytest.mark.soak) for e in ("SIGTERM", "time"))]
@@ -349,6 +352,7 @@ def test_lost_locust_worker_fails_the_run(fake_api, tmp_path):
     assert "missing from 1 worker" in verdicts(tmp_path)[0]
 
 
+@pytest.mark.soak(ci=True)
 def test_load_fails_when_every_payment_is_refused(cli_harness):
     refuse(cli_harness.api)
     done = cli_harness.run("load", *FEW, "--duration", "1200ms", "--max-p99-ms", "1m", "--json")

@@ -8,6 +8,7 @@ import pytest
 from loadtest.load import generator
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("name", ["Example Co. Ltd", "Example Co., Ltd"])
 def test_locust_finds_the_terminals_wherever_kessai_is_installed(name, tmp_path, monkeypatch):
     (tmp_path / name).symlink_to(Path(generator.__file__).parent)

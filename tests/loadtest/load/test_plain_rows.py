@@ -85,6 +85,7 @@ def test_most_rows_of_an_ordinary_replay_are_read_in_chunks(tmp_path, seed):
     assert plain >= 0.75 * ROWS
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "seeds",
     [range(60), pytest.param(range(60, 1200), marks=pytest.mark.soak)],

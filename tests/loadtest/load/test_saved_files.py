@@ -232,6 +232,7 @@ def test_traffic_mix_refuses_an_amount_with_a_dot_as_thousands_separator(write):
         read_mix(write(f"{text}3.000", "mix.toml"))
 
 
+@pytest.mark.soak(ci=True)
 def test_random_sales_export_has_the_same_summary_in_every_file_format(tmp_path):
     draw = random.Random(1)
     stamps = [
@@ -297,6 +298,7 @@ def test_validate_command_prints_a_summary_of_the_traffic_file(write):
     assert "3 rows read, 2 skipped" in kessai("validate", path).stdout
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("option", ["--replay", "--rate-table"])
 def test_load_command_prints_a_summary_of_the_traffic_file(cli_harness, write, option):
     path = write("seconds,amount,rate / 0,70,5 / 0.5,20,5 / Total,90,10")

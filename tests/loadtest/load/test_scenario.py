@@ -64,6 +64,7 @@ def run(cli_harness):
     return run
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=SLOW)])
 def test_scenario_chooses_the_requests_and_the_schedule_their_number(run, cli_harness, workers):
     done = run(SHOP, f"--processes={workers}")
@@ -78,6 +79,7 @@ def test_scenario_chooses_the_requests_and_the_schedule_their_number(run, cli_ha
     assert recheck(evidence).holds
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("line", "error", "workers"),
     [
@@ -235,6 +237,7 @@ print(queued_ms)
 """
 
 
+@pytest.mark.soak(ci=True)
 def test_latency_under_plain_locust_includes_queueing_but_not_the_scenarios_own_time():
     # Importing Locust patches the process, so this runs in another, with a simulated clock.
     command = [sys.executable, "-c", QUEUEING]
@@ -265,6 +268,7 @@ count_failure(terminal.environment, "pay", "sale", "in flight at the end")
 """
 
 
+@pytest.mark.soak(ci=True)
 def test_each_request_listener_gets_the_arguments_that_it_takes():
     command = [sys.executable, "-c", LISTENERS]
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)

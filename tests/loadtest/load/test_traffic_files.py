@@ -94,6 +94,7 @@ def test_replayed_excel_export_settles_exactly_its_totals(write, tmp_path):
     assert ledger_totals(bundle.read(generated.write(tmp_path)).ledgers[0]) == [1620, 80, 900]
 
 
+@pytest.mark.soak(ci=True)
 def test_ledger_approves_every_row_that_the_replay_compiler_accepts(write, tmp_path):
     """Every row that a traffic replay file may contain is a payment the ledger approves."""
     draw, text, ids = random.Random(1), HEADER, {}
@@ -290,6 +291,7 @@ def test_replay_of_a_million_rows_uses_at_most_20_percent_more_memory_than_100_0
     assert peak_kib(1_000_000) <= 1.2 * peak_kib(100_000)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("name", "kind"), [("mix.toml", "mix"), ("rates.csv", "rate-table"), ("sales.csv", "replay")]
 )

@@ -36,6 +36,7 @@ def test_every_mutant_has_a_unique_name_and_cites_a_documented_rule() -> None:
     assert {each.rule for each in catalogue.MUTANTS} <= {name or number for name, number in rules}
 
 
+@pytest.mark.soak(ci=True)
 def test_every_mutant_is_covered_by_the_simulator_or_a_drill() -> None:
     """Each deliberately injected bug has a simulation or a drill that is meant to catch it."""
     known = {profile.name for profile in PROFILES}
@@ -73,6 +74,7 @@ MISSED = seeds.SearchResult("b", "D2", "it is wrong, too", 50)
 _FEW = 6
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("name", "invariant"),
     [

@@ -46,6 +46,7 @@ def assert_no_secret(*paths):
     assert [file for file in files if SECRET.encode() in file.read_bytes()] == []
 
 
+@pytest.mark.soak(ci=True)
 def test_drill_counts_duplicates_as_the_system_does_and_seals_no_secret(shop):
     shop.write(LEAKS)
     done = shop.run(*shop.drill_arguments, "--json", **WITH_TOKEN)
@@ -65,6 +66,7 @@ def test_drill_counts_duplicates_as_the_system_does_and_seals_no_secret(shop):
     assert log.stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.soak(ci=True)
 def test_load_test_of_a_correct_system_passes_and_says_when_it_was_listed(shop):
     junit = shop.folder / "load.xml"
     done, result = shop.load("--verify", "--junit", junit)

@@ -114,6 +114,7 @@ def test_failed_repair_is_an_alarm_whose_output_stays_out_of_the_events(shop, ou
     assert "hunter2" not in repr(harness.log.events)
 
 
+@pytest.mark.soak(ci=True)
 def test_system_that_does_not_recover_fails_the_drill(shop, output):
     (failed,) = Harness(shop, output, recover_s=1, repair="true").run().failed_steps
     assert "not healthy 1 s after the repair" in failed

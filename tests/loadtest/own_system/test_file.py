@@ -185,6 +185,7 @@ def test_any_row_is_parsed_exactly_or_refused():
     assert parsed
 
 
+@pytest.mark.soak(ci=True)
 def test_validate_describes_the_file_without_connecting_or_mixing_up_its_output(shop):
     shop.write("print('loading')\ndef __init__(self): book('connected', 1)")
     done = shop.run("validate", shop.path, shop.drill, "--json")
@@ -199,6 +200,7 @@ def test_validate_describes_the_file_without_connecting_or_mixing_up_its_output(
     assert not (shop.folder / "book").exists()
 
 
+@pytest.mark.soak(ci=True)
 def test_code_that_hangs_is_ended_with_what_it_started(shop):
     before = set(psutil.Process().children(recursive=True))
     path = shop.write("os.system('sleep 600')")

@@ -2,6 +2,7 @@
 
 import json
 
+import pytest
 from msgspec.structs import replace
 
 from loadtest.bench import generated_run, verdict
@@ -43,6 +44,7 @@ def test_short_run_has_no_drift():
     assert measure_drift(gathered(list(payments({0: 1}))), 0, 19_000) is None
 
 
+@pytest.mark.soak(ci=True)
 def test_report_has_the_drift_in_its_page_and_its_json(tmp_path):
     generated_run.write_history(tmp_path, 8_000)
     verdict._judge(tmp_path, 8_000)

@@ -34,6 +34,7 @@ def test_busiest_processes_are_named_and_the_rest_is_summed():
     assert (plot.pressure[0][1], plot.others_share[0][1]) == (0.3, 0.1)
 
 
+@pytest.mark.soak(ci=True)
 @given(st.integers(1, 1000), st.floats(0, 1), st.floats(3.5, 1e6))
 def test_plot_is_bounded_and_keeps_the_peak_of_any_worker(seconds, share, lag_ms):
     at_ms = 1000 * max(1, round(share * seconds))

@@ -7,6 +7,7 @@ import json
 import re
 from pathlib import Path
 
+import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -83,6 +84,7 @@ def test_impact_takes_the_acquirer_metrics_from_the_evidence(tmp_path):
     assert measure(AcquirerMetrics(9, None, 3, ())) == AcquirerImpact(9, None, None, 3)
 
 
+@pytest.mark.soak(ci=True)
 def test_text_page_and_json_show_charges_without_a_sale_and_declines(tmp_path):
     stored(tmp_path, PLAN, LOSSY)
     result = review(tmp_path, "--no-run", "--json")

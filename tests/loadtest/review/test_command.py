@@ -101,6 +101,7 @@ def test_review_page_does_not_sum_losses_across_failures(page):
     assert re.findall(r'<b><span lang="en">(.*?)<', row) == ["none", "none", "the last 5 s"]
 
 
+@pytest.mark.soak(ci=True)
 def test_a_complete_review_is_rendered_without_running_anything(small, monkeypatch):
     """`kessai review` on finished results starts no cluster, but applies new failure rates."""
     monkeypatch.delattr(command, "enter")
@@ -114,6 +115,7 @@ def test_a_complete_review_is_rendered_without_running_anything(small, monkeypat
     assert "target: 60 s" in (small.folder / "review.html").read_text()
 
 
+@pytest.mark.soak(ci=True)
 def test_review_prints_only_the_decision_unless_verbose(small):
     brief, verbose = (review(small.folder, "--no-run", *each).stdout for each in ((), ("-v",)))
     assert "Failures tolerated" in brief
@@ -135,6 +137,7 @@ def test_review_json_contains_the_verdict_and_the_warnings(small):
     assert document["warnings"][0].startswith("Incomplete")
 
 
+@pytest.mark.soak(ci=True)
 def test_incomplete_review_on_a_busy_machine_has_one_banner_and_one_remedy(tmp_path):
     plan = plan_of("renewed-3node", attribution=False, chosen_scenarios=("leader", "site-hangs"))
     first, second = (replace(each, busy_share=0.99) for each in completed(plan))
@@ -153,6 +156,7 @@ def test_mistyped_node_count_can_be_replaced_in_a_stored_review(small):
     assert review(small.folder, "--no-run", "--nodes=3").exit_code == 0
 
 
+@pytest.mark.soak(ci=True)
 def test_an_interrupted_review_exits_with_130_and_says_how_to_resume(small, monkeypatch):
     monkeypatch.setattr(command, "_run", lambda *_: False)
     (own := small.folder / "own.toml").write_text("[node]\nper_year = 17\n")
@@ -188,6 +192,7 @@ def test_review_refuses_bad_input_before_writing_any_file(tmp_path, results, arg
     assert [each.read_text() for each in tmp_path.iterdir()] == ([results] if results else [])
 
 
+@pytest.mark.soak(ci=True)
 def test_review_in_file_format_1_is_complete_unless_all_failures_are_requested(tmp_path):
     """An old saved design review counts as complete, unless `--all-failures` asks for more."""
     plan = plan_of("renewed-3node", attribution=False, crashes_only=True)
@@ -203,6 +208,7 @@ def test_review_in_file_format_1_is_complete_unless_all_failures_are_requested(t
     assert wider["review"]["missing"] == 6
 
 
+@pytest.mark.soak(ci=True)
 def test_capacity_of_an_earlier_format_stays_a_lower_bound_when_saved_again(tmp_path):
     shutil.copy(Path(__file__).with_name("format1") / RESULTS, tmp_path)
     ReviewStore(tmp_path).save()
@@ -248,6 +254,7 @@ def test_review_in_file_format_6_lacks_no_scenario_that_was_added_later(omitted)
     assert is_flagged == (omitted == "leader")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("number", "has_parts"), [(6, False), (7, True)])
 def test_review_shows_a_repairs_downtime_from_file_format_7(tmp_path, number, has_parts):
     shutil.copy(Path(__file__).with_name(f"format{number}") / RESULTS, tmp_path)

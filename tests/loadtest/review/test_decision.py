@@ -211,6 +211,7 @@ def test_figures_for_two_failures_name_the_pairs_that_were_measured():
     assert "witness" not in notes(plan=replace(PLAN, crashes_only=True))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("p99_ms", "expected"), [(200, "met"), (1, "missed")])
 def test_measured_or_estimated_latency_decides_unless_the_machine_was_saturated(p99_ms, expected):
     for share, status in ((0.5, expected), (0.51, "not_measured")):

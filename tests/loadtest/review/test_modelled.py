@@ -32,6 +32,7 @@ def test_old_server_failure_rate_comes_from_the_legacy_topology_or_an_assumed_ra
     assert set(found.values()) == {design}  # also for the variants and the majority layout
 
 
+@pytest.mark.soak(ci=True)
 def test_reviewed_design_and_majority_layout_tolerate_different_double_failures():
     """A design review shows that Kessai and a plain majority quorum survive different faults."""
     plan = plan_of("renewed-3node", attribution=False)

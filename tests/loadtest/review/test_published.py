@@ -21,6 +21,7 @@ from tests.loadtest.review.test_command import review
 REGENERATE = "run `./kessai review --published --write`"
 
 
+@pytest.mark.soak(ci=True)
 def test_manual_has_the_tables_of_the_published_results():
     text = manual.PAGE.read_text()
     assert manual.fill(text) == text, REGENERATE
@@ -82,6 +83,7 @@ def store(tmp_path, monkeypatch):
     return stored(tmp_path, plan, completed(plan))
 
 
+@pytest.mark.soak(ci=True)
 def test_write_publishes_the_chosen_runs_without_paths_and_keeps_other_failover_times(store):
     failed = replace(store.runs[0], observations={}, problem="50/s; see /home/me/.kessai/a1.log")
     stored(store.folder, store.plan, [*store.runs[:-1], failed])
@@ -99,6 +101,7 @@ def test_write_publishes_the_chosen_runs_without_paths_and_keeps_other_failover_
     assert {path.name for path in new.iterdir()} == written
 
 
+@pytest.mark.soak(ci=True)
 def test_scenario_that_is_measured_again_replaces_only_its_published_runs(store):
     published.save(store.plan, store.runs)
     plan = replace(store.plan, chosen_scenarios=("follower",))
@@ -112,6 +115,7 @@ def test_scenario_that_is_measured_again_replaces_only_its_published_runs(store)
     assert ("leader", "1.2.3") in versions
 
 
+@pytest.mark.soak(ci=True)
 def test_incomplete_or_failed_review_is_not_published(store):
     assert "not updated" in review(store.folder, "--no-run", "--write", "--repeat=3").output
     first, *others = store.runs
@@ -121,6 +125,7 @@ def test_incomplete_or_failed_review_is_not_published(store):
     assert not published.PATH.exists()
 
 
+@pytest.mark.soak(ci=True)
 def test_published_review_is_priced_with_own_runs_and_leaves_them_unchanged(store, monkeypatch):
     monkeypatch.delattr(command, "_run")
     published.save(store.plan, store.runs)

@@ -28,6 +28,7 @@ def test_review_without_a_failure_scenario_is_inconclusive():
     assert summarise(plan, completed(plan)).ruling is Ruling.INCONCLUSIVE
 
 
+@pytest.mark.soak(ci=True)
 def test_review_warns_of_a_stored_scenario_filter_that_a_new_option_can_replace(tmp_path):
     """A saved design review that covers only some failures says so, and can be widened."""
     plan = plan_of("one-site-3node", attribution=False, chosen_scenarios=("leader",))
@@ -42,6 +43,7 @@ def test_review_warns_of_a_stored_scenario_filter_that_a_new_option_can_replace(
     assert len(document("--scenario", "all")["review"]["failures"]) == 20
 
 
+@pytest.mark.soak(ci=True)
 def test_review_in_file_format_5_needs_the_slow_site_only_once_it_is_chosen(tmp_path):
     plan = plan_of("one-site-3node", attribution=False)
     runs = [replace(run, latency_rate=None, actual_rate=run.rate) for run in completed(plan)]

@@ -46,6 +46,7 @@ def test_counters_agree_with_this_processs_own_clock():
     assert before_s - 0.05 <= cpu_s <= sum(os.times()[:4]) + 0.05
 
 
+@pytest.mark.soak(ci=True)
 def test_busy_generator_is_recorded_in_the_evidence(tmp_path):
     samples = []
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:

@@ -82,6 +82,7 @@ def run_healthy(plan: Plan) -> Counter[str]:
     return result.counts
 
 
+@pytest.mark.soak(ci=True)
 def test_Q1_checker_finds_a_charge_without_a_sale_if_sent_before_the_commit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -97,6 +98,7 @@ def test_Q1_checker_finds_a_charge_without_a_sale_if_sent_before_the_commit(
     assert Kind.CHARGED_WITHOUT_SALE in violation.words
 
 
+@pytest.mark.soak(ci=True)
 def test_Q5_checker_finds_a_double_charge_if_repeated_without_duplicate_detection() -> None:
     plan = plan_with(KILLED_AFTER_SENDING)
     assert run_healthy(plan)[EventKind.ORPHAN_GIVEN_UP]
@@ -105,6 +107,7 @@ def test_Q5_checker_finds_a_double_charge_if_repeated_without_duplicate_detectio
     assert Kind.CHARGED_TWICE in violation.words
 
 
+@pytest.mark.soak(ci=True)
 def test_Q6_checker_finds_a_charge_after_its_reversal_if_a_forgetful_acquirer_is_trusted() -> None:
     plan = plan_with(fault_at(ProtocolPoint.PENDING, FaultKind.PAUSE), remembers=False)
     counts = run_healthy(plan)

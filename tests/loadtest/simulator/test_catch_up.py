@@ -62,6 +62,7 @@ def test_M6_slow_download_under_load_needs_one_snapshot(monkeypatch):
         assert all(each.last_index - each.prune_index < 100 for each in cluster.statuses().values())
 
 
+@pytest.mark.soak(ci=True)
 def test_M6_leader_change_during_an_installation_needs_no_second_snapshot():
     with running() as (cluster, leader, follower):
         start_snapshot(cluster, follower)
@@ -76,6 +77,7 @@ def test_M6_leader_change_during_an_installation_needs_no_second_snapshot():
         assert snapshots_until_in_sync(cluster, follower) == 1
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("is_leader", "absent_s", "snapshots"), [(False, 5, 0), (True, 5, 0), (False, None, 1)]
 )
@@ -90,6 +92,7 @@ def test_M6_absent_replica_catches_up_from_the_log_if_the_setting_covers_it(
         assert snapshots_until_in_sync(cluster, absent) == snapshots
 
 
+@pytest.mark.soak(ci=True)
 def test_M6_dead_receiver_takes_at_most_half_of_a_nearly_full_disk():
     capacity = 20_000
     with running(log_keep_absent_s=60) as (cluster, leader, follower):

@@ -23,6 +23,7 @@ def catch_up_from_damaged_leader(what):
     return Plan(1, "corruption", setup, faults)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "what", [FaultKind.CORRUPT_LOG, pytest.param(FaultKind.CORRUPT_LEDGER, marks=pytest.mark.soak)]
 )
@@ -33,6 +34,7 @@ def test_damaged_leader_halts_and_is_replaced(what):
     assert result.counts[EventKind.DISK_CORRUPTED] == result.counts[EventKind.DISK_LOST] == 1
 
 
+@pytest.mark.soak(ci=True)
 def test_replicating_a_corrupt_log_entry_violates_the_integrity_invariant():
     """The simulator's checker reports a leader that sends a corrupt log entry to its peers."""
     with applied(catalogue.find("log-sent-unverified")):

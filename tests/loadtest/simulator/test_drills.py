@@ -19,6 +19,7 @@ from tests.loadtest.simulator.cluster import SimulatedCluster
 from tests.loadtest.simulator.drill import play_drill
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "name",
     [

@@ -30,6 +30,7 @@ def longest_gap_ms(cluster, for_s):
     return max(after - before for before, after in pairwise(times))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("fault", "within_ms"), [("kill", 700), ("pause", 1_100)])
 def test_S5_payments_resume_on_the_standby_site_within_the_time_limit(cluster, fault, within_ms):
     """The standby site serves within 0.7 s of the active site's crash, or 1.1 s of its hang."""
@@ -38,6 +39,7 @@ def test_S5_payments_resume_on_the_standby_site_within_the_time_limit(cluster, f
     assert cluster.world.etcd.configuration.active_site == "b"
 
 
+@pytest.mark.soak(ci=True)
 def test_payments_resume_within_1050_ms_of_losing_the_active_site_and_an_etcd_member(cluster):
     cluster.kill((*SITE_A, "e1"))
     assert 700 < longest_gap_ms(cluster, 1.5) < 1_050
@@ -57,6 +59,7 @@ def test_hung_leader_delays_payments_for_less_than_the_attempt_timeout(cluster):
     assert 150 < longest_gap_ms(cluster, 1.0) < 400
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("load", "hedged"), [({}, True), ({"hedge": False}, False)])
 def test_terminals_hedge_requests_unless_the_drill_file_disables_hedging(tmp_path, load, hedged):
     steps = [{"do": "steady", "for_s": 1}, {"do": "pause", "target": "leader"}]

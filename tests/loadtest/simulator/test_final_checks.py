@@ -62,6 +62,7 @@ def last_approved_batch(world: World) -> tuple[Entry, Batch]:
     return entry, decode_batch(entry.payload)
 
 
+@pytest.mark.soak(ci=True)
 def test_fault_free_run_passes_all_checkers(world: World) -> None:
     """A simulation without faults ends with all replicas in sync and all checks passed."""
     assert final_checks.why_not_converged(world) == ""
@@ -73,6 +74,7 @@ def test_fault_free_run_passes_all_checkers(world: World) -> None:
     assert sum(line.result in SETTLED for line in found.history.heard) > 80
 
 
+@pytest.mark.soak(ci=True)
 def test_response_missing_from_every_ledger_is_a_lost_approval(world: World) -> None:
     """The checkers catch an approval that a terminal received but no ledger contains."""
     reply = last_approval(world).reply
@@ -82,6 +84,7 @@ def test_response_missing_from_every_ledger_is_a_lost_approval(world: World) -> 
     assert failed_checkers(world) == {"lost_approval", "wrong_replay"}
 
 
+@pytest.mark.soak(ci=True)
 def test_record_missing_from_one_replica_fails_checkers_and_audit(world: World) -> None:
     key = last_approval(world).key
     process = world.nodes["a2"].running
@@ -99,6 +102,7 @@ def test_record_missing_from_one_replica_fails_checkers_and_audit(world: World) 
     )
 
 
+@pytest.mark.soak(ci=True)
 def test_checkers_return_unknown_when_an_in_sync_replica_is_down(world: World) -> None:
     world.nodes["a2"].crash()
     assert final_checks.why_not_converged(world) == "a2 does not run"
@@ -109,6 +113,7 @@ def test_checkers_return_unknown_when_an_in_sync_replica_is_down(world: World) -
 # --- promotions with loss -------------------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 def test_history_checks_skip_only_responses_discarded_by_a_forced_failover(
     world: World,
 ) -> None:
@@ -143,6 +148,7 @@ def test_history_checks_skip_only_responses_discarded_by_a_forced_failover(
     assert failed_checkers(world) == {"lost_approval", "wrong_replay"}
 
 
+@pytest.mark.soak(ci=True)
 def test_replica_discarded_by_a_forced_failover_is_not_compared(world: World) -> None:
     """A simulation's final ledger comparison omits a replica discarded by a forced failover."""
     configuration = world.etcd.configuration

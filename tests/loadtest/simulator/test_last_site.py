@@ -62,6 +62,7 @@ def check_seed(seed: int) -> None:
     assert not reissued_references(simulation.history, evidence.restored_ledgers())
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seed", [0, 4])
 def test_X7_returning_site_never_commits_and_every_lost_payment_is_listed(seed):
     check_seed(seed)

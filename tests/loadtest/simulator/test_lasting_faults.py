@@ -146,6 +146,7 @@ def test_L2_share_and_deadline_are_those_of_the_protocol():
     assert tuple(map(int, stated.groups())) == checked
 
 
+@pytest.mark.soak(ci=True)
 def test_L2_check_detects_a_slow_leader_that_never_hands_over(run_round):
     def run():
         return run_round(THREE, lambda leader, rest: (rest, {}), is_leader_slow=True)

@@ -74,6 +74,7 @@ def one_site(**settings):
     return replace(ONE_SITE, timings=timings, acquirers=(acquirer,))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("what", "repeats", "approves_ms"),
     [(REFUSED, False, 2_000), (SILENT, True, 3_000), (SILENT, False, 6_500)],
@@ -85,6 +86,7 @@ def test_Q10_leader_without_a_link_hands_over_once(what, repeats, approves_ms):
     assert run.links[leader]["approved"]
 
 
+@pytest.mark.soak(ci=True)
 def test_Q10_stall_within_the_timeout_moves_nothing_if_payments_cannot_be_repeated():
     run = Run(one_site(timeout_ms=5_000), [cut(SILENT, Target.LEADER, 4_000)], 5_500)
     assert run.leaders == []
@@ -98,6 +100,7 @@ def test_Q10_nothing_moves_during_or_after_an_outage_for_everyone(what, for_ms):
     assert run.leaders == []
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("mode", "sites"), [(Mode.AUTOMATIC, ["b"]), (Mode.MANUAL, [])])
 def test_Q10_switching_mode_decides_if_only_the_standby_site_has_a_link(mode, sites):
     setup = replace(TWO_SITES, switching=Switching(mode))
@@ -126,6 +129,7 @@ def test_Q10_leadership_does_not_circle_if_each_leader_loses_its_line():
 SLOW_DISK = Fault(At(CUT_MS), FaultKind.DISK_SLOW, Target.LEADER, 60_000, magnitude=60.0)
 
 
+@pytest.mark.soak(ci=True)
 def test_H3_slow_leader_first_waits_for_the_payments_that_cannot_be_repeated():
     acquirer = AcquirerSetup(CARDS, AcquirerProfile(min_ms=400, max_ms=400))
     setup = replace(ONE_SITE, terminals=12, rate=25.0, acquirers=(acquirer,))

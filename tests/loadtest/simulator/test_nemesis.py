@@ -103,6 +103,7 @@ def test_overlapping_etcd_and_link_faults_last_until_the_last_one_ends() -> None
     simulation.close()
 
 
+@pytest.mark.soak(ci=True)
 def test_faults_fire_on_their_trigger_and_stop_after_healing() -> None:
     """Simulated faults start at their trigger event, and none starts after the final repair."""
     triggering = Fault(

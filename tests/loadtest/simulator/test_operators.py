@@ -59,6 +59,7 @@ def simulation() -> Iterator[OperatedSimulation]:
     made.close()
 
 
+@pytest.mark.soak(ci=True)
 def test_operator_switchover_succeeds_with_or_without_a_live_leader(
     simulation: OperatedSimulation,
 ) -> None:
@@ -75,6 +76,7 @@ def test_operator_switchover_succeeds_with_or_without_a_live_leader(
     assert simulation.leader() in A
 
 
+@pytest.mark.soak(ci=True)
 def test_forced_promotion_discards_the_old_site_and_lists_lost_payments(
     simulation: OperatedSimulation,
 ) -> None:

@@ -19,6 +19,7 @@ def simulation():
         yield made
 
 
+@pytest.mark.soak(ci=True)
 def test_follower_applies_committed_entries_within_three_heartbeats(simulation):
     state = simulation.nodes["a2"].running.replica.state
     for _ in range(20):
@@ -28,6 +29,7 @@ def test_follower_applies_committed_entries_within_three_heartbeats(simulation):
     assert committed > 0
 
 
+@pytest.mark.soak(ci=True)
 def test_log_pruning_is_delayed_by_the_retention_time():
     keep = 40
     with closing(TwoSiteSimulation(limits=Limits(log_keep_entries=keep))) as simulation:
@@ -44,6 +46,7 @@ def test_log_pruning_is_delayed_by_the_retention_time():
         assert node.running.store._unneeded >= released
 
 
+@pytest.mark.soak(ci=True)
 def test_N3_new_leader_sends_its_no_op_log_entries_in_one_append(simulation, monkeypatch):
     """A new leader replicates its empty padding entries in one message, to start quickly."""
     sizes, send = [], Progress._send

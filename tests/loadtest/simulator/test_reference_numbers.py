@@ -103,6 +103,7 @@ def test_N2_reference_numbers_repeat_if_the_failover_offset_is_disabled(cluster,
     assert cluster.reissued()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("padding", [True, False])
 def test_N3_uncommitted_standby_entries_reuse_no_reference_number_of_lost_payments(
     cluster, monkeypatch, padding

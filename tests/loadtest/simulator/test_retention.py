@@ -26,6 +26,7 @@ PLAN = Plan(1, "calm", replace(SETUP, retention=RETENTION), ())
 JUMP_MS = 8_000
 
 
+@pytest.mark.soak(ci=True)
 def test_run_deletes_records_and_refuses_late_requests():
     result = run.run_plan(PLAN)
     assert result.violation is None
@@ -65,6 +66,7 @@ def run_with_jump(target):
     return world
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("target", [Target.LEADER, Target.EVERYTHING])
 def test_A1_clocks_that_jump_a_year_ahead_delete_nothing_recent(target):
     world = run_with_jump(target)

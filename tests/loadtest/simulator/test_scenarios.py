@@ -38,6 +38,7 @@ from node.settings import Limits
 SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "seed",
     [
@@ -55,6 +56,7 @@ def test_simulation_of_each_fault_profile_recovers_without_violation(seed: int) 
     assert outcome.counts["ok"] > 0
 
 
+@pytest.mark.soak(ci=True)
 def test_cluster_that_never_recovers_violates_liveness(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -75,6 +77,7 @@ def test_cluster_that_never_recovers_violates_liveness(
     assert "no payment was settled" in outcome.violation.words
 
 
+@pytest.mark.soak(ci=True)
 def test_simulation_reports_a_failed_checker_as_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -232,6 +235,7 @@ def test_killed_leader_is_replaced_promptly_under_cpu_starvation(seed: int) -> N
 # --- regressions, as explicit plans because a seed's plan changes with the generator
 
 
+@pytest.mark.soak(ci=True)
 def test_exited_leader_process_does_not_keep_leading_after_its_node_restarts() -> None:
     """A leader process that has exited takes no further action in the simulation.
 
@@ -268,6 +272,7 @@ def test_exited_leader_process_does_not_keep_leading_after_its_node_restarts() -
 # --- the plan generator
 
 
+@pytest.mark.soak(ci=True)
 def test_generated_plans_are_valid_and_cover_every_fault_target_and_trigger() -> None:
     """Random simulation plans are valid, and together use every fault type, target and trigger."""
     plans = [generate_plan(seed) for seed in range(1_000)]

@@ -127,6 +127,7 @@ def running(
         yield Scenario(cluster)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("topology", "rate", "fsync_ms", "delay_ms"),
     [
@@ -150,6 +151,7 @@ def test_H3_leader_with_slow_disk_is_replaced_within_3_s(topology, rate, fsync_m
         assert ("slow-node", run.first) in [(a.kind, a.about) for a in alarms(run.cluster.view())]
 
 
+@pytest.mark.soak(ci=True)
 def test_H3_slow_leader_hands_over_while_etcd_leaves_its_change_open(monkeypatch):
     with running(TWO_SITES, 4) as run:
         monkeypatch.setattr(Change, "_send", lambda change, now: setattr(change, "sent_at", now))
@@ -193,6 +195,7 @@ def test_H3_leader_with_bad_link_is_replaced_and_latency_recovers(topology, kind
         assert any("its links delay" in each for each in run.events("handover"))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("kind", "magnitude"),
     [
@@ -289,6 +292,7 @@ def test_H3_failed_leadership_handovers_are_retried_with_backoff():
         assert run.leader.node == run.first
 
 
+@pytest.mark.soak(ci=True)
 def test_S7_slow_follower_stays_in_sync_if_needed_for_the_minimum_copies():
     with running(rate=10) as run:
         slow, dead = run.followers
@@ -299,6 +303,7 @@ def test_S7_slow_follower_stays_in_sync_if_needed_for_the_minimum_copies():
         assert run.leader.in_sync_nodes == {run.first, slow}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("topology", "mode", "fault"),
     [
@@ -328,6 +333,7 @@ def test_S7_slow_follower_outside_the_quorum_stays_a_member():
         assert (run.leader_changes, len(run.leader.in_sync)) == (0, 3)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("topology", "slow"),
     [(TWO_PER_SITE, ["b1"]), pytest.param(TWO_SITES, ["b1", "b2"], marks=soak)],
@@ -384,6 +390,7 @@ def test_S7_probation_does_not_pass_during_a_backup():
             assert run.slow_causes() == {"b1": "disk"}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("topology", [TWO_PER_SITE, pytest.param(TWO_SITES, marks=soak)])
 def test_S6_active_site_resumes_without_the_standby_once_a_follower_returns(topology):
     with running(topology, 5) as run:
@@ -397,6 +404,7 @@ def test_S6_active_site_resumes_without_the_standby_once_a_follower_returns(topo
         run.assert_masked_within(2)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("topology", [TWO_PER_SITE, pytest.param(TWO_SITES, marks=soak)])
 def test_S8_standby_behind_a_congested_link_is_evicted_until_the_link_recovers(topology):
     with running(topology, 5) as run:

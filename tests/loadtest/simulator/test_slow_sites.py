@@ -24,6 +24,7 @@ def slow_sites(run):
     return [alarm.about for alarm in alarms(run.cluster.view()) if alarm.kind == "slow-site"]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("topology", "rate", "fsync_ms", "delay_ms"),
     [

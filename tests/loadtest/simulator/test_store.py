@@ -103,6 +103,7 @@ def transfer_snapshot(donor: StoreHarness, taker: StoreHarness) -> tuple[Install
 # -- the same as the real one --------------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 def test_simulated_and_real_store_build_the_same_ledger(tmp_path: Path) -> None:
     entries = generate_evidence(seed=5, actions=120).entries
     real, ear, _ = parts.opened(tmp_path)
@@ -188,6 +189,7 @@ def test_copy_of_simulated_store_includes_unsynced_entries_after_log_truncation(
 # -- crashes ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 def test_crash_leaves_a_log_prefix_with_every_acknowledged_write() -> None:
     entries = log(30, commands=1)
     found: set[EventKind] = set()

@@ -223,6 +223,7 @@ def cash_sale() -> Request:
     return next(sale for sale in sales if traffic.after_slip(sale))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("settled", [True, False], ids=["settled before", "arrives after"])
 def test_timed_out_sale_is_reversed_when_the_customer_pays_cash(
     world: World, settled: bool

@@ -2,9 +2,12 @@
 
 from contextlib import closing
 
+import pytest
+
 from tests.loadtest.simulator.two_sites import TwoSiteSimulation
 
 
+@pytest.mark.soak(ci=True)
 def test_leader_counts_its_takeover_and_its_batches():
     with closing(TwoSiteSimulation()) as simulation:
         simulation.advance(1_000)
@@ -20,6 +23,7 @@ def test_leader_counts_its_takeover_and_its_batches():
     assert samples["kessai_batch_commands_count"] > 0
 
 
+@pytest.mark.soak(ci=True)
 def test_restarted_leader_that_is_cut_off_does_not_send_terminals_to_itself():
     with closing(TwoSiteSimulation()) as simulation:
         old = simulation.leader()

@@ -321,6 +321,7 @@ def test_settings_are_refused_for_an_unusable_acquirer(tmp_path, changes, cause)
         load(write_settings(tmp_path, VISA, replace(BANK, **changes)))
 
 
+@pytest.mark.soak(ci=True)
 def test_node_needs_the_extra_only_if_it_has_acquirers(tmp_path):
     program = "import sys; sys.modules['iso8583'] = None; import node.__main__ as m; exit(m.main())"
     command = [sys.executable, "-c", program, write_settings(tmp_path, BANK)]

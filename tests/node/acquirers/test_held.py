@@ -261,6 +261,7 @@ async def test_Q8_reversal_that_finds_nothing_is_complete_after_one_that_was_acc
     assert (link_status(node).unmatched_reversals, centre.is_drained()) == (0, True)
 
 
+@pytest.mark.soak(ci=True)
 @in_virtual_time
 async def test_Q6_deferred_reversal_of_a_late_approval_survives_a_restart():
     centre = Centre()
@@ -275,6 +276,7 @@ async def test_Q6_deferred_reversal_of_a_late_approval_survives_a_restart():
     assert centre.is_drained()
 
 
+@pytest.mark.soak(ci=True)
 @in_virtual_time
 async def test_Q6_deposed_leader_reports_a_rejection_until_it_can_hold_the_reversal():
     centre = Centre()
@@ -323,6 +325,7 @@ async def test_expired_authorisation_is_released_at_the_acquirer(expired_in, rev
     centre.ledger.assert_consistent()
 
 
+@pytest.mark.soak(ci=True)
 @both_engines
 @pytest.mark.parametrize("blocked", [Type.REFUND, Type.VOID])
 @pytest.mark.parametrize("code", ["91", None])

@@ -43,6 +43,7 @@ async def test_Q11_link_stays_at_the_backup_address_while_the_preferred_one_fail
     assert (link_status(front).address, link_status(front).is_at_backup) == (BACKUP, True)
 
 
+@pytest.mark.soak(ci=True)
 @in_virtual_time
 async def test_Q11_return_to_the_preferred_address_drops_no_payment():
     centre, backup, front = await start_on_backup("is_reachable")

@@ -79,6 +79,7 @@ async def test_Q11_late_approval_on_a_replaced_connection_is_reversed(is_reset):
     assert link_status(front).address == BACKUP
 
 
+@pytest.mark.soak(ci=True)
 @in_virtual_time
 async def test_Q11_link_returns_ever_later_to_an_address_that_answered_no_payments():
     centre, _, front = await start()
@@ -90,6 +91,7 @@ async def test_Q11_link_returns_ever_later_to_an_address_that_answered_no_paymen
         assert link_status(front).address == PREFERRED
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("accepts_connections", [False, True])
 @in_virtual_time
 async def test_Q11_outage_at_every_address_costs_few_connections_and_no_failover(

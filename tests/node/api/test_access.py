@@ -122,6 +122,7 @@ async def _code(channel: Any, method: str, request: bytes = b"") -> grpc.StatusC
     return code
 
 
+@pytest.mark.soak(ci=True)
 async def test_each_rpc_accepts_only_its_permitted_roles(echo: EchoServer) -> None:
     for role in Role:
         name = "M42/T7" if role is Role.TERMINAL else "all"

@@ -46,6 +46,7 @@ async def test_thousands_of_concurrent_payments_on_one_connection_are_all_approv
         await pay_at_once([SettlementStub(channel)] * calls)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("connections", [200, pytest.param(2000, marks=pytest.mark.soak)])
 async def test_payments_on_many_simultaneous_new_connections_are_all_approved(
     tmp_path: Path, connections: int

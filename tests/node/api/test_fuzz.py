@@ -90,6 +90,7 @@ def assert_settleable(command: Command) -> None:
     assert len(command.memo) <= 64
 
 
+@pytest.mark.soak(ci=True)
 @settings(RANDOM, max_examples=3)
 @given(st.lists(calls | noise, min_size=60, max_size=60))
 def test_fuzzed_requests_get_a_documented_status_code(sent: list[tuple[str, bytes]]) -> None:

@@ -58,6 +58,7 @@ async def test_leader_health_check_passes_only_on_a_node_that_accepts_payments(
             assert code == (200 if passes else 503)
 
 
+@pytest.mark.soak(ci=True)
 async def test_liveness_fails_while_the_event_loop_is_blocked(fetch, monkeypatch):
     monkeypatch.setattr(http, "TIMEOUT_S", 0.5)
     monkeypatch.setattr(http._QuietHandler, "timeout", 60)
@@ -80,6 +81,7 @@ async def test_unknown_http_path_returns_404_unless_a_scraper_requests_it(fetch)
         assert b"kessai_serving 0.0" in body
 
 
+@pytest.mark.soak(ci=True)
 async def test_a_client_may_ping_an_idle_connection_every_second():
     """The server does not disconnect a client that sends an HTTP/2 keepalive ping every second.
 

@@ -162,6 +162,7 @@ async def test_exception_in_a_protocol_step_halts_the_replica_and_is_logged(
         assert replica.role.role == "halted"
 
 
+@pytest.mark.soak(ci=True)
 async def test_T10_leader_with_a_hung_store_resigns_without_acknowledging_the_payment(
     tmp_path: Path,
 ) -> None:

@@ -279,6 +279,7 @@ async def test_malformed_service_window_is_refused_with_its_json_path(tmp_path: 
         assert "$.windows[0].id" in reply.refused
 
 
+@pytest.mark.soak(ci=True)
 async def test_C6_started_service_stop_still_refuses_payments_if_the_clock_is_behind(tmp_path):
     """A service stopped for maintenance stays stopped under a leader whose clock is behind."""
     stop_ms = at(29, "03:30:00.0")

@@ -103,6 +103,7 @@ def test_replaying_the_log_reproduces_the_ledger(populated: LedgerHarness) -> No
     assert replay_and_compare(populated.storage, populated.log) == []
 
 
+@pytest.mark.soak(ci=True)
 @given(days(), st.data())
 def test_audit_checks_each_record_against_its_entry_when_the_log_is_pruned(
     batches: Batches, data: st.DataObject

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -44,6 +45,7 @@ def new_approvals(results: list[tuple[Command, Receipt]]) -> list[tuple[Command,
     ]
 
 
+@pytest.mark.soak(ci=True)
 def test_random_test_payments_cover_every_transaction_type_decline_code_and_state() -> None:
     approvals: Counter[tuple[int, int]] = Counter()
     codes: Counter[str] = Counter()
@@ -61,6 +63,7 @@ def test_random_test_payments_cover_every_transaction_type_decline_code_and_stat
     assert set(State) <= states.keys()
 
 
+@pytest.mark.soak(ci=True)
 @given(days())
 def test_ledger_passes_the_audit_after_every_entry(batches: Batches) -> None:
     storage = MemoryStorage()
@@ -69,6 +72,7 @@ def test_ledger_passes_the_audit_after_every_entry(batches: Batches) -> None:
         assert verify(storage) == []
 
 
+@pytest.mark.soak(ci=True)
 @given(days())
 def test_approved_amounts_equal_closed_plus_open_totals(
     batches: Batches,
@@ -164,6 +168,7 @@ def test_merchant_can_change_another_merchants_payment_only_to_resolve_an_unknow
                 unknown.add(command.original_key)
 
 
+@pytest.mark.soak(ci=True)
 @given(days())
 def test_reapplying_the_log_replays_its_receipts_and_changes_nothing(batches: Batches) -> None:
     storage, results = run(batches)
@@ -201,6 +206,7 @@ def test_payment_results_do_not_depend_on_batch_boundaries(batches: Batches) -> 
     assert outcomes(together) == outcomes(alone)
 
 
+@pytest.mark.soak(ci=True)
 @given(days())
 def test_ledger_admission_check_agrees_with_applying_the_command(batches: Batches) -> None:
     """The check made before logging a payment predicts the result of applying it."""
@@ -243,6 +249,7 @@ _text = st.text(max_size=12) | st.sampled_from(
 )
 
 
+@pytest.mark.soak(ci=True)
 @given(
     st.lists(
         st.lists(

@@ -326,6 +326,7 @@ def any_groups(rng, storage):
     return tuple(rng.choices(groups, k=min(len(groups), 40)))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("choose_groups", [None, any_groups])
 def test_deleting_keeps_the_audits_and_totals_and_never_lets_a_key_run_twice(choose_groups):
     seen = Counter()

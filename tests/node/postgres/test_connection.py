@@ -189,6 +189,7 @@ async def test_large_batches_commit_over_verified_tls(
         assert connection.pgconn.ssl_in_use
 
 
+@pytest.mark.soak(ci=True)
 def test_hung_server_in_a_service_file_is_skipped(postgres, tmp_path, monkeypatch):
     """A hung PostgreSQL server that is listed in a libpq service file is skipped for the next."""
     dsn = f"service=kessai passfile={postgres.passfile} load_balance_hosts=disable"

@@ -86,6 +86,7 @@ def absent_standby(postgres, database, monkeypatch):
     require_standby(postgres, "")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.usefixtures("absent_standby")
 async def test_commit_is_in_doubt_if_a_config_reload_ends_its_wait_for_the_standby(
     postgres, database
@@ -99,6 +100,7 @@ async def test_commit_is_in_doubt_if_a_config_reload_ends_its_wait_for_the_stand
             await commit
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.usefixtures("absent_standby")
 async def test_abandoned_commit_keeps_waiting_for_its_standby_and_no_sessions_pile_up(
     postgres, database
@@ -117,6 +119,7 @@ async def test_abandoned_commit_keeps_waiting_for_its_standby_and_no_sessions_pi
     assert snapshot.audit(database).records == 0
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.usefixtures("absent_standby")
 async def test_final_dump_fails_if_no_standby_confirms_the_ledgers_retirement(
     postgres, database, tmp_path
@@ -136,6 +139,7 @@ async def test_final_dump_fails_if_no_standby_confirms_the_ledgers_retirement(
     assert not file.exists()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.usefixtures("absent_standby")
 def test_admin_command_timeout_names_the_standby_that_its_commit_waits_for(
     postgres, database, monkeypatch
@@ -193,6 +197,7 @@ def commit_gate(server):
         server.execute("DROP FUNCTION kessai.gate CASCADE")
 
 
+@pytest.mark.soak(ci=True)
 async def test_commit_is_in_doubt_if_the_standby_setting_is_not_yet_in_effect(
     primary, standby, monkeypatch
 ):
@@ -210,6 +215,7 @@ async def test_commit_is_in_doubt_if_the_standby_setting_is_not_yet_in_effect(
                 await writer(primary.dsn(), copies_min=2).commit(Work())
 
 
+@pytest.mark.soak(ci=True)
 async def test_commit_waits_for_a_standby_that_lacks_only_the_commit_record(
     primary, standby, monkeypatch
 ):
@@ -280,6 +286,7 @@ async def test_postgres_user_without_access_to_replication_stats_can_commit(prim
         approved(*(await node.commit(Work([sale]))).answers)
 
 
+@pytest.mark.soak(ci=True)
 async def test_node_stops_serving_until_unsafe_replication_settings_are_fixed(
     primary, standby, monkeypatch
 ):
@@ -302,6 +309,7 @@ async def test_node_stops_serving_until_unsafe_replication_settings_are_fixed(
     assert snapshot.audit(standby.dsn()) == snapshot.audit(primary.dsn())
 
 
+@pytest.mark.soak(ci=True)
 async def test_deposed_primary_acknowledges_nothing_even_if_its_commit_is_cancelled(
     primary, standby, monkeypatch
 ):

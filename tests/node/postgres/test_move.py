@@ -53,6 +53,7 @@ def digest_of(folder):
         return digest(ledger.rows).hex()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "step",
     [
@@ -194,6 +195,7 @@ def test_import_keeps_the_source_disks_if_a_node_runs_or_the_digest_differs(
     assert all((folder / "disk").exists() for folder in old[0].values())
 
 
+@pytest.mark.soak(ci=True)
 async def test_finish_upgrade_raises_the_log_format_only_after_every_node_has_connected(
     database, old
 ):
@@ -224,6 +226,7 @@ async def test_a_dump_restores_as_the_same_embedded_ledger(database, old, tmp_pa
     assert not list(tmp_path.glob(".dump-*"))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("stale_state", ["ready", pytest.param("retired", marks=pytest.mark.soak)])
 def test_dump_that_retires_a_postgres_ledger_never_reads_a_deposed_primary(
     postgres, database, old, tmp_path, monkeypatch, stale_state
@@ -240,6 +243,7 @@ def test_dump_that_retires_a_postgres_ledger_never_reads_a_deposed_primary(
     assert move.dump_ledger(database, CLUSTER, tmp_path / "dump", retire=True) == imported
 
 
+@pytest.mark.soak(ci=True)
 async def test_imported_ledger_issues_reference_numbers_above_a_forced_failovers_gap(database, old):
     """A ledger moved to PostgreSQL does not reuse reference numbers lost in a forced failover."""
     folders, configuration = old

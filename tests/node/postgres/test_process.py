@@ -57,6 +57,7 @@ def write_settings(folder, dsn, **options):
     return settings, str(folder / "a1.json")
 
 
+@pytest.mark.soak(ci=True)
 def test_node_refuses_payments_until_the_database_schema_is_created(
     postgres, empty_database, tmp_path
 ):
@@ -143,6 +144,7 @@ def test_node_refuses_a_database_that_holds_a_different_ledger(postgres, databas
         until(lambda: status().serving)
 
 
+@pytest.mark.soak(ci=True)
 def test_postgres_node_refuses_to_serve_while_it_has_an_unimported_embedded_ledger(
     database, tmp_path
 ):
@@ -191,6 +193,7 @@ def test_another_node_continues_while_a_stopped_process_holds_its_locks(database
     assert (report.records, report.problem) == (1, "")
 
 
+@pytest.mark.soak(ci=True)
 def test_missing_psycopg_disables_only_the_postgres_engine(tmp_path):
     _, file = write_settings(tmp_path, "host=127.0.0.1")
     code = (
@@ -281,6 +284,7 @@ def test_ledger_of_an_earlier_release_moves_to_postgres_and_back(
         cluster.stop()
 
 
+@pytest.mark.soak(ci=True)
 def test_node_without_acquirers_reports_a_removed_ones_pending_payment(database, tmp_path):
     payment = replace(settle_command(sale()), acquirer="cards")
 

@@ -33,6 +33,7 @@ async def settle_old_day(node):
     return await plan_orders(node)
 
 
+@pytest.mark.soak(ci=True)
 async def test_an_order_takes_the_exclusive_lock_once_and_its_batch_is_settled(
     database, monkeypatch
 ):
@@ -58,6 +59,7 @@ async def test_an_order_takes_the_exclusive_lock_once_and_its_batch_is_settled(
     assert snapshot.audit(database).problem == ""
 
 
+@pytest.mark.soak(ci=True)
 async def test_a_role_without_delete_settles_payments_and_is_refused_only_orders(
     postgres, database
 ):
@@ -79,6 +81,7 @@ async def test_a_role_without_delete_settles_payments_and_is_refused_only_orders
             assert (await node.submit(order)).balance_minor
 
 
+@pytest.mark.soak(ci=True)
 async def test_a_damaged_forward_row_fails_only_the_order_that_needs_it(database):
     async with serving(database) as node:
         payments, closes = await settle_old_day(node)

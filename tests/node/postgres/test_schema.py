@@ -25,6 +25,7 @@ UNION ALL SELECT indexdef FROM pg_indexes WHERE schemaname = 'kessai' ORDER BY 1
 """
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("version", range(1, len(schema.MIGRATIONS) + 1))
 async def test_a_dump_of_every_schema_version_migrates_and_serves(database, version):
     layout, dump = sql(database, LAYOUT), (FIXTURES / f"schema-{version}.sql").read_text()

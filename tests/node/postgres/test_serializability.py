@@ -47,6 +47,7 @@ def equals_serial_replay(dsn, history):
     return (report.ledger_digest, report.problem) == (digest(rows), "")
 
 
+@pytest.mark.soak(ci=True)
 async def test_concurrent_batches_on_four_nodes_equal_a_serial_replay(database):
     batches, revisions, history = enumerate(day(1, 900)), itertools.count(1), []
 

@@ -60,6 +60,7 @@ def metrics(cluster, node):
         return response.read().decode()
 
 
+@pytest.mark.soak(ci=True)
 def test_damaged_node_is_reported_and_rebuilt_until_the_archive_limit(tmp_path):
     """A node with a corrupt database rebuilds itself, but stays halted once its archive is full."""
     rebuild = Rebuild(automatic=True, delay_s=0, max_archives=1)
@@ -94,6 +95,7 @@ def test_damaged_node_is_reported_and_rebuilt_until_the_archive_limit(tmp_path):
             cluster._await_serving(0)
 
 
+@pytest.mark.soak(ci=True)
 def test_disk_with_an_unknown_format_is_refused_and_never_rebuilt(tmp_path):
     topology = replace(small.topology(), rebuild=Rebuild(automatic=True, delay_s=0))
     Store.open(tmp_path, node="a1")[0].close()

@@ -191,6 +191,7 @@ def test_M3_lagging_peer_catches_up_from_the_leaders_on_disk_log(hint: int, read
     assert [entry.index for each in fed for entry in each.entries] == list(range(hint + 1, 8))
 
 
+@pytest.mark.soak(ci=True)
 @settings(max_examples=300, derandomize=True)
 @given(
     st.lists(

@@ -236,6 +236,7 @@ def run_trials(template, tmp_path, seeds):
     assert outcomes["halted"] > len(seeds) / 3
 
 
+@pytest.mark.soak(ci=True)
 def test_store_returns_no_wrong_data_after_one_bit_flip_on_disk(template, tmp_path):
     run_trials(template, tmp_path, range(len(KINDS)))
 

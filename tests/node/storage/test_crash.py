@@ -49,6 +49,7 @@ for entry in log(5000):
 """
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("lines", "keep"),
     [
@@ -197,6 +198,7 @@ def replica(folder: Path, tail: int) -> None:
     store.close()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "tail", [pytest.param(0, marks=pytest.mark.soak), pytest.param(7, marks=pytest.mark.soak), 9]
 )

@@ -79,6 +79,7 @@ def unlinked() -> set[Path]:
     return {Path(name) for name in names if name.endswith("(deleted)")}
 
 
+@pytest.mark.soak(ci=True)
 def test_sqlite_temporary_files_are_created_in_the_data_directory(stopped: Path) -> None:
     """SQLite puts its temporary files in the node's data directory, not in a system one.
 

@@ -318,6 +318,7 @@ def test_the_page_scan_accepts_freed_pages_while_a_reader_holds_a_checkpoint_bac
         database.close(tidy=False)
 
 
+@pytest.mark.soak(ci=True)
 def test_the_file_stops_growing_and_keeps_no_deleted_card_token(tmp_path):
     ledger, sizes = Mirrored(tmp_path), []
     for date in range(12):

@@ -112,6 +112,7 @@ def test_pruning_empty_log_entries_keeps_the_last_timestamp(tmp_path: Path) -> N
     assert (other.prune_index, other.prune_stamp_ms) == (5, STAMP_MS + 3)
 
 
+@pytest.mark.soak(ci=True)
 def test_large_prune_proceeds_in_chunks_while_writes_continue(tmp_path: Path) -> None:
     store, listener, _ = opened(tmp_path)
     entries = log(6 * PRUNE_ENTRIES, commands=1)

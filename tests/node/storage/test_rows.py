@@ -36,6 +36,7 @@ def connection(tmp_path: Path) -> Iterator[apsw.Connection]:
     opened.close()
 
 
+@pytest.mark.soak(ci=True)
 @settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(steps=st.lists(STEP, min_size=8, max_size=20))
 def test_sqlite_tables_match_in_memory_tables_under_random_operations(

@@ -176,6 +176,7 @@ def test_storage_error_forces_full_scan_at_next_start(stopped: Path) -> None:
     assert not opens_with_full_scan(stopped)
 
 
+@pytest.mark.soak(ci=True)
 def test_scrub_is_postponed_while_the_write_ahead_log_is_large(
     stopped: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -101,6 +101,7 @@ def test_free_pages_stay_while_an_earlier_reader_needs_them(tmp_path):
         assert measured(store).unreturned_bytes < kept / 5
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seed", range(2))
 def test_writer_reuses_pages_while_they_are_punched_and_a_crash_loses_nothing(
     tmp_path, monkeypatch, seed
@@ -193,6 +194,7 @@ def shrunk_by_retention(tmp_path):
     return replica, donor.store.make_snapshot().result(WAIT_S)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("restarts", [False, True])
 def test_installation_does_not_rewrite_the_old_ledger_but_still_erases_it(
     tmp_path, monkeypatch, restarts
@@ -219,6 +221,7 @@ def test_installation_does_not_rewrite_the_old_ledger_but_still_erases_it(
         verify_database(reader)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("has_holes", [False, True])
 def test_only_a_file_system_without_holes_needs_room_to_overwrite_the_old_ledger(
     tmp_path, monkeypatch, has_holes

@@ -198,6 +198,7 @@ async def test_request_that_waits_for_its_turn_is_dropped_but_a_long_transfer_is
     assert sum(len(call.args[0]) for call in first.write.call_args_list) > SIZE
 
 
+@pytest.mark.soak(ci=True)
 async def test_snapshot_download_times_out_if_the_sender_stalls(
     ready: SnapshotFile, part: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
