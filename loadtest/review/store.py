@@ -16,7 +16,13 @@ from coordinator.runtime.atomic_files import (
 from loadtest.evidence.usage import Limit
 from loadtest.review.observations import Capacity, Run
 from loadtest.review.plan import Plan, ReviewError
-from loadtest.review.scenarios import SITE_FLEET, SITE_WITHOUT_WITNESS, SLOW_SITE, WITNESS
+from loadtest.review.scenarios import (
+    SINGLE_FAILURES,
+    SITE_FLEET,
+    SITE_WITHOUT_WITNESS,
+    SLOW_SITE,
+    WITNESS,
+)
 
 FORMAT: Final = 7
 RESULTS: Final = "results.json"
@@ -79,7 +85,9 @@ def _read_results(path: Path) -> _Results:
                 later_scenarios=(SLOW_SITE.name, SITE_FLEET.name),
                 latency_rate=results.plan.rate,
             )
-        if found < 7:
+        # A review of a few chosen failures did not choose the new ones either.
+        chosen = results.plan.chosen_scenarios
+        if found < 7 and (not chosen or all(each.name in chosen for each in SINGLE_FAILURES)):
             later = (*results.plan.later_scenarios, WITNESS.name, SITE_WITHOUT_WITNESS.name)
             results.plan = msgspec.structs.replace(results.plan, later_scenarios=later)
         if found < 4:

@@ -246,10 +246,13 @@ def test_review_results_in_file_format_6_have_the_slow_site():
 
 
 @pytest.mark.parametrize("omitted", ["capacity", "leader"])
-def test_review_in_file_format_6_lacks_no_scenario_that_was_added_later(omitted):
-    plan = ReviewStore(Path(__file__).with_name("format6")).plan
-    chosen = tuple(name for name in SCENARIOS if name not in (omitted, *plan.later_scenarios))
-    results = summarise(replace(plan, chosen_scenarios=chosen), [])
+def test_review_in_file_format_6_lacks_no_scenario_that_was_added_later(tmp_path, omitted):
+    document = json.loads((Path(__file__).with_name("format6") / RESULTS).read_text())
+    chosen = [name for name in SCENARIOS if name != omitted and "witness" not in name]
+    document["plan"]["chosen_scenarios"] = chosen
+    (tmp_path / RESULTS).write_text(json.dumps(document))
+    results = summarise(ReviewStore(tmp_path).plan, [])
+    assert bool(results.later_scenarios) == (omitted == "capacity")
     is_flagged = any("only chosen scenarios" in each.en for each in caveats(results))
     assert is_flagged == (omitted == "leader")
 
