@@ -1,8 +1,6 @@
 """Held messages on real clusters of both engines, through restarts, a restore and an upgrade."""
 
 import json
-import shutil
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -13,13 +11,13 @@ from deploy.operations.alarms import alarms
 from deploy.state import PROJECT
 from tests.deploy.backup.test_disasters import terminal
 from tests.deploy.reconciliation.test_reconcile_live import TERMINALS, paying, reconcile, start
+from tests.deploy.released_code import install, install_release
 from tests.deploy.runbooks import Checkout, Runbook, await_state
 from tests.postgres_server import PostgresServer
 from tests.waiting import until
 
 pytestmark = pytest.mark.soak
 
-PACKAGES = ("coordinator", "deploy", "loadtest", "node")
 REFUNDS = 12
 
 
@@ -102,23 +100,6 @@ def test_rejected_refunds_are_held_until_an_operator_resolves_them(checkout, top
     findings = reconcile(checkout, status=1)["findings"]
     assert [(e["category"], e["rrn"]) for e in findings] == [("dismissed", first["payment_rrn"])]
     checkout.shell("./kessai audit; ./kessai down -t own.toml")
-
-
-def install(checkout, source):
-    """Replace the checkout's code. Running processes keep what they have loaded."""
-    shutil.copy(source / "kessai.py", checkout.root)
-    for package in PACKAGES:
-        shutil.rmtree(checkout.root / package)
-        shutil.copytree(source / package, checkout.root / package)
-
-
-def install_release(checkout, commit):
-    """Replace the checkout's code with a release's. It needs the repository's history."""
-    release = checkout.root / commit
-    release.mkdir()
-    archive = subprocess.check_output(["git", "archive", commit], cwd=PROJECT)
-    subprocess.run(["tar", "x"], input=archive, cwd=release, check=True)
-    install(checkout, release)
 
 
 def test_rolling_upgrade_from_e60fadf_loses_no_payment_and_no_queued_message(checkout, topology):

@@ -18,11 +18,12 @@ from kessai_client import ArchivedError, KessaiError
 from node.ledger.commands import newest_format
 from node.ledger.horizon import Calendar
 from tests.deploy.acquirer import test_held_live
-from tests.deploy.acquirer.test_held_live import await_queue, install, install_release, read_json
+from tests.deploy.acquirer.test_held_live import await_queue, read_json
 from tests.deploy.backup.test_disasters import terminal
 from tests.deploy.backup.test_retention_soak import of_kind
 from tests.deploy.ledger_export import export_current_ledger
 from tests.deploy.reconciliation.test_reconcile_live import TERMINALS, start
+from tests.deploy.released_code import install, install_release
 from tests.waiting import until
 
 pytestmark = pytest.mark.soak

@@ -1,0 +1,33 @@
+"""Installs a release's code, or today's, in a test's private copy of the project."""
+
+import shutil
+import subprocess
+import sys
+
+from deploy.state import PROJECT
+
+PACKAGES = ("coordinator", "deploy", "loadtest", "node", "proto/kessai_client", "proto/kessai_wire")
+
+
+def install(checkout, source):
+    """Replace the checkout's code. Running processes keep what they have loaded."""
+    shutil.copy(source / "kessai.py", checkout.root)
+    for package in PACKAGES:
+        # At the top level, the client and the stubs hide those of the virtual environment.
+        target = checkout.root / package.removeprefix("proto/")
+        shutil.rmtree(target, ignore_errors=True)
+        shutil.copytree(source / package, target)
+
+
+def install_release(checkout, commit):
+    """Replace the checkout's code with a release's, and return the folder of that release.
+
+    It needs the repository's history.
+    """
+    release = checkout.root / commit
+    release.mkdir()
+    archive = subprocess.check_output(["git", "archive", commit], cwd=PROJECT)
+    subprocess.run(["tar", "x"], input=archive, cwd=release, check=True)
+    subprocess.run([sys.executable, "proto/build_hook.py"], cwd=release, check=True)
+    install(checkout, release)
+    return release
