@@ -20,7 +20,8 @@ from deploy.topology import Endpoint
 
 _POLL_INTERVAL_S: Final = 0.1
 _AHEAD_S: Final = 0.5  # how far ahead the index is chosen while terminals are settling
-_NODE_TIMEOUT_S: Final = 5.0  # for one status call, and for a node to be seen at the index
+_STATUS_TIMEOUT_S: Final = 5.0
+_CATCH_UP_S: Final = 5.0
 _STATUS_EVERY_S: Final = 0.5
 _MAX_ATTEMPTS: Final = 5
 _PASSED_CODES: Final = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.OUT_OF_RANGE)
@@ -80,11 +81,13 @@ def audit(
     *,
     full: bool = True,
     show_progress: ShowProgress = lambda progress: None,
+    catch_up_s: float = _CATCH_UP_S,
 ) -> ClusterAudit:
     """Checks and compares the ledgers of the nodes, given as name to control endpoint.
 
-    There is no timeout while a node responds to status requests; one that does not is listed in
-    `silent`. An exception, such as `KeyboardInterrupt`, cancels the audit on every node.
+    A node has `catch_up_s` to reach the audited index. After that, there is no timeout while it
+    responds to status requests; one that does not is listed in `silent`. An exception, such as
+    `KeyboardInterrupt`, cancels the audit on every node.
     """
     with ExitStack() as stack:
         controls = {
@@ -102,7 +105,7 @@ def audit(
                 name: control.begin_audit(index, incremental=not full)
                 for name, control in controls.items()
             }
-            gathered = _gather(controls, calls, index, show_progress)
+            gathered = _gather(controls, calls, index, show_progress, catch_up_s)
             if gathered is None:
                 continue
             found, failed = gathered
@@ -154,7 +157,7 @@ def _statuses(
     """Fetch each node's status for an audit, and record the errors of unresponsive nodes."""
     statuses = {}
     pool = ThreadPoolExecutor(len(controls) or 1)
-    calls = {name: pool.submit(each.status, _NODE_TIMEOUT_S) for name, each in controls.items()}
+    calls = {name: pool.submit(each.status, _STATUS_TIMEOUT_S) for name, each in controls.items()}
     pool.shutdown(wait=False)  # Ctrl-C does not wait for a hung node
     for name, call in calls.items():
         try:
@@ -188,6 +191,7 @@ def _gather(
     calls: Mapping[str, Any],
     index: int,
     show_progress: ShowProgress,
+    catch_up_s: float = _CATCH_UP_S,
 ) -> tuple[dict[str, NodeAudit], dict[str, _Missing]] | None:
     """Waits for the nodes' audit replies, and returns them with the reason for each missing one.
 
@@ -195,7 +199,7 @@ def _gather(
     """
     found: dict[str, NodeAudit] = {}
     failed: dict[str, _Missing] = {}
-    deadlines = dict.fromkeys(calls, time.monotonic() + _NODE_TIMEOUT_S)
+    deadlines = dict.fromkeys(calls, time.monotonic() + catch_up_s)
     next_status, reached = 0.0, False
     try:
         while waiting := [name for name in calls if name not in found and name not in failed]:
@@ -215,7 +219,7 @@ def _gather(
                 for name in waiting:
                     status = statuses.get(name)
                     if status is not None and status.applied_index >= index:
-                        deadlines[name], reached = time.monotonic() + _NODE_TIMEOUT_S, True
+                        deadlines[name], reached = time.monotonic() + catch_up_s, True
                     elif now > deadlines[name]:
                         if status is None:
                             reason = "stopped answering during the audit"

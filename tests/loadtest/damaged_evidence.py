@@ -19,9 +19,11 @@ _sample = cache(generate_acquired_sample)
 
 def write_damaged_evidence(folder: Path, seed: int) -> Path:
     random = Random(seed)
-    sample = _sample()
+    # Several tests use the first seeds. The rarest damage needs the larger sample.
+    actions = 100 if seed < 6 else 200
+    sample = _sample(actions)
     sample.write(folder)
-    history = msgspec.to_builtins(list(_with_timeouts(sample.history, random)))
+    history = msgspec.to_builtins(list(_with_timeouts(sample.history, actions, random)))
     _write(folder / "history-0.ndjson", _damage(history, random))
     for node in NODES:
         path = folder / f"ledger-{node}.ndjson"
@@ -45,7 +47,7 @@ def _write(path, rows):
     path.write_bytes(msgspec.json.Encoder().encode_lines(rows))
 
 
-def _with_timeouts(lines, random):
+def _with_timeouts(lines, actions, random):
     """Spread a history over 20 s, in which requests are slow, fail, or are answered late."""
     yield Mark("load began", random.choice([0, 500]))
     if random.random() < 0.8:
@@ -55,7 +57,7 @@ def _with_timeouts(lines, random):
     share = random.choice([0, 0.02, 0.4])
     for line in lines:
         if isinstance(line, Intent | ResultRecord):
-            line = replace(line, intended_ms=100 * line.intended_ms)
+            line = replace(line, intended_ms=20_000 // actions * line.intended_ms)
         if not isinstance(line, ResultRecord):
             yield line
             continue

@@ -60,8 +60,8 @@ def routed(command: Command) -> Command:
     return msgspec.structs.replace(command, acquirer=name)
 
 
-def generate_acquired_sample() -> AcquiredSample:
+def generate_acquired_sample(actions: int = 200) -> AcquiredSample:
     """Settle seeded traffic of all services with the sample's acquirer."""
     sample = AcquiredSample()
-    generate_evidence(actions=200, into=sample)
+    generate_evidence(actions=actions, into=sample)
     return sample

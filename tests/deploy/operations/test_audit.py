@@ -57,7 +57,7 @@ def test_audit_retries_when_the_cluster_goes_idle_before_the_chosen_index() -> N
     # Moving while the index is chosen, it stops before it gets there.
     slowing = [FakeReplica(name, applied=0, rate=200, stop_at=80) for name in ("a1", "a2")]
     with serving(*slowing) as endpoints:
-        found = audit(endpoints)
+        found = audit(endpoints, catch_up_s=0.4)
     assert found.ok
     assert found.index <= 80
 
@@ -99,7 +99,7 @@ def test_audit_fails_and_names_a_replica_that_cannot_be_compared(
         replicas.append(FakeReplica("a3", **third))
     with serving(*replicas) as endpoints:
         (nobody,) = free_addresses(1)
-        found = audit({"a3": Endpoint(nobody), **endpoints})
+        found = audit({"a3": Endpoint(nobody), **endpoints}, catch_up_s=0.4)
     assert not found.ok
     assert found.problems == ()
     assert {each.node for each in found.replicas} == {"a1", "a2"}
