@@ -38,14 +38,19 @@ class SystemDrills:
 
     def __init__(self, path: Path, options: SafetyOptions) -> None:
         refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
-        self._system = OwnSystem.load(path)
+        self._system = OwnSystem.load(path, options.confirmed_sha256)
         self._file = self._system.file
         self._options = options
 
     @property
     def child_options(self) -> dict[str, object]:
         """Return the file and the safety options for a subprocess."""
-        return {"system": self._file.path, **self._options.for_child(self._file.name)}
+        return {
+            "system": self._file.path,
+            # The child reads the file again, and must not run commands that nobody has seen.
+            "confirmed-sha256": self._file.sha256,
+            **self._options.for_child(self._file.name),
+        }
 
     @property
     def child_flags(self) -> list[str]:

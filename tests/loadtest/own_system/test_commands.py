@@ -330,3 +330,20 @@ def test_users_code_runs_in_the_load_as_in_the_trial_and_leaves_no_process(shop)
     assert counts["opened"] == counts["closed"]
     lines = [line.split() for line in (shop.folder / "book").read_text().splitlines()]
     until(lambda: not any(is_alive(int(pid)) for event, pid in lines if event == "opened"))
+
+
+def test_child_of_a_batch_refuses_a_file_that_changed_after_the_confirmation(shop, monkeypatch):
+    children = []
+
+    def edit_and_run_child(arguments):
+        shop.write('faults = {"down": Commands("true", "true", "touch unconfirmed; false")}')
+        children.append(CliRunner().invoke(run, arguments))
+        return {"ruling": "pass", "runs": [], "elapsed_s": 0}
+
+    monkeypatch.setattr("loadtest.cli.drill_execution.STATE", shop.state)
+    monkeypatch.setattr("loadtest.cli.drill_batch._run_child", edit_and_run_child)
+    arguments = [*shop.drill_arguments[2:], "--junit", shop.folder / "junit.xml"]
+    CliRunner().invoke(run, list(map(str, arguments)))
+    (child,) = children
+    assert "has changed" in child.output
+    assert not (shop.folder / "unconfirmed").exists()
