@@ -87,7 +87,8 @@ def _read_results(path: Path) -> _Results:
             )
         # A review of a few chosen failures did not choose the new ones either.
         chosen = results.plan.chosen_scenarios
-        if found < 7 and (not chosen or all(each.name in chosen for each in SINGLE_FAILURES)):
+        has_all = all(each.name in chosen for each in SINGLE_FAILURES if not each.planned)
+        if found < 7 and (has_all or not chosen):
             later = (*results.plan.later_scenarios, WITNESS.name, SITE_WITHOUT_WITNESS.name)
             results.plan = msgspec.structs.replace(results.plan, later_scenarios=later)
         if found < 4:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -18,6 +19,7 @@ from loadtest.review.conclusion import conclusion, tone
 from loadtest.review.decision import decide
 from loadtest.review.observations import Capacity, SteadyState
 from loadtest.review.scenarios import FAILURES
+from loadtest.review.store import RESULTS, ReviewStore
 from loadtest.review.summary import Origin, UnusedRuns, summarise
 from tests.loadtest.review.results import (
     FORCED,
@@ -27,6 +29,7 @@ from tests.loadtest.review.results import (
     TARGETS_AND_PRICES,
     completed,
     plan_of,
+    stored,
 )
 
 PLAN = plan_of(attribution=False, nodes=(2, 3), repeat=2)
@@ -387,3 +390,15 @@ def test_run_at_a_reduced_load_meets_no_target_of_time_and_does_not_shorten_a_lo
     assert {statuses(runs, targets=targets)[key] for key in ("rto", "rpo", "p99")} == {"met"}
     found = statuses([replace(each, actual_rate=25) for each in runs], targets=targets)
     assert (found["rto"], found["rpo"], found["p99"]) == ("not_measured", "missed", "not_measured")
+
+
+def test_review_in_format_6_without_the_planned_handover_still_meets_its_targets(tmp_path):
+    names = (each.name for each in FAILURES if "witness" not in each.name)
+    chosen = tuple(name for name in names if name != "handover")
+    plan = plan_of(DESIGN, attribution=False, chosen_scenarios=chosen)
+    stored(tmp_path, plan, completed(plan))
+    path = tmp_path / RESULTS
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 6}))
+    store = ReviewStore(tmp_path)
+    found = statuses(store.runs, store.plan)
+    assert (found["rto"], found["rpo"]) == ("met", "met")
