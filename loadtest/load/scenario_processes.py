@@ -43,17 +43,18 @@ def read_users_modules(modules: Iterable[ModuleType]) -> dict[str, str]:
 
 def check_source(path: str, source: str, processes: int) -> None:
     """Raise `ScenarioError` for code that needs a master, or the statistics of all processes."""
-    for node in ast.walk(ast.parse(source)):
+    nodes = list(ast.walk(ast.parse(source)))
+    attributes = [node for node in nodes if isinstance(node, ast.Attribute)]
+    # Resetting the statistics reads none of them, so it is right in every process.
+    only_reset = {node.value for node in attributes if node.attr in ("reset_all", "clear_all")}
+    for node in nodes:
         for branch, skipped in _find_skipped_code(node):
             # Such code often holds the pass criteria. If it only prints, nothing is lost.
             if not all(map(_is_dispensable, skipped)):
                 reason = f"the code for a master or a worker cannot run: {NO_MASTER}"
                 raise ScenarioError(f"{path}:{branch.lineno}: {reason}")
-        if (
-            processes > 1
-            and isinstance(node, ast.Attribute)
-            and _STATISTICS.search(ast.unparse(node))
-        ):
+    for node in attributes:
+        if processes > 1 and node not in only_reset and _STATISTICS.search(ast.unparse(node)):
             raise ScenarioError(f"{path}:{node.lineno}: {_PARTIAL_STATISTICS}")
 
 

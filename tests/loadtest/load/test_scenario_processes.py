@@ -26,6 +26,7 @@ def check(body, processes=2):
         "if environment.parsed_options.master: gate()",
         "assert environment.stats.total.num_failures < 10",
         "judge(environment.runner.stats)",
+        "judge(environment.stats); environment.stats.reset_all()",
         "judge(arguments['environment'].stats)",
         "assert e.stats.total.fail_ratio < 0.01",
         "assert len(environment.runner.errors) < 3",
@@ -44,6 +45,7 @@ def test_gate_that_would_be_skipped_or_partial_is_refused_with_its_line(body):
         f"if {MASTER}: print('master')\nelif {WORKER}: print('worker')\nelse: gate()",
         f"if {MASTER} or isinstance(runner, LocalRunner): gate()",
         "if isinstance(runner, (MasterRunner, LocalRunner)): gate()",
+        "environment.stats.reset_all()",
         "if row.master: count(lambda: self.stats.total, locust.stats.CSV_STATS_INTERVAL_SEC)",
     ],
 )
