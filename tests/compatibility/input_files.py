@@ -19,24 +19,34 @@ from deploy import topology
 from deploy.state import PROJECT
 from loadtest.cli.validate import validate
 from loadtest.drills.definition import drill
+from loadtest.drills.own_system import definition
+from loadtest.runs.system.handle import OwnSystem
 
 RESULTS = "results.json"
+_SYSTEM = "template-system.py"
 _SHIPPED = (
     "deploy/hosts/staging.toml",
     "deploy/merchants/example/*",
     "deploy/topologies/*.toml",
     "loadtest/availability/assumptions.toml",
     "loadtest/drills/catalogue/*.toml",
+    "loadtest/examples/template/drill.toml",
+    "loadtest/examples/template/system.py",
     "loadtest/load/examples/*",
 )
 
 
 def read_input(path):
-    """Return every setting of a drill or topology, or what `validate` reports of another file."""
+    """Return every setting of a drill, topology or system file, or else what `validate` reports."""
     if path.name.startswith("catalogue-"):
         result = drill.load(path)  # `validate` would also ask whether this machine can run it
     elif path.name.startswith(("topologies-", "hosts-")):
         result = topology.load(path)
+    elif path.name == _SYSTEM:
+        result = OwnSystem.load(path)
+    elif path.name.startswith("template-"):
+        system = OwnSystem.load(path.with_name(_SYSTEM))
+        result = definition.load(path, system.file.name, system.faults)
     else:
         (report,) = json.loads(CliRunner().invoke(validate, [str(path), "--json"]).stdout)
         assert report["valid"], report["message"]

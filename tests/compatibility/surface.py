@@ -213,6 +213,10 @@ def class_lines(path, kind):
     for base in kind.__mro__:
         if base.__module__.startswith(OWN_PACKAGES) and not is_generated(base.__module__):
             yield from python_lines(path, kind, {*vars(base), *inspect.get_annotations(base)})
+            # A user's subclass inherits these settings, as a system file does `timeout_s`.
+            for name, annotation in inspect.get_annotations(base).items():
+                if "ClassVar[float]" in str(annotation) and hasattr(kind, name):
+                    yield default_line(f"python {path} {name}", getattr(kind, name))
         if base is not kind and issubclass(base, Exception):
             yield f"exception {path} is {base.__name__}"
 

@@ -7,6 +7,8 @@ import json
 import os
 from pathlib import Path
 
+import msgspec
+
 from coordinator.records import EventRecord
 from deploy.cli import status_json
 from loadtest.bench.output import as_json
@@ -14,6 +16,9 @@ from loadtest.bench.rounds import Results
 from loadtest.cli.drill_execution import runs_as_json
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict import record
+from loadtest.evidence import bundle
+from loadtest.gate.result import LoadResult
+from loadtest.runs.seal import VERDICT
 from tests.compatibility.command_line import kessai
 from tests.compatibility.releases import RELEASES, lines, unpack
 from tests.deploy.cli.test_site_cli import audited
@@ -21,6 +26,7 @@ from tests.deploy.fakes import FakeReplica, serving
 from tests.deploy.operations.test_status import both, seen
 from tests.loadtest.bench.test_bench import comparison
 from tests.loadtest.conftest import cli_harness, fake_api  # noqa: F401
+from tests.loadtest.verdicts import archives
 
 KEYED_BY_NAME = ("status .nodes", ".rounds")
 DATA_AS_KEYS = ("exempt", "files", "pairs", "refused_why", "rules", "totals", "unknown_resolved")
@@ -44,6 +50,8 @@ def current_output(folder):
     evidence = record.read(unpack("a6be0eb", "evidence", folder / "evidence"))
     kessai("report", evidence.folder, "--out", folder / "report.html")
     run = DrillResult(evidence.verdict, evidence.folder)
+    statuses = both() | dict.fromkeys(("a1", "a2", "a3"))
+    outage = seen(statuses, reports=(), etcd=(False, True, False))
     with serving(FakeReplica("a1"), FakeReplica("a2")) as endpoints:
         audit = audited(endpoints, "--json").stdout
     return {
@@ -56,7 +64,20 @@ def current_output(folder):
         "sim": kessai("sim", "--seeds", 1, "--jobs", 1, "--json").stdout,
         "sim --seed": kessai("sim", "--seed", 1, "--story", "--json").stdout,
         "status": status_json.document(seen(both())),
+        "outage status": status_json.document(outage),
         "verify": kessai("verify", evidence.folder, "--json").stdout,
+        **own_system_output(archives.unpack(7, folder)),
+    }
+
+
+def own_system_output(folder):
+    """Return the JSON output of a drill and a load test of a user's own system."""
+    evidence = record.read(folder / "own-lost")
+    run = DrillResult(evidence.verdict, evidence.folder)
+    load = bundle.read_json(folder / "own-load" / VERDICT, LoadResult)
+    return {
+        "drill run --system": runs_as_json(evidence.drill, [run], run.verdict.ruling),
+        "load --system": msgspec.json.encode(load),
     }
 
 

@@ -184,3 +184,7 @@ def test_the_upgrade_guide_names_everything_that_was_removed():
     removed = {line for release in RELEASES for line in lines(release, "removed.txt")}
     names = {re.split(r"[ .]", re.split(r" =|\(", line)[0])[-1] for line in removed}
     assert {*names, *removed_options(main)} <= set(re.findall(r"[\w-]+", guide))
+
+
+def test_surface_has_the_defaults_of_a_system_file(current):
+    assert "default python loadtest.client.system.System timeout_s = 2" in current
