@@ -63,7 +63,7 @@ def test_tutorial_cluster_commands_print_the_documented_output(checkout):
     assert re.search(r"renewed: payments are served; (?!a1)\w+ leads", stopped)
     assert "operations/node-lost.md" in stopped
     assert "all 6 agree" in restarted
-    assert "lost_approval: 0 found" in load
+    assert "lost payments (RPO): 0 found" in load
     assert "stopped" in down
     assert (checkout.root / ".kessai/clusters/renewed/data").is_dir()
 
@@ -112,7 +112,7 @@ def test_documented_ci_gate_passes_with_its_scenario_and_stops_the_cluster(check
     scenario = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
     (checkout.root / "shop.py").write_text(scenario)
     output = run_block(checkout, command_blocks(page)[0])
-    assert "lost_approval: 0 found" in output
+    assert "lost payments (RPO): 0 found" in output
     assert "<testcase" in (checkout.root / "load.xml").read_text()
     checkout.shell("./kessai status", status=2)
 
