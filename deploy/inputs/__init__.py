@@ -1,1 +1,1 @@
-"""Parsing of user input, shared by files and command-line options (docs/input.md)."""
+"""Parsing of user input: options, files, tables and column mappings (docs/input.md)."""

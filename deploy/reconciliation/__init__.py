@@ -1,1 +1,1 @@
-"""Compares an acquirer's daily file with the ledger. `comparison` is the entry point."""
+"""Reads an acquirer's daily file, and compares it with the ledger. Start with `comparison`."""
