@@ -40,7 +40,7 @@ from loadtest.cli.drill_options import (
 )
 from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
-from loadtest.cli.drill_system import SystemDrills
+from loadtest.cli.drill_system import SystemDrills, confirmed_hash_option
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.load_options import check_connections, connections_option, strict_option
 from loadtest.cli.machine_check import warn_if_busy
@@ -207,6 +207,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 )
 @system_option
 @safety_options
+@confirmed_hash_option
 @strict_option
 @json_option
 @verbose_option

@@ -30,8 +30,6 @@ class SafetyOptions:
     abort_after: float
     repair_after: float
     allow_real_acquirers: bool
-    confirmed_sha256: str = ""
-    """In the child process of a batch, the hash of the system file that the user confirmed."""
 
     @property
     def limits(self) -> SafetyLimits:
@@ -82,7 +80,6 @@ safety_options: Final = option_group(
         help="ssh, --system: undo a fault after this long, even if this command dies.",
     ),
     allow_option,
-    click.option("--confirmed-sha256", default="", hidden=True),
 )
 
 

@@ -29,6 +29,16 @@ _CLUSTER_OPTIONS: Final = {
     *("run_all", "connections", "settled", "topology", "on", "watch", "allow_real_acquirers"),
     *("mix", "rate_table", "replay", "speed", "map_rules", "fault_at"),
 }
+_CONFIRMED: Final = "kessai.confirmed_sha256"
+
+confirmed_hash_option: Final = click.option(
+    "--confirmed-sha256",
+    default="",
+    hidden=True,
+    expose_value=False,
+    callback=lambda context, _, value: context.meta.update({_CONFIRMED: value}),
+    help="In the child process of a batch: the hash of the system file that the user confirmed.",
+)
 
 
 class SystemDrills:
@@ -38,7 +48,7 @@ class SystemDrills:
 
     def __init__(self, path: Path, options: SafetyOptions) -> None:
         refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
-        self._system = OwnSystem.load(path, options.confirmed_sha256)
+        self._system = OwnSystem.load(path, click.get_current_context().meta.get(_CONFIRMED, ""))
         self._file = self._system.file
         self._options = options
 
