@@ -43,7 +43,8 @@ def read_input(path):
     elif path.name.startswith(("topologies-", "hosts-")):
         result = topology.load(path)
     elif path.name == _SYSTEM:
-        result = OwnSystem.load(path)
+        system = OwnSystem.load(path)
+        result = {"file": system.file, "faults": system.faults}
     elif path.name.startswith("template-"):
         system = OwnSystem.load(path.with_name(_SYSTEM))
         result = definition.load(path, system.file.name, system.faults)
