@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Final, TypeVar
 
@@ -14,6 +15,9 @@ Positive = Annotated[int, msgspec.Meta(ge=1)]
 Settings = TypeVar("Settings", bound=msgspec.Struct)
 
 WILDCARDS: Final = ("0.0.0.0", "::")
+
+struct_fields: Final = cache(msgspec.structs.fields)
+"""The fields of a struct type. msgspec would evaluate its annotations again on every call."""
 
 
 class SettingsError(ValueError):
@@ -48,7 +52,7 @@ def _to_builtins(value: object) -> object:
     optional = getattr(value, "OMIT_IF_DEFAULT", ())
     return {
         field.encode_name: _to_builtins(item)
-        for field in msgspec.structs.fields(value)
+        for field in struct_fields(type(value))
         if (item := getattr(value, field.name)) is not msgspec.UNSET
         and not (field.name in optional and item == field.default)
     }

@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final, Protocol, Self
 
 import msgspec
 
+from coordinator.runtime.settings import struct_fields
 from deploy.clusters.clock import Clock
 from deploy.clusters.interface import Ability, Cluster
 from loadtest.drills.control.load_control import LoadControl
@@ -124,7 +125,7 @@ def wait_if_required(required: bool, context: LoadContext, wait: Callable[[], No
 def describe_step(step: msgspec.Struct) -> str:
     """Describe a step with the keys of a drill file, omitting defaults."""
     keys: dict[str, Any] = msgspec.to_builtins(step)
-    usual = {each.name: each.default for each in msgspec.structs.fields(step)}
+    usual = {each.name: each.default for each in struct_fields(type(step))}
     settings = [
         str(value) if name == "target" else f"{name} {_format_value(value)}"
         for name, value in keys.items()
