@@ -136,6 +136,7 @@ def test_top_level_cli_help_imports_no_subcommand_module():
     }
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("variables", "command", "japanese"),
     [
@@ -176,6 +177,7 @@ def test_validate_command_reports_an_invalid_file_and_checks_the_other_files(tex
     assert re.search(r"bad.toml: invalid: .+good.toml: valid", result.output, re.DOTALL)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("job_control", "asks"), [("-m", True), ("+m", False)])
 def test_cli_is_not_interactive_when_a_shell_script_runs_it_on_a_tty(job_control, asks):
     code = "from deploy.cli.actions import is_interactive; exit(10 + is_interactive())"

@@ -158,6 +158,7 @@ def test_documented_load_scenario_runs_from_its_own_file(project: Project, page:
     assert names <= {"CREDIT SALE", "CREDIT REFUND"}
 
 
+@pytest.mark.soak(ci=True)
 def test_documented_new_service_accepts_payments(project: Project) -> None:
     pay = "kessai.py pay --topology small.toml --service qr-code --amount 900"
     slip = project.run(*pay.split()).stdout
@@ -172,6 +173,7 @@ def add_checkers(project: Project) -> None:
         checker.write_text(printed(page, "A checker", "python"))
 
 
+@pytest.mark.soak(ci=True)
 def test_documented_checker_is_discovered_and_passes_on_valid_evidence(project, tmp_path):
     """The docs' example custom result checker is auto-loaded and passes on a valid test run."""
     add_checkers(project)

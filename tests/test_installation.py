@@ -126,6 +126,7 @@ def contents(wheel):
         return {name: archive.read(name) for name in archive.namelist() if ".dist-info" not in name}
 
 
+@pytest.mark.soak(ci=True)
 def test_client_wheel_holds_the_same_files_as_the_full_wheel(source, wheel, client_wheel):
     client = contents(client_wheel)
     shared = ("kessai_client/", "kessai_wire/")

@@ -155,6 +155,7 @@ def site(tmp_path_factory):
     return root / "site"
 
 
+@pytest.mark.soak(ci=True)
 def test_wheel_ships_every_docs_page_that_a_message_refers_to(site):
     pages = {f"operations/{each.runbook}.md" for each in ALARM_TYPES.values()}
     for path in product_sources():
@@ -163,6 +164,7 @@ def test_wheel_ships_every_docs_page_that_a_message_refers_to(site):
     assert [page for page in pages if not (site / "kessai-docs" / page).is_file()] == []
 
 
+@pytest.mark.soak(ci=True)
 def test_wheel_has_the_pages_and_sample_files_that_its_docs_name(site):
     named = set()
     for page in (site / "kessai-docs").rglob("*.md"):

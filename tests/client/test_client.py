@@ -179,6 +179,7 @@ async def test_declined_payment_raises_a_rejection_with_a_receipt(connect):
     assert pickle.loads(pickle.dumps(raised.value)).receipt.response_code == "51"
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("settled", [True, False])
 async def test_restarted_client_resumes_a_payment_of_unknown_outcome(connect, fake_api, settled):
     fake_api.leader, fake_api.drop_responses = (0 if settled else None), 10**6
@@ -189,6 +190,7 @@ async def test_restarted_client_resumes_a_payment_of_unknown_outcome(connect, fa
     assert (list(fake_api.ledger), await restarted.pending()) == ([key], [])
 
 
+@pytest.mark.soak(ci=True)
 async def test_offline_reversal_replaces_its_payment_in_the_pending_list(connect, fake_api):
     """A reversal made while the cluster is unreachable is retried instead of its payment."""
     fake_api.leader = None
@@ -391,6 +393,7 @@ async def test_reversal_with_unknown_outcome_is_retried_with_the_key_in_its_exce
     assert (await connect().reverse(raised.value.key)).key == raised.value.key
 
 
+@pytest.mark.soak(ci=True)
 async def test_a_refund_in_doubt_is_not_rejected_while_its_sale_is_pending(connect, fake_api):
     """ "Not found" is not final for a retried refund while its sale may still settle."""
     fake_api.leader = None

@@ -131,6 +131,7 @@ async def test_each_new_connection_gets_the_whole_wait(caller, link, monkeypatch
     assert (await caller.attempt(link.address)).result is Result.READ
 
 
+@pytest.mark.soak(ci=True)
 async def test_dial_that_no_call_needs_ends_without_a_further_call(
     caller, link, short_wait, monkeypatch, tmp_path
 ):

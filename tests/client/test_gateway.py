@@ -211,6 +211,7 @@ def test_threads_settle_every_terminal_once_across_a_leader_kill(tls_cluster):
     assert len({each.rrn for each in receipts}) == len(sales)
 
 
+@pytest.mark.soak(ci=True)
 async def test_gateway_shares_channels_and_keeps_no_state_per_terminal(connect, fake):
     """Paying for 200 more terminals does not grow the gateway's objects or connections to match."""
     gateway = connect(fake.endpoints[0])

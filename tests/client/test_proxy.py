@@ -232,6 +232,7 @@ async def test_node_certificate_that_names_only_its_own_address_is_accepted(conn
         assert (await connect(local, tls=tls, server_name="127.0.0.1").sale(1, CARD)).approved
 
 
+@pytest.mark.soak(ci=True)
 async def test_node_certificate_without_the_dialled_host_or_the_server_name_is_refused(
     connect, old_node
 ):
@@ -243,6 +244,7 @@ async def test_node_certificate_without_the_dialled_host_or_the_server_name_is_r
     assert await client.recent() == []
 
 
+@pytest.mark.soak(ci=True)
 async def test_node_certificate_from_another_ca_is_refused_through_a_tunnel(
     connect, old_node, follower
 ):

@@ -150,6 +150,7 @@ async def resume_until_settled(gateway):
     pytest.fail("the payment was never settled")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("kind", [Gateway, AsyncGateway])
 async def test_client_reconnects_if_the_load_balancer_picks_a_leaderless_node(fake, kind):
     """The client opens a new connection if its load balancer chose a node with no leader."""

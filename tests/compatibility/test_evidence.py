@@ -25,6 +25,7 @@ def without_additions(actual, expected):
     return actual
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("release", "name"), ARCHIVES)
 def test_verify_and_report_commands_reproduce_results_of_earlier_releases(release, name, tmp_path):
     folder = unpack(release, name, tmp_path / name)

@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from coordinator.records import EventRecord
 from deploy.cli import status_json
@@ -81,6 +82,7 @@ def own_system_output(folder):
     }
 
 
+@pytest.mark.soak(ci=True)
 def test_json_output_keeps_every_released_key(cli_harness, tmp_path):  # noqa: F811
     output = {"pay": cli_harness.run("pay", "--json").stdout, **current_output(tmp_path)}
     current = {

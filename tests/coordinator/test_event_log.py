@@ -64,6 +64,7 @@ async def test_cluster_events_keep_their_order_if_the_clock_is_set_back(
     ]
 
 
+@pytest.mark.soak(ci=True)
 async def test_events_are_queued_during_an_etcd_outage_and_overflow_is_counted(
     world: SessionHarness,
 ) -> None:

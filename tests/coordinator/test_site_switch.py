@@ -151,6 +151,7 @@ async def switched(
     return await switch_active_site(etcd_client or world.etcd_client, world.cluster, "b", **said)
 
 
+@pytest.mark.soak(ci=True)
 async def test_E5_switchover_changes_the_site_deletes_the_leader_key_and_records_an_event(
     world: SessionHarness,
 ) -> None:

@@ -132,6 +132,7 @@ def test_launcher_skips_installation_on_later_runs(installed: Checkout) -> None:
     assert "-m " not in installed.calls()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("changed", "everything"),
     [

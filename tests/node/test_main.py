@@ -45,6 +45,7 @@ def test_node_raises_its_open_file_limit_to_the_hard_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("changed", "said"),
     [

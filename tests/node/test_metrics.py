@@ -127,6 +127,7 @@ def test_gauges_reflect_the_node_status_at_scrape_time() -> None:
     assert read(metrics, "kessai_peer_lag", peer="n3") is None
 
 
+@pytest.mark.soak(ci=True)
 async def test_scrape_collects_metrics_on_the_event_loop() -> None:
     loops: list[asyncio.AbstractEventLoop] = []
 
@@ -152,6 +153,7 @@ async def test_scrape_collects_metrics_on_the_event_loop() -> None:
     assert loops == [asyncio.get_running_loop()]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("secured", [False, True])
 async def test_metrics_server_closes_an_idle_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secured: bool

@@ -42,6 +42,7 @@ async def assert_right_time(engine, stan):
     assert before_ms - 1 <= receipt.settled_at_ms <= wall_ms() + 1
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("error_ms", [YEAR_MS, -YEAR_MS])
 async def test_C3_correction_sets_the_time_in_either_direction(node, error_ms):
     async with with_wrong_time(node, error_ms) as engine:

@@ -82,6 +82,7 @@ def test_both_sites_report_the_same_replication_mode(name: str) -> None:
     assert replication_mode(back, batches) == "in sync"
 
 
+@pytest.mark.soak(ci=True)
 async def test_stopping_leader_hands_over_after_the_membership_change_in_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

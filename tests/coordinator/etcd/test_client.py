@@ -267,6 +267,7 @@ async def test_etcd_watch_stream_ends_when_the_client_fails_over_to_another_memb
         assert etcd_client.endpoint != etcd.endpoints[asleep]
 
 
+@pytest.mark.soak(ci=True)
 async def test_configuration_change_succeeds_after_failover_from_a_paused_etcd_member(
     world: SessionHarness, etcd: EtcdCluster
 ) -> None:

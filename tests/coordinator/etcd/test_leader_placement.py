@@ -88,6 +88,7 @@ async def at_witness(etcd, placement, monkeypatch):
     return wanted
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.asyncio
 @pytest.mark.parametrize("target", [0, 1])
 async def test_operators_move_stands_until_that_disk_is_slow(etcd, placement, at_witness, target):

@@ -37,6 +37,7 @@ def small_jump(monkeypatch):
     monkeypatch.setattr(superseded, "REVISION_JUMP", JUMP)
 
 
+@pytest.mark.soak(ci=True)
 async def test_X7_new_client_avoids_a_healthy_member_of_an_earlier_etcd(endpoints, small_jump):
     async with aclosing(Client(endpoints, DEADLINE_MS)) as client:
         assert (await client.list("/")).revision < JUMP

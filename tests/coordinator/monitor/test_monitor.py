@@ -76,6 +76,7 @@ def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(
     assert served == ["site b is available again from this location"] * 2
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("killed", "probes_standby"), [(["a1"], False), (["a1", "a2"], True)])
 def test_coordinators_leave_an_election_alone_unless_a_follower_fails_too(
     simulation, monkeypatch, killed, probes_standby
@@ -104,6 +105,7 @@ def cut_off_site_a(simulation, others):
     simulation.network.cut_links(links | {link[::-1] for link in links}, "test")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("phase_ms", [0, 125])
 def test_vanished_site_is_replaced_before_the_deadlines_of_its_probes(simulation, phase_ms):
     simulation.advance(phase_ms)
@@ -130,6 +132,7 @@ def test_one_slow_response_does_not_make_later_probes_rare(simulation, monkeypat
     assert probed.count(simulation.leader()) >= 4 * len(simulation.coordinators)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("others", "for_ms"), [((*B, "watch-b", "watch-w"), 330), ((*B, "watch-b"), 1_500)]
 )
@@ -143,6 +146,7 @@ def test_site_stays_active_if_it_returns_in_time_or_the_witness_reaches_it(
     assert simulation.configuration.active_site == "a"
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("phase_ms", [0, 80, 160])
 def test_site_that_accepts_connections_again_in_time_gets_longer_to_respond(simulation, phase_ms):
     """The pause stands for TCP's backoff, which keeps old connections silent after the outage."""

@@ -88,6 +88,7 @@ def test_certificate_in_use_is_reported_hourly_and_only_an_unused_one_is_forgott
     assert leader.verified == ["M1/IDLE", "M1/BUSY", "M1/IDLE"]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("idle_s", [0, CACHE_S])
 @pytest.mark.parametrize("cause", ["revoked", "expired", "not issued by"])
 def test_verified_certificate_is_rejected_once_it_is_invalid(leader, monkeypatch, cause, idle_s):

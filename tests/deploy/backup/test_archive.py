@@ -81,6 +81,7 @@ def test_a_first_pass_takes_a_few_dates_at_a_time_and_later_ones_take_one(cluste
     assert metric("kessai_retention_kept_records", {"reason": OPEN}) == 1
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("date", ["00000000", "20250231", "20259999"])
 def test_a_tombstone_whose_date_does_not_exist_is_archived_like_any_other(cluster, date):
     key = f"T1.{date}.000001.0200"
@@ -98,6 +99,7 @@ def fail(*arguments):
     raise BackupError("no space left")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("fault", ["full", "drops", "garbles", "scratch", "format", "owner"])
 def test_without_a_verified_archive_nothing_is_deleted(cluster, harness, monkeypatch, fault):
     cluster.age()
@@ -188,6 +190,7 @@ def lose_everything(file):
     shutil.rmtree(file.parents[2])
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "damage",
     [
@@ -224,6 +227,7 @@ def test_readers_tell_an_absent_key_from_one_that_they_cannot_look_up(cluster, h
     assert (wrong_key.exit_code, "decrypts" in wrong_key.stderr) == (2, True)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("lose", "lost", "intact"), [(Path.unlink, 3, 0), (lose_everything, 6, 1)])
 def test_lost_objects_stop_retention_until_the_loss_is_accepted(
     cluster, harness, lose, lost, intact

@@ -37,6 +37,7 @@ def test_a_late_reversal_is_archived_with_its_payment_and_never_runs_again(clust
     cluster.assert_consistent()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("wrong_days", [365, -365])
 def test_a_corrected_time_costs_at_most_one_date_and_retention_continues(cluster, wrong_days):
     sales = cluster.trade(36)

@@ -77,6 +77,7 @@ def test_A6_a_copy_becomes_the_archive_only_if_it_is_chosen_and_intact(cluster, 
     assert serve(cluster, url=link).removed == 4 * 3
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("log_format", [8, POLICY_FORMAT])
 def test_the_archive_follows_its_ledger_to_another_engine_and_admits_no_other(cluster, log_format):
     cluster.log_format = log_format
@@ -278,6 +279,7 @@ def test_a_single_run_reports_the_backup_apart_from_the_pass(
     assert ("why" in done.stderr) == bool(problem)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("is_required", [False, True])
 @pytest.mark.parametrize("problem", [None, PassSkipped("why")])
 def test_a_single_run_ends_with_a_skipped_pass_and_can_fail_on_it(

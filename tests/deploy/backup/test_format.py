@@ -181,6 +181,7 @@ def test_backup_retention_needs_a_positive_duration_with_a_unit(text):
 INDEX = st.integers(0, 16**9)
 
 
+@pytest.mark.soak(ci=True)
 @settings(derandomize=True, max_examples=50)
 @given(INDEX, INDEX, st.text(), st.binary())
 def test_backup_object_names_and_metadata_round_trip_and_garbage_is_refused(

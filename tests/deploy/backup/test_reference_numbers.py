@@ -66,6 +66,7 @@ def test_N4_unrecorded_restores_get_reference_number_ranges_separated_by_elapsed
     assert restored_serial(harness, "--read-only") == first + HOUR_MS
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("choice", ["newest", "--timeline", "--until"])
 def test_N4_restore_of_any_timeline_starts_above_the_reference_numbers_of_forced_failovers(
     harness, choice

@@ -205,6 +205,7 @@ def test_logged_archive_command_is_not_a_possible_payment():
     assert [json.loads(line)["key"] for line in lines] == [sale(1).key]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("elsewhere", "is_backed_up", "needs_consent"),
     [((), False, False), ((), True, True), (("--allow-real-acquirers",), False, True)],

@@ -46,6 +46,7 @@ def running(service):
             done.result()
 
 
+@pytest.mark.soak(ci=True)
 def test_a_restore_to_a_point_in_time_keeps_later_revocations(harness):
     """Restoring to an earlier time does not make certificates revoked since then valid again."""
     at_ms = wall_ms() + 60_000
@@ -65,6 +66,7 @@ def test_a_restore_to_a_point_in_time_keeps_later_revocations(harness):
     assert b"terminal/M1" not in stored
 
 
+@pytest.mark.soak(ci=True)
 def test_log_backlog_and_snapshot_are_uploaded_in_bounded_parts(harness, monkeypatch):
     monkeypatch.setattr("node.api.backup.LOG_BYTES", 1)
     monkeypatch.setattr("node.api.backup._CHUNK_BYTES", 1000)
@@ -371,6 +373,7 @@ def set_service_clock(monkeypatch, ahead_days):
         monkeypatch.setattr(name, lambda: wall_ms() + ahead_days * DAY_S * 1000)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("has_leader", [True, False])
 @pytest.mark.parametrize(
     ("service_days", "ledger_days", "expires"), [(8, 0, False), (0, 8, False), (8, 8, True)]

@@ -44,6 +44,7 @@ def test_sigterm_ends_the_backup_service_while_its_target_hangs(tmp_path):
     assert json.loads(ended.stdout) == {"target": str(tmp_path)}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("mode", ["run", "run_once"])
 @pytest.mark.parametrize("step", ["log", "verification"])
 def test_sigterm_cancels_a_hung_backup_step_and_cleans_up(harness, monkeypatch, mode, step):

@@ -154,6 +154,7 @@ def private_tls(folder, address="127.0.0.1", days_left=1):
     return context
 
 
+@pytest.mark.soak(ci=True)
 def test_s3_private_ca_is_trusted_only_if_aws_ca_bundle_names_it(s3, tmp_path, monkeypatch):
     with s3(tls=private_tls(tmp_path)) as requests:
         with pytest.raises(BackupError, match="not trusted: set AWS_CA_BUNDLE"):
@@ -167,6 +168,7 @@ def test_s3_private_ca_is_trusted_only_if_aws_ca_bundle_names_it(s3, tmp_path, m
             open_target("s3://bucket")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [({"days_left": -1}, "has expired"), ({"address": "127.0.0.2"}, "host name")],

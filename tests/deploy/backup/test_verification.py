@@ -106,6 +106,7 @@ def store_unverified(harness, snapshot, edit=None):
     repository.target.put(snapshot.manifest, layout.encode_record(old))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("damage", soak_except(DAMAGE, "row", "chain hash"))
 def test_backup_reports_a_damaged_snapshot_and_fetches_one_from_the_next_node(
     harness, monkeypatch, damage

@@ -74,6 +74,7 @@ def test_stop_and_restart_act_on_the_named_processes_only(shell):
     assert {name for name, pid in before.items() if cluster.pid(name) != pid} == {"cw", "b3"}
 
 
+@pytest.mark.soak(ci=True)
 def test_status_shows_the_leader_and_nodes_as_text_and_json(shell: Shell) -> None:
     result = shell.run("status")
     assert result.exit_code == 0
@@ -105,6 +106,7 @@ def test_repeating_the_up_and_init_commands_changes_nothing(shell: Shell) -> Non
     assert [cluster.pid(name) for name in cluster.running()] == before
 
 
+@pytest.mark.soak(ci=True)
 def test_audit_reports_that_all_replicas_agree(shell: Shell) -> None:
     result = shell.run("audit")
     assert result.exit_code == 0, result.output
@@ -169,6 +171,7 @@ def test_site_switch_moves_the_active_site_to_the_standby_and_back(shell: Shell)
     assert shell.run("audit").output.endswith("all 6 agree\n")
 
 
+@pytest.mark.soak(ci=True)
 def test_new_disk_is_refused_for_an_in_sync_replica(shell: Shell) -> None:
     """`kessai new-disk` refuses to wipe the data of a replica that is up to date."""
     result = shell.run("new-disk", "b3")

@@ -181,6 +181,7 @@ def clock(monkeypatch):
     return clock
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("follows_advice", [True, False])
 def test_payment_retry_after_midnight_uses_the_original_idempotency_key(
     cli_harness, clock, follows_advice

@@ -53,6 +53,7 @@ def test_text_that_the_encoding_lacks_is_substituted(command):
     assert "???" in done.stdout
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("command", ["drill show demo", "drill list --json"])
 def test_files_and_json_are_utf_8_in_any_encoding(command):
     expected = run_in("utf-8", *command.split()).stdout_bytes

@@ -136,6 +136,7 @@ def test_service_unit_passes_its_arguments_literally(staging, tmp_path):
     assert topology.load(tmp_path / "copy.toml") == loaded
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [

@@ -58,6 +58,7 @@ def contents(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("force", [False, True])
 def test_host_install_refuses_another_clusters_ca_without_changing_a_file(
     first, config, tmp_path, force

@@ -101,6 +101,7 @@ def etc(tmp_path, monkeypatch):
     return tmp_path / "etc/sources.list.d"
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("key_place", ["option", "inline", "trusted.gpg.d"])
 def test_tool_and_its_library_come_from_a_mirror_with_its_own_key(
     key_place, archive, mirror, etc, tmp_path

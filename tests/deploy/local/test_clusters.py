@@ -62,6 +62,7 @@ def await_etcd_healthy(cluster: ProcessCluster) -> None:
     until(lambda: all(map(etcd_health.healthy, cluster.topology.etcd_endpoints)), "etcd is whole")
 
 
+@pytest.mark.soak(ci=True)
 def test_every_process_starts_on_its_host_and_responds(cluster: ProcessCluster) -> None:
     """Starting a local cluster runs every process with its own `KESSAI_HOST`, and all respond."""
     assert cluster.running() == ALL
@@ -87,6 +88,7 @@ def test_locked_cluster_can_be_read_but_not_started_or_stopped_by_another_caller
     assert cluster.running() == ALL
 
 
+@pytest.mark.soak(ci=True)
 def test_killing_a_site_ends_only_its_processes_and_start_restarts_them(
     cluster: ProcessCluster,
 ) -> None:

@@ -46,6 +46,7 @@ def unpack(release, folder, *, whole=False):
     return json.loads((folder / "answers.json").read_text())["checks"]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("release", [FIRST, SECOND])
 def test_node_database_written_by_an_earlier_release_opens_with_its_records(tmp_path, release):
     checks = unpack(release, tmp_path)

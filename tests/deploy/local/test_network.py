@@ -151,6 +151,7 @@ def test_traffic_continues_without_loss_when_one_switch_is_down(
     assert counted(net, "a1", "a2", 200)[0] == 200
 
 
+@pytest.mark.soak(ci=True)
 def test_site_with_both_switches_down_is_reachable_only_from_the_management_host(
     net: NetworkHarness,
 ) -> None:
@@ -162,6 +163,7 @@ def test_site_with_both_switches_down_is_reachable_only_from_the_management_host
     assert reach(net) == ["ok"] * len(PAIRS)
 
 
+@pytest.mark.soak(ci=True)
 def test_host_with_one_port_down_is_reached_through_the_other_switch(net: NetworkHarness) -> None:
     one, other = SwitchDown("switch:a/1", "a1"), SwitchDown("switch:a/2", "a2")
     net.set(one)
@@ -199,6 +201,7 @@ def test_delay_and_loss_apply_to_the_link_between_sites(net: NetworkHarness) -> 
     assert net.probe(("a1", "tcp", "b1", PATIENCE_S)) == ["ok"]
 
 
+@pytest.mark.soak(ci=True)
 def test_network_fault_with_an_unknown_target_is_rejected(net: NetworkHarness) -> None:
     with pytest.raises(AssertionError, match="no 'b9' here; expected one of site:a"):
         net.set(*APART, Cut("a1", "b9"))
@@ -324,6 +327,7 @@ def test_entering_namespaces_re_executes_once_and_networks_can_be_rebuilt() -> N
     assert first.startswith("False")
 
 
+@pytest.mark.soak(ci=True)
 def test_network_refuses_to_build_outside_a_private_namespace() -> None:
     before = machine()
     with pytest.raises(ClusterError, match="call `enter` first"), Network(load(DEFAULT)):

@@ -103,6 +103,7 @@ async def test_hanging_recipients_do_not_block_ordered_delivery_to_the_others(tm
     assert list(missing_notices([], {}, FIRST.id, KINDS))
 
 
+@pytest.mark.soak(ci=True)
 async def test_hung_dns_lookup_for_one_webhook_host_does_not_delay_other_notices(
     tmp_path, receiver, monkeypatch
 ):
@@ -130,6 +131,7 @@ async def test_hung_dns_lookup_for_one_webhook_host_does_not_delay_other_notices
             released.set()
 
 
+@pytest.mark.soak(ci=True)
 async def test_undeliverable_notice_is_marked_failed_and_can_be_retried(tmp_path, receiver):
     channels = receiver.channels()
     working, channels.settings = channels.settings, replace(channels.settings, smtp=None)
@@ -301,6 +303,7 @@ async def test_mail_address_with_consecutive_dots_stays_quoted_in_envelope_and_h
     )
 
 
+@pytest.mark.soak(ci=True)
 async def test_notice_delivery_fails_with_an_untrusted_server_or_a_wrong_webhook_key(receiver):
     settings = receiver.channels().settings
     settings = replace(settings, retry=Retry(timeout_s=300))
@@ -314,6 +317,7 @@ async def test_notice_delivery_fails_with_an_untrusted_server_or_a_wrong_webhook
     assert not receiver.received
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.filterwarnings("ignore:Session.login_data")
 @pytest.mark.parametrize("tls", ["implicit", "starttls"])
 async def test_smtp_password_is_only_sent_over_tls(receiver, tls):

@@ -77,6 +77,7 @@ async def test_merchant_registry_is_previewed_applied_exported_and_enforced(
         )
 
 
+@pytest.mark.soak(ci=True)
 async def test_notice_sender_finds_every_event_after_downtime(harness, tmp_path):
     """Maintenance changes made while the notice sender was down are found when it returns."""
 

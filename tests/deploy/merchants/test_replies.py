@@ -108,6 +108,7 @@ def states(outbox):
     return [each.state for each in messages(outbox)]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("command", "reply", "expected"),
     [

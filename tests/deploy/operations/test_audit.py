@@ -29,6 +29,7 @@ def test_idle_cluster_is_audited_at_its_current_index() -> None:
     assert all(each.index == 40 for each in found.replicas)
 
 
+@pytest.mark.soak(ci=True)
 def test_busy_cluster_is_audited_at_a_future_index() -> None:
     """Under load, an audit picks a log index ahead of all replicas and compares them there."""
     moving = [FakeReplica(name, applied=100, rate=300) for name in ("a1", "a2", "a3")]
@@ -127,6 +128,7 @@ def test_a_routine_audit_becomes_a_full_one_while_a_node_runs_an_earlier_release
     assert [each.incremental for each in found.replicas] == [upgraded, upgraded]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("flags", "scope"),
     [

@@ -94,6 +94,7 @@ def test_outdated_topology_is_the_first_alarm_when_it_hides_the_leader():
     assert codes(replaced_but_running)[:2] == [("topology-mismatch", ""), ("unavailable", "")]
 
 
+@pytest.mark.soak(ci=True)
 def test_unfinished_reconfiguration_in_etcd_raises_an_alarm_with_its_step(etcd):
     with two_sites(etcd) as two:
         plan = Plan(TWO, TWO, (Step(Action.STOP, "a3"), Step(Action.START, "a3")), "ops@h", done=1)

@@ -178,6 +178,7 @@ def test_reconfiguration_does_not_stop_a_node_if_another_failed_since_planning(d
     cluster.stop.assert_not_called()
 
 
+@pytest.mark.soak(ci=True)
 def test_reconfiguration_resumes_at_the_interrupted_step_and_fences_the_earlier_run(etcd):
     """A second `reconfigure` continues an interrupted one, which can then no longer act."""
     own = topology(cluster=f"c{secrets.token_hex(4)}", etcd=etcd.members)

@@ -58,6 +58,7 @@ def test_planned_site_switchover_is_requested_from_the_leader(
             assert two.said == ["a1 is draining; b2 will lead in site b"]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("started", "reason", "words"),
     [

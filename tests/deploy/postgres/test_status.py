@@ -126,6 +126,7 @@ def test_a_switchover_waits_until_patroni_has_registered_the_standby(monkeypatch
     assert (reply.started, reply.reason, reply.target) == (not last, last, "a3")
 
 
+@pytest.mark.soak(ci=True)
 def test_up_reports_once_why_it_waits_for_an_external_database(tmp_path):
     said = []
     local = PostgresCluster(OWN_DATABASE.topology, tmp_path, report=said.append)

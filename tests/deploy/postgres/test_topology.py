@@ -119,6 +119,7 @@ def test_embedded_only_command_on_postgres_names_the_database_tool_to_use(tmp_pa
     assert tool in result.output
 
 
+@pytest.mark.soak(ci=True)
 def test_init_creates_the_schema_or_reports_a_missing_database(tmp_path, postgres, empty_database):
     result = kessai("init", "-t", str(edited(tmp_path, f'dsn = "{empty_database} dbname=typo"')))
     assert result.exit_code == 1

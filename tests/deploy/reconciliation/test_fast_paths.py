@@ -126,6 +126,7 @@ def prepare_comparison(folder, seed):
     return compare
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seeds", planted.seeds(17, 200), ids=["quick", "soak"])
 def test_payments_that_sql_matches_are_matched_by_the_rules_too(tmp_path, seeds):
     for seed in seeds:

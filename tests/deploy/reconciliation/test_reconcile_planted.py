@@ -224,6 +224,7 @@ def seeds(quick, soak):
     return [range(quick), pytest.param(range(quick, soak), marks=pytest.mark.soak)]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda each: each.__name__)
 @pytest.mark.parametrize("seeds", seeds(4, 16), ids=["quick", "soak"])
 def test_planted_difference_is_never_agreement(listed, plant, seeds):

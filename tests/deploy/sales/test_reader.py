@@ -83,6 +83,7 @@ def assert_shown(harness, booked):
     assert [shown[each.receipt.key] for each in booked] == [each.amount_minor for each in booked]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("release", [FIRST, SECOND])
 def test_sales_stored_by_an_earlier_release_appear_on_the_sales_site(
     tmp_path, monkeypatch, discovery, release

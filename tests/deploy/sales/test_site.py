@@ -80,6 +80,7 @@ def fail_write(harness, original, **sender):
         assert code(harness.pay(0, Type.ADVICE, **fields)) == "00"
 
 
+@pytest.mark.soak(ci=True)
 @POSTGRES_IN_SOAK
 def test_top_up_not_written_to_the_card_is_reversed_at_its_original_terminal(harness):
     """A failed e-money top-up is deducted from the sales of the terminal that made it."""
@@ -92,6 +93,7 @@ def test_top_up_not_written_to_the_card_is_reversed_at_its_original_terminal(har
     assert [row["net"] for row in harness.rows("terminal=T0001")] == ["0", "600", "-600"]
 
 
+@pytest.mark.soak(ci=True)
 @POSTGRES_IN_SOAK
 def test_reporting_another_merchants_failed_top_up_leaves_own_sales_total_at_zero(harness):
     """Reporting that another shop's e-money top-up failed does not change one's own sales."""
@@ -141,6 +143,7 @@ def test_a_merchant_sees_only_its_own_data_on_a_terminal_that_changed_hands(harn
     assert (foreign.status_code, foreign.text) == (404, missing.text)
 
 
+@pytest.mark.soak(ci=True)
 def test_sales_between_two_of_another_merchant_on_the_same_terminal_are_shown(harness):
     """If merchants A, B, then A again sell on one terminal, B sees exactly its own sale."""
     keys = []
@@ -150,6 +153,7 @@ def test_sales_between_two_of_another_merchant_on_the_same_terminal_are_shown(ha
     assert [row["key"] for row in harness.rows(merchant="M2")] == keys[1:2]
 
 
+@pytest.mark.soak(ci=True)
 @POSTGRES_IN_SOAK
 def test_sales_site_sign_in_requires_a_valid_merchant_certificate(harness):
     key = harness.pay(100).key
@@ -164,6 +168,7 @@ def test_sales_site_sign_in_requires_a_valid_merchant_certificate(harness):
     assert harness.get("/", "M2").status_code == 200
 
 
+@pytest.mark.soak(ci=True)
 def test_sales_site_escapes_user_text_and_returns_400_or_503_on_errors(tmp_path):
     with open_harness(tmp_path) as harness:
         sale = harness.pay(100, terminal_id="-A1", brand="-B2")
@@ -183,6 +188,7 @@ def test_sales_site_escapes_user_text_and_returns_400_or_503_on_errors(tmp_path)
         assert harness.get("/").status_code == 503
 
 
+@pytest.mark.soak(ci=True)
 def test_values_shown_or_exported_by_the_sales_site_work_as_search_terms(tmp_path):
     with open_harness(tmp_path) as harness:
         sale = harness.pay(5000, terminal_id="0001A")
@@ -215,6 +221,7 @@ def test_sales_site_omits_a_stop_scheduled_after_its_service_window_ends(tmp_pat
         assert ("2017-06-12 00:00" in page, "2017-06-12 01:30" in page) == (True, False)
 
 
+@pytest.mark.soak(ci=True)
 def test_sales_site_reuses_node_connections_until_its_certificate_is_renewed(tmp_path, monkeypatch):
     monkeypatch.setattr(source, "_STATUS_MAX_AGE_S", 0)
     with open_harness(tmp_path) as harness:

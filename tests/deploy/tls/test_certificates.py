@@ -146,6 +146,7 @@ def test_every_private_key_is_synced_with_a_private_mode(tmp_path, monkeypatch):
     assert {modes.get(key.stat().st_ino) for key in keys} == {0o600}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("holder", ["terminal/M42/T7", "gateway/east", "watcher/night"])
 def test_expiring_client_certificate_is_reported_until_it_is_renewed(cli, monkeypatch, holder):
     with monkeypatch.context() as patch:

@@ -87,6 +87,7 @@ def test_cluster_approves_payments_with_external_ca_certificates_left_unchanged(
     assert pki.snapshot(company) == before
 
 
+@pytest.mark.soak(ci=True)
 def test_replication_port_rejects_a_certificate_from_a_sibling_intermediate_ca(company):
     """A certificate from another intermediate of the same root CA cannot pose as a node."""
     assert pki.handshake(Credentials(company / "a2"), Credentials(company / "a1")) == "node/a2"
@@ -94,6 +95,7 @@ def test_replication_port_rejects_a_certificate_from_a_sibling_intermediate_ca(c
         pki.handshake(Credentials(company / "gateway"), Credentials(company / "a1"))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("trusted", [("root",), ("cluster-ca", "root"), ("cluster-ca", "shops-ca")])
 def test_cluster_ca_bundle_that_admits_terminals_to_etcd_is_refused(issued, company, trusted):
     """The cluster's trusted CAs must not include one that also issues terminal certificates."""
@@ -105,6 +107,7 @@ def test_cluster_ca_bundle_that_admits_terminals_to_etcd_is_refused(issued, comp
         prepare(company)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("parts", "message"),
     [
@@ -174,6 +177,7 @@ def test_added_node_gets_a_certificate_without_changing_existing_certificates(tm
     assert pki.handshake(Credentials(folder / "a3"), Credentials(folder / "a1")) == "node/a3"
 
 
+@pytest.mark.soak(ci=True)
 def test_missing_server_certificate_is_an_error_if_there_is_no_ca_key_to_issue_it(company):
     shutil.rmtree(company / "a3")
     before = pki.snapshot(company)
@@ -194,6 +198,7 @@ def test_up_leaves_a_complete_certificate_directory_unchanged_with_or_without_ca
     assert pki.snapshot(tmp_path / "tls") == before
 
 
+@pytest.mark.soak(ci=True)
 def test_certificates_from_an_external_ca_are_not_overwritten_by_create_or_issue(company):
     before = pki.snapshot(company)
     with pytest.raises(CertificateError, match="left unchanged"):
@@ -203,6 +208,7 @@ def test_certificates_from_an_external_ca_are_not_overwritten_by_create_or_issue
     assert pki.snapshot(company) == before
 
 
+@pytest.mark.soak(ci=True)
 def test_certificate_can_be_issued_with_the_key_of_an_rsa_intermediate_ca(issued, company):
     for path in issued.glob("pki/*-ca.*"):
         shutil.copy(path, company)

@@ -98,6 +98,7 @@ def test_availability_command_refuses_a_topology_with_an_external_database(tmp_p
     assert "remove postgres.dsn" in result.stderr
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("options", "rtt_ms", "origin"), [((), "8", "measured"), (("--rtt-ms", 20), "20", "estimated")]
 )
@@ -111,6 +112,7 @@ def test_the_summary_shows_the_round_trip_and_marks_an_estimate(options, rtt_ms,
     assert "Failover times: from the published review" in output
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("text", "rates", "warns"),
     [

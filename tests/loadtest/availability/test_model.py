@@ -72,6 +72,7 @@ def test_dense_and_iterative_markov_solvers_agree(monkeypatch):
     assert 0 < iterative == pytest.approx(downtime_s(sized("renewed-3node", 2), values))
 
 
+@pytest.mark.soak(ci=True)
 def test_iterative_solver_converges_with_a_long_rebuild_time(monkeypatch):
     values = {key: each.value for key, each in DEFAULTS.inputs().items()}
     values |= {"disaster.duration_s": YEAR_S, "node.per_year": 6}

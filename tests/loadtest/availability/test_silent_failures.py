@@ -25,6 +25,7 @@ def downtime_s(found, kind="leader"):
     return next(e.downtime_s for e in found.contributors if e.causes == (f"failover.{kind}",))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("share", "mean_s"), [(0, 1), (0.25, 2), (1, 5)])
 def test_leader_failover_time_is_a_weighted_mean_of_crashes_and_hangs(solve, share, mean_s):
     crashes, mixed = solve(CRASH), solve(CRASH | SILENT, f"[silent]\nshare = {share}")

@@ -139,6 +139,7 @@ def test_difference_of_one_yen_is_reported(valid: Evidence, kind: str) -> None:
     assert problems(with_entries(valid, changed)) == {(Kind.AMOUNTS_DIFFER, entry.payment_rrn, 1)}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("kind", ["CAPTURE", "REFUND", "VOID"])
 def test_follow_up_that_the_acquirer_refused_is_reported(valid: Evidence, kind: str) -> None:
     entry = next(each for each in entries_of(valid) if each.type == kind)

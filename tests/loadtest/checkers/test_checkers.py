@@ -175,6 +175,7 @@ def test_sale_kept_only_by_replicas_discarded_in_a_failover_is_reported_as_lost(
     assert found.affected == 1
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("wanted", "change", "by"),
     [
@@ -255,6 +256,7 @@ def test_double_effect_checker_reports_a_transaction_that_no_terminal_sent(folde
     assert [asked[0] in words for words in found.problems] == [True] * 3
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("pruned", [False, True])
 def test_two_voids_of_one_sale_are_a_double_effect(folder: Path, pruned: bool) -> None:
     if pruned:
@@ -286,6 +288,7 @@ def test_idempotency_key_logged_for_two_different_requests_is_a_double_effect(fo
 # --- wrong_replay ---------------------------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "change",
     [
@@ -372,6 +375,7 @@ def test_not_found_error_for_an_acknowledged_payment_is_a_stale_read(folder: Pat
 # --- conservation ---------------------------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("kind", ["total", "closing"])
 @pytest.mark.parametrize(
     "column",
@@ -416,6 +420,7 @@ def test_dcc_follow_up_outside_the_currency_offer_fails_the_conservation_checker
     }
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -444,6 +449,7 @@ def test_different_hash_at_one_log_index_is_a_divergence(folder: Path) -> None:
     assert "from index 40 on" in problems[0]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "wanted",
     [of_kind("entry", commands=[]), *map(of_kind, ("record", "balance", "total", "closing"))],

@@ -260,6 +260,7 @@ def test_interrupted_comparison_keeps_completed_runs(drill_report: DrillReport) 
     assert exit_status(comparison) == NOT_KNOWN
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("options", "words"),
     [

@@ -130,6 +130,7 @@ def test_acquirer_threshold_is_missed_without_acquirers(threshold):
     assert missed(evidence_of(acquirers=()), [LEADER_KILLED], **{threshold: 1}) == ["acquirers"]
 
 
+@pytest.mark.soak(ci=True)
 def test_charge_without_a_sale_fails_a_drill_that_has_no_thresholds(tmp_path):
     evidence = generate_acquired_sample().evidence(tmp_path)
     assert not missed(evidence, [])

@@ -71,6 +71,7 @@ def test_service_probes_use_an_alternate_path_if_the_main_address_is_down(tmp_pa
         assert len(survey(tmp_path, nodes).offered) == 7
 
 
+@pytest.mark.soak(ci=True)
 def test_no_service_is_available_if_no_node_is_reachable(tmp_path: Path) -> None:
     found = survey(tmp_path, Directory((UNREACHABLE,)), within_s=0.5)
     assert found.offered == ()

@@ -63,6 +63,7 @@ def judge(tmp_path):
     return judge
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("events", "limits"),
     [

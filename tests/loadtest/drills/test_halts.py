@@ -48,6 +48,7 @@ def forced(at_ms):
     return [OperatorCommand("kessai site switch --to b --allow-data-loss", at_ms=at_ms)]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("reason", "events"),
     [
@@ -72,6 +73,7 @@ def test_halt_without_a_matching_cause_fails(folder, reason, events):
     assert verdict.course.broken == f"a3 halted without an injected cause: {reason}"
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("reason", "events"),
     [
@@ -88,6 +90,7 @@ def test_halt_that_the_drill_caused_passes(folder, reason, events):
     assert judge(folder).ruling is Ruling.PASS
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("cause", "reason", "events", "ruling"),
     [

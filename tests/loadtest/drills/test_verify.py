@@ -141,6 +141,7 @@ def test_drill_verify_detects_a_failed_verdict_edited_into_a_pass(folder: Path) 
     assert differing_names(forge(folder, {"ruling": "pass"})) == {"the verdict"}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("event", "now"),
     [

@@ -83,6 +83,7 @@ NO_STANDBY = ClusterState("degraded", ("a1",), (ClusterFault("standby-down", "b"
 UNKNOWN = ClusterState(unknown="no access")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("before", "after", "if_required", "remark"),
     [

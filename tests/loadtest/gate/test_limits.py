@@ -104,15 +104,18 @@ def run(tmp_path):
     ],
 )
 class TestOnlyTheClustersOwnDelayFails:
+    @pytest.mark.soak(ci=True)
     def test_latency_threshold(self, run, delay, machine, ruling, limit):
         result = run(lambda at: delay, machine, max_p99_ms=100)
         assert (result.ruling, result.limited_by) == (ruling, limit)
 
+    @pytest.mark.soak(ci=True)
     @pytest.mark.parametrize("profile", [STEADY, RAMP])
     def test_strict_run_fails_whatever_the_cause(self, run, profile, delay, machine, ruling, limit):
         result = run(lambda at: delay, machine, profile, max_p99_ms=100, strict=True)
         assert result.ruling is Ruling.FAIL
 
+    @pytest.mark.soak(ci=True)
     def test_requests_that_were_never_sent(self, run, delay, machine, ruling, limit):
         result = run(lambda at: delay, machine, unsent=50)
         assert (result.ruling, result.limited_by) == (ruling, limit)
@@ -131,6 +134,7 @@ class TestOnlyTheClustersOwnDelayFails:
         result = run(lambda at: delay, machine, RAMP)
         assert (result.ruling, result.limited_by) == (ruling, limit)
 
+    @pytest.mark.soak(ci=True)
     def test_baseline_of_a_ramp(self, run, delay, machine, ruling, limit):
         before = run(lambda at: None, profile=RAMP)
         baseline = {"baseline": Baseline(WORKLOAD, before.figures, before.sustained_rate)}
@@ -240,6 +244,7 @@ def frozen(from_ms, to_ms):
     return lambda at: from_ms <= at < to_ms and {"queue_ms": to_ms - at}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("machine", [IDLE, BUSY, CONTENDED, STARVED])
 @pytest.mark.parametrize("limit", ["max_gap_ms", "max_wait_ms", "max_p99_ms"])
 def test_outage_fails_although_all_other_latency_is_measured_delay(run, machine, limit):
@@ -288,6 +293,7 @@ def test_quota_is_named_if_it_throttled_the_run(run):
     assert "quota of 0.5 cores" in run(lambda at: SLOW_NODE, throttled, max_p99_ms=100).reason
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("machine", [IDLE, STARVED])
 @pytest.mark.parametrize("limits", [{}, {"max_error_percent": 1}, {"max_unknown": 999}])
 @pytest.mark.parametrize("ending", [UNANSWERED, {"result": Result.REFUSED}])
@@ -301,6 +307,7 @@ def test_saturated_ramp_passes_only_if_every_outcome_is_known(run, delay, ruling
     assert run(lambda at: 7000 <= at < 8000 and delay, profile=RAMP, min_rate=20).ruling is ruling
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("trouble", "ruling", "is_too_short"),
     [
@@ -337,6 +344,7 @@ def test_earlier_evidence_keeps_the_rules_of_its_format(tmp_path):
     assert evaluate(tmp_path, replace(criteria, interrupted=True)).reason
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("name", ["steady", "replay"])
 @pytest.mark.parametrize(
     ("where", "ruling"), [("queue_ms", Ruling.FAIL), ("late_ms", Ruling.INCONCLUSIVE)]

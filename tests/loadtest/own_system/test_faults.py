@@ -58,6 +58,7 @@ def output(tmp_path):
         yield log
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "healthy", ["test ! -e down", "test ! -e down || exit 7", "test ! -e down || sleep 600"]
 )
@@ -95,6 +96,7 @@ def test_nothing_is_injected_into_a_system_that_is_not_healthy(shop, output):
     assert (harness.log.events, shop.is_down) == ([], False)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("rest", "words"), [("exit 4", "status 4"), ("sleep 600", "recover_s")])
 def test_injection_that_fails_or_hangs_is_repaired(shop, output, monkeypatch, rest, words):
     monkeypatch.setattr(shell, "GRACE_S", 0.1)
@@ -142,6 +144,7 @@ def test_fault_is_repaired_if_its_own_shell_is_terminated(shop, output):
     assert guardian.repair() == 0
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("has_died", [True, False])
 def test_hanging_injection_is_ended_by_the_runners_death_or_the_limit(
     shop, output, monkeypatch, has_died

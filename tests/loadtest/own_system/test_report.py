@@ -50,6 +50,7 @@ def conclusion(*reports):
     return re.search(r'class="verdict (\w+)"', overview(*reports))[1]
 
 
+@pytest.mark.soak(ci=True)
 def test_command_shows_both_systems_in_one_row_with_both_timelines(runs, tmp_path):
     kessai("report", runs / "own-duplicates", runs / "own-pass", "--out", tmp_path / "page.html")
     comparison = json.loads((tmp_path / "page.json").read_text())["comparison"]

@@ -107,6 +107,7 @@ def test_checkers_of_charges_leave_a_cluster_alone():
     assert names.isdisjoint({"extra_charge", "missing_charge"})
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seed", range(5))
 def test_counts_equal_the_planted_faults_in_memory_and_on_disk(seed, tmp_path):
     draw = random.Random(seed)

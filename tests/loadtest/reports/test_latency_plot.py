@@ -59,6 +59,7 @@ def test_empty_request_history_has_no_latency_plot():
     assert plot_latency(gathered([]), 0.0, 1000.0) is None
 
 
+@pytest.mark.soak(ci=True)
 def test_drill_report_marks_its_fault_in_the_plot(drill_report):
     plot = drill_report.latency_plot
     figure = render(drill_report).partition('<figure class="scatter">')[2].partition("</figure>")[0]

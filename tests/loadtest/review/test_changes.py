@@ -51,6 +51,7 @@ def no_search(monkeypatch):
     monkeypatch.setattr("loadtest.review.changes.downtime_function", lambda *_: lambda _: 0)
 
 
+@pytest.mark.soak(ci=True)
 def test_changes_add_up_to_the_extra_cost_and_count_no_gain_twice(priced):
     _, estimates, decision = priced
     items = [each.cost.items for each in decision.changes]
@@ -61,6 +62,7 @@ def test_changes_add_up_to_the_extra_cost_and_count_no_gain_twice(priced):
     assert sum(each.saved_downtime_s for each in decision.changes[2:]) == pytest.approx(both_s)
 
 
+@pytest.mark.soak(ci=True)
 def test_change_is_needed_for_the_targets_that_are_missed_only_without_it(priced):
     needed = [each.needed_for for each in priced[2].changes]
     assert needed == [(), (), ("rto", "rpo", "availability"), ("rto", "availability")]
@@ -68,6 +70,7 @@ def test_change_is_needed_for_the_targets_that_are_missed_only_without_it(priced
     assert f"against {PAIR}," in conclusion(*priced)[-2].en
 
 
+@pytest.mark.soak(ci=True)
 def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_search):
     review = reviewed("renewed-2node", "leader-hangs", OUTAGE)
     decision = decide(review, priced[1], replace(DEFAULTS, targets=Targets(p99_ms=1)))
@@ -77,6 +80,7 @@ def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_sea
     assert "RTO 5 s and RPO 0 s" in table.notes[0].en
 
 
+@pytest.mark.soak(ci=True)
 def test_unmeasured_change_is_not_called_unnecessary(priced, no_search):
     review = summarise(PLAN, [run for run in completed(PLAN) if run.name != "renewed-2node"])
     decision = decide(review, priced[1], DEFAULTS)
@@ -84,6 +88,7 @@ def test_unmeasured_change_is_not_called_unnecessary(priced, no_search):
     assert not any("third node" in each.en for each in conclusion(review, priced[1], decision))
 
 
+@pytest.mark.soak(ci=True)
 def test_third_node_that_halves_the_downtime_does_not_buy_little(priced, no_search):
     review, estimates, _ = priced
     worse = replace(estimates[PAIR], downtime_s=2 * estimates[DESIGN].downtime_s)
@@ -94,6 +99,7 @@ def test_third_node_that_halves_the_downtime_does_not_buy_little(priced, no_sear
     assert conclusion(review, estimates, decision)[-2].en.startswith("No attainable target needs")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("percent", "needed"), [(99, "no target"), (99.9999, "no attainable target")]
 )
@@ -102,11 +108,13 @@ def test_target_beyond_the_design_makes_no_change_needless(priced, no_search, pe
     assert str(change_table.changes(priced[0], decision).rows[3].cells[3]) == needed
 
 
+@pytest.mark.soak(ci=True)
 def test_end_of_the_search_for_a_break_even_is_shown_exactly(priced, no_search):
     row = change_table.changes(priced[0], decide(*priced[:2], DEFAULTS)).rows[3]
     assert str(row.cells[4]) == "over 8 h for the operator"
 
 
+@pytest.mark.soak(ci=True)
 def test_decision_warns_of_an_unusable_estimate(priced):
     review, estimates, decision = priced
     unusable = estimates | {PAIR: replace(estimates[PAIR], omitted_s=1e6)}
@@ -135,6 +143,7 @@ def test_break_even_is_searched_in_both_directions(limit, value, is_found):
     assert _find_limit(lambda tried: tried <= limit, 1) == (pytest.approx(value, 0.003), is_found)
 
 
+@pytest.mark.soak(ci=True)
 def test_variant_inherits_only_the_scenarios_that_it_never_runs(priced):
     review = summarise(PLAN, [run for run in completed(PLAN) if run.name != PAIR])
     failures = with_inherited(review, PAIR).failures
@@ -145,12 +154,14 @@ def test_variant_inherits_only_the_scenarios_that_it_never_runs(priced):
     assert table.rows[1].cells[1].source == "leader.renewed-2node"
 
 
+@pytest.mark.soak(ci=True)
 def test_note_gives_the_rate_of_the_choice_and_that_of_the_loss(priced):
     design = priced[1][DESIGN]
     rates = re.findall(r"once in ([\d,]+) years", overview.designs(*priced).background[0].en)
     assert rates == [*map(format_interval, (design.unprotected_site_losses, design.loss_events))]
 
 
+@pytest.mark.soak(ci=True)
 def test_no_cell_has_two_figures(priced):
     review, estimates, _ = priced
     shown = [*overview.list_tables(*priced), *tables.measured(review)]
@@ -160,6 +171,7 @@ def test_no_cell_has_two_figures(priced):
     assert markdown.first_page(*priced).count("### The price of each change") == 1
 
 
+@pytest.mark.soak(ci=True)
 def test_terminal_starts_with_the_conclusion_and_cuts_no_price(priced, capsys, monkeypatch):
     review, estimates, decision = priced
     cost = dataclasses.replace(decision.designs[DESIGN].cost, yearly_yen=56_800_000)

@@ -53,6 +53,7 @@ def page(tmp_path_factory):
     return folder / "review.html"
 
 
+@pytest.mark.soak(ci=True)
 def test_every_figure_links_to_its_evidence_or_assumption(page):
     """Every number in a design review's HTML results links to its measurement or assumption."""
     html = page.read_text()

@@ -131,6 +131,7 @@ def test_active_site_offers_only_its_own_services(edited):
     assert failures["leader"].services == 1 < failures["site"].services
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("rto_s", "factor"), [(1200, 0.5), (2700, 2), (7200, 1)])
 def test_recommendation_depends_on_the_operator_if_the_rto_does(edited, decided, rto_s, factor):
     targets = Targets(rto_s=rto_s, overlapping_failures=False)
@@ -139,6 +140,7 @@ def test_recommendation_depends_on_the_operator_if_the_rto_does(edited, decided,
     assert ("ours" in found.designs, "ours" in found.becomes) == (factor >= 1, factor < 1)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("old_system", "mark"), [("ours", "‡"), ("legacy-2node", "")])
 def test_gain_against_an_estimate_is_marked_as_one(edited, decided, old_system, mark):
     business = Business(downtime_per_hour=1, old_system=old_system)

@@ -306,6 +306,7 @@ def too_slow(evidence):
     return replace(evidence, verdict=verdict)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("busy_share", "is_slow", "warns"), [(0.9, False, True), (0.0, True, True), (0.0, False, False)]
 )

@@ -135,6 +135,7 @@ def test_Q5_failover_gives_up_no_payment_if_the_acquirer_detects_duplicates() ->
     assert not counts[EventKind.ORPHAN_GIVEN_UP] + counts[EventKind.GIVEN_UP]
 
 
+@pytest.mark.soak(ci=True)
 def test_Q8_rejected_messages_reach_the_books_unless_a_mutant_drops_them() -> None:
     plan = plan_with(
         Fault(At(600), FaultKind.ACQUIRER_REJECTS, Target.ACQUIRER, 1_400, magnitude=1.0),

@@ -106,6 +106,7 @@ def test_C3_time_from_before_a_correction_is_ignored(cluster):
     assert leader_of(cluster.statuses()).ledger_skew_ms == pytest.approx(-1_800_000, abs=1000)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("error_s", [3600, -3600])
 @pytest.mark.parametrize("source", ["log", "restart", "snapshot"])
 def test_C3_next_leader_keeps_a_corrected_time(cluster, source, error_s):

@@ -92,6 +92,7 @@ def test_Q10_stall_within_the_timeout_moves_nothing_if_payments_cannot_be_repeat
     assert run.leaders == []
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("what", "for_ms"), [(REFUSED, 1_300), (REFUSED, 3_300), (SILENT, 1_700), (SILENT, 3_300)]
 )
@@ -120,6 +121,7 @@ def test_H4_slow_site_is_left_only_for_a_standby_with_its_links(has_link, sites)
     assert "site a is slow" in run.details
 
 
+@pytest.mark.soak(ci=True)
 def test_Q10_leadership_does_not_circle_if_each_leader_loses_its_line():
     faults = [cut(REFUSED, Target.LEADER, 1_500, CUT_MS + 2_000 * turn) for turn in range(4)]
     run = Run(ONE_SITE, faults, 8_000)

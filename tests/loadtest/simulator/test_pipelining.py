@@ -63,6 +63,7 @@ def test_N3_new_leader_sends_its_no_op_log_entries_in_one_append(simulation, mon
     assert max(sizes) >= simulation.setup.limits.batches_under_way - 1
 
 
+@pytest.mark.soak(ci=True)
 def test_new_leader_that_cannot_read_its_ledger_halts_without_serving(simulation):
     def damage(store):
         """Make the store raise `StoreDamaged` when its service windows are read."""

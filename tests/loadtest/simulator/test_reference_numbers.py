@@ -78,6 +78,7 @@ def test_N2_reference_numbers_are_unique_after_forced_failover_and_failback(clus
     assert cluster.reissued() == []
 
 
+@pytest.mark.soak(ci=True)
 def test_N2_reference_numbers_are_unique_if_promoted_site_crashes_before_serving(cluster):
     """No payment reference number repeats if a site crashes right after its forced promotion."""
     cluster.degrade()

@@ -34,6 +34,7 @@ def test_run_deletes_records_and_refuses_late_requests():
     assert result.counts[EventKind.ARCHIVED] > 0
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("name", [each.name for each in catalogue.SIMULATED if each.retention])
 def test_mutant_violates_its_rule(name):
     with applied(mutant := catalogue.find(name)):

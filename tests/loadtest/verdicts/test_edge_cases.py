@@ -103,6 +103,7 @@ def test_ramp_fails_if_payments_are_never_served_again(judge, ending):
     assert judge(sales(lambda at: at >= 3000 and ending, RAMP), RAMP) is Ruling.FAIL
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("machine", [IDLE, CONTENDED], ids=["idle", "contended"])
 @pytest.mark.parametrize(
     ("fault", "limits"),
@@ -199,6 +200,7 @@ def test_time_until_the_retry_after_a_ramp_is_no_downtime(judge, retried_ms):
     assert judge(lines, RAMP, max_gap_ms=1000) is Ruling.PASS
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("limits", [{}, {"services": 1}, {"leader_changes": 0}])
 def test_drill_that_delay_stopped_does_not_fail_for_the_steps_it_left_out(tmp_path, limits):
     add_events(write_unsealed(tmp_path), LATE)

@@ -210,6 +210,7 @@ async def test_Q8_rejected_message_stays_queued_until_the_upgrade_is_finished(is
     assert (status.queued, status.held, status.unrecorded_rejections) == (0, 1, 0)
 
 
+@pytest.mark.soak(ci=True)
 @both_engines
 @pytest.mark.parametrize("code", ["90", "92", "06"])
 @in_virtual_time

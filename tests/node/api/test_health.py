@@ -36,6 +36,7 @@ async def fetch(status):
     server.server_close()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("leader", "serving", "ready"),
     [("a1", True, True), ("a2", False, True), ("", False, False), ("a1", False, False)],
@@ -66,6 +67,7 @@ async def test_liveness_fails_while_the_event_loop_is_blocked(fetch, monkeypatch
         assert pool.submit(fetch, "/healthz").result()[0] == 503
 
 
+@pytest.mark.soak(ci=True)
 async def test_unknown_http_path_returns_404_unless_a_scraper_requests_it(fetch):
     """Unknown HTTP paths return 404, but Prometheus gets metrics at any path."""
     for path in ("/health", "/primary", "/leader/a1"):

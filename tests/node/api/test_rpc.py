@@ -100,6 +100,7 @@ async def test_rpc_handler_errors_reach_the_caller_as_grpc_statuses(admission):
         assert tuple(await call.trailing_metadata()) == TRAILERS
 
 
+@pytest.mark.soak(ci=True)
 @unary_methods
 @pytest.mark.parametrize("compression", [None, grpc.Compression.Gzip])
 async def test_rpc_server_rejects_an_oversized_request(admission, method, compression):

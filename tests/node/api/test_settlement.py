@@ -219,6 +219,7 @@ async def test_payment_outcome_is_unknown_if_the_engine_cancels_it_or_raises(
     assert ("unexpected error" in caplog.text) is bug
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("too_late", [False, True])
 async def test_cancelled_or_expired_call_cancels_its_pending_command(too_late: bool) -> None:
     engine = FakeEngine(hold=True)

@@ -78,6 +78,7 @@ def test_remote_postgres_servers_use_verify_full_tls_by_default(monkeypatch):
         check_encryption(SimpleNamespace(host="db", hostaddr="198.18.0.1", get_parameters=dict))
 
 
+@pytest.mark.soak(ci=True)
 async def test_connection_error_names_the_dsn_problem_without_the_password(
     postgres, empty_database, tmp_path, monkeypatch
 ):
@@ -168,6 +169,7 @@ def server_ca(postgres):
     postgres.configure(ssl="off")
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("is_system_ca", [False, True])
 async def test_large_batches_commit_over_verified_tls(
     database, server_ca, tmp_path, monkeypatch, is_system_ca

@@ -58,6 +58,7 @@ def test_unsafe_postgres_setting_is_rejected_unless_durability_is_provider(serve
     check_durability(ServerSettings(*server), Postgres("", "provider"))
 
 
+@pytest.mark.soak(ci=True)
 @settings(derandomize=True, max_examples=50)
 @given(st.lists(st.text('a1 ,()"*\n', min_size=1), min_size=1), st.integers(1, 9))
 def test_quoted_standby_names_round_trip(names, count):

@@ -24,6 +24,7 @@ def sale(terminal):
     return LedgerHarness().command(Service.CREDIT, Type.SALE, terminal=terminal)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("replaced", [False, True])
 async def test_rrn_is_not_reissued_after_a_database_restore(database, replaced):
     """After the database is rolled back, new payments get reference numbers above the lost ones."""
@@ -127,6 +128,7 @@ async def test_postgres_warning_raises_an_alarm_without_failing_the_commit(datab
     assert "vacuum" in dict(node.alarms.active())["database-warning"]
 
 
+@pytest.mark.soak(ci=True)
 async def test_immediate_postgres_shutdown_raises_no_warning_alarm(postgres, database):
     with closing(writer(database)) as node:
         await node.commit(Work())

@@ -83,6 +83,7 @@ async def test_batch_queries_use_index_scans_on_growing_tables(database):
             assert b"Seq Scan" not in plan
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("change", "named"),
     [

@@ -115,6 +115,7 @@ def pause_before_commit(node):
     return paused, resume
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("locking", [True, False])
 @pytest.mark.parametrize(
     "conflict", [same_card, sale_and_close, two_refunds, window_and_sale, released_receipt]

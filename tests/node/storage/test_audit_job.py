@@ -64,6 +64,7 @@ def test_damage_found_by_the_audit_worker_halts_the_store(stopped):
     listener.until_failed()
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("how", "why"),
     [("cancel", "cancelled"), ("close", "cancelled"), ("kill", "status -9"), ("fill", "filling")],

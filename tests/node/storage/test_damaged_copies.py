@@ -37,6 +37,7 @@ def flip_a_row(file):
     flip(file, file.read_bytes().rindex(b"tok_0001"))
 
 
+@pytest.mark.soak(ci=True)
 def test_output_of_a_worker_process_is_ignored(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("print('profiler attached', end='', flush=True)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

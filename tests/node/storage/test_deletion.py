@@ -95,6 +95,7 @@ def routine_audit(store):
     return store.audit(0, AuditJob(incremental=True)).result(WAIT_S)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("has_view", [False, True])
 def test_reads_hide_deleted_rows_whether_or_not_they_are_flushed(tmp_path, has_view):
     ledger, keys = Mirrored(tmp_path, flush_rows=20), set()
@@ -114,6 +115,7 @@ def test_reads_hide_deleted_rows_whether_or_not_they_are_flushed(tmp_path, has_v
     ledger.assert_audited()
 
 
+@pytest.mark.soak(ci=True)
 def test_a_crash_and_a_restore_both_replay_the_deletions(tmp_path):
     ledger = Mirrored(tmp_path / "live")
     half = len(random_payloads()) // 2

@@ -51,6 +51,7 @@ class FaultyStore:
         break_disk(self.file, **fault)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [

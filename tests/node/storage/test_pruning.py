@@ -132,6 +132,7 @@ def test_large_prune_proceeds_in_chunks_while_writes_continue(tmp_path: Path) ->
     assert len(store.read_log(5 * PRUNE_ENTRIES + 8, 10**9)) == PRUNE_ENTRIES - 7 + 40
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("fields", "what"),
     [

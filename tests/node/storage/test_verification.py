@@ -63,6 +63,7 @@ def test_damaged_log_entry_halts_the_store_instead_of_being_sent(tmp_path, damag
     assert listener.cause is HaltCause.DAMAGED
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "damage",
     ["UPDATE ledger SET value = x'00' WHERE rowid = 2", "DELETE FROM ledger WHERE rowid = 2"],

@@ -235,6 +235,7 @@ async def test_duplicate_node_name_is_rejected_without_disturbing_the_first_conn
     assert {sender.disk for sender, _ in inbox.messages} == {"disk-a2"}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("ended", [True, False])
 async def test_peer_with_a_new_disk_is_accepted_once_its_old_connection_closes_or_idles(
     ended: bool,
@@ -534,6 +535,7 @@ async def test_peer_link_reports_a_stopped_peer_and_reconnects_after_its_restart
     assert (set(a2.refused), a2.rejected) == ({"a1"}, [])
 
 
+@pytest.mark.soak(ci=True)
 async def test_handshake_fails_for_a_wrong_untrusted_or_revoked_certificate(tmp_path: Path) -> None:
     inbox = RecordingListener()
     certificates.create(tmp_path, find("one-site-3node"))
