@@ -54,7 +54,7 @@ def survive_write_errors() -> None:
 @contextmanager
 def requiring_output() -> Iterator[None]:
     """Fail the block as soon as standard output cannot be written, as an export must."""
-    output = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
+    output = getattr(sys.stdout, "buffer", None)
     if not isinstance(output, _Output):  # an embedding program's stream raises by itself
         yield
         return
@@ -70,10 +70,11 @@ def _reopen(stream: TextIO | None) -> TextIO:
     """Return a stream to the same file, whose writes cannot fail."""
     if stream is None:  # the shell has closed it; read-only, so that output counts as lost
         unwritable = _Output(os.open(os.devnull, os.O_RDONLY), "w")
-        return io.TextIOWrapper(io.BufferedWriter(unwritable), "utf-8", "backslashreplace")
+        return io.TextIOWrapper(unwritable, "utf-8", "backslashreplace")
     with suppress(OSError):
         stream.flush()
-    output = io.BufferedWriter(_Output(stream.fileno(), "w", closefd=False))
+    # No BufferedWriter: if Ctrl-C arrived just after a write, it would write those bytes again.
+    output = _Output(stream.fileno(), "w", closefd=False)
     return io.TextIOWrapper(output, stream.encoding, stream.errors, line_buffering=True)
 
 
@@ -84,10 +85,11 @@ class _Output(io.FileIO):
     _has_failed = False
 
     def write(self, data: Any, /) -> int:
-        """Write some of `data`, and return how many bytes are dealt with."""
-        while not self._has_failed:
+        """Write or discard all of `data`, and return its length."""
+        rest = memoryview(data)
+        while rest and not self._has_failed:
             try:
-                return os.write(self.fileno(), data)
+                rest = rest[os.write(self.fileno(), rest) :]
             except BlockingIOError:  # another process has made the shared pipe non-blocking
                 poll = select.poll()
                 poll.register(self, select.POLLOUT)

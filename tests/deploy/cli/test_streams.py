@@ -32,6 +32,20 @@ try:
 except click.ClickException:
     sys.exit(7)
 """
+INTERRUPT_A_WRITE = """
+import os
+from deploy.cli.streams import survive_write_errors
+survive_write_errors()
+def write_and_interrupt(*arguments, write=os.write):
+    os.write = write
+    write(*arguments)
+    raise KeyboardInterrupt
+os.write = write_and_interrupt
+try:
+    print("APPROVED")
+except KeyboardInterrupt:
+    print("interrupted")
+"""
 
 
 def run_in(encoding, *arguments):
@@ -152,3 +166,8 @@ def test_every_command_that_prints_or_lists_is_a_printer():
     assert printing - set(PRINTERS) == {"backup archive find", "acquirer simulate"}
     for name, is_product in PRINTERS.items():
         assert is_product({param.name: None for param in commands[name].params}) in (True, False)
+
+
+def test_interrupt_just_after_a_write_does_not_repeat_its_text():
+    command = [sys.executable, "-c", INTERRUPT_A_WRITE]
+    assert subprocess.check_output(command, cwd=PROJECT, text=True) == "APPROVED\ninterrupted\n"
