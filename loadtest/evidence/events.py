@@ -280,6 +280,8 @@ def _is_routine(event: AnyEvent) -> bool:
     match event:
         case Steady() | Admitted() | Observed(took_effect=True):
             return True
+        case LoadFitted(asked, played, added=""):
+            return played == asked  # the drill has already announced that rate
     return isinstance(event, Noted) and event.what == ENDED
 
 

@@ -16,7 +16,7 @@ from loadtest.drills.control.load_control import (
 from loadtest.drills.control.survey import has_limited_site
 from loadtest.drills.definition import drill
 from loadtest.drills.verdict.result import compute_verdict, summarise_events
-from loadtest.evidence.events import CapacityMeasured, EventLog, sentence
+from loadtest.evidence.events import CapacityMeasured, EventLog, LoadFitted, sentence
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
 from loadtest.load.plan import Progress
@@ -203,3 +203,12 @@ def test_ramp_that_ends_in_refusals_measures_the_cluster_on_a_crowded_machine_to
     cluster.control.record_machine(STARVED)
     assert cluster.control.measure_capacity() == 0
     assert cluster.control.limited_by is None
+
+
+@pytest.mark.parametrize(
+    ("played", "added", "is_printed"), [(300, "", False), (150, "", True), (300, "a replay", True)]
+)
+def test_fitted_load_is_printed_only_if_it_differs_from_the_plan(played, added, is_printed):
+    printed = []
+    EventLog(say=printed.append, say_detail=lambda _: None).add(LoadFitted(300, played, 600, added))
+    assert bool(printed) == is_printed
