@@ -18,7 +18,7 @@ from deploy.inputs.tables.meanings import SETTLED_AMOUNT, Meaning, list_meanings
 from deploy.inputs.tables.rival_columns import RivalHeading, SecondAmount
 from deploy.inputs.tables.summary import describe_loss
 from deploy.inputs.tables.value_tally import (
-    NOTE_IN_HEADING,
+    NOTE_IN_BRACKETS,
     SHOWN_VALUES,
     Cell,
     ValueTally,
@@ -191,5 +191,5 @@ def _advise(heading: str, remedies: Iterable[str]) -> str:
 
 def _states_yen(heading: str) -> bool:
     """Whether a heading ends in a note such as `(JPY)`."""
-    note = NOTE_IN_HEADING.search(normalise(heading))
+    note = NOTE_IN_BRACKETS.search(normalise(heading))
     return note is not None and note[0][1:-1] in YEN_WORDS

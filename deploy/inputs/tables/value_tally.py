@@ -27,7 +27,7 @@ from deploy.inputs.values import InputError, parse_date, quote
 from kessai_wire.values import JST
 
 SHOWN_VALUES: Final = 5
-NOTE_IN_HEADING: Final = re.compile(r"(?<=.)[(\[【].*")
+NOTE_IN_BRACKETS: Final = re.compile(r"(?<=.)[(\[【].*")
 _MAX_WORD_CHARS: Final = 30
 _MAX_HEADING_CHARS: Final = 100
 _MAX_VALUES: Final = 200
@@ -48,7 +48,7 @@ class ValueTally:
         self, position: int, heading: str, meanings: Iterable[Meaning], *, is_strict: bool
     ) -> None:
         self.position, self._is_strict = position, is_strict
-        self.name = NOTE_IN_HEADING.sub("", fold(heading[:_MAX_HEADING_CHARS]))
+        self.name = NOTE_IN_BRACKETS.sub("", fold(heading[:_MAX_HEADING_CHARS]))
         self.named = [each for each in meanings if re.fullmatch(each.headings, self.name)]
         alternatives = _ALTERNATIVES.search(heading[:_MAX_HEADING_CHARS].casefold())
         self._initials = set(alternatives.groups()) if alternatives else set()
@@ -155,7 +155,9 @@ class ValueTally:
                 (value, kind)
                 for value, kind in cells
                 if kind.is_sale
-                and not (is_harmless(meaning, value) or mentions_undoing(value))
+                # `Approved (offline)` is a known status. A failure in its note is listed above.
+                and not is_harmless(meaning, NOTE_IN_BRACKETS.sub("", normalise(value)))
+                and not mentions_undoing(value)
                 and (value, kind) not in failures
             ]
         if successes or meaning in self.named:

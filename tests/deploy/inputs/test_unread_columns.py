@@ -124,6 +124,8 @@ def test_rival_that_disagrees_is_reported_until_a_rule_chooses(replay):
         ),
         ("取引ステータス", "エラーなし|エラーなし|エラーなし|", "取引失敗|取引失敗|取引失敗|"),
         ("Status", "Paid|Partially Refunded|Settled|x", "Paid|Bounced|Settled|x"),
+        ("Status", "Paid|Paid (offline)|Paid|", "Paid|Paid (capture failed)|Paid|"),
+        ("結果", "承認|承認（オフライン）|承認|", "承認|保留（オフライン）|承認|"),
         ("LastPaymentStatus", "OK|OK|OK|OK", "OK|ERR|OK|OK"),
         ("Settlement Status", "settled|pending|settled|", "settled|settlement_declined|settled|"),
         ("State", "CA|OK|NY|CA", "COMPLETED|REVERTED|COMPLETED|COMPLETED"),
@@ -182,6 +184,7 @@ def test_strict_job_needs_one_result_in_all_sales(tmp_path):
         return table.summary().unread
 
     assert list_unread("A|D|A|R", is_strict=True)
+    assert list_unread("Paid|Paid (offline)|Paid|R", is_strict=True)
     assert not list_unread("A|A|A|R", is_strict=True)
     assert not list_unread("A|D|A|R", is_strict=False)
 
