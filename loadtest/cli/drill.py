@@ -29,7 +29,13 @@ from loadtest.cli.drill_execution import (
 )
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, stop
-from loadtest.cli.drill_live import LiveDrills, SafetyOptions, safety_options
+from loadtest.cli.drill_live import (
+    LiveDrills,
+    SafetyOptions,
+    confirmed_drills_option,
+    hash_drills,
+    safety_options,
+)
 from loadtest.cli.drill_options import (
     PagePath,
     find_drill,
@@ -208,6 +214,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 @system_option
 @safety_options
 @confirmed_hash_option
+@confirmed_drills_option
 @strict_option
 @json_option
 @verbose_option
@@ -229,6 +236,7 @@ def run(
     on: str | None,
     system: Path | None,
     safety: SafetyOptions,
+    confirmed_drills: str | None,
     strict: bool,
     as_json: bool,
     watch: bool,
@@ -258,14 +266,9 @@ def run(
     if not drills:
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     mix, traffic = files.for_drill(rate, fault_at)
-    found = {
-        each: with_load(
-            live.find(each) if live else find_drill(each, topology),
-            mix=mix,
-            connections=connections,
-        )
-        for each in drills
-    }
+    found = {each: live.find(each) if live else find_drill(each, topology) for each in drills}
+    hashes = hash_drills(found, confirmed_drills) if live else None
+    found = {name: with_load(it, mix=mix, connections=connections) for name, it in found.items()}
     terminals = min(each.load.terminals for each in found.values())
     check_connections(connections, traffic.file.profile.terminals if traffic else terminals)
     if strict:
@@ -287,6 +290,7 @@ def run(
             "on": on,
             "fault-at": fault_at,
             "settled": settled,
+            "confirmed-drills": hashes,
             **files.child_options,
             **(live.child_options if live else {}),
         }

@@ -332,18 +332,29 @@ def test_users_code_runs_in_the_load_as_in_the_trial_and_leaves_no_process(shop)
     until(lambda: not any(is_alive(int(pid)) for event, pid in lines if event == "opened"))
 
 
-def test_child_of_a_batch_refuses_a_file_that_changed_after_the_confirmation(shop, monkeypatch):
+@pytest.mark.parametrize("edited", ["system", "drill", "comment"])
+def test_child_of_a_batch_runs_only_what_was_confirmed(shop, monkeypatch, edited):
     children = []
 
     def edit_and_run_child(arguments):
-        shop.write('faults = {"down": Commands("true", "true", "touch unconfirmed; false")}')
+        drill = shop.drill.read_text()
+        if edited == "system":
+            shop.write('faults = {"down": Commands("true", "true", "touch unconfirmed; false")}')
+        elif edited == "drill":
+            shop.drill.write_text(drill.replace('"down"', '"other"'))
+        else:
+            shop.drill.write_text(f"# A comment changes no step.\n{drill}")
+            arguments = ["--dry-run", *arguments]
         children.append(CliRunner().invoke(run, arguments))
         return {"ruling": "pass", "runs": [], "elapsed_s": 0}
 
+    other = 'Commands("true", "true", "touch unconfirmed; false")'
+    shop.write(f'faults = {{"down": Commands("true", "true", "true"), "other": {other}}}')
     monkeypatch.setattr("loadtest.cli.drill_execution.STATE", shop.state)
     monkeypatch.setattr("loadtest.cli.drill_batch._run_child", edit_and_run_child)
     arguments = [*shop.drill_arguments[2:], "--junit", shop.folder / "junit.xml"]
     CliRunner().invoke(run, list(map(str, arguments)))
     (child,) = children
-    assert "has changed" in child.output
+    assert child.exit_code == (0 if edited == "comment" else 3), child.output
+    assert ("has changed" in child.output) == (edited != "comment")
     assert not (shop.folder / "unconfirmed").exists()
