@@ -26,5 +26,5 @@ def test_limit_is_loaded_with_the_node_and_removed_with_it_or_its_setting(tmp_pa
         lab.kessai("bundle")
         lab.playbook("install.yml")
         lab.on("h1", f"systemctl restart kessai-node@a1 && ! {RULES}")
-        lab.kessai("up")  # systemd does not wait for the node to listen
+        lab.await_healthy()  # systemd does not wait for the node to listen
         lab.kessai("pay", "--deadline", "120")
