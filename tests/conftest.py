@@ -1,4 +1,4 @@
-"""Fixtures for all tests: a shared etcd cluster and a shared PostgreSQL server.
+"""Fixtures for all tests: a copy of the project, a shared etcd cluster and PostgreSQL server.
 
 Hypothesis deadlines are disabled, because the machine may be busy.
 """
@@ -9,6 +9,8 @@ import fcntl
 import gc
 import os
 from collections.abc import Generator, Iterator
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
@@ -16,6 +18,7 @@ from hypothesis import settings
 from deploy.signals import interrupt_on_signals
 from node.postgres.locks import LEDGER_LOCK
 from node.postgres.schema import initialise
+from tests.deploy.runbooks import Checkout
 from tests.etcd_cluster import EtcdCluster
 from tests.postgres_server import PostgresServer
 
@@ -56,6 +59,13 @@ def pytest_runtestloop() -> Generator[None, object, object]:
     """
     with interrupt_on_signals():
         return (yield)
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Iterator[Checkout]:
+    """A copy of the project in `tmp_path`, whose clusters are stopped after the test."""
+    with closing(Checkout(tmp_path)) as made:
+        yield made
 
 
 @pytest.fixture(scope="session")

@@ -3,12 +3,11 @@
 import re
 import shlex
 import subprocess
-from contextlib import closing
 
 import pytest
 
 from deploy.state import PROJECT
-from tests.deploy.runbooks import Checkout, command_blocks
+from tests.deploy.runbooks import command_blocks
 from tests.waiting import until
 
 TUTORIAL = (PROJECT / "docs/tutorial.md").read_text()
@@ -16,13 +15,6 @@ STEPS = {int(text[0]): text for text in TUTORIAL.split("\n## ") if text[0].isdig
 CLUSTER_STEPS, BUILT_IN_DRILL_STEP, OWN_DRILL_STEP = (1, 2, 3, 4), 5, 6
 DIAGNOSIS_STEP = 7
 INCONCLUSIVE = 2
-
-
-@pytest.fixture
-def checkout(tmp_path):
-    """Yield a temporary checkout in which to run the tutorial's commands."""
-    with closing(Checkout(tmp_path)) as copy:
-        yield copy
 
 
 def run_block(checkout, block):

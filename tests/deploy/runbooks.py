@@ -3,6 +3,7 @@
 The only change to a command is its loopback address, so that other clusters can run meanwhile.
 """
 
+import json
 import os
 import re
 import shlex
@@ -77,6 +78,14 @@ class Checkout:
         print(done.stdout)
         assert done.returncode == status, script
         return done.stdout
+
+    def one_site(self, postgres=None):
+        """Return the text of a topology with three nodes, on the server `postgres` if given."""
+        text = (self.root / "deploy/topologies/one-site-3node.toml").read_text()
+        if postgres is None:
+            return text
+        text = text.replace("copies_min = 2", "copies_min = 1")
+        return f"{text}\n[postgres]\ndsn = {json.dumps(postgres.dsn())}\n"
 
     def cluster(self, name="renewed"):
         root = self.root / ".kessai" / "clusters" / name

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import shutil
-from contextlib import closing
 from itertools import count
 
 import pytest
@@ -14,7 +12,6 @@ from deploy.backup.restore import format_time
 from node.ledger.references import RESTORE_GAP, serial_of
 from tests.deploy.backup.test_disasters import terminal
 from tests.deploy.runbooks import (
-    Checkout,
     Runbook,
     await_healthy,
     await_state,
@@ -30,10 +27,9 @@ RESTORE = "./kessai down && ./kessai backup restore backups -i backup-key.txt --
 
 
 @pytest.fixture
-def checkout(tmp_path):
-    with closing(Checkout(tmp_path)) as made:
-        prevent_unplanned_failovers(tmp_path)
-        yield made
+def checkout(checkout):
+    prevent_unplanned_failovers(checkout.root)
+    return checkout
 
 
 @pytest.fixture
@@ -104,12 +100,8 @@ def test_N4_reference_numbers_increase_when_a_postgres_dump_is_restored_again(
     checkout, pay, tmp_path
 ):
     """Restoring the same PostgreSQL dump twice does not reissue payment reference numbers."""
-    one = (checkout.root / "deploy/topologies/one-site-3node.toml").read_text()
     with PostgresServer(tmp_path / "postgres") as server:
-        (checkout.root / "database.toml").write_text(
-            one.replace("copies_min = 2", "copies_min = 1")
-            + f"\n[postgres]\ndsn = {json.dumps(server.dsn())}\n"
-        )
+        (checkout.root / "database.toml").write_text(checkout.one_site(server))
         checkout.shell("./kessai up -t database.toml")
         checkout.shell("./kessai pay --service credit --amount 100 -t database.toml")
         checkout.shell("./kessai database dump ledger.dump --retire --yes -t database.toml")

@@ -4,7 +4,7 @@ import json
 import os
 import subprocess
 import sys
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -12,7 +12,7 @@ from deploy.state import PROJECT
 from tests.deploy import released_terminal
 from tests.deploy.ledger_export import export_current_ledger
 from tests.deploy.released_code import install, install_release
-from tests.deploy.runbooks import Checkout, await_healthy
+from tests.deploy.runbooks import await_healthy
 from tests.deploy.small import leading
 from tests.postgres_server import PostgresServer
 from tests.waiting import until
@@ -21,12 +21,6 @@ pytestmark = pytest.mark.soak
 
 RELEASE = "a154f67"
 TERMINALS = ("T1", "T2", "T3")
-
-
-@pytest.fixture
-def checkout(tmp_path):
-    with closing(Checkout(tmp_path)) as made:
-        yield made
 
 
 @contextmanager
@@ -106,12 +100,9 @@ def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(ch
 
 
 def test_nodes_on_postgres_lose_nothing_in_an_upgrade(checkout, tmp_path):
-    topology = (checkout.root / "deploy/topologies/one-site-3node.toml").read_text()
-    topology = topology.replace("copies_min = 2", "copies_min = 1")
     release = install_release(checkout, RELEASE)
     with PostgresServer(tmp_path / "postgres") as server:
-        dsn = json.dumps(server.dsn())
-        (checkout.root / "own.toml").write_text(f"{topology}\n[postgres]\ndsn = {dsn}\n")
+        (checkout.root / "own.toml").write_text(checkout.one_site(server))
         checkout.shell("./kessai up -t own.toml")
         with paying_without_loss(checkout, checkout.cluster("one-site"), release) as run:
             install(checkout, PROJECT)

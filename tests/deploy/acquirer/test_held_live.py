@@ -2,7 +2,6 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 
 import pytest
 
@@ -12,7 +11,7 @@ from deploy.state import PROJECT
 from tests.deploy.backup.test_disasters import terminal
 from tests.deploy.reconciliation.test_reconcile_live import TERMINALS, paying, reconcile, start
 from tests.deploy.released_code import install, install_release
-from tests.deploy.runbooks import Checkout, Runbook, await_state
+from tests.deploy.runbooks import Runbook, await_state
 from tests.postgres_server import PostgresServer
 from tests.waiting import until
 
@@ -21,22 +20,14 @@ pytestmark = pytest.mark.soak
 REFUNDS = 12
 
 
-@pytest.fixture
-def checkout(tmp_path):
-    with closing(Checkout(tmp_path)) as made:
-        yield made
-
-
 @pytest.fixture(params=["embedded", "postgres"])
 def topology(request, checkout, tmp_path):
     """The text of a topology with three nodes."""
-    text = (checkout.root / "deploy/topologies/one-site-3node.toml").read_text()
     if request.param == "embedded":
-        yield text
+        yield checkout.one_site()
         return
     with PostgresServer(tmp_path / "postgres") as server:
-        text = text.replace("copies_min = 2", "copies_min = 1")
-        yield f"{text}\n[postgres]\ndsn = {json.dumps(server.dsn())}\n"
+        yield checkout.one_site(server)
 
 
 def read_json(checkout, command):

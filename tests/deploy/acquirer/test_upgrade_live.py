@@ -28,7 +28,6 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.soak
 
-checkout = test_held_live.checkout
 topology = test_held_live.topology
 
 RETENTION = """

@@ -10,14 +10,14 @@ import threading
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.operations import etcd_auth
 from kessai import Client, KessaiError
-from tests.deploy.runbooks import Checkout, Runbook, command_blocks, prevent_unplanned_failovers
+from tests.deploy.runbooks import Runbook, command_blocks, prevent_unplanned_failovers
 from tests.deploy.small import leading
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until
@@ -28,10 +28,9 @@ RESTORE = "./kessai backup restore backups -i backup-key.txt"
 
 
 @pytest.fixture
-def checkout(tmp_path):
-    with closing(Checkout(tmp_path)) as made:
-        prevent_unplanned_failovers(tmp_path)
-        yield made
+def checkout(checkout):
+    prevent_unplanned_failovers(checkout.root)
+    return checkout
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
@@ -17,7 +17,6 @@ from loadtest.client.history import History
 from loadtest.evidence.books import AcquirerBooks, to_entries
 from loadtest.evidence.bundle import to_ledger
 from tests.deploy.backup.test_disasters import terminal
-from tests.deploy.runbooks import Checkout
 from tests.deploy.small import leading
 from tests.postgres_server import PostgresServer
 from tests.waiting import until
@@ -35,12 +34,6 @@ remembers_reversals = true
 simulated = true
 simulation = {{ latency_ms = 300 }}
 """
-
-
-@pytest.fixture
-def checkout(tmp_path):
-    with closing(Checkout(tmp_path)) as made:
-        yield made
 
 
 def start(checkout, text):
@@ -120,10 +113,8 @@ def test_legacy_site_loss_leaves_charges_without_a_sale_and_reconcile_lists_exac
 def test_postgres_ledger_agrees_with_the_daily_file_but_not_with_a_shortened_one(
     checkout, tmp_path
 ):
-    one_site = (checkout.root / "deploy/topologies/one-site-3node.toml").read_text()
     with PostgresServer(tmp_path / "postgres") as server:
-        text = one_site.replace("copies_min = 2", "copies_min = 1")
-        start(checkout, f"{text}\n[postgres]\ndsn = {json.dumps(server.dsn())}\n")
+        start(checkout, checkout.one_site(server))
         with paying(checkout.cluster("one-site")) as approvals:
             until(lambda: len(approvals) > TERMINALS, "payments are approved")
         assert reconcile(checkout, status=0)["payments"] >= len(approvals)

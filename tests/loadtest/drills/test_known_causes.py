@@ -4,7 +4,7 @@ import json
 import os
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 
 import psutil
 import pytest
@@ -12,7 +12,6 @@ import pytest
 from deploy.clusters.node_client import leader_of
 from loadtest.load import terminal_process
 from loadtest.stress.cpu_limit import cpu_limit
-from tests.deploy.runbooks import Checkout
 from tests.loadtest.load.test_load_results import running
 from tests.waiting import LIMIT_S, until
 
@@ -36,12 +35,6 @@ method = [{ do = "slow", target = "between-sites", delay_ms = 100 }]
 # Enough terminals for a healthy cluster, but they fall behind while commits are slow.
 LOAD = "hold_s = 6\nwhole = false\nload = { rate = 60, terminals = 10 }\n"
 BUSY_PROGRAM = (sys.executable, "-c", "while True: pass")
-
-
-@pytest.fixture
-def checkout(tmp_path):
-    with closing(Checkout(tmp_path)) as opened:
-        yield opened
 
 
 def summary_of(checkout, command):
