@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from deploy.environment import child_environment, drop_grpc_variables
+from deploy.local.tools import nft
 from deploy.state import PROJECT
 from loadtest.load.generator import environment
 from tests.deploy import small
@@ -87,6 +88,8 @@ def test_drill_passes_with_proxy_variables_set(corporate, tmp_path, kind):
 
     etcd exempts only loopback from its proxy, so `netns` is the stricter case.
     """
+    if kind == "netns":
+        nft.find(report=print)  # beforehand, because a download rightly uses the proxy
     drill = ["drill", "run", "follower-crash", "--topology", "one-site-3node", "--rate", "20"]
     leftover = {"HOME": str(tmp_path), "KESSAI_TLS": str(tmp_path / "another-cluster")}
     done = subprocess.run(
