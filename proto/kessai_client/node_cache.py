@@ -10,7 +10,7 @@ import logging
 import uuid
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -25,6 +25,10 @@ class _Content(msgspec.Struct, frozen=True):
     listed: NodeList | None
 
 
+# Built on import: before 0.23, msgspec can crash if two threads decode a type for the first time.
+_decode: Final = msgspec.json.Decoder(_Content).decode
+
+
 class NodeCache:
     """The nodes last learned from `seeds`. A list learned from other seeds is not used."""
 
@@ -35,7 +39,7 @@ class NodeCache:
     def load(self) -> NodeList | None:
         """Read the cluster's node list from the cache file; None if absent or for other seeds."""
         try:
-            content = msgspec.json.decode(self._path.read_bytes(), type=_Content)
+            content = _decode(self._path.read_bytes())
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, msgspec.MsgspecError, UnicodeError) as error:
