@@ -20,6 +20,7 @@ from deploy.topology.derived import OLD_SYSTEM
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
 from loadtest.cli.drill_batch import drill_junit_option, run_batch, runnable_drills
+from loadtest.cli.drill_confirmed import ConfirmedInputs, confirmed_option
 from loadtest.cli.drill_execution import (
     localize_title,
     make_strict,
@@ -29,13 +30,7 @@ from loadtest.cli.drill_execution import (
 )
 from loadtest.cli.drill_exit import DrillCommand
 from loadtest.cli.drill_hosts import HostDrills, stop
-from loadtest.cli.drill_live import (
-    LiveDrills,
-    SafetyOptions,
-    confirmed_drills_option,
-    hash_drills,
-    safety_options,
-)
+from loadtest.cli.drill_live import LiveDrills, SafetyOptions, safety_options
 from loadtest.cli.drill_options import (
     PagePath,
     find_drill,
@@ -46,7 +41,7 @@ from loadtest.cli.drill_options import (
 )
 from loadtest.cli.drill_random import random_
 from loadtest.cli.drill_reference import check, list_, new, show_, steps_
-from loadtest.cli.drill_system import SystemDrills, confirmed_hash_option
+from loadtest.cli.drill_system import SystemDrills
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.load_options import check_connections, connections_option, strict_option
 from loadtest.cli.machine_check import warn_if_busy
@@ -213,8 +208,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 )
 @system_option
 @safety_options
-@confirmed_hash_option
-@confirmed_drills_option
+@confirmed_option
 @strict_option
 @json_option
 @verbose_option
@@ -236,7 +230,7 @@ def run(
     on: str | None,
     system: Path | None,
     safety: SafetyOptions,
-    confirmed_drills: str | None,
+    confirmed: ConfirmedInputs,
     strict: bool,
     as_json: bool,
     watch: bool,
@@ -255,7 +249,7 @@ def run(
       3    not run: usage error, unknown drill, or unsupported on this machine
       130  interrupted; faults are removed and a temporary cluster is stopped
     """
-    live = _choose_target(system, on, topology, safety)
+    live = _choose_target(system, on, topology, safety, confirmed)
     if live:
         topology = live.source
     named = drills
@@ -267,7 +261,9 @@ def run(
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     mix, traffic = files.for_drill(rate, fault_at)
     found = {each: live.find(each) if live else find_drill(each, topology) for each in drills}
-    hashes = hash_drills(found, confirmed_drills) if live else None
+    if live:
+        for name, it in found.items():
+            confirmed.add(name, msgspec.json.encode(it, order="deterministic"))
     found = {name: with_load(it, mix=mix, connections=connections) for name, it in found.items()}
     terminals = min(each.load.terminals for each in found.values())
     check_connections(connections, traffic.file.profile.terminals if traffic else terminals)
@@ -290,7 +286,7 @@ def run(
             "on": on,
             "fault-at": fault_at,
             "settled": settled,
-            "confirmed-drills": hashes,
+            **confirmed.child_options,
             **files.child_options,
             **(live.child_options if live else {}),
         }
@@ -318,11 +314,15 @@ def run(
 
 
 def _choose_target(
-    system: Path | None, on: str | None, topology: str, safety: SafetyOptions
+    system: Path | None,
+    on: str | None,
+    topology: str,
+    safety: SafetyOptions,
+    confirmed: ConfirmedInputs,
 ) -> LiveDrills | None:
     """Return the running target that the options select; None for temporary clusters."""
     if system:
-        return SystemDrills(system, safety)
+        return SystemDrills(system, safety, confirmed)
     if on == Kind.SSH:
         return HostDrills(topology, safety)
     safety.refuse()

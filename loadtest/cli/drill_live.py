@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from typing import Final, Protocol
 
 import click
-import msgspec
 
 from deploy.cli.actions import is_interactive
 from deploy.cli.params import Duration
@@ -83,29 +81,6 @@ safety_options: Final = option_group(
     ),
     allow_option,
 )
-
-
-confirmed_drills_option: Final = click.option(
-    "--confirmed-drills",
-    hidden=True,
-    help="In the child process of a batch: the hashes of the drills that the user confirmed.",
-)
-
-
-def hash_drills(drills: Mapping[str, Drill], confirmed: str | None) -> str:
-    """Return the value of `--confirmed-drills` for these drills, which are keyed by argument.
-
-    A batch's child reads its drill again, perhaps an hour after the confirmation, and must not
-    inject faults that nobody has seen. It passes its parent's value as `confirmed`, and gets an
-    error for any other drill.
-    """
-    hashes = []
-    for argument, drill in drills.items():
-        digest = hashlib.sha256(msgspec.json.encode(drill, order="deterministic")).hexdigest()
-        if confirmed is not None and digest not in confirmed.split(","):
-            raise click.ClickException(f"{argument}: the drill has changed since it was confirmed")
-        hashes.append(digest)
-    return ",".join(hashes)
 
 
 class LiveDrills(Protocol):

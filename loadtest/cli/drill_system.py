@@ -11,6 +11,8 @@ import click
 
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import print_json, progress_printer
+from deploy.inputs.files import read_text
+from loadtest.cli.drill_confirmed import ConfirmedInputs
 from loadtest.cli.drill_live import SafetyOptions
 from loadtest.cli.load_options import warn
 from loadtest.cli.params import refuse_options
@@ -29,16 +31,6 @@ _CLUSTER_OPTIONS: Final = {
     *("run_all", "connections", "settled", "topology", "on", "watch", "allow_real_acquirers"),
     *("mix", "rate_table", "replay", "speed", "map_rules", "fault_at"),
 }
-_CONFIRMED: Final = "kessai.confirmed_sha256"
-
-confirmed_hash_option: Final = click.option(
-    "--confirmed-sha256",
-    default="",
-    hidden=True,
-    expose_value=False,
-    callback=lambda context, _, value: context.meta.update({_CONFIRMED: value}),
-    help="In the child process of a batch: the hash of the system file that the user confirmed.",
-)
 
 
 class SystemDrills:
@@ -46,21 +38,17 @@ class SystemDrills:
 
     source = ""
 
-    def __init__(self, path: Path, options: SafetyOptions) -> None:
+    def __init__(self, path: Path, options: SafetyOptions, confirmed: ConfirmedInputs) -> None:
         refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
-        self._system = OwnSystem.load(path, click.get_current_context().meta.get(_CONFIRMED, ""))
+        read_text(path)  # refuses a huge or unreadable file before it is hashed
+        self._system = OwnSystem.load(path, confirmed.add(str(path), path.read_bytes()))
         self._file = self._system.file
         self._options = options
 
     @property
     def child_options(self) -> dict[str, object]:
         """Return the file and the safety options for a subprocess."""
-        return {
-            "system": self._file.path,
-            # The child reads the file again, and must not run commands that nobody has seen.
-            "confirmed-sha256": self._file.sha256,
-            **self._options.for_child(self._file.name),
-        }
+        return {"system": self._file.path, **self._options.for_child(self._file.name)}
 
     @property
     def child_flags(self) -> list[str]:
