@@ -29,7 +29,10 @@ from tests.loadtest.bench.test_bench import comparison
 from tests.loadtest.conftest import cli_harness, fake_api  # noqa: F401
 from tests.loadtest.verdicts import archives
 
-KEYED_BY_NAME = ("status .nodes", ".rounds")
+KEYED_BY_NAME = (
+    *("status .nodes", ".rounds", "review .availability", ".review.systems", ".decision.designs"),
+    *(".*.failures", ".*.origins", ".runs.observations", ".cost.items"),
+)
 DATA_AS_KEYS = ("exempt", "files", "pairs", "refused_why", "rules", "totals", "unknown_resolved")
 
 
@@ -62,6 +65,7 @@ def current_output(folder):
         "drill run": runs_as_json(evidence.drill, [run], run.verdict.ruling),
         "events": EventRecord(1000, "a1", "a", "evicted", 5, 40, "timeout").to_json(),
         "report": (folder / "report.json").read_bytes(),
+        "review": kessai("review", "--published", "--json", "--out", folder / "review").stdout,
         "sim": kessai("sim", "--seeds", 1, "--jobs", 1, "--json").stdout,
         "sim --seed": kessai("sim", "--seed", 1, "--story", "--json").stdout,
         "status": status_json.document(seen(both())),
