@@ -31,7 +31,7 @@ from tests.loadtest.verdicts import archives
 
 KEYED_BY_NAME = (
     *("status .nodes", ".rounds", "review .availability", ".review.systems", ".decision.designs"),
-    *(".*.failures", ".*.origins", ".runs.observations", ".cost.items"),
+    *(".*.failures", ".*.origins", ".runs.observations", ".cost.items", ".attribution.benefits"),
 )
 DATA_AS_KEYS = ("exempt", "files", "pairs", "refused_why", "rules", "totals", "unknown_resolved")
 
