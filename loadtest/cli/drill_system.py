@@ -24,8 +24,8 @@ from loadtest.drills.own_system import definition
 from loadtest.drills.own_system.runner import SystemDrillRunner
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.base import describe_step
+from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.progress import ProgressReporter
-from loadtest.runs.system.handle import OwnSystem
 
 _CLUSTER_OPTIONS: Final = {
     *("run_all", "connections", "settled", "topology", "on", "watch", "allow_real_acquirers"),

@@ -49,10 +49,10 @@ from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import MAX_TERMINALS
 from loadtest.runs import collect
 from loadtest.runs.acquirer_evidence import save_acquirers
+from loadtest.runs.own_system.handle import OwnSystem, close_log, log_path
+from loadtest.runs.own_system.listing import save_charges
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.seal import EVENTS, write_json
-from loadtest.runs.system.handle import OwnSystem, close_log, log_path
-from loadtest.runs.system.listing import save_charges
 
 _Log = Callable[[str], None]
 _CLUSTER_OPTIONS: Final = {

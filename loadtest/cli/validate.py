@@ -56,7 +56,7 @@ from loadtest.load.replay import rows as replay_rows
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.summary import Total, report_warnings
 from loadtest.load.times import TIME_COLUMNS
-from loadtest.runs.system.handle import OwnSystem
+from loadtest.runs.own_system.handle import OwnSystem
 from node.ledger.services import BEGINS
 
 _IDENTIFYING_KEYS: Final = {

@@ -20,6 +20,7 @@ import msgspec
 from deploy.environment import child_environment
 from loadtest.client.history_file import read
 from loadtest.client.request import Request
+from loadtest.load.own_system.environment import wrap_environment
 from loadtest.load.plan import (
     ChangeRate,
     Failure,
@@ -31,7 +32,6 @@ from loadtest.load.plan import (
     Stop,
     Workers,
 )
-from loadtest.load.system.environment import wrap_environment
 
 _PROJECT: Final = Path(__file__).resolve().parents[2]
 

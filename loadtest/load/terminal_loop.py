@@ -32,11 +32,11 @@ from loadtest.load.background_calls import RetryTurns
 from loadtest.load.connections import Connections
 from loadtest.load.meter import Meter
 from loadtest.load.mix import MixedTraffic
+from loadtest.load.own_system.terminals import SystemConnections, SystemTraffic
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
 from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.scenario import Scenario, ScenarioError, ScriptedTerminal
 from loadtest.load.schedule import ScheduleClock, arrivals
-from loadtest.load.system.terminals import SystemConnections, SystemTraffic
 from loadtest.load.traffic import TrafficGenerator
 
 Report = Callable[[Request, ResultRecord], None]

@@ -18,7 +18,7 @@ from deploy.clusters.clock import Clock
 from loadtest.drills.faults import Fault
 from loadtest.drills.own_system.shell import TIMED_OUT, Guardian, Shell
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, Observed, Stopped
-from loadtest.runs.system.handle import OwnSystem
+from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.watch import POLL_INTERVAL_S, DrillFailed, StepCheckFailed
 
 _CONFIRM_WITHIN_S: Final = 5.0

@@ -19,11 +19,11 @@ from loadtest.drills.runner import DrillRunner, RunOptions
 from loadtest.drills.steps.base import Step
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.events import EventLog
+from loadtest.load.own_system.environment import open_log
 from loadtest.load.plan import LoadPlan, new_tag
-from loadtest.load.system.environment import open_log
+from loadtest.runs.own_system.handle import OwnSystem, close_log, log_path
+from loadtest.runs.own_system.listing import save_charges, skip_charges
 from loadtest.runs.progress import ProgressReporter
-from loadtest.runs.system.handle import OwnSystem, close_log, log_path
-from loadtest.runs.system.listing import save_charges, skip_charges
 from loadtest.runs.watch import DrillFailed
 
 _RATE_REMEDY: Final = (

@@ -19,8 +19,8 @@ from loadtest.drills.verdict.summary import RunSummary, summarise_events
 from loadtest.evidence.charges import Listing, SystemFile
 from loadtest.evidence.events import EventLog, Healed
 from loadtest.evidence.ruling import Ruling
-from loadtest.load.system.environment import open_log
-from loadtest.runs.system.handle import OwnSystem
+from loadtest.load.own_system.environment import open_log
+from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.watch import DrillFailed
 from tests.loadtest.drills.test_verdict import figures
 from tests.loadtest.own_system.shop import is_alive

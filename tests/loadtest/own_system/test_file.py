@@ -8,9 +8,9 @@ import psutil
 import pytest
 
 from deploy.inputs.values import InputError
-from loadtest.load.system.file import load_system
-from loadtest.runs.system import probe
-from loadtest.runs.system.handle import OwnSystem
+from loadtest.load.own_system.file import load_system
+from loadtest.runs.own_system import probe
+from loadtest.runs.own_system.handle import OwnSystem
 from tests.loadtest.own_system.shop import PREFIX
 
 pytestmark = pytest.mark.usefixtures("in_process")

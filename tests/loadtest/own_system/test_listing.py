@@ -11,9 +11,9 @@ from loadtest.client.history_file import Recorder
 from loadtest.evidence import bundle
 from loadtest.evidence.charges import CHARGES, LISTING, Listing, SystemFile
 from loadtest.evidence.events import EventLog, Healed
-from loadtest.load.system.file import UserCodeFailed
-from loadtest.runs.system import handle, listing, probe
-from loadtest.runs.system.handle import OwnSystem
+from loadtest.load.own_system.file import UserCodeFailed
+from loadtest.runs.own_system import handle, listing, probe
+from loadtest.runs.own_system.handle import OwnSystem
 from tests.loadtest.own_system.shop import PREFIX, TAG, history_lines, id_of
 
 ALL = [(id_of(number), 100) for number in range(20)]

@@ -10,10 +10,10 @@ import pytest
 from kessai_client.retry import RetryPolicy
 from loadtest.client.history import Result, gathered
 from loadtest.load import terminal_loop
+from loadtest.load.own_system import environment, terminals
+from loadtest.load.own_system.file import load_system
+from loadtest.load.own_system.terminals import SystemTraffic
 from loadtest.load.plan import NO_NODES, LoadPlan, SystemPlan
-from loadtest.load.system import environment, terminals
-from loadtest.load.system.file import load_system
-from loadtest.load.system.terminals import SystemTraffic
 from loadtest.load.terminal_loop import TerminalLoop
 from tests.loadtest.own_system.shop import TAG
 

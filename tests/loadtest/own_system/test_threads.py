@@ -8,8 +8,8 @@ import pytest
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, System
-from loadtest.load.system import threads
-from loadtest.load.system.threads import ConnectionPool, Reply
+from loadtest.load.own_system import threads
+from loadtest.load.own_system.threads import ConnectionPool, Reply
 from tests.waiting import LIMIT_S, until, until_async
 
 PAYMENT = Payment("ABCDE0000001", 100, 0)

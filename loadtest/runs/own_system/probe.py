@@ -27,7 +27,7 @@ from deploy.inputs.values import InputError
 from deploy.state import PROJECT
 from loadtest.client.system import Commands, Outcome, Payment, System
 from loadtest.evidence.charges import Booking, SystemFile
-from loadtest.load.system.file import (
+from loadtest.load.own_system.file import (
     UserCodeFailed,
     check_outcome,
     describe_type,

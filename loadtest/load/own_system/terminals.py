@@ -21,10 +21,10 @@ from loadtest.client.services import Service
 from loadtest.client.system import Outcome, Payment
 from loadtest.evidence.charges import payment_id
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
+from loadtest.load.own_system.environment import redirect_streams, unwrap_environment
+from loadtest.load.own_system.file import load_system
+from loadtest.load.own_system.threads import ConnectionPool
 from loadtest.load.plan import SystemPlan
-from loadtest.load.system.environment import redirect_streams, unwrap_environment
-from loadtest.load.system.file import load_system
-from loadtest.load.system.threads import ConnectionPool
 from loadtest.load.traffic import Action, TrafficGenerator
 
 _APPROVED: Final = AttemptResult(Responded(), Result.OK)

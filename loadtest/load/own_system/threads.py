@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, System
-from loadtest.load.system.file import check_outcome
+from loadtest.load.own_system.file import check_outcome
 
 MAX_HANGING: Final = 10_000
 _MAX_IDLE_S: Final = 1.0  # servers close idle connections after as little as two seconds

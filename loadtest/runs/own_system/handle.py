@@ -17,7 +17,7 @@ from loadtest.client.system import Commands
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import PREFIX_LENGTH, SystemFile
 from loadtest.load.plan import SystemPlan, new_tag
-from loadtest.runs.system import probe
+from loadtest.runs.own_system import probe
 
 _START_S: Final = 60.0
 _LIST_S: Final = 120.0

@@ -25,9 +25,9 @@ from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import CHARGES, LISTING, PREFIX_LENGTH, Listing, list_balances
 from loadtest.evidence.events import EventLog, Healed, now_ms
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
-from loadtest.load.system.file import UserCodeFailed
+from loadtest.load.own_system.file import UserCodeFailed
+from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.seal import write_json
-from loadtest.runs.system.handle import OwnSystem
 
 _MAX_FAILURES: Final = 3
 
