@@ -25,7 +25,7 @@ def read_drills(evidence: Path, topology: Topology, request: Request, collected:
         if path.stat().st_mtime * 1000 < request.since_ms:
             continue
         try:
-            if bundle.read_system(path.parent):
+            if not bundle.read_target(path.parent).has_node_logs:
                 continue
             drilled = record.read_topology(path.parent)
             if drilled.hosts and drilled.cluster == topology.cluster:

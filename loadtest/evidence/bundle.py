@@ -61,6 +61,7 @@ from loadtest.evidence.ledger import (
     Record,
     Total,
 )
+from loadtest.evidence.target import CLUSTER, RunTarget
 
 MANIFEST: Final = "manifest.json"
 ACQUIRERS: Final = "acquirers.json"
@@ -124,7 +125,7 @@ def _read_evidence(
 ) -> Evidence:
     """Add a folder's ledgers, audits and books to its history. Raises `EvidenceError`."""
     try:
-        if listing := read_listing(folder):
+        if listing := read_target(folder).listing:
             bookings = () if listing.problem else read_bookings(folder / CHARGES)
             charges = Charges(listing, history.scratch.store(bookings, Booking))
             return Evidence(history, (), (), charges=charges)
@@ -141,18 +142,13 @@ def _read_evidence(
     return Evidence(history, ledgers, replicas.audits, missing, given_up, acquirers=acquirers)
 
 
-def read_system(folder: Path) -> SystemFile | None:
-    """Read the user's own system of a run; None for a Kessai cluster. Raises `EvidenceError`."""
-    path = folder / SYSTEM
-    return read_json(path, SystemFile) if path.exists() else None
-
-
-def read_listing(folder: Path) -> Listing | None:
-    """Read how a run's charges were listed; None for a Kessai cluster. Raises `EvidenceError`."""
-    if read_system(folder) is None:
-        return None
+def read_target(folder: Path) -> RunTarget:
+    """Read what a run was sent to. Raises `EvidenceError`."""
+    if not (folder / SYSTEM).exists():
+        return CLUSTER
+    system = read_json(folder / SYSTEM, SystemFile)
     path = folder / LISTING
-    return read_json(path, Listing) if path.exists() else NOT_LISTED
+    return RunTarget.of_system(system, read_json(path, Listing) if path.exists() else NOT_LISTED)
 
 
 def read_bookings(path: Path) -> Iterator[Booking]:

@@ -13,7 +13,7 @@ from loadtest.checkers import Finding, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.evidence import bundle, events
-from loadtest.evidence.breakdown import LatencyBreakdown, break_down
+from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import Listing
 from loadtest.evidence.cluster_health import ClusterHealth, read_cluster_health
@@ -27,7 +27,7 @@ from loadtest.gate.criteria import Criteria as Criteria
 from loadtest.gate.criteria import measure_traffic
 from loadtest.gate.sampling_error import Ranges
 from loadtest.load.replay.compiler import Totals
-from loadtest.load.replay.row_index import name_rows
+from loadtest.load.replay.row_index import break_down_run
 from loadtest.load.verdict import Check, display, error_percent
 from loadtest.runs.seal import (
     EVENTS,
@@ -157,9 +157,9 @@ def _evaluate_history(
         totals=measured.totals,
         interrupted=criteria.interrupted,
         unfinished=criteria.unfinished,
-        listing=bundle.read_listing(folder),
+        listing=bundle.read_target(folder).listing,
         cluster=cluster,
-        latency_breakdown=name_rows(break_down(history, figures.began_ms, None, acquirers), folder),
+        latency_breakdown=break_down_run(folder, history, figures.began_ms),
         reason=_explain(checks, limit, usage) if is_inconclusive else "",
         limited_by=limit,
         usage=usage,

@@ -28,6 +28,9 @@ class Connections:
     Raises `OSError` if this process may not open enough files.
     """
 
+    traffic = None
+    """A cluster takes whatever traffic the plan describes."""
+
     def __init__(self, plan: LoadPlan, shared: AsyncChannelPool) -> None:
         self.nodes = plan.nodes
         self._shared = shared

@@ -137,9 +137,9 @@ class Generator:
         self._day_s = plan.duration_s
         self._evening_s = plan.drain_s + _SPARE_S + _COUNT_UNSENT_S * plan.rate * plan.duration_s
         self._evening_s += plan.finish_s
-        self._has_system = plan.system is not None
+        self._runs_system_file = plan.system is not None
         self._has_scenario = plan.scenario is not None
-        if plan.scenario or plan.system or plan.connections > 1:
+        if self._has_scenario or self._runs_system_file or plan.connections > 1:
             self._day_s += _PREPARE_S
         users = str(plan.terminals)
         if plan.workers:
@@ -152,11 +152,12 @@ class Generator:
             *("--headless", "--users", users, "--spawn-rate", users),  # all at once
             *("--only-summary", "--loglevel", "WARNING", "--exit-code-on-error", "0", *options),
         ]
+        callers_variables = wrap_environment() if self._runs_system_file else {}
         with self._log.open("wb") as errors:
             self._process = subprocess.Popen(
                 on_host(command),
                 cwd=folder,
-                env=environment(folder) | (wrap_environment() if plan.system else {}),
+                env=environment(folder) | callers_variables,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
@@ -232,7 +233,8 @@ class Generator:
 
     def kill(self) -> None:
         """Kill Locust and its child processes if it is still running."""
-        if self._process.poll() is None or self._has_system:  # whose code may have started others
+        # The user's code may have started processes that outlive Locust.
+        if self._process.poll() is None or self._runs_system_file:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()

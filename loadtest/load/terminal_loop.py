@@ -29,10 +29,9 @@ from loadtest.client.batch import send_batch
 from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Unsent
 from loadtest.client.request import Request
 from loadtest.load.background_calls import RetryTurns
-from loadtest.load.connections import Connections
+from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
 from loadtest.load.mix import MixedTraffic
-from loadtest.load.own_system.terminals import SystemConnections, SystemTraffic
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
 from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.scenario import Scenario, ScenarioError, ScriptedTerminal
@@ -86,9 +85,7 @@ class TerminalLoop:
         report: Report,
     ) -> None:
         self._plan = plan
-        self._connections = (
-            SystemConnections(plan.system) if plan.system else Connections(plan, channels)
-        )
+        self._connections = choose_destination(plan, channels)
         self._write = write
         self._report = report
         self._meter = Meter(plan.worker_index, write)
@@ -348,8 +345,8 @@ class TerminalLoop:
         """Create a terminal's traffic generator: sales only, a replay, or a mix."""
         plan = self._plan
         create: Callable[..., TrafficGenerator] = TrafficGenerator
-        if plan.system:
-            create = partial(SystemTraffic, plan.system.repeated_share)
+        if self._connections.traffic:
+            create = self._connections.traffic
         elif self._script:
             create = partial(ReplayedTraffic, self._script)
         elif plan.mix:

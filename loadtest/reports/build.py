@@ -18,8 +18,6 @@ from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.verdict.record import DrillEvidence
 from loadtest.drills.verdict.result import DrillVerdict, Row
-from loadtest.evidence import bundle
-from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.downtime import DowntimeEnd, ended_by
 from loadtest.evidence.events import (
     AnyEvent,
@@ -32,7 +30,7 @@ from loadtest.evidence.events import (
 )
 from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
 from loadtest.evidence.ruling import Ruling
-from loadtest.load.replay.row_index import name_rows
+from loadtest.load.replay.row_index import break_down_run
 from loadtest.reports.latency_plot import plot_latency
 from loadtest.reports.model import (
     DrillReport,
@@ -158,11 +156,11 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     done = faults(evidence.events)
     found = recoveries(done, log_entries, evidence.history)
     outcome = _build_outcome(evidence)
-    topology = evidence.target if isinstance(evidence.target, Topology) else None
     breakdown = plot = usage = None
     if figures:  # from the history, because earlier verdicts have no breakdown
-        acquirers = bundle.list_acquirers(evidence.folder)
-        breakdown = break_down(evidence.history, figures.began_ms, summary.steady_ms, acquirers)
+        breakdown = break_down_run(
+            evidence.folder, evidence.history, figures.began_ms, summary.steady_ms
+        )
         plot = plot_latency(evidence.history, figures.began_ms, figures.stopped_ms, evidence.folder)
         usage = plot_usage(evidence.history, figures.began_ms, figures.stopped_ms)
     return DrillReport(
@@ -184,8 +182,8 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         figures=figures,
         findings=verdict.findings,
         system=drill.topology,
-        topology=topology,
-        on=(drill.on or Kind.PROCESSES) if topology else "own",
+        topology=evidence.cluster,
+        on=(drill.on or Kind.PROCESSES) if evidence.cluster else "own",
         rate=_actual_rate(evidence),
         terminals=sum(header.terminals for header in evidence.history.headers),
         connections=sum(header.connections for header in evidence.history.headers),
@@ -194,11 +192,11 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         seal=evidence.seal,
         altered=tuple(altered),
         latencies=verdict.latencies,
-        latency_breakdown=name_rows(breakdown, evidence.folder),
+        latency_breakdown=breakdown,
         latency_plot=plot,
         usage_plot=usage,
         settled=drill.settled,
-        own_system=None if isinstance(evidence.target, Topology) else evidence.target,
+        own_system=evidence.target.system,
         listing=verdict.listing,
     )
 
@@ -279,7 +277,7 @@ def _build_timeline(
         return not ended and span.from_s < length_s
 
     reigns, modes = [], []
-    if isinstance(topology := evidence.target, Topology):
+    if topology := evidence.cluster:
         reigns = [
             replace(
                 term, from_s=clamp_to_load(term.from_s) or 0.0, until_s=clamp_to_load(term.until_s)
@@ -287,10 +285,9 @@ def _build_timeline(
             for term in leader_terms(log_entries, done, topology)
         ]
         modes = [clamp_span(span) for span in modes_in(log_entries, topology)]
-    # A user's own system gets its rate at once, without a calibration.
-    fit = evidence.verdict.course.fit if isinstance(topology, Topology) else None
+    fit = evidence.verdict.course.fit if evidence.target.is_calibrated else None
     return Timeline(
-        knows_leaders=isinstance(topology, Topology),
+        knows_leaders=evidence.target.has_node_logs,
         calibrated_s=clamp_to_load(fit.at_ms if fit else None) or 0.0,
         length_s=length_s,
         meant=_actual_rate(evidence),

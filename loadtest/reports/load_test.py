@@ -9,12 +9,12 @@ import msgspec
 
 from loadtest.client import history_file
 from loadtest.evidence import bundle
-from loadtest.evidence.breakdown import LatencyBreakdown, break_down
+from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import LoadResult, evaluate
 from loadtest.gate.unfinished import is_unsealed, read_unsealed
-from loadtest.load.replay.row_index import name_rows
+from loadtest.load.replay.row_index import break_down_run
 from loadtest.reports import page
 from loadtest.reports.drift import Drift, measure_drift
 from loadtest.reports.latency_plot import LatencyPlot, plot_latency
@@ -60,9 +60,7 @@ def _build(
         altered=altered,
         result=replace(result, latency_breakdown=None),
         reason=_inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
-        latency_breakdown=name_rows(
-            break_down(history, figures.began_ms, None, bundle.list_acquirers(folder)), folder
-        ),
+        latency_breakdown=break_down_run(folder, history, figures.began_ms),
         latency_plot=plot_latency(history, figures.began_ms, figures.stopped_ms, folder),
         usage_plot=plot_usage(history, figures.began_ms, figures.stopped_ms),
         drift=measure_drift(history, figures.began_ms, figures.stopped_ms),

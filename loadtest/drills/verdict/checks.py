@@ -12,8 +12,8 @@ from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.summary import NOBODY, RunSummary
-from loadtest.evidence.charges import Listing
 from loadtest.evidence.metrics import Figures
+from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.verdicts.checks import (
     MeasuredCheck,
     Metric,
@@ -47,7 +47,7 @@ class Measurements:
     findings: tuple[Finding, ...]
     acquirers: AcquirerMetrics | None = None
     halts: Halts | None = None
-    listing: Listing | None = None
+    target: RunTarget = CLUSTER
 
 
 def list_checks(
@@ -60,7 +60,7 @@ def list_checks(
         checks += _check_steps(thresholds, measured.summary, rules)
         checks += _check_acquirers(thresholds, measured.acquirers)
     void = _find_void_metrics(checks, measured.summary, rules)
-    if measured.listing and measured.listing.repair_failed:
+    if measured.target.is_unrepaired:
         # A system cannot be blamed for an outage that the user's command kept up.
         void = set(Metric)
     checks = [

@@ -21,6 +21,7 @@ from loadtest.evidence.events import AnyEvent
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures, payments_of
 from loadtest.evidence.repairs import split_downtime
+from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.verdicts.formats import Rules
 
 
@@ -33,6 +34,7 @@ class RecordedDrill:
     evidence: Evidence
     events: Sequence[AnyEvent]
     rules: Rules
+    target: RunTarget = CLUSTER
 
     def measure(self) -> Measurements:
         """Measure the recorded history, and run the checkers. Raises `NothingMeasured`."""
@@ -60,7 +62,7 @@ class RecordedDrill:
             summary,
             run_checkers(evidence),
             self.measure_acquirers(history),
-            listing=evidence.charges.listing if evidence.charges else None,
+            target=self.target,
         )
 
     def measure_figures(self, history: History) -> Figures:

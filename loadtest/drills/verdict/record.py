@@ -28,15 +28,15 @@ from loadtest.drills.verdict.halts import Halts, find_halts
 from loadtest.drills.verdict.measurement import RecordedDrill
 from loadtest.drills.verdict.result import DrillVerdict, RunSummary, summarise_events
 from loadtest.evidence import bundle, events, latency, metrics
-from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import SYSTEM, SystemFile
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import NothingMeasured
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.evidence.usage import summarise_usage
-from loadtest.load.replay.row_index import name_rows
+from loadtest.load.replay.row_index import break_down_run
 from loadtest.runs.seal import EVENTS, VERDICT, versions, write_json
 from loadtest.verdicts.decide import WithoutDelay
 from loadtest.verdicts.formats import rules_of
@@ -72,19 +72,21 @@ class DrillEvidence:
     events: tuple[AnyEvent, ...]
     process_logs: tuple[Entry, ...]
     history: History
-    target: Topology | SystemFile
+    target: RunTarget
+    cluster: Topology | None
 
     @property
     def topology(self) -> Topology:
         """The cluster that the drill ran on. Raises `EvidenceError` for a user's own system."""
-        if isinstance(self.target, SystemFile):
+        if self.cluster is None:
             raise EvidenceError(f"{self.folder}: this drill did not run on a Kessai cluster")
-        return self.target
+        return self.cluster
 
 
 def read(folder: Path) -> DrillEvidence:
     """Read a drill's evidence except for the ledgers. Raises `EvidenceError` naming the file."""
     history = _read_history(folder)
+    target = bundle.read_target(folder)
     return DrillEvidence(
         folder=folder,
         manifest=bundle.read_manifest(folder),
@@ -94,7 +96,8 @@ def read(folder: Path) -> DrillEvidence:
         events=read_events(folder),
         process_logs=_read_process_logs(folder, history),
         history=history,
-        target=bundle.read_system(folder) or read_topology(folder),
+        target=target,
+        cluster=None if target.system else read_topology(folder),
     )
 
 
@@ -196,13 +199,16 @@ def evaluate_folder(
         summary = old_layout.merge_summary(read_verdict(folder).course, summary)
     try:
         summary = replace(summary, services=survey.min_services_available(folder))
+        target = bundle.read_target(folder)
         evidence = bundle.read(folder)
         halts = None
-        if rules.checks_halts and evidence.charges is None:
+        if rules.checks_halts and target.has_node_logs:
             nodes = bundle.read_json(folder / bundle.REPLICAS, bundle.Replicas).states
             unlogged = [name for name in nodes if not _log_path(folder, name).exists()]
             halts = find_halts(logged, _read_process_logs(folder, evidence.history), unlogged)
-        evaluated = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged, halts)
+        evaluated = evaluate_evidence(
+            thresholds, summary, evidence, evidence_format, logged, halts, target
+        )
     except (EvidenceError, HistoryError, NothingMeasured) as problem:
         summary = replace(summary, unplayed=summary.unplayed or str(problem))
         return _evaluate_incomplete(folder, thresholds, summary, evidence_format, logged)
@@ -210,11 +216,10 @@ def evaluate_folder(
         return evaluated
     payments, stopped_ms = metrics.payments_of(evidence.history), evaluated.figures.stopped_ms
     began_ms = evaluated.figures.began_ms
-    breakdown = break_down(evidence.history, began_ms, summary.steady_ms, evidence.acquirers)
     return replace(
         evaluated,
         latencies=tuple(latency.around_faults(payments, logged, stopped_ms)),
-        latency_breakdown=name_rows(breakdown, folder),
+        latency_breakdown=break_down_run(folder, evidence.history, began_ms, summary.steady_ms),
     )
 
 
@@ -247,12 +252,13 @@ def evaluate_evidence(
     evidence_format: int = bundle.FORMAT,
     logged: Sequence[AnyEvent] = (),
     halts: Halts | None = None,
+    target: RunTarget = CLUSTER,
 ) -> DrillVerdict:
     """Compute a drill's verdict from evidence in memory. Raises `NothingMeasured`.
 
     The metrics about acquirers take the times of faults from the event log `logged`.
     """
-    drill = RecordedDrill(thresholds, summary, evidence, logged, rules_of(evidence_format))
+    drill = RecordedDrill(thresholds, summary, evidence, logged, rules_of(evidence_format), target)
     measured = drill.measure()
     estimates: Iterable[WithoutDelay] = ()
     if drill.rules.is_unified:
@@ -270,7 +276,7 @@ def evaluate_evidence(
         evidence_format,
         measured.acquirers,
         halts=halts,
-        listing=measured.listing,
+        target=target,
         estimates=estimates,
         usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
     )

@@ -22,6 +22,7 @@ from loadtest.evidence.charges import Listing
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.evidence.usage import Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
@@ -63,13 +64,13 @@ def compute_verdict(
     acquirers: AcquirerMetrics | None = None,
     *,
     halts: Halts | None = None,
-    listing: Listing | None = None,
+    target: RunTarget = CLUSTER,
     estimates: Iterable[WithoutDelay] = (),
     usage: Usage | None = None,
 ) -> DrillVerdict:
     """Decide a drill's checks, allowing for the delay in `estimates`, and lay out the result."""
     rules = rules_of(evidence_format)
-    measured = Measurements(figures, summary, findings, acquirers, halts, listing)
+    measured = Measurements(figures, summary, findings, acquirers, halts, target)
     checks = list_checks(thresholds, measured, rules)
     checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
     hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
@@ -82,7 +83,7 @@ def compute_verdict(
         course=_with_halts(summary, halts) if halts else summary,
         acquirers=acquirers,
         usage=usage,
-        listing=listing,
+        listing=target.listing,
         measured_checks=tuple(checks),
     )
     if verdict.ruling is not Ruling.INCONCLUSIVE:

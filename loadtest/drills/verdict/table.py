@@ -59,12 +59,12 @@ def list_rows(
             yield wait
         stall = f"{figures.generator_stall_ms:,.0f} ms"
         yield Row("longest stall of the load generator", "負荷生成側の最長停止", stall)
-        if measured.listing:
-            yield Row("charges", "計上一覧", describe_listing(measured.listing).en)
-            yield from _recovery_rows(rows, thresholds, summary)
-        else:
+        if listing := measured.target.listing:
+            yield Row("charges", "計上一覧", describe_listing(listing).en)
+        if measured.target.has_node_logs:
             yield _leader_row(rows, thresholds, summary)
-            yield from _recovery_rows(rows, thresholds, summary)
+        yield from _recovery_rows(rows, thresholds, summary)
+        if measured.target.has_node_logs:
             yield Row("operator steps", "運用者の操作", f"{summary.operator_steps}")
         yield from acquirer_rows(rows, measured.acquirers)
     if measured.halts:

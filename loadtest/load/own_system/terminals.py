@@ -7,6 +7,7 @@ import random
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -83,6 +84,7 @@ class SystemConnections:
         self._on_unknown = file.on_unknown
         self.nodes = Directory((file.name,))
         self.clients = [self]
+        self.traffic = partial(SystemTraffic, plan.repeated_share)
 
     async def open(self, inquiry: Request, policy: RetryPolicy) -> str:
         """Open the first connection. There is no leader to return."""

@@ -16,8 +16,9 @@ from typing import Final
 import msgspec
 
 from kessai_wire.validation import holds_card_number
-from loadtest.evidence.breakdown import LatencyBreakdown
-from loadtest.evidence.charges import SYSTEM
+from loadtest.client.history import History
+from loadtest.evidence import bundle
+from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.replay_rows import REPLAY_ROWS, FileRow, RowEntry, RowsHeader, find_rows
 from loadtest.load.plan import LoadPlan
 from loadtest.load.replay.rows import Transaction
@@ -61,11 +62,18 @@ def save_index(plan: LoadPlan) -> None:
         shutil.copyfileobj(source, target)
 
 
+def break_down_run(
+    folder: Path, history: History, began_ms: float, from_ms: float | None = None
+) -> LatencyBreakdown | None:
+    """Return where the latency of a run came from, in the terms that its user knows."""
+    return name_rows(break_down(history, began_ms, from_ms, bundle.list_acquirers(folder)), folder)
+
+
 def name_rows(breakdown: LatencyBreakdown | None, folder: Path) -> LatencyBreakdown | None:
     """Name the slowest requests as the user knows them: by a file's rows, or by payment id."""
     if breakdown is None:
         return None
-    if (folder / SYSTEM).exists():
+    if not bundle.read_target(folder).reports_stages:
         return breakdown.for_own_system()
     rows = find_rows(folder, [each.key for each in breakdown.slowest])
     slowest = (

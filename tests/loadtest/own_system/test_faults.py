@@ -19,6 +19,7 @@ from loadtest.drills.verdict.summary import RunSummary, summarise_events
 from loadtest.evidence.charges import Listing, SystemFile
 from loadtest.evidence.events import EventLog, Healed
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.target import RunTarget
 from loadtest.load.own_system.environment import open_log
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.watch import DrillFailed
@@ -233,5 +234,11 @@ def test_command_fault_is_refused_on_a_cluster(shop):
 def test_system_is_not_blamed_for_downtime_if_the_repair_command_failed(failed, ruling):
     summary = RunSummary(steady_ms=0.0, unplayed="aborted")
     listing = Listing(problem="not listed", repair_failed=failed)
-    verdict = compute_verdict(Thresholds(longest_gap_ms=1), figures(), summary, (), listing=listing)
+    verdict = compute_verdict(
+        Thresholds(longest_gap_ms=1),
+        figures(),
+        summary,
+        (),
+        target=RunTarget.of_system(None, listing),
+    )
     assert verdict.ruling is ruling

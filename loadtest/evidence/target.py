@@ -1,0 +1,50 @@
+"""What a run was sent to, described once for its verdict and its report."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from loadtest.evidence.charges import Listing, SystemFile
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunTarget:
+    """The facts in which a Kessai cluster and a user's own system differ.
+
+    Ask for the fact that you need, and not for the kind of target.
+    """
+
+    system: SystemFile | None = None
+    """What the user's file declares."""
+
+    listing: Listing | None = None
+    """How its charges were listed. They take the place of a cluster's ledgers."""
+
+    has_node_logs: bool
+    """Whether the evidence shows its leaders, operator commands and halts."""
+
+    is_calibrated: bool
+    """Whether a drill fits its rate to the machine first."""
+
+    reports_stages: bool
+    """Whether its responses say where their time went."""
+
+    @property
+    def is_unrepaired(self) -> bool:
+        """Whether the user's command failed to undo a fault."""
+        return self.listing is not None and self.listing.repair_failed
+
+    @classmethod
+    def of_system(cls, system: SystemFile, listing: Listing) -> RunTarget:
+        """Describe a user's own system, of which Kessai sees only replies and charges."""
+        return cls(
+            system=system,
+            listing=listing,
+            has_node_logs=False,
+            is_calibrated=False,
+            reports_stages=False,
+        )
+
+
+CLUSTER: Final = RunTarget(has_node_logs=True, is_calibrated=True, reports_stages=True)

@@ -1,0 +1,45 @@
+"""Chooses where a process's terminals send their requests, and what they send."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from kessai_client.endpoints import Directory
+from kessai_client.request import Request
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import AsyncChannelPool, AsyncSender
+from loadtest.load.connections import Connections
+from loadtest.load.own_system.terminals import SystemConnections
+from loadtest.load.plan import LoadPlan
+from loadtest.load.traffic import TrafficGenerator
+
+
+class Destination(Protocol):
+    """A Kessai cluster or a user's own system, as the terminals of one process reach it."""
+
+    @property
+    def nodes(self) -> Directory:
+        """The addresses among which a terminal chooses."""
+
+    @property
+    def clients(self) -> Sequence[AsyncSender]:
+        """The senders, which are handed to the terminals in turn."""
+
+    @property
+    def traffic(self) -> Callable[..., TrafficGenerator] | None:
+        """Creates a terminal's traffic, if the destination takes only traffic of its own."""
+
+    async def open(self, inquiry: Request, policy: RetryPolicy) -> str:
+        """Connect before the load, and return the leader's address if one is known."""
+
+    async def close(self) -> None:
+        """Release the connections after the load."""
+
+    def allow_for_lag(self, policy: RetryPolicy, lag_ms: Callable[[float], float]) -> RetryPolicy:
+        """Return the retry policy of a new call."""
+
+
+def choose_destination(plan: LoadPlan, channels: AsyncChannelPool) -> Destination:
+    """Return the plan's destination. Raises `InputError` and `OSError`."""
+    return SystemConnections(plan.system) if plan.system else Connections(plan, channels)
