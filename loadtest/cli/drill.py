@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import sys
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
+from rich.console import Console
 
 from deploy.cli import params
-from deploy.cli.json_output import json_option, progress_printer
+from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.cli.terminal import plain_console
 from deploy.local.open import Kind, choose, enter
 from deploy.packages import add_extra
@@ -19,8 +23,12 @@ from deploy.topology import find as find_topology
 from deploy.topology.derived import OLD_SYSTEM
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
-from loadtest.cli.drill_batch import drill_junit_option, run_batch, runnable_drills
-from loadtest.cli.drill_confirmed import ConfirmedInputs, confirmed_option
+from loadtest.cli.drill_batch import (
+    drill_junit_option,
+    in_child_process,
+    run_batch,
+    runnable_drills,
+)
 from loadtest.cli.drill_execution import (
     localize_title,
     make_strict,
@@ -63,7 +71,7 @@ from loadtest.drills.runner import DrillResult
 from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.drills.steps.renewal.step import Renewal
 from loadtest.drills.verdict import record
-from loadtest.evidence.ruling import Ruling, worst
+from loadtest.evidence.ruling import worst
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
@@ -208,7 +216,8 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 )
 @system_option
 @safety_options
-@confirmed_option
+# A batch of 0.5.0 passed this to its child processes.
+@click.option("--confirmed-sha256", hidden=True, expose_value=False)
 @strict_option
 @json_option
 @verbose_option
@@ -230,7 +239,6 @@ def run(
     on: str | None,
     system: Path | None,
     safety: SafetyOptions,
-    confirmed: ConfirmedInputs,
     strict: bool,
     as_json: bool,
     watch: bool,
@@ -249,7 +257,7 @@ def run(
       3    not run: usage error, unknown drill, or unsupported on this machine
       130  interrupted; faults are removed and a temporary cluster is stopped
     """
-    live = _choose_target(system, on, topology, safety, confirmed)
+    live = _choose_target(system, on, topology, safety)
     if live:
         topology = live.source
     named = drills
@@ -261,9 +269,6 @@ def run(
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     mix, traffic = files.for_drill(rate, fault_at)
     found = {each: live.find(each) if live else find_drill(each, topology) for each in drills}
-    if live:
-        for name, it in found.items():
-            confirmed.add(name, msgspec.json.encode(it, order="deterministic"))
     found = {name: with_load(it, mix=mix, connections=connections) for name, it in found.items()}
     terminals = min(each.load.terminals for each in found.values())
     check_connections(connections, traffic.file.profile.terminals if traffic else terminals)
@@ -275,8 +280,27 @@ def run(
         found = adapt_drills(found, traffic, named)
     if live:
         live.approve(list(found.values()), rate, traffic, as_json=as_json)
-    if len(drills) > 1 or junit:
-        names = {argument: each.name for argument, each in found.items()}
+    if on is not None:
+        found = {name: msgspec.structs.replace(it, on=Kind(on)) for name, it in found.items()}
+    if watch:
+        start_live_page()
+
+    def run_here(argument: str, *, to_stderr: bool = True) -> dict[str, Any]:
+        """Run one drill in this process, and return its JSON result."""
+        console = plain_console(stderr=to_stderr)
+        return _run_series(found[argument], live, traffic, console, repeat, rate, seed)
+
+    names = {argument: each.name for argument, each in found.items()}
+    if len(drills) == 1 and not junit:
+        document = run_here(drills[0], to_stderr=as_json)
+        if as_json:
+            print_json(document)
+        status = EXIT_CODES[document["ruling"]]
+    elif live:
+        status = run_batch(
+            names, run_here, junit, as_json=as_json, describe_obstacle=lambda: live.obstacle
+        )
+    else:
         values = {
             "repeat": repeat,
             "rate": rate,
@@ -286,64 +310,49 @@ def run(
             "on": on,
             "fault-at": fault_at,
             "settled": settled,
-            **confirmed.child_options,
-            **files.child_options,
-            **(live.child_options if live else {}),
         }
-        options = [f"--{key}={value}" for key, value in values.items() if value is not None]
-        options += [f"--map={each}" for each in files.map_rules]
-        options += ["--strict"] if strict else []
-        options += ["--verbose"] if is_verbose() else []
-        options += ["--explain"] if is_explaining() else []
-        options += live.child_flags if live else []
-        if watch:
-            start_live_page()
-        status = run_batch(names, options, junit, as_json=as_json, fail_fast=bool(live))
-        if watch:
-            keep_open()
-        sys.exit(status)
-    wanted = found[drills[0]]
-    if on is not None:
-        wanted = msgspec.structs.replace(wanted, on=Kind(on))
-    ruling = _run_in_this_process(
-        wanted, live, traffic, repeat=repeat, rate=rate, seed=seed, as_json=as_json, watch=watch
-    )
+        options = _list_child_options(values, files, strict=strict)
+        status = run_batch(names, in_child_process(options), junit, as_json=as_json)
     if watch:
         keep_open()
-    sys.exit(EXIT_CODES[ruling])
+    sys.exit(status)
+
+
+def _list_child_options(
+    values: Mapping[str, object], files: TrafficFiles, *, strict: bool
+) -> list[str]:
+    """Return the options with which a child process runs one drill of a batch."""
+    values = {**values, **files.child_options}
+    flags = {"--strict": strict, "--verbose": is_verbose(), "--explain": is_explaining()}
+    return [
+        *(f"--{key}={value}" for key, value in values.items() if value is not None),
+        *(f"--map={rule}" for rule in files.map_rules),
+        *(flag for flag, is_given in flags.items() if is_given),
+    ]
 
 
 def _choose_target(
-    system: Path | None,
-    on: str | None,
-    topology: str,
-    safety: SafetyOptions,
-    confirmed: ConfirmedInputs,
+    system: Path | None, on: str | None, topology: str, safety: SafetyOptions
 ) -> LiveDrills | None:
     """Return the running target that the options select; None for temporary clusters."""
     if system:
-        return SystemDrills(system, safety, confirmed)
+        return SystemDrills(system, safety)
     if on == Kind.SSH:
         return HostDrills(topology, safety)
     safety.refuse()
     return None
 
 
-def _run_in_this_process(
+def _run_series(
     wanted: Drill,
     live: LiveDrills | None,
     traffic: FileTraffic | None,
-    *,
+    console: Console,
     repeat: int,
     rate: float | None,
     seed: int,
-    as_json: bool,
-    watch: bool,
-) -> Ruling:
-    """Run one drill `repeat` times, print its results, and return the worst ruling."""
-    console = plain_console(stderr=as_json)
-    if watch:
-        start_live_page()
+) -> dict[str, Any]:
+    """Run one drill `repeat` times, print its results, and return them as JSON."""
     if not live:
         kind = choose(wanted.name, wanted.needs, wanted.on)
         topology = find_topology(wanted.topology)
@@ -370,14 +379,15 @@ def _run_in_this_process(
         if isinstance(result, DrillNotRun):  # the next repetition would fail in the same way
             raise result.error
         results.append(result)
-        if live and result.verdict.ruling is not Ruling.PASS:
+        if live and live.obstacle:
             break
     if repeat > 1:
         print_summary(console, results)
+    if live and len(results) < repeat:
+        console.print(f"stopped: run {len(results)} of {repeat} {live.obstacle}")
     ruling = worst([each.verdict.ruling for each in results])
-    if as_json:
-        click.echo(runs_as_json(wanted, results, ruling))
-    return ruling
+    document: dict[str, Any] = json.loads(runs_as_json(wanted, results, ruling))
+    return document
 
 
 def _repeat_suffix(number: int, repeat: int) -> str:

@@ -1,7 +1,7 @@
 """Runs several drills in sequence.
 
-Each drill gets its own `kessai drill run` process, because a process that has entered network
-namespaces or a private Docker engine cannot leave them.
+A drill on a temporary cluster gets its own `kessai drill run` process, because a process that has
+entered network namespaces or a private Docker engine cannot leave them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
@@ -22,6 +22,7 @@ from deploy.cli.language import tr
 from deploy.packages import add_extra
 from deploy.state import PROJECT
 from deploy.topology import find as find_topology
+from loadtest.cli.drill_exit import NotRunError, as_not_run
 from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN, junit_option
 from loadtest.drills.definition.drill import DrillError, catalogue, find, path_of
 from loadtest.reports.junit import junit_xml
@@ -66,14 +67,16 @@ def write_junit(path: Path, runs_json: bytes, elapsed_s: float) -> None:
 
 def run_batch(
     drills: Mapping[str, str],
-    options: Sequence[str],
+    run_one: Callable[[str], dict[str, Any]],
     junit: Path | None,
     *,
     as_json: bool,
-    fail_fast: bool = False,
+    describe_obstacle: Callable[[], str] = lambda: "",
 ) -> int:
-    """Run each drill in a child process, print a summary, and return the exit status.
+    """Run each drill, print a summary, and return the exit status.
 
+    `run_one` takes a drill's argument, and returns its JSON result. The batch ends as soon as
+    `describe_obstacle` gives a reason.
     `junit` is rewritten before each drill, so it is complete even if the batch is killed.
     """
     log = progress_printer(as_json)
@@ -87,10 +90,17 @@ def run_batch(
     for index, (argument, name) in enumerate(drills.items()):
         save()
         log(f"\ndrill {index + 1} of {len(drills)}: {name}")
-        results[index] = {"drill": name, **_run_child([*options, "--", argument])}
-        if fail_fast and results[index]["ruling"] != "pass":
+        started_s = time.monotonic()
+        try:
+            with as_not_run():
+                document = run_one(argument)
+        except NotRunError as problem:
+            click.echo(f"Error: {problem.message}", err=True)
+            document = _not_run(problem.message)
+        results[index] = {"drill": name, "elapsed_s": time.monotonic() - started_s, **document}
+        if obstacle := describe_obstacle():
             for result in results[index + 1 :]:
-                result.update(_not_run(f"{name} did not pass"))
+                result.update(_not_run(f"{name} {obstacle}"))
             break
     save()
     rulings = [result["ruling"] for result in results]
@@ -113,9 +123,13 @@ def _summary_line(result: Mapping[str, Any]) -> str:
     return f"{line} (load reduced to {min(rates):,.0f} requests/s)" if rates else line
 
 
+def in_child_process(options: Sequence[str]) -> Callable[[str], dict[str, Any]]:
+    """Return a function that runs one drill of a batch in a child process, with these options."""
+    return lambda argument: _run_child([*options, "--", argument])
+
+
 def _run_child(arguments: Sequence[str]) -> dict[str, Any]:
-    """Run one drill in a child process, and return its JSON result with the elapsed time."""
-    started = time.monotonic()
+    """Run one drill in a child process, and return its JSON result."""
     # If this process is killed, its child must heal and stop too, and not go on injecting faults.
     command = [
         "setpriv",
@@ -135,10 +149,9 @@ def _run_child(arguments: Sequence[str]) -> dict[str, Any]:
             child.communicate()
             raise
     try:
-        document = {"ruling": NOT_RUN, **json.loads(output)}
+        return {"ruling": NOT_RUN, **json.loads(output)}
     except ValueError:
-        document = _not_run(f"the drill exited with status {child.returncode} and no result")
-    return {**document, "elapsed_s": time.monotonic() - started}
+        return _not_run(f"the drill exited with status {child.returncode} and no result")
 
 
 def _not_run(message: str) -> dict[str, Any]:

@@ -29,24 +29,26 @@ class DrillCommand(JunitCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, and report a usage error as a drill that did not run."""
-        with _as_not_run():
+        with as_not_run():
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command, and give errors and interrupts their exit status."""
         try:
-            with _as_not_run():
+            with as_not_run():
                 return super().invoke(ctx)
         except KeyboardInterrupt:
             raise Interrupted("interrupted; healed and stopped") from None
 
 
 @contextmanager
-def _as_not_run() -> Iterator[None]:
+def as_not_run() -> Iterator[None]:
     """Convert usage, input and cluster errors to `NotRunError`, which exits with 3."""
     try:
         with cli_errors():
             yield
+    except Interrupted:
+        raise
     except click.ClickException as problem:
         at = problem.ctx if isinstance(problem, click.UsageError) else None
         raise NotRunError(problem.format_message(), at) from problem

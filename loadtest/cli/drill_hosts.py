@@ -14,7 +14,6 @@ from deploy.cli.json_output import json_option, print_json, print_result, progre
 from deploy.cli.options import TOPOLOGY_VARIABLE, cli_errors, cluster_of, topology_option
 from deploy.clusters.interface import NotAble
 from deploy.hosts.cluster import SshCluster
-from deploy.local.line_record import ALLOW_FLAG
 from deploy.local.started import CLUSTERS
 from deploy.topology import Topology, with_certificates
 from deploy.topology import find as find_topology
@@ -28,6 +27,7 @@ from loadtest.drills.definition.drill import Drill, DrillError, catalogue, find
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.load import MeasureCapacity
+from loadtest.evidence.ruling import Ruling
 from loadtest.runs.progress import ProgressReporter
 
 
@@ -45,19 +45,10 @@ class HostDrills:
             )
         topology = find_topology(source)
         self.source = source
+        self.obstacle = ""
         self._topology = with_certificates(topology, CLUSTERS / topology.cluster)
         self._options = options
         self._limits = options.limits
-
-    @property
-    def child_options(self) -> dict[str, object]:
-        """Return the `--confirm`, `--abort-after` and `--repair-after` values for a subprocess."""
-        return self._options.for_child(self._topology.cluster)
-
-    @property
-    def child_flags(self) -> list[str]:
-        """Return the options without a value for a subprocess."""
-        return [ALLOW_FLAG] if self._options.allow_real_acquirers else []
 
     def find(self, name: str) -> Drill:
         """Load a drill for these hosts. Raises `DrillError`."""
@@ -129,12 +120,15 @@ class HostDrills:
 
     def run(self, drill: Drill, options: RunOptions, reporter: ProgressReporter) -> DrillResult:
         """Run one drill on the live SSH cluster, after the user has approved it."""
+        self.obstacle = "did not pass"
         os.environ.pop("KESSAI_TLS", None)  # load and probes both use the topology's certificate
         record_action(self._topology, "drill-requested", drill.name)
         with _hosts_of(self._topology) as hosts:
-            return AttachedDrillRunner(
-                drill, hosts, options, reporter, self._limits, operator()
-            ).run()
+            runner = AttachedDrillRunner(drill, hosts, options, reporter, self._limits, operator())
+            result = runner.run()
+        if result.verdict.ruling is Ruling.PASS:
+            self.obstacle = ""
+        return result
 
 
 def _describe_load(drill: Drill, rate: float | None, traffic: FileTraffic | None) -> str:

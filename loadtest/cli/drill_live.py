@@ -49,10 +49,6 @@ class SafetyOptions:
                 f"not confirmed: to inject faults, pass --confirm {shlex.quote(name)}"
             )
 
-    def for_child(self, name: str) -> dict[str, object]:
-        """Return the options of a subprocess that runs a drill that is already confirmed."""
-        return {"confirm": name, "abort-after": self.abort_after, "repair-after": self.repair_after}
-
     def refuse(self) -> None:
         """Raise a usage error if any of these options was given."""
         refuse_options({each.name for each in fields(self)}, "needs --on ssh or --system")
@@ -89,13 +85,8 @@ class LiveDrills(Protocol):
     source: str
     """The value of `--topology` for the drills, if any."""
 
-    @property
-    def child_options(self) -> dict[str, object]:
-        """The options with a value for a subprocess."""
-
-    @property
-    def child_flags(self) -> list[str]:
-        """The options without a value for a subprocess."""
+    obstacle: str
+    """Why no further run may follow the latest one, such as "did not pass"; otherwise empty."""
 
     def find(self, name: str) -> Drill:
         """Load the drill that an argument names. Raises `DrillError`."""

@@ -11,8 +11,6 @@ import click
 
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import print_json, progress_printer
-from deploy.inputs.files import read_text
-from loadtest.cli.drill_confirmed import ConfirmedInputs
 from loadtest.cli.drill_live import SafetyOptions
 from loadtest.cli.load_options import warn
 from loadtest.cli.params import refuse_options
@@ -24,6 +22,7 @@ from loadtest.drills.own_system import definition
 from loadtest.drills.own_system.runner import SystemDrillRunner
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.base import describe_step
+from loadtest.evidence.ruling import Ruling
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.progress import ProgressReporter
 
@@ -38,22 +37,12 @@ class SystemDrills:
 
     source = ""
 
-    def __init__(self, path: Path, options: SafetyOptions, confirmed: ConfirmedInputs) -> None:
+    def __init__(self, path: Path, options: SafetyOptions) -> None:
         refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
-        read_text(path)  # refuses a huge or unreadable file before it is hashed
-        self._system = OwnSystem.load(path, confirmed.add(str(path), path.read_bytes()))
+        self._system = OwnSystem.load(path)
         self._file = self._system.file
         self._options = options
-
-    @property
-    def child_options(self) -> dict[str, object]:
-        """Return the file and the safety options for a subprocess."""
-        return {"system": self._file.path, **self._options.for_child(self._file.name)}
-
-    @property
-    def child_flags(self) -> list[str]:
-        """Return no flags."""
-        return []
+        self.obstacle = ""
 
     def find(self, name: str) -> Drill:
         """Load a drill whose faults the system's file defines. Raises `DrillError`."""
@@ -98,9 +87,13 @@ class SystemDrills:
     def run(self, drill: Drill, options: RunOptions, reporter: ProgressReporter) -> DrillResult:
         """Run one drill that the user has approved."""
         runner = SystemDrillRunner(drill, self._system, options, reporter, self._options.limits)
+        self.obstacle = "did not pass"
         try:
-            return runner.run()
+            result = runner.run()
         except KeyboardInterrupt:
             if remaining := runner.describe_remaining_fault():
                 raise Interrupted(f"interrupted; {remaining}") from None
             raise
+        if result.verdict.ruling is Ruling.PASS:
+            self.obstacle = ""
+        return result

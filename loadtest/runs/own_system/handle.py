@@ -41,9 +41,9 @@ class OwnSystem:
     """Whether `charges` has listed payments that it was not asked for."""
 
     @classmethod
-    def load(cls, path: Path, sha256: str = "") -> Self:
-        """Check the file, and its hash if given, without connecting. Raises `InputError`."""
-        answer = probe.run(probe.Job(str(path.absolute()), sha256), _START_S)
+    def load(cls, path: Path) -> Self:
+        """Check the file without connecting. Raises `InputError`."""
+        answer = probe.run(probe.Job(str(path.absolute()), ""), _START_S)
         return cls(answer.file, answer.faults, max(_MIN_INTERVAL_S, answer.file.settle_s))
 
     @property

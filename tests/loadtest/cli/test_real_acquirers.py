@@ -1,7 +1,9 @@
 """Test payments on a running cluster reach a real acquirer only if the user allows it."""
 
+import json
 from types import SimpleNamespace
 
+import click
 import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
@@ -71,13 +73,21 @@ def test_drill_on_hosts_needs_the_flag_with_a_real_acquirer(real, tmp_path, comm
     assert "has no [[hosts]]" in CliRunner().invoke(drill.drill, [*arguments, ALLOW_FLAG]).output
 
 
-def test_flag_is_passed_on_to_each_drill_of_a_batch(real, monkeypatch):
-    passed = []
-    monkeypatch.setattr(drill_hosts.HostDrills, "approve", lambda *_, **__: None)
-    monkeypatch.setattr(drill, "run_batch", lambda _, options, *__, **___: passed.extend(options))
-    arguments = ["leader-crash", "leader-pause", "--on", "ssh", "-t", real, ALLOW_FLAG]
-    CliRunner().invoke(drill.run, arguments)
-    assert ALLOW_FLAG in passed
+def test_batch_on_hosts_is_approved_once_and_ends_at_its_first_failure(real, monkeypatch):
+    ran = []
+
+    def fail(hosts, planned, *_):
+        ran.append(planned.name)
+        hosts.obstacle = "did not pass"
+        raise click.ClickException("no route")
+
+    monkeypatch.setattr(drill_hosts.HostDrills, "approve", lambda *_, **__: ran.append("approve"))
+    monkeypatch.setattr(drill_hosts.HostDrills, "run", fail)
+    arguments = ["leader-crash", "leader-pause", "--on", "ssh", "-t", real, ALLOW_FLAG, "--json"]
+    done = CliRunner().invoke(drill.run, arguments)
+    assert (done.exit_code, ran) == (3, ["approve", "leader-crash"])
+    errors = [each["error"]["message"] for each in json.loads(done.stdout)["drills"]]
+    assert errors == ["no route", "leader-crash did not pass"]
 
 
 def test_nodes_reveal_an_acquirer_that_the_topology_file_lacks(statuses):

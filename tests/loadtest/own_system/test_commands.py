@@ -332,29 +332,17 @@ def test_users_code_runs_in_the_load_as_in_the_trial_and_leaves_no_process(shop)
     until(lambda: not any(is_alive(int(pid)) for event, pid in lines if event == "opened"))
 
 
-@pytest.mark.parametrize("edited", ["system", "drill", "comment"])
-def test_child_of_a_batch_runs_only_what_was_confirmed(shop, monkeypatch, edited):
-    children = []
-
-    def edit_and_run_child(arguments):
-        drill = shop.drill.read_text()
-        if edited == "system":
-            shop.write('faults = {"down": Commands("true", "true", "touch unconfirmed; false")}')
-        elif edited == "drill":
-            shop.drill.write_text(drill.replace('"down"', '"other"'))
-        else:
-            shop.drill.write_text(f"# A comment changes no step.\n{drill}")
-            arguments = ["--dry-run", *arguments]
-        children.append(CliRunner().invoke(run, arguments))
-        return {"ruling": "pass", "runs": [], "elapsed_s": 0}
-
-    other = 'Commands("true", "true", "touch unconfirmed; false")'
-    shop.write(f'faults = {{"down": Commands("true", "true", "true"), "other": {other}}}')
-    monkeypatch.setattr("loadtest.cli.drill_execution.STATE", shop.state)
-    monkeypatch.setattr("loadtest.cli.drill_batch._run_child", edit_and_run_child)
-    arguments = [*shop.drill_arguments[2:], "--junit", shop.folder / "junit.xml"]
-    CliRunner().invoke(run, list(map(str, arguments)))
-    (child,) = children
-    assert child.exit_code == (0 if edited == "comment" else 3), child.output
-    assert ("has changed" in child.output) == (edited != "comment")
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("edited", ["system", "drill"])
+def test_batch_runs_only_what_was_confirmed(shop, edited):
+    edit = {"system": "echo >>shop.py", "drill": "sed -i s/down/other/ second.toml"}[edited]
+    other = 'Commands("touch unconfirmed", "true", "true")'
+    down = f'Commands("touch down; {edit}", "rm down", "test ! -e down")'
+    shop.write(f'faults = {{"down": {down}, "other": {other}}}')
+    second = shop.folder / "second.toml"
+    second.write_text(shop.drill.read_text())
+    done = shop.run(*shop.drill_arguments, second, "--json")
+    rulings = [each["ruling"] for each in json.loads(done.stdout)["drills"]]
+    assert rulings == (["pass", "pass"] if edited == "drill" else ["inconclusive", "not-run"])
+    assert ("has changed" in done.stderr) == (edited == "system")
     assert not (shop.folder / "unconfirmed").exists()
