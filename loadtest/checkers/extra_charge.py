@@ -28,8 +28,17 @@ def check(evidence: Evidence) -> CheckResult:
     """Compare each payment's net charge with what is due."""
     looked_at = 0
     wrong = WrongBalances()
+    repeated = set(evidence.charges.listing.repeated if evidence.charges else ())
+    doubled_repeats = 0
     for balance in list_balances(evidence.history, evidence.listed_bookings()):
         looked_at += 1
         if balance.excess > 0:
             wrong.add(balance)
-    return CheckResult(looked_at, wrong.problems, wrong.count)
+            doubled_repeats += balance.id in repeated
+    notes = []
+    if doubled_repeats:
+        notes.append(
+            f"{doubled_repeats} of {len(repeated)} payments from before the fault were charged "
+            "again when they were repeated after it; does the standby have the idempotency keys?"
+        )
+    return CheckResult(looked_at, wrong.problems, wrong.count, tuple(notes))

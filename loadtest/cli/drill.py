@@ -247,7 +247,8 @@ def run(
 
     NAME is a built-in drill or a .toml file. A failure does not stop the remaining drills.
     With --on ssh, faults are injected into the running cluster of --topology. With --system, your
-    file's commands inject them. In both cases, the first run that does not pass is the last.
+    file's commands inject them. On hosts, the first run that does not pass is the last. On your
+    own system, so is the first that leaves it unhealthy.
 
     \b
     Exit status (of several drills: the first of 1, 3, 2, 0 that applies):

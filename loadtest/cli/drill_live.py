@@ -66,14 +66,16 @@ safety_options: Final = option_group(
         type=Duration(min=1),
         default=SafetyLimits().abort_after_s,
         show_default=True,
-        help="ssh, --system: repair and fail when no request is served for this long.",
+        help="ssh, --system: repair and fail when no request is served for this long. "
+        "With --system, the default grows with the drill's downtime limit.",
     ),
     click.option(
         "--repair-after",
         type=Duration(min=1, max=MAX_FAULT_S),
         default=SafetyLimits().repair_after_s,
         show_default=True,
-        help="ssh, --system: undo a fault after this long, even if this command dies.",
+        help="ssh, --system: undo a fault after this long, even if this command dies. "
+        "With --system, the default grows with the drill's hold_s.",
     ),
     allow_option,
 )

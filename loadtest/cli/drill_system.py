@@ -12,22 +12,22 @@ import click
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import print_json, progress_printer
 from loadtest.cli.drill_live import SafetyOptions
-from loadtest.cli.load_options import warn
-from loadtest.cli.params import refuse_options
+from loadtest.cli.params import is_given, refuse_options
 from loadtest.cli.system_option import NEEDS_CLUSTER
-from loadtest.drills.definition.drill import Drill, likely_mistakes, path_of
+from loadtest.drills.control.guard import SafetyLimits
+from loadtest.drills.definition.drill import Drill, path_of
 from loadtest.drills.faults.command import Command
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.own_system import definition
 from loadtest.drills.own_system.runner import SystemDrillRunner
+from loadtest.drills.own_system.time_limits import fit_limits
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.base import describe_step
-from loadtest.evidence.ruling import Ruling
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.progress import ProgressReporter
 
 _CLUSTER_OPTIONS: Final = {
-    *("run_all", "connections", "settled", "topology", "on", "watch", "allow_real_acquirers"),
+    *("run_all", "settled", "topology", "on", "watch", "allow_real_acquirers"),
     *("mix", "rate_table", "replay", "speed", "map_rules", "fault_at"),
 }
 
@@ -46,10 +46,8 @@ class SystemDrills:
 
     def find(self, name: str) -> Drill:
         """Load a drill whose faults the system's file defines. Raises `DrillError`."""
-        drill = definition.load(path_of(name), self._file.name, self._system.faults)
-        for warning in likely_mistakes(drill):
-            warn(f"{name}: {warning}")
-        return drill
+        file = self._file
+        return definition.load(path_of(name), file.name, self._system.faults, file.recover_s)
 
     def built_in(self, log: Callable[[str], None]) -> list[str]:
         """Return no drills: the built-in ones break Kessai's own processes."""
@@ -64,36 +62,54 @@ class SystemDrills:
         as_json: bool,
     ) -> None:
         """Print the commands, and get the user's confirmation. Until then, none of them runs."""
-        name, log, limits = self._file.name, progress_printer(as_json), self._options.limits
-        for drill in drills:
+        name, log = self._file.name, progress_printer(as_json)
+        all_limits = [self._fit_limits(drill) for drill in drills]
+        for drill, limits in zip(drills, all_limits, strict=True):
+            self._system.check_connections(drill.load.connections or None)
             log(f"{drill.name} on {name}, at {rate or drill.load.rate:g} payments/s:")
             for step in drill.steps:
                 if isinstance(step, Command):
                     log(f"  fault {step.target}, in {Path(self._file.path).parent}")
                     for key, command in asdict(self._system.faults[step.target]).items():
-                        log(f"    {key + ':':9}{command}")
-        log(
-            f"The drill aborts after {limits.abort_after_s:g} s without service, and a fault is "
-            f"repaired after {limits.repair_after_s:g} s at most. Test payments are not undone."
-        )
+                        if command:
+                            log(f"    {key + ':':9}{command}")
+            log(
+                f"  It aborts after {limits.abort_after_s:g} s without service, and a fault is "
+                f"repaired after {limits.repair_after_s:g} s at most."
+            )
+        log("Test payments are not undone.")
         if self._options.dry_run:
             log("dry run: nothing changed")
             if as_json:
                 plans = {drill.name: list(map(describe_step, drill.steps)) for drill in drills}
-                print_json({"changed": False, "system": name, "steps": plans, **asdict(limits)})
+                longest = SafetyLimits(
+                    max(limits.abort_after_s for limits in all_limits),
+                    max(limits.repair_after_s for limits in all_limits),
+                )
+                print_json({"changed": False, "system": name, "steps": plans, **asdict(longest)})
             click.get_current_context().exit()
         self._options.require_confirmation("system", name)
 
     def run(self, drill: Drill, options: RunOptions, reporter: ProgressReporter) -> DrillResult:
         """Run one drill that the user has approved."""
-        runner = SystemDrillRunner(drill, self._system, options, reporter, self._options.limits)
-        self.obstacle = "did not pass"
+        runner = SystemDrillRunner(drill, self._system, options, reporter, self._fit_limits(drill))
+        self.obstacle = "did not leave the system healthy"
         try:
             result = runner.run()
         except KeyboardInterrupt:
             if remaining := runner.describe_remaining_fault():
                 raise Interrupted(f"interrupted; {remaining}") from None
             raise
-        if result.verdict.ruling is Ruling.PASS:
+        if runner.is_healthy:
             self.obstacle = ""
         return result
+
+    def _fit_limits(self, drill: Drill) -> SafetyLimits:
+        """Return a drill's safety limits. Raises `InputError` if an option conflicts with it."""
+        options = self._options
+        return fit_limits(
+            drill,
+            self._file.recover_s,
+            abort_after_s=options.abort_after if is_given("abort_after") else None,
+            repair_after_s=options.repair_after if is_given("repair_after") else None,
+        )

@@ -74,6 +74,7 @@ from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import load_junit_xml
 from loadtest.runs.progress import ProgressReporter
+from loadtest.verdicts.customer_text import describe_exercised
 
 _INTERRUPTED: Final = 130
 _WEB_OPTIONS: Final = frozenset(
@@ -143,7 +144,7 @@ def load(
 
     Exit status 0: passed, 1: failed, 2: inconclusive or could not run, 130: interrupted.
     """
-    target = choose_target(topology, system, allow_real_acquirers)
+    target = choose_target(topology, system, allow_real_acquirers, connections)
     _refuse_unused_options(sending, web=web, baseline=baseline is not None)
     options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
     if web and topology:
@@ -289,6 +290,8 @@ def _report(
         summary += f"\n\n{explanation}\n"
     if result.listing:
         summary += f"\n{describe_charges(result)}"
+    if result.impact:
+        summary += f"\nexercised: {describe_exercised(result.impact, figures.repeats).en}"
     summary += f"\nhistory: {history}\nevidence: {history.parent}"
     log(f"\n{summary}\n")
     for line in load_verdict_lines(result):

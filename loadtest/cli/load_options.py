@@ -327,7 +327,8 @@ class WorkerOptions:
 connections_option: Final = click.option(
     "--connections",
     type=Integer(1, MAX_TERMINALS),
-    help="Connections that the terminals share, up to one each.  [default: one per process]",
+    help="Connections that the terminals share, up to one each.  "
+    "[default: one per process; with --system, as many as are needed]",
 )
 
 

@@ -56,7 +56,7 @@ from loadtest.runs.seal import EVENTS, write_json
 
 _Log = Callable[[str], None]
 _CLUSTER_OPTIONS: Final = {
-    *("topology", "mix", "replay", "scenario", "connections", "no_hedge", "web"),
+    *("topology", "mix", "replay", "scenario", "no_hedge", "web"),
     *("allow_real_acquirers", "remote_workers", "require_healthy"),
 }
 _START_UP_S: Final = 10.0
@@ -83,7 +83,10 @@ class Target(LoadTarget, Protocol):
 
 
 def choose_target(
-    topology: Topology | None, system: Path | None, allow_real_acquirers: bool
+    topology: Topology | None,
+    system: Path | None,
+    allow_real_acquirers: bool,
+    connections: int | None,
 ) -> Target:
     """Return the target that the options select, after refusing those that do not apply to it."""
     if system is None:
@@ -92,7 +95,7 @@ def choose_target(
     refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
     remedy = "a decline counts as a refusal, so use --max-refused-percent"
     refuse_options({"max_declined_percent"}, f"cannot be used with --system: {remedy}")
-    return SystemTarget(system)
+    return SystemTarget(system, connections)
 
 
 class ClusterTarget:
@@ -161,8 +164,9 @@ class ClusterTarget:
 class SystemTarget:
     """A user's own system."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, connections: int | None) -> None:
         self._path = path
+        self._connections = connections
 
     @cached_property
     def _system(self) -> OwnSystem:
@@ -187,9 +191,9 @@ class SystemTarget:
         folder, system = Path(plan.history).parent, self._system
         check_disk_space(folder, criteria.profile, 0, log)
         # Terminals that retry rely on idempotency, and a run without faults would never test it.
-        repeated_share = _REPEATED_SHARE if system.file.on_unknown == "retry" else 0.0
+        repeated_share = _REPEATED_SHARE if system.file.sends_again else 0.0
         requests = criteria.profile.requests / plan.terminals
-        planned = system.plan(log_path(folder), requests, repeated_share)
+        planned = system.plan(log_path(folder), requests, repeated_share, self._connections)
         system.try_out(log, lists=criteria.verify)
         return msgspec.structs.replace(plan, system=planned)
 

@@ -29,6 +29,7 @@ from loadtest.reports.compare import seconds
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
+from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
 from loadtest.verdicts.text import describe_check, describe_listing, label_check
 
 _WIDTH = 140
@@ -81,6 +82,10 @@ def show_markdown(lines: Sequence[str]) -> None:
 _SHOWN = 5
 _MAIN_FIGURES = (
     "downtime",
+    "outage",
+    "failover",
+    "customers affected",
+    "exercised",
     "lost payments (RPO)",
     "duplicate charges",
     "max latency during faults",
@@ -137,12 +142,21 @@ def describe_charges(result: LoadResult) -> str:
     lost = count_harm(result.findings, Harm.LOST)
     duplicates = count_harm(result.findings, Harm.DUPLICATE)
     if lost is None or duplicates is None:
-        return f"charges are {listed}"
+        return f"charges are {listed}{_describe_customers(result)}"
     counts = count_of(lost, "lost payment"), count_of(duplicates, "duplicate charge")
     text = f"{' and '.join(counts)}, {listed}"
     if duplicates and result.figures and (repeats := result.figures.repeats):
         text += f"; to test idempotency, {count_of(repeats, 'payment')} had been sent again"
-    return text
+    elif result.impact and describe_exercised(result.impact, result.figures.repeats) is NOT_TESTED:
+        text += f"; {NOT_TESTED.en}"
+    return text + _describe_customers(result)
+
+
+def _describe_customers(result: LoadResult) -> str:
+    """Return a clause about the affected customers of a load test, if there were any."""
+    if not (result.impact and result.impact.affected):
+        return ""
+    return f"; {describe_affected(result.impact, result.figures.longest_gap_ms).en}"
 
 
 def load_verdict_lines(result: LoadResult) -> list[str]:
@@ -304,3 +318,11 @@ def print_summary(console: Console, results: Sequence[DrillResult]) -> None:
             f"downtime: {seconds(gaps)}\n"
             f"max latency during faults: {seconds(waits)}"
         )
+    if impacts := [each.verdict.impact for each in results if each.verdict.impact]:
+        outages = Spread.of([impact.outage_ms for impact in impacts])
+        affected = Spread.of([impact.affected for impact in impacts])
+        counts = " / ".join(
+            f"{n:,.0f}" for n in (affected.least, affected.median, affected.greatest)
+        )
+        console.print(f"outage for some customers: {seconds(outages)}")
+        console.print(f"customers affected: {counts}")

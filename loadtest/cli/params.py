@@ -19,10 +19,15 @@ _Callback = Callable[..., None]
 _Decorator = Callable[[_Callback], _Callback]
 
 
+def is_given(name: str) -> bool:
+    """Whether a parameter of the running command is on its command line."""
+    return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
+
+
 def refuse_options(names: set[str], reason: str) -> None:
     """Raises a usage error if any of these parameters was given."""
     context = click.get_current_context()
-    given = {n for n in names if context.get_parameter_source(n) is ParameterSource.COMMANDLINE}
+    given = set(filter(is_given, names))
     if given:
         options = [each for each in context.command.params if each.expose_value]
         flags = ", ".join(each.opts[0] for each in options if each.name in given)

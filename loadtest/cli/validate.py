@@ -452,9 +452,13 @@ def _read_system(file: Path, warn: _Warn) -> _Understood:
     declared = system.file
     if not declared.can_list:
         warn(f"{file}: without a method charges, no drill and no load test with --verify can pass")
+    retries = f"retry {count_of(declared.retries, 'time')} and then " if declared.retries else ""
     return {**msgspec.structs.asdict(declared), "faults": list(system.faults)}, [
         f"{declared.name}: after {declared.timeout_s:g} s without a reply, terminals "
-        f"{declared.on_unknown}",
+        f"{retries}{declared.on_unknown}",
+        "each terminal has its own connection"
+        if declared.connection == "terminal"
+        else "the terminals share a pool of connections",
         f"a booking is listed within {declared.settle_s:g} s",
         f"faults: {', '.join(system.faults) or 'none'}",
     ]

@@ -48,6 +48,9 @@ class Commands:
     healthy: str
     """Exits with 0 only if the system is whole again, with every replica following one primary."""
 
+    active: str = ""
+    """Optional. Exits with 0 only during the fault, to confirm one that `healthy` cannot see."""
+
 
 class System:
     """One connection to your system. Its file defines exactly one subclass.
@@ -59,6 +62,16 @@ class System:
 
     on_unknown: ClassVar[Literal["retry", "reverse", "give up"]]
     """What your real terminals do after an unknown outcome. It has no default."""
+
+    # These three have no value here, so that they hide no attribute of an earlier file.
+    connection: ClassVar[Literal["pool", "terminal"]]
+    """Whether the terminals share the instances, which is the default, or each has its own."""
+
+    terminal: int
+    """With `connection = "terminal"`, the terminal's number. It is set before `__init__` runs."""
+
+    retries: ClassVar[int]
+    """How often a terminal retries before it reverses or gives up. By default, never."""
 
     name: ClassVar[str] = ""
     """The name for reports and for `--confirm`. By default, the file's name without `.py`."""

@@ -42,7 +42,7 @@ from loadtest.evidence.usage import crowded_by
 
 
 class Stage(enum.StrEnum):
-    """Where a request spends its time. UNREPORTED replaces the last four if they are unknown."""
+    """Where a request spends its time. UNREPORTED replaces NETWORK to APPLY if they are unknown."""
 
     GENERATOR = "generator"
     RETRIES = "retries"
@@ -51,6 +51,7 @@ class Stage(enum.StrEnum):
     COMMIT = "commit"
     APPLY = "apply"
     UNREPORTED = "unreported"
+    CONNECTING = "connecting"
 
 
 class Cause(enum.StrEnum):
@@ -69,6 +70,7 @@ class Cause(enum.StrEnum):
     DATABASE_READS = "database-reads"
     ACQUIRER = "acquirer"
     UNREPORTED = "unreported"
+    CONNECTING = "connecting"
 
 
 SLOW_RESOURCE_MS: Final = {Cause.DISK: 20.0, Cause.REPLICATION: 30.0, Cause.DATABASE_COMMIT: 40.0}
@@ -276,7 +278,10 @@ class _Attributor:
         is_slow = own_ms + retry_ms + last_ms >= SLOW_RESPONSE_MS
         stages, node = {Stage.GENERATOR: own_ms, Stage.RETRIES: retry_ms}, record.stages
         if node is None or _is_unanswered(record):
-            stages[Stage.UNREPORTED] = last_ms
+            connect_ms = min(last_ms, record.exchange.connect_ms) if record.exchange else 0.0
+            if connect_ms:
+                stages[Stage.CONNECTING] = connect_ms
+            stages[Stage.UNREPORTED] = last_ms - connect_ms
             return stages, {Cause(stage): ms for stage, ms in stages.items()}, is_slow
         outside_ms = max(0.0, last_ms - node.queue_ms - node.commit_ms - node.apply_ms)
         unread_ms = min(outside_ms, LOOP_TURNS * node.lag_ms)  # in the node, before it could tell

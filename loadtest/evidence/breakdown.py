@@ -94,6 +94,12 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
         "release or stage timing is off",
         "不明。旧リリースの実行・ノード、または計測が無効のため、内訳の報告がありません",
     ),
+    Cause.CONNECTING: (
+        "waiting for a connection: a slow `__init__`, or too few --connections. If your client "
+        "library has a pool or a TLS context, create it once, outside the class",
+        "接続待ち（`__init__` の遅延、または --connections の不足）。クライアントのプールや "
+        "TLS コンテキストは、クラスの外で 1 回だけ作成してください",
+    ),
 }
 """Each cause in plain words: English, then Japanese."""
 
@@ -102,6 +108,7 @@ _OWN_SYSTEM: Final = (
     "対象システム、そこへの回線、またはファイル内のクライアント",
 )
 
+_CLUSTER_STAGES: Final = tuple(stage for stage in Stage if stage is not Stage.CONNECTING)
 _STAGE_OF: Final = {
     Cause.TERMINALS: Stage.GENERATOR,
     Cause.RETRIES: Stage.RETRIES,
@@ -112,6 +119,7 @@ _STAGE_OF: Final = {
     Cause.DATABASE_COMMIT: Stage.COMMIT,
     Cause.DATABASE_READS: Stage.APPLY,
     Cause.UNREPORTED: Stage.UNREPORTED,
+    Cause.CONNECTING: Stage.CONNECTING,
 }
 
 
@@ -184,6 +192,13 @@ class LatencyBreakdown:
             return _OWN_SYSTEM
         return _explain(self.cause, self.slow)
 
+    @property
+    def stages(self) -> tuple[Stage, ...]:
+        """The stages that can apply to the run's requests, in their order."""
+        if self.is_own_system:
+            return Stage.GENERATOR, Stage.RETRIES, Stage.CONNECTING, Stage.UNREPORTED
+        return _CLUSTER_STAGES
+
     def for_own_system(self) -> LatencyBreakdown:
         """Return the breakdown with the ids and the words that a user's own system knows."""
         slowest = tuple(replace(each, key=payment_id(each.key)) for each in self.slowest)
@@ -236,7 +251,7 @@ class _Totals:
         return StageMeans(
             self.requests,
             round(sum(totals.values()) / self.requests, 2),
-            {stage: mean(totals.get(stage)) for stage in Stage},
+            {stage: mean(totals.get(stage)) for stage in (*_CLUSTER_STAGES, *totals)},
             mean(self.resources.get("fsync")),
             mean(self.resources.get("replication")),
         )

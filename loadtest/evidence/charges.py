@@ -41,6 +41,13 @@ class SystemFile(msgspec.Struct, frozen=True, kw_only=True):
     settle_s: float
     recover_s: float
     can_list: bool
+    connection: Literal["pool", "terminal"] = "pool"
+    retries: int = 0
+
+    @property
+    def sends_again(self) -> bool:
+        """Whether its terminals can send a sale twice, and so rely on idempotency."""
+        return self.on_unknown == "retry" or self.retries > 0
 
 
 class Listing(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +65,9 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     since: Literal["load", "repair"] = "load"
 
     repair_failed: bool = False
+
+    repeated: tuple[str, ...] = ()
+    """The payments from just before a fault that were sent again after the first list."""
 
 
 NOT_LISTED: Final = Listing(problem="the charges were not listed")
@@ -97,7 +107,12 @@ def payment_id(key: str) -> str:
     """Shorten a sale's idempotency key to twelve characters: the run, the terminal and the STAN."""
     terminal, _, stan, _ = key.split(".")
     prefix = terminal[1 : 1 + PREFIX_LENGTH]
-    return prefix + _base36(int(terminal[-4:]), 3) + _base36(int(stan), 4)
+    return prefix + _base36(terminal_number(terminal), 3) + _base36(int(stan), 4)
+
+
+def terminal_number(terminal: str) -> int:
+    """Return the number that ends a generated terminal's id."""
+    return int(terminal[-4:])
 
 
 def _base36(number: int, width: int) -> str:

@@ -6,8 +6,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from loadtest.client.history import History, Result
+from loadtest.evidence.charges import SystemFile
+from loadtest.evidence.customers import Conditions, Impact, measure_impact
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.outcomes import is_answered, is_served
+from loadtest.evidence.payments import MAX_REFUSED_PERCENT
 from loadtest.gate import ramp
 from loadtest.gate.baseline import Baseline, Workload, check_regressions
 from loadtest.gate.sampling_error import Ranges, estimate_ranges
@@ -17,6 +20,7 @@ from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds, list_checks, list_undecided_checks, served_share
 from loadtest.verdicts.checks import MeasuredCheck, Metric, compare
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.requests import check_outage
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +60,8 @@ class Measurements:
     totals: Totals | None = None
     ranges: Ranges | None = None
     has_died: bool = False
+    system: SystemFile | None = None
+    impact: Impact | None = None
 
 
 def measure_traffic(
@@ -82,6 +88,20 @@ def measure_traffic(
     return measured
 
 
+def with_impact(
+    measured: Measurements, history: History, criteria: Criteria, system: SystemFile | None
+) -> Measurements:
+    """Add what the customers of a user's own system met. A ramp overloads it on purpose."""
+    if system is None or criteria.is_ramp:
+        return measured
+    limits = criteria.thresholds
+    allowed = [MAX_REFUSED_PERCENT, limits.max_refused_percent, limits.max_error_percent]
+    if limits.max_refused:
+        allowed.append(100 * limits.max_refused / max(1, measured.figures.slots))
+    conditions = Conditions(system=system, allowed_percent=max(filter(None, allowed)))
+    return replace(measured, system=system, impact=measure_impact(history, conditions))
+
+
 def check_traffic(measured: Measurements, criteria: Criteria, rules: Rules) -> list[MeasuredCheck]:
     """Check a load test's rate, thresholds, replay totals and baseline. A ramp's rate is first."""
     figures = measured.figures
@@ -92,6 +112,7 @@ def check_traffic(measured: Measurements, criteria: Criteria, rules: Rules) -> l
     else:
         checks = list_checks(figures, limits, measured.served_share, rules)
         checks += list_undecided_checks(figures, limits)
+        checks += check_outage(measured.impact, limits.max_gap_ms)
     if measured.totals is not None and criteria.totals is not None:
         checks += _check_totals(measured.totals, criteria.totals)
     if criteria.baseline:

@@ -16,6 +16,7 @@ from loadtest.gate.criteria import (
     Measurements,
     check_traffic,
     measure_traffic,
+    with_impact,
     with_unserved,
 )
 from loadtest.verdicts.checks import (
@@ -82,6 +83,7 @@ def _measure_undelayed(
     figures = run.measure(measured.figures, rules.measure)
     only_sent = run.unsent > 0 and not run.history.unsent
     best = measure_traffic(run.history, figures, criteria, rules, only_sent=only_sent)
+    best = with_impact(best, run.history, criteria, measured.system)
     best = replace(best, totals=with_unserved(best.totals, criteria.totals, run.unsent))
     deciding = ramp.find_deciding_step(measured.steps)
     if measured.has_died:

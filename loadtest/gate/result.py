@@ -17,6 +17,7 @@ from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import Listing
 from loadtest.evidence.cluster_health import ClusterHealth, read_cluster_health
+from loadtest.evidence.customers import Impact
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.ruling import Ruling
@@ -24,7 +25,7 @@ from loadtest.evidence.usage import Limit, Usage, summarise_usage
 from loadtest.gate import delays, old_formats, ramp, unfinished
 from loadtest.gate.baseline import Workload
 from loadtest.gate.criteria import Criteria as Criteria
-from loadtest.gate.criteria import measure_traffic
+from loadtest.gate.criteria import measure_traffic, with_impact
 from loadtest.gate.sampling_error import Ranges
 from loadtest.load.replay.compiler import Totals
 from loadtest.load.replay.row_index import break_down_run
@@ -85,6 +86,7 @@ class LoadResult:
     unfinished: str = ""
     listing: Listing | None = None
     cluster: ClusterHealth | None = None
+    impact: Impact | None = None
 
     @property
     def degradation(self) -> str:
@@ -118,7 +120,10 @@ def _evaluate_history(
     findings, ledger_checks = _check_ledgers(folder, history, rules) if verify else ((), [])
     acquirers = bundle.list_acquirers(folder)
     usage = summarise_usage(history, figures.began_ms, figures.stopped_ms)
+    target = bundle.read_target(folder)
     measured = measure_traffic(history, figures, criteria, rules)
+    if rules.judges_customers:
+        measured = with_impact(measured, history, criteria, target.system)
     if rules.is_unified:
         checks, limit = delays.decide_checks(history, measured, criteria, usage, rules)
     else:
@@ -157,7 +162,8 @@ def _evaluate_history(
         totals=measured.totals,
         interrupted=criteria.interrupted,
         unfinished=criteria.unfinished,
-        listing=bundle.read_target(folder).listing,
+        listing=target.listing,
+        impact=measured.impact,
         cluster=cluster,
         latency_breakdown=break_down_run(folder, history, figures.began_ms),
         reason=_explain(checks, limit, usage) if is_inconclusive else "",

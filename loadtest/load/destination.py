@@ -42,4 +42,4 @@ class Destination(Protocol):
 
 def choose_destination(plan: LoadPlan, channels: AsyncChannelPool) -> Destination:
     """Return the plan's destination. Raises `InputError` and `OSError`."""
-    return SystemConnections(plan.system) if plan.system else Connections(plan, channels)
+    return SystemConnections(plan, plan.system) if plan.system else Connections(plan, channels)

@@ -69,6 +69,16 @@ class SystemPlan(msgspec.Struct, frozen=True):
     repeated_share: float = 0.0
     """The part of the approved sales that is sent again on purpose."""
 
+    max_connections: int = 0
+    """The limit for all processes together; 0 if there is none."""
+
+    def describe_connections(self) -> str:
+        """Return what follows the number of terminals. A pool opens as many as it needs."""
+        if self.file.connection == "terminal":
+            return " with a connection each"
+        limit = self.max_connections
+        return f" over at most {count_of(limit, 'connection')}" if limit else ""
+
 
 class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration of one load generator run.
@@ -111,9 +121,11 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """How long open calls may continue after `drain_s`, while no new request starts.
 
         Kessai's unknown outcomes are resolved after the load. Those of another system cannot be,
-        so a payment and its retry or reversal each get their time.
+        so a payment and its retries or reversal each get their time.
         """
-        return _BACKOFF_S + 2 * self.system.file.timeout_s if self.system else 0.0
+        if self.system is None:
+            return 0.0
+        return _BACKOFF_S + (2 + self.system.file.retries) * self.system.file.timeout_s
 
     @property
     def connection_count(self) -> int:
@@ -127,8 +139,8 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def describe_terminals(self) -> str:
         """Say how many terminals there are, and over how many connections they send."""
-        if self.system:  # it opens connections as it needs them
-            return count_of(self.terminals, "terminal")
+        if self.system:
+            return count_of(self.terminals, "terminal") + self.system.describe_connections()
         connections = count_of(self.connection_count, "connection")
         return f"{count_of(self.terminals, 'terminal')} over {connections}"
 

@@ -233,6 +233,9 @@ def _before_shutdown(log_entries: Sequence[Entry], figures: Figures | None) -> t
 def _build_outcome(evidence: DrillEvidence) -> Outcome:
     """Extract a drill's headline metrics, such as downtime and lost payments."""
     figures, summary = evidence.verdict.figures, evidence.verdict.course
+    impact = evidence.verdict.impact
+    ending = gap_ended(figures, evidence.events) if figures else DowntimeEnd.ITSELF
+    is_partial = impact and figures and impact.exceeds(figures.longest_gap_ms)
     return Outcome(
         gap_ms=figures.longest_gap_ms if figures else None,
         lost=count_harm(evidence.verdict.findings, Harm.LOST),
@@ -241,7 +244,9 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
         p99_ms=figures.p99_ms if figures else None,
         services=summary.services,
         operator_steps=summary.operator_steps,
-        gap_ended=gap_ended(figures, evidence.events) if figures else DowntimeEnd.ITSELF,
+        gap_ended=DowntimeEnd.REPAIR if impact and summary.needed_repair else ending,
+        affected=impact.affected if impact else None,
+        outage_ms=impact.outage_ms if impact and is_partial else None,
     )
 
 

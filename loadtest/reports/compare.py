@@ -27,11 +27,8 @@ _LONGER_MS: Final = 300.0
 
 def gap_ended(cell: ComparisonCell) -> BilingualText | None:
     """Return text on what ended an outage, such as an operator; None if brief or automatic."""
-    if (
-        cell.gap_ms is None
-        or cell.gap_ms.greatest < OUTAGE_MS
-        or cell.gap_ended is DowntimeEnd.ITSELF
-    ):
+    longest = cell.worst_ms or cell.gap_ms
+    if longest is None or longest.greatest < OUTAGE_MS or cell.gap_ended is DowntimeEnd.ITSELF:
         return None
     return word(f"ended_{cell.gap_ended}")
 
@@ -179,6 +176,8 @@ def _comparison_cell(reports: Sequence[DrillReport], absent: str) -> ComparisonC
         services=min(services, default=None),
         operator_steps=max(outcome.operator_steps for outcome in outcomes),
         gap_ended=next(each for each in _HARDEST_FIRST if each in endings),
+        affected=_worst([outcome.affected for outcome in outcomes]),
+        worst_ms=Spread.of_known([outcome.worst_ms for outcome in outcomes]),
     )
 
 
@@ -191,10 +190,10 @@ def _describe_regressions(line: ComparisonRow) -> BilingualText | None:
     if (before.ruling, after.ruling) == (Ruling.PASS, Ruling.FAIL):
         found.append(("verdict", verdict(before), verdict(after)))
     is_judged = after.ruling is not Ruling.INCONCLUSIVE  # otherwise slowness may be the machine's
-    if is_judged and before.gap_ms and after.gap_ms:
-        most, least = before.gap_ms.greatest, after.gap_ms.least
+    if is_judged and before.worst_ms and after.worst_ms:
+        most, least = before.worst_ms.greatest, after.worst_ms.least
         if least > _LONGER * most and least > most + _LONGER_MS:
-            gaps = same(seconds(before.gap_ms)), same(seconds(after.gap_ms))
+            gaps = same(seconds(before.worst_ms)), same(seconds(after.worst_ms))
             found.append(("no_settlement", *gaps))
     for name, old, new, worse in (
         ("settlements_lost", before.lost, after.lost, 1),
@@ -255,6 +254,9 @@ def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:
         en, ja = en + ", no lost payments", ja + "、消失・二重計上なし"
         if any(report.own_system for cell in applicable for report in cell.reports):
             en += " or duplicate charges"
+    if affected := max((cell.affected or 0 for cell in applicable), default=0):
+        en += f", and up to {affected:,} customers affected"
+        ja += f"、影響を受けた顧客は最大 {affected:,} 人"
     if unclear:
         en += f" ({unclear} inconclusive)"
         ja += f"（{unclear} 件は判定不能）"

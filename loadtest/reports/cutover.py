@@ -70,6 +70,6 @@ def _find_worst(cell: ComparisonCell) -> DrillReport:
         """Rank a run; higher is worse."""
         outcome = report.outcome
         wrong = (outcome.lost or 0) + (outcome.doubled or 0)
-        return report.ruling is ruling, wrong, outcome.gap_ms or 0.0
+        return report.ruling is ruling, wrong, outcome.worst_ms or 0.0
 
     return max(cell.reports, key=rank)

@@ -22,7 +22,6 @@ Table = list[Sequence[BilingualText]]
 
 _LISTED_IN_TEXT: Final = 5
 _LEAST_SHARE: Final = 0.005
-_OWN_STAGES: Final = (Stage.GENERATOR, Stage.RETRIES, Stage.UNREPORTED)
 _REQUEST_HEADINGS: Final = ("key", "latency", "wait", "attempts", "node", "cause", "at", "clock")
 
 
@@ -88,9 +87,10 @@ def stage_table(breakdown: LatencyBreakdown) -> Table:
     """The mean time per stage, of all requests and of the slowest tenth."""
     groups = breakdown.overall, breakdown.slow
     rows = [
-        (_name("stage", stage, breakdown), [each.stages_ms[stage] for each in groups])
-        for stage in (_OWN_STAGES if breakdown.is_own_system else Stage)
-        if stage is not Stage.UNREPORTED or breakdown.overall.stages_ms[stage]
+        (_name("stage", stage, breakdown), [each.stages_ms.get(stage, 0.0) for each in groups])
+        for stage in breakdown.stages
+        if stage not in (Stage.UNREPORTED, Stage.CONNECTING)
+        or breakdown.overall.stages_ms.get(stage)
     ]
     rows.append(("stage_total", [each.latency_ms for each in groups]))
     if breakdown.overall.fsync_ms is not None:

@@ -119,7 +119,8 @@ class Outcome:
 
     `gap_ms`: downtime. `lost`: acknowledged transactions missing or different on an in-sync
     replica. `doubled`: duplicate charges. `services`: the minimum number available at any probe.
-    `operator_steps`: the number of operator commands.
+    `operator_steps`: the number of operator commands. A user's own system has `affected` customers,
+    and `outage_ms` if some of them were out for clearly longer than `gap_ms`.
     """
 
     gap_ms: float | None
@@ -130,6 +131,13 @@ class Outcome:
     services: int | None = None
     operator_steps: int = 0
     gap_ended: DowntimeEnd = DowntimeEnd.ITSELF
+    affected: int | None = None
+    outage_ms: float | None = None
+
+    @property
+    def worst_ms(self) -> float | None:
+        """The longest time for which any customer could not pay."""
+        return self.outage_ms or self.gap_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +200,8 @@ class ComparisonCell:
     operator_steps: int = 0
     gap_ended: DowntimeEnd = DowntimeEnd.ITSELF
     absent: str = ""
+    affected: int | None = None
+    worst_ms: Spread | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
 from loadtest.reports.usage_panels import build_panels
 from loadtest.reports.words import fault_label, filled, word
+from loadtest.verdicts.customer_text import describe_affected, describe_exercised
 from loadtest.verdicts.text import describe_listing
 
 FORMAT: Final = 1
@@ -118,6 +119,8 @@ def environment(*folders: Path) -> jinja2.Environment:
         shown=_SHOWN,
         timelines_of=cutover.list_timelines,
         listed=describe_listing,
+        affected=describe_affected,
+        exercised=describe_exercised,
         asked=_checker_description,
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),
         script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),

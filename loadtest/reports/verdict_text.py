@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from deploy.bilingual import BilingualText
-from loadtest.checkers import Verdict
+from loadtest.checkers import Harm, Verdict, count_harm
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.words import describe_limit, filled, paragraph, word
+from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
 from loadtest.verdicts.text import describe_listing
 
 
@@ -25,8 +26,28 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
         text = paragraph([text, filled("rate_reduced", *rates)])
     if verdict.listing is None or verdict.ruling is Ruling.INCONCLUSIVE:
         return text
-    remarks = [word("needed_repair")] if verdict.course.needed_repair else []
+    remarks = list(_describe_customers(verdict))
+    if verdict.course.needed_repair:
+        remarks.append(word("needed_repair"))
     return paragraph([text, *remarks, filled("charges_are", describe_listing(verdict.listing))])
+
+
+def _describe_customers(verdict: DrillVerdict) -> Iterator[BilingualText]:
+    """Yield the sentences that say whom a drill affected, and if it tested no duplicate."""
+    if verdict.impact and verdict.figures:
+        yield _as_sentence(describe_affected(verdict.impact, verdict.figures.longest_gap_ms))
+    if _has_tested_no_duplicate(verdict):
+        yield _as_sentence(NOT_TESTED)
+
+
+def _has_tested_no_duplicate(verdict: DrillVerdict) -> bool:
+    if not (verdict.impact and verdict.listing) or count_harm(verdict.findings, Harm.DUPLICATE):
+        return False
+    return describe_exercised(verdict.impact, len(verdict.listing.repeated)) is NOT_TESTED
+
+
+def _as_sentence(clause: BilingualText) -> BilingualText:
+    return BilingualText(f"{clause.en[0].upper()}{clause.en[1:]}.", f"{clause.ja}。")
 
 
 def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:
@@ -53,6 +74,11 @@ def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualTex
         return BilingualText(
             f"Payments stopped for at least {gap} s and did not resume; no threshold limits that.",
             f"決済は {gap} 秒以上停止し、再開しませんでした。これを制限するしきい値はありません。",
+        )
+    if _has_tested_no_duplicate(verdict):
+        return BilingualText(
+            f"The longest downtime was {gap} s, with no lost payments or unknown outcomes.",
+            f"決済できなかった時間は最長 {gap} 秒。承認の消失と結果不明はありません。",
         )
     return BilingualText(
         f"The longest downtime was {gap} s, with no lost payments, duplicate charges "

@@ -17,6 +17,7 @@ class Metric(enum.StrEnum):
 
     APPROVED = "approved"
     DOWNTIME = "downtime_ms"
+    OUTAGE = "outage_ms"
     P50 = "p50_ms"
     P95 = "p95_ms"
     P99 = "p99_ms"
@@ -42,6 +43,7 @@ class Metric(enum.StrEnum):
     FAILED_STEPS = "failed_steps"
     HALTS = "halts"
     UNEXPECTED_LEADER = "unexpected_leader"
+    NEEDED_REPAIR = "needed_repair"
     SERVICES = "services"
     RESUMPTION = "resumption_ms"
     STEADY_P50 = "steady_p50_ms"

@@ -39,6 +39,9 @@ class Rules:
     is_unified: bool
     """Drills and load tests share defaults and precedence, and only measured delay excuses."""
 
+    judges_customers: bool
+    """On a user's own system, the downtime limit also bounds the outage of some customers."""
+
 
 def rules_of(evidence_format: int) -> Rules:
     """Return the rules with which evidence of a format was sealed."""
@@ -53,4 +56,5 @@ def rules_of(evidence_format: int) -> Rules:
         excuses_crowding=evidence_format == 5,
         is_read_from_disk=evidence_format >= 6,
         is_unified=evidence_format >= 6,
+        judges_customers=evidence_format >= 8,
     )

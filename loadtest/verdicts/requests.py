@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from loadtest.evidence.customers import Impact
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.thresholds import bounded_downtime_ms
 from loadtest.verdicts.checks import MeasuredCheck, Metric, compare
+from loadtest.verdicts.customer_text import describe_outage
 
 _STORED_REFUSALS: Final = ("same key: refused", "after the load, same key: refused")
 """The keys under which figures before evidence format 7 count a timeout that was then refused."""
@@ -65,3 +67,11 @@ def check_requests(
         for metric, limit in limits.items()
         if limit is not None
     ]
+
+
+def check_outage(impact: Impact | None, limit_ms: float | None) -> list[MeasuredCheck]:
+    """Check the longest outage that any customer met against the downtime limit, if both exist."""
+    if impact is None or limit_ms is None:
+        return []
+    detail = describe_outage(impact) if impact.outage_ongoing else ""
+    return [compare(Metric.OUTAGE, impact.bounded_outage_ms, limit_ms, detail=detail)]

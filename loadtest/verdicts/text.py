@@ -16,6 +16,7 @@ BASELINE: Final = "baseline"
 LABELS: Final = {
     Metric.APPROVED: "payments approved",
     Metric.DOWNTIME: "downtime (RTO)",
+    Metric.OUTAGE: "outage for some customers",
     Metric.P50: "p50",
     Metric.P95: "p95",
     Metric.P99: "p99 from the scheduled start",

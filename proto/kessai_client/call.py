@@ -285,5 +285,6 @@ class RecordedCall:
             retry_ms=round(self._last_sent_ms - self._sent_ms, 3),
             stages=self.attempt.stages,
             lag_ms=round(lag_ms((now_ms - self._sent_ms) / 1000.0), 2) if lag_ms else 0.0,
+            exchange=self.attempt.exchange,
         )
         self._context.record(self.last)

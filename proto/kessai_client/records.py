@@ -54,6 +54,17 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
     replayed: bool = False
 
 
+class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a load generator notes about a call to a user's own system.
+
+    `connect_ms` is the last attempt's wait for a connection. `unanswered` counts the attempts that
+    the system may have received, but whose outcome stayed unknown.
+    """
+
+    connect_ms: float = 0.0
+    unanswered: int = 0
+
+
 class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_defaults=True):
     """The write-ahead record of a request, complete enough to retry it.
 
@@ -95,3 +106,4 @@ class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", o
     retry_ms: float = 0.0
     stages: NodeStages | None = None
     lag_ms: float = 0.0
+    exchange: Exchange | None = None

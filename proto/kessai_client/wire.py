@@ -11,7 +11,7 @@ import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
-from kessai_client.records import ARCHIVED, Reply, Result
+from kessai_client.records import ARCHIVED, Exchange, Reply, Result
 from kessai_client.request import Call, Request
 from kessai_client.retry import AttemptFailed, Event, GiveUp, Refused, Responded, Send
 from kessai_client.stages import NodeStages
@@ -127,6 +127,7 @@ class AttemptResult:
     response_code: str = ""
     horizon: int = 0  # set if `code` is ARCHIVED
     is_connecting: bool = False  # the connection has neither succeeded nor failed yet
+    exchange: Exchange | None = None
 
     @property
     def depends_on_state(self) -> bool:

@@ -114,6 +114,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `approval_gap_ms`: any acquirer's longest time without an approval while the faults last.
     `undecided_percent`: declines with code 68 or 91 that the drill did not provoke.
 
+    `failover`: on a user's own system, payments must resume before each repair.
+
     `strict`: a miss fails even if measured delay explains it.
 
     `scale`: the time limits are meant for the default timings, and grow with a slower topology.
@@ -150,6 +152,7 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     built_in_p50_ms: float | None = None
     max_downtime_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
     rto_s: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
+    failover: bool | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         schema.move_alias(self, "max_downtime_ms", "longest_gap_ms")
@@ -444,6 +447,8 @@ def _check_against_topology(drill: Drill) -> None:
     problems = Problems()
     for rule in rules.broken(drill.changed(topology)):
         problems.add(f"{rule} (in {drill.topology}, with this drill's overrides)")
+    if drill.thresholds.failover:
+        problems.add("thresholds: failover needs --system; for a cluster, use new_leader")
     if drill.thresholds.about_acquirers and not topology.acquirers:
         key = drill.thresholds.about_acquirers[0]
         problems.add(f"thresholds: {key}: the cluster has no acquirer (in {drill.topology})")

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from deploy.inputs import files
 from deploy.inputs.problems import Problems
 from deploy.inputs.values import InputError, did_you_mean
+from loadtest.client.system import System
 from loadtest.drills.definition.drill import (
     Drill,
     DrillError,
@@ -24,6 +25,7 @@ from loadtest.drills.definition.step_list import UNREADABLE_STEP
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.command import Command
 from loadtest.drills.old_drill_files import migrate
+from loadtest.drills.own_system.time_limits import fit_timeout, list_conflicts
 from loadtest.drills.steps.base import Step, describe_step
 from loadtest.drills.steps.load import Hold, Rate, Steady
 from loadtest.drills.steps.repair import Heal
@@ -34,11 +36,11 @@ SystemStep = Steady | Hold | Rate | Heal
 _NEEDS_CLUSTER: Final = "needs a Kessai cluster, and cannot be used with --system"
 _KEYS: Final = {"title", "title_ja", "about", "longest_s", "load", "thresholds"}
 _STEP_KEYS: Final = {"steps", "method", "steady_s", "hold_s"}
-_LOAD_KEYS: Final = {"rate", "terminals", "constant"}
+_LOAD_KEYS: Final = {"rate", "terminals", "constant", "connections"}
 _THRESHOLD_KEYS: Final = {
-    *("max_downtime_ms", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms", "strict"),
+    *("max_downtime_ms", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms"),
     *("p99_ms", "steady_p50_ms", "p50_ratio", "p50_after_ms"),
-    *("failed", "unserved", "refused_percent"),
+    *("failed", "unserved", "refused_percent", "strict", "failover"),
 }
 
 
@@ -54,8 +56,13 @@ def is_for_system(path: Path) -> bool:
     )
 
 
-def load(path: Path, system: str = "", faults: Collection[str] | None = None) -> Drill:
-    """Read a drill for the `system` that has these `faults`, if they are known.
+def load(
+    path: Path,
+    system: str = "",
+    faults: Collection[str] | None = None,
+    recover_s: float = System.recover_s,
+) -> Drill:
+    """Read a drill for the `system` that has these `faults` and `recover_s`, if they are known.
 
     Raises `DrillError`.
     """
@@ -72,6 +79,10 @@ def load(path: Path, system: str = "", faults: Collection[str] | None = None) ->
             _check_keys(raw, problems)
             with problems.catching():
                 check_values(drill)
+            if "longest_s" not in raw:
+                drill = replace(drill, longest_s=fit_timeout(drill, recover_s))
+            for conflict in list_conflicts(drill):
+                problems.add(conflict)
             problems.raise_if_any()
     except InputError as problem:
         raise DrillError(str(problem)) from problem

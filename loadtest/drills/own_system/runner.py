@@ -20,7 +20,7 @@ from loadtest.drills.steps.base import Step
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.events import EventLog
 from loadtest.load.own_system.environment import open_log
-from loadtest.load.plan import LoadPlan, new_tag
+from loadtest.load.plan import LoadPlan, Progress, new_tag
 from loadtest.runs.own_system.handle import OwnSystem, close_log, log_path
 from loadtest.runs.own_system.listing import save_charges, skip_charges
 from loadtest.runs.progress import ProgressReporter
@@ -55,6 +55,9 @@ class SystemDrillRunner(DrillRunner):
     """Sends exactly the drill's rate, because a calibration would send three times as much."""
 
     _nemesis: CommandNemesis
+
+    is_healthy = False
+    """Whether the drill has left the system repaired and healthy."""
 
     def __init__(
         self,
@@ -97,27 +100,40 @@ class SystemDrillRunner(DrillRunner):
         names = (step.target for step in self._drill.steps if isinstance(step, Command))
         try:
             for name in dict.fromkeys(names):
-                self._nemesis.require_healthy(name)
+                self._nemesis.require_ready(name)
         except DrillFailed as problem:
             raise InputError(str(problem)) from problem
         self._system.try_out(self._reporter.log, lists=True)
 
     def _address(self, plan: LoadPlan) -> LoadPlan:
-        """Send no deliberate repeats: one could book a lost payment again, and hide the loss."""
+        """Send no repeats under load: one could book a lost payment again, and hide the loss."""
         requests = plan.rate * self._drill.max_rate_multiple * plan.duration_s
-        system = self._system.plan(log_path(self.folder), requests / plan.terminals, 0.0)
+        system = self._system.plan(
+            log_path(self.folder),
+            requests / plan.terminals,
+            0.0,
+            self._drill.load.connections or None,
+        )
         return msgspec.structs.replace(plan, tag=self._tag, system=system)
 
     def _create_context(self) -> SystemContext:
         """Give the steps the load and the user's commands."""
         return SystemContext(self._clock, self._load, self._nemesis, self._log)
 
+    def _record_progress(self, progress: Progress) -> None:
+        """Also tell the nemesis when payments stall."""
+        super()._record_progress(progress)
+        is_slow = progress.p99_ms > 1000 * self._system.file.timeout_s
+        if is_slow or (not progress.rate and (progress.waiting or progress.refused)):
+            self._nemesis.troubled_ms = self._clock.now_ms()
+
     def _collect_evidence(self) -> None:
         """List the charges, unless a fault that is still active might hide some."""
+        self.is_healthy = self._nemesis.await_rest()
         if name := self._nemesis.unrepaired:
             skip_charges(self.folder, f"{name} was not repaired", self._log, repair_failed=True)
         else:
-            save_charges(self._system, self.folder, self._tag, self._log)
+            save_charges(self._system, self.folder, self._tag, self._log, repeats=self.is_healthy)
 
     def _tear_down(self) -> None:
         """Close the log of the user's code. The system keeps running."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import select
 import signal
@@ -10,30 +11,69 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-TIMED_OUT: Final = (124, 128 + signal.SIGKILL, -signal.SIGKILL)
-"""The statuses with which `timeout` reports that it ended a command."""
+TIMED_OUT: Final = 124
+"""The status of a command that was ended at its time limit, as with `timeout`."""
 
 GRACE_S: Final = 5.0
 """How long an `inject` that is still running may continue once its fault is to be repaired."""
+
+_KILL_AFTER_S: Final = 1.0
 
 # Commands are passed in the environment. In a command line, their text would be matched by their
 # own `pkill -f` or `pgrep -f`.
 _RUN: Final = 'set -- "$FAULT_COMMAND"; unset FAULT_COMMAND FAULT_REPAIR; eval "shift; $1"'
 
+# Unless a line arrives, the end of the input kills the command with all that it has started.
+# So it cannot outlive the runner.
+_WATCHED: Final = f"""
+exec 3<&0 </dev/null
+({{ trap '' TERM; read -r _ || kill -KILL 0; }} <&3 &)
+exec 3<&-
+{_RUN}
+"""
+
 # The repair follows the injection whatever happens to the runner: its death closes the input.
-# A signal to this shell ends at most the wait. Handlers, unlike ignored signals, are not inherited.
-# `timeout` gives each command a process group, and passes a signal on to all of it.
+# This is a shell and not Python, so that `pkill python` or `pkill -f kessai` leaves it running.
+# A signal to it ends at most the wait. Handlers, unlike ignored signals, are not inherited.
+#
+# `start` runs a command in a session of its own, and prints its process group and then its status.
+# It runs in a pipeline, because a server that is started in the background would ignore SIGINT.
+# `end_after` gives that group some ticks of 0.1 s, then sends SIGTERM, and SIGKILL after more.
 _GUARDIAN: Final = """
-run=$1 command_s=$2 fault_s=$3 grace_ticks=$4
+run=$1 command_ticks=$2 fault_s=$3 grace_ticks=$4
 trap : HUP INT PIPE TERM
-timeout -k 1 0 sh -c 'sh -c "$1" >&2; echo $?' sh "$run" </dev/null &
-injection=$!
-is_injecting() { read -r _ _ _ parent _ 2>/dev/null </proc/$injection/stat && [ "$parent" = $$ ]; }
-timeout --foreground "$fault_s" cat >/dev/null
-while is_injecting && [ $((grace_ticks -= 1)) -ge 0 ]; do sleep 0.1; done
-if is_injecting; then kill $injection; fi
-wait $injection
-FAULT_COMMAND=$FAULT_REPAIR timeout -k 5 "$command_s" sh -c "$run" </dev/null >&2
+exec 3<&0 4>&1 </dev/null >/dev/null
+start() { exec setsid sh -c 'echo $$; sh -c "$1" >&2 4>&-; echo $? >&$2' sh "$run" "$1" 3<&-; }
+is_running() { read -r _ _ state parent _ 2>/dev/null </proc/$1/stat && [ "$parent" = $$ ] &&
+    [ "$state" != Z ]; }
+end_after() {
+    ticks=$2
+    while is_running $1 && [ $((ticks -= 1)) -ge 0 ]; do sleep 0.1; done
+    is_running $1 && kill -TERM -$1 || return 0
+    ticks=$3
+    while kill -0 -$1 2>/dev/null && [ $((ticks -= 1)) -ge 0 ]; do sleep 0.1; done
+    kill -KILL -$1 2>/dev/null
+}
+start 4 | {
+    trap : HUP INT TERM
+    exec 4>&-
+    read -r group
+    sleep "$fault_s" 3<&- &
+    timer=$!
+    { read -r _; kill $timer; } <&3 &
+    reader=$!
+    wait $timer 2>/dev/null
+    kill $reader $timer 2>/dev/null
+    end_after "$group" $grace_ticks 10
+}
+FAULT_COMMAND=$FAULT_REPAIR
+start 1 | {
+    trap : HUP INT TERM
+    read -r group
+    end_after "$group" $command_ticks 50
+    read -r status
+    exit "${status:-124}"
+}
 """
 
 
@@ -48,19 +88,28 @@ class Shell:
         self._log = log
 
     def run(self, command: str, within_s: float) -> int:
-        """Run a command, and return its exit status."""
-        arguments = ["timeout", "-k", "1", f"{within_s:g}", "sh", "-c", _RUN]
-        commands = {"FAULT_COMMAND": command}
-        with self._start(arguments, commands, subprocess.DEVNULL, self._log) as process:
+        """Run a command, and return its exit status or `TIMED_OUT`."""
+        arguments, commands = ["sh", "-c", _WATCHED], {"FAULT_COMMAND": command}
+        with self._start(arguments, commands, subprocess.PIPE, self._log) as process:
+            assert process.stdin is not None
             try:
-                return process.wait()
+                status = process.wait(within_s)
+            except subprocess.TimeoutExpired:
+                os.killpg(process.pid, signal.SIGTERM)
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(_KILL_AFTER_S)
+                return TIMED_OUT
+            else:
+                with suppress(BrokenPipeError):  # spare what it has started, such as a server
+                    os.write(process.stdin.fileno(), b"\n")
+                return status
             finally:
-                if process.poll() is None:
+                if process.returncode is None:
                     os.killpg(process.pid, signal.SIGKILL)
 
     def inject(self, inject: str, repair: str, *, within_s: float, max_s: float) -> Guardian:
         """Start a fault that lasts at most `max_s`. Its repair may take `within_s`."""
-        limits = f"{within_s:g}", f"{max_s:g}", str(round(10 * GRACE_S))
+        limits = str(math.ceil(10 * within_s)), f"{max_s:f}", str(round(10 * GRACE_S))
         arguments = ["sh", "-c", _GUARDIAN, "sh", _RUN, *limits]
         commands = {"FAULT_COMMAND": inject, "FAULT_REPAIR": repair}
         return Guardian(self._start(arguments, commands, subprocess.PIPE, subprocess.PIPE))

@@ -12,6 +12,7 @@ from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.summary import NOBODY, RunSummary
+from loadtest.evidence.customers import Impact
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.verdicts.checks import (
@@ -25,13 +26,14 @@ from loadtest.verdicts.checks import (
     without_result,
 )
 from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.requests import check_requests
+from loadtest.verdicts.requests import check_outage, check_requests
 
 _HOLD_IN_ANY_RUN: Final = frozenset(
     {Metric.DOWNTIME, Metric.MAX_LATENCY, Metric.TIMEOUTS, Metric.UNKNOWN, Metric.UNSENT}
     | {Metric.UNSERVED, Metric.P99, Metric.APPROVED, Metric.REFUSED_PERCENT}
     | {Metric.UNDECIDED_PERCENT, Metric.SUSTAINED_RATE, Metric.CHARGES_WITHOUT_SALE}
     | {Metric.FAILOVER_DECLINES, Metric.ACQUIRER_P99, Metric.STEADY_P50, Metric.APPROVAL_GAP}
+    | {Metric.OUTAGE}
 )
 """What terminals suffered counts even if the drill did not run as written."""
 
@@ -48,6 +50,7 @@ class Measurements:
     acquirers: AcquirerMetrics | None = None
     halts: Halts | None = None
     target: RunTarget = CLUSTER
+    impact: Impact | None = None
 
 
 def list_checks(
@@ -57,6 +60,10 @@ def list_checks(
     checks = list(_check_course(measured))
     if measured.figures:
         checks += _check_requests(thresholds, measured.figures, measured.summary, rules)
+        checks += check_outage(measured.impact, thresholds.longest_gap_ms)
+        if thresholds.failover:
+            has_waited = measured.summary.needed_repair or measured.figures.downtime_ongoing
+            checks.append(compare(Metric.NEEDED_REPAIR, int(has_waited), 0))
         checks += _check_steps(thresholds, measured.summary, rules)
         checks += _check_acquirers(thresholds, measured.acquirers)
     void = _find_void_metrics(checks, measured.summary, rules)
@@ -92,7 +99,10 @@ def _find_void_metrics(
         return set()
     # Until it has begun, a drill overloads the cluster on purpose, to fit its rate.
     has_begun = summary.steady_ms is not None or summary.disturbed_from_ms is not None
-    measured = {each.metric for each in checks if each.value is not None} | {Metric.DOWNTIME}
+    measured = {each.metric for each in checks if each.value is not None} | {
+        Metric.DOWNTIME,
+        Metric.OUTAGE,
+    }
     return set(Metric) - proven - (_HOLD_IN_ANY_RUN & measured if has_begun else set())
 
 

@@ -39,6 +39,7 @@ def estimate(drill: RecordedDrill, measured: Measurements) -> Iterator[WithoutDe
         figures=figures,
         summary=_shorten_steps(medians, drill.events, run.delay),
         acquirers=_measure_acquirers(drill, measured.acquirers, run),
+        impact=drill.measure_impact(run.history),
     )
     yield WithoutDelay(run.source, list_checks(drill.thresholds, best, drill.rules))
 

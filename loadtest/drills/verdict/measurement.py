@@ -16,8 +16,9 @@ from loadtest.drills.verdict.acquirer_metrics import (
 )
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.summary import RunSummary, with_fault_medians
+from loadtest.evidence.customers import Conditions, Impact, measure_impact
 from loadtest.evidence.downtime import DowntimeEnd, downtime_horizon, ended_by
-from loadtest.evidence.events import AnyEvent
+from loadtest.evidence.events import AnyEvent, Healed
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures, payments_of
 from loadtest.evidence.repairs import split_downtime
@@ -47,10 +48,12 @@ class RecordedDrill:
         payments = payments_of(history)
         until_ms = downtime_horizon(history, payments, figures.stopped_ms)
         ending = ended_by(figures.longest_gap_at_ms, figures.longest_gap_ms, self.events)
+        impact = self.measure_impact(history)
+        needed_repair = ending is DowntimeEnd.REPAIR or bool(impact and impact.needed_repair)
         summary = replace(
             summary,
             downtime_parts=split_downtime(payments, self.events, until_ms),
-            needed_repair=ending is DowntimeEnd.REPAIR and not figures.downtime_ongoing,
+            needed_repair=needed_repair and not figures.downtime_ongoing,
         )
         if figures.undecided and self.rules.is_unified:
             counts_failover = self.thresholds.failover_declines is not None
@@ -63,6 +66,7 @@ class RecordedDrill:
             run_checkers(evidence),
             self.measure_acquirers(history),
             target=self.target,
+            impact=impact,
         )
 
     def measure_figures(self, history: History) -> Figures:
@@ -74,6 +78,21 @@ class RecordedDrill:
                 math.inf,
             )  # without a fault, the longest wait is that of the run
         return self.rules.measure(history, self.summary.steady_ms, disturbed)
+
+    def measure_impact(self, history: History) -> Impact | None:
+        """Measure what the customers of a user's own system met; None for a cluster."""
+        if self.target.system is None or not self.rules.judges_customers:
+            return None
+        repairs = [event for event in self.events if isinstance(event, Healed)]
+        steady_ms = self.summary.steady_ms
+        conditions = Conditions(
+            system=self.target.system,
+            allowed_percent=self.thresholds.refused_percent,
+            steady_ms=-math.inf if steady_ms is None else steady_ms,
+            disturbed_ms=self.summary.disturbed[0],
+            repairs=[(event.began_ms or event.at_ms, event.at_ms) for event in repairs],
+        )
+        return measure_impact(history, conditions)
 
     def measure_acquirers(self, history: History) -> AcquirerMetrics | None:
         """Compute the metrics about acquirers, if the topology has any."""

@@ -277,6 +277,7 @@ def evaluate_evidence(
         measured.acquirers,
         halts=halts,
         target=target,
+        impact=measured.impact,
         estimates=estimates,
         usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
     )

@@ -19,6 +19,7 @@ from loadtest.drills.verdict.table import list_rows
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.charges import Listing
+from loadtest.evidence.customers import Impact
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
@@ -37,7 +38,7 @@ class DrillVerdict:
     `figures` is None if no load was measured, and `acquirers` also if the topology has none.
     `reason` says why the drill is inconclusive, and `limited_by` names it if it is such a limit.
     `rows` displays `measured_checks`, which evidence before format 6 lacks. `listing` is set for a
-    user's own system.
+    user's own system, and so is `impact` from format 8 on.
     """
 
     ruling: Ruling
@@ -53,6 +54,7 @@ class DrillVerdict:
     usage: Usage | None = None
     measured_checks: tuple[MeasuredCheck, ...] = ()
     listing: Listing | None = None
+    impact: Impact | None = None
 
 
 def compute_verdict(
@@ -65,12 +67,13 @@ def compute_verdict(
     *,
     halts: Halts | None = None,
     target: RunTarget = CLUSTER,
+    impact: Impact | None = None,
     estimates: Iterable[WithoutDelay] = (),
     usage: Usage | None = None,
 ) -> DrillVerdict:
     """Decide a drill's checks, allowing for the delay in `estimates`, and lay out the result."""
     rules = rules_of(evidence_format)
-    measured = Measurements(figures, summary, findings, acquirers, halts, target)
+    measured = Measurements(figures, summary, findings, acquirers, halts, target, impact)
     checks = list_checks(thresholds, measured, rules)
     checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
     hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
@@ -84,6 +87,7 @@ def compute_verdict(
         acquirers=acquirers,
         usage=usage,
         listing=target.listing,
+        impact=impact,
         measured_checks=tuple(checks),
     )
     if verdict.ruling is not Ruling.INCONCLUSIVE:

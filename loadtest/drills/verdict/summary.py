@@ -49,7 +49,7 @@ class RunSummary:
     `expected_undecided`: the declines without an acquirer's decision that the drill provoked.
     `stopped_by`: the limit that kept it from running as written, if one did.
     `downtime_parts`: the downtime from the faults and from their repairs. `needed_repair`: the
-    longest downtime lasted until a repair. These two are for display only.
+    longest downtime, or an outage of some customers, lasted until a repair.
     """
 
     leader_before: str = ""

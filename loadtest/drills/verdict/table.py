@@ -10,6 +10,7 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_rows import acquirer_rows
 from loadtest.drills.verdict.checks import Measurements
+from loadtest.drills.verdict.customer_rows import customer_rows
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.ledger_rows import ledger_rows
 from loadtest.drills.verdict.request_rows import (
@@ -41,6 +42,7 @@ def list_rows(
             yield Row(
                 "downtime from the repair", "復旧作業による停止時間", f"{parts.repair_ms:,.0f} ms"
             )
+        yield from customer_rows(rows, measured)
         yield _harm_row("approvals lost", "失われた承認", count_harm(measured.findings, Harm.LOST))
         yield _harm_row("double effects", "二重計上", count_harm(measured.findings, Harm.DUPLICATE))
         yield from unanswered_rows(rows, figures)

@@ -68,6 +68,7 @@ def _list_facts(verdict: DrillVerdict, rules: Rules) -> dict[str, object]:
         **list_facts(verdict.figures, verdict.findings, verdict.measured_checks, rules),
         "acquirers": verdict.acquirers,
         "listing": verdict.listing,
+        "impact": verdict.impact,
         "fault latency": verdict.latencies,
     }
     for row in verdict.rows:

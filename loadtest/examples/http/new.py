@@ -10,7 +10,7 @@ from loadtest.client.system import Commands, Outcome, Payment, System
 
 
 class New(System):
-    """A terminal's connection to the API."""
+    """One connection to the API."""
 
     port_file = Path("state/new.port")  # written by `./ctl up`
     on_unknown = "retry"

@@ -17,6 +17,7 @@ class New(System):
 
     host = "new"  # `./ctl up` writes its port to state/new.port
     on_unknown = "reverse"
+    connection = "terminal"
     timeout_s = 1
     faults: ClassVar[Mapping[str, Commands]] = {
         "lossy": Commands("./ctl lose new", "./ctl mend new", healthy="./ctl healthy new"),

@@ -21,6 +21,8 @@ class PaymentApi(System):
     # What your real terminals do when they get no reply: "retry", "reverse" or "give up".
     # "reverse" also needs a method `reverse(self, payment)`, which is written like `pay`.
     on_unknown = "retry"
+    # With "reverse" or "give up", `retries = 2` lets a terminal retry twice first.
+    # The terminals share a pool. With `connection = "terminal"`, each has its own `self.terminal`.
     timeout_s = 2  # how long a terminal waits for a reply
     settle_s = 1  # how long a booking can take to appear in `charges`
 
@@ -33,6 +35,7 @@ class PaymentApi(System):
             # primary again. WARNING: a weak check, such as a ping, can hide lost payments. Kessai
             # would list the charges while an old primary still has some that it will discard.
             healthy="./check-replication.sh",
+            # If the fault leaves the system healthy, add `active`, which exits with 0 during it.
         ),
     }
 

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
-from typing import Final
+from typing import Final, Literal
 
 from coordinator.runtime.installation import install_command
 from deploy.inputs.files import naming, read_text
@@ -28,8 +28,10 @@ from loadtest.evidence.charges import SystemFile
 
 _MODULE: Final = "kessai_system"
 _POLICIES: Final = ("retry", "reverse", "give up")
+_OWNERS: Final = ("pool", "terminal")
 _MAX_NAME_LENGTH: Final = 64
 _MAX_SECONDS: Final = 3_600
+_MAX_RETRIES: Final = 100
 _LOCUST_IMPORT: Final = re.compile(r"^(from|import) +(locust|loadtest\.load\.locustfile)\b", re.M)
 
 
@@ -73,6 +75,8 @@ def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]
             settle_s=_check_seconds("settle_s", system.settle_s, may_be_zero=True),
             recover_s=_check_seconds("recover_s", system.recover_s),
             can_list=system.charges is not System.charges,
+            connection=_read_connection(system),
+            retries=_read_retries(system),
         )
     return file, system
 
@@ -123,15 +127,17 @@ def _check_methods(system: type[System]) -> None:
 
 
 def _check_faults(faults: object) -> None:
-    """Raise `InputError` unless `faults` maps names to three commands each."""
+    """Raise `InputError` unless `faults` maps names to their commands."""
     example = '{"NAME": Commands(inject="...", repair="...", healthy="...")}'
     if not isinstance(faults, Mapping):
         raise InputError(f"faults: expected {example}")
     for name, commands in faults.items():
         if not (isinstance(name, str) and name and isinstance(commands, Commands)):
             raise InputError(f"faults: expected {example}")
-        for key in ("inject", "repair", "healthy"):
+        for key in ("inject", "repair", "healthy", "active"):
             command = getattr(commands, key)
+            if key == "active" and command == "":
+                continue
             if not isinstance(command, str) or not command.strip() or "\0" in command:
                 raise InputError(f"faults: {name}: {key}: expected a shell command in one string")
 
@@ -142,6 +148,34 @@ def _check_spelling(system: type[System]) -> None:
         is_declared = any(f"{key}_s" in vars(base) for base in system.__mro__ if base is not System)
         if isinstance(getattr(system, key, None), int | float) and not is_declared:
             raise InputError(f"Kessai does not read {key}; set {key}_s")
+
+
+def _read_connection(system: type[System]) -> Literal["pool", "terminal"]:
+    """Return who owns an instance. Raises `InputError` for a misspelt choice.
+
+    Any other value is the user's own, such as a connection string.
+    """
+    declared: object = getattr(system, "connection", None)
+    if not isinstance(declared, str) or declared == "pool":
+        return "pool"
+    if declared == "terminal":
+        return "terminal"
+    if len(declared) <= len("per_terminals") and (hint := did_you_mean(declared, _OWNERS)):
+        raise InputError(f'connection: expected "pool" or "terminal"{hint}')
+    return "pool"
+
+
+def _read_retries(system: type[System]) -> int:
+    """Return how often a terminal retries. Raises `InputError` for a wrong number.
+
+    An object, such as a library's retry policy, is the user's own.
+    """
+    declared: object = getattr(system, "retries", 0)
+    if system.on_unknown == "retry" or not isinstance(declared, int | float | str):
+        return 0
+    if type(declared) is not int or not 0 <= declared <= _MAX_RETRIES:
+        raise InputError(f"retries: expected a whole number from 0 to {_MAX_RETRIES}")
+    return declared
 
 
 def _check_name(name: object) -> str:
@@ -158,6 +192,16 @@ def _check_seconds(key: str, value: object, *, may_be_zero: bool = False) -> flo
         return float(seconds)
     least = "from 0" if may_be_zero else "above 0 and"
     raise InputError(f"{key}: expected a number of seconds, {least} up to {_MAX_SECONDS}")
+
+
+def create_instance(system: type[System], terminal: int | None) -> System:
+    """Connect. An instance that belongs to a `terminal` knows that before its `__init__` runs."""
+    if terminal is None:
+        return system()
+    instance = system.__new__(system)
+    instance.terminal = terminal
+    system.__init__(instance)
+    return instance
 
 
 def check_outcome(path: Path, method: str, returned: object) -> Outcome:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +13,7 @@ from typing import Final, Self
 
 from deploy.inputs.values import InputError
 from loadtest.client.request import STAN_MAX
-from loadtest.client.system import Commands
+from loadtest.client.system import Commands, Payment
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import PREFIX_LENGTH, SystemFile
 from loadtest.load.plan import SystemPlan, new_tag
@@ -51,15 +51,30 @@ class OwnSystem:
         """How long a doubtful list must stay unchanged, in case the system books in batches."""
         return self.settle_s + _PATIENCE_S
 
-    def plan(self, log: Path, requests_per_terminal: float, repeated_share: float) -> SystemPlan:
+    def check_connections(self, limit: int | None) -> None:
+        """Raise `InputError` if the number of connections is limited, but there is no pool."""
+        if limit and self.file.connection == "terminal":
+            raise InputError(
+                f'{self.file.path} has connection = "terminal", so set the number of terminals, '
+                "and not that of connections"
+            )
+
+    def plan(
+        self,
+        log: Path,
+        requests_per_terminal: float,
+        repeated_share: float,
+        connections: int | None = None,
+    ) -> SystemPlan:
         """Return the system's part of a load plan. Raises `InputError` if ids would repeat."""
+        self.check_connections(connections)
         # A reversal takes a sequence number too.
         if 2 * requests_per_terminal > STAN_MAX:
             raise InputError(
                 f"a terminal has ids for {STAN_MAX // 2:,} payments, and would send "
                 f"{requests_per_terminal:,.0f}; use more terminals"
             )
-        return SystemPlan(self.file, str(log), repeated_share)
+        return SystemPlan(self.file, str(log), repeated_share, connections or 0)
 
     def try_out(self, say: Callable[[str], None], *, lists: bool) -> None:
         """Send a trial payment, and find it in the charges if the run `lists` them.
@@ -114,6 +129,14 @@ class OwnSystem:
             for id_, amount in read_bookings(Path(out.name)):
                 net[id_] += amount
         return {id_: amount for id_, amount in net.items() if amount}
+
+    def send_again(self, payments: Sequence[Payment]) -> dict[str, bool]:
+        """Send each payment once more, and return whether each one sent was answered, by id.
+
+        Raises `InputError`.
+        """
+        job = probe.Repeat(self.file.path, self.file.sha256, self.file, tuple(payments))
+        return probe.run(job, _START_S + 2 * len(payments) * self.file.timeout_s).answered
 
     def write_charges(self, prefix: str, out: Path, requests: int) -> None:
         """Write one list of the charges of a run with so many `requests`. Raises `InputError`."""

@@ -9,34 +9,57 @@ not lost, or duplicates that are on their way. So:
 3. A list that lacks payments may be cut at one page, and then proves nothing. It is cut if asking
    for a missing payment's own id finds it. If `charges` ignores its prefix, it is cut if it does
    not show new payments either.
+4. If terminals retry, the last payments before each fault are then sent again, and the charges are
+   listed once more. A standby that lacks their idempotency keys charges them twice. Only payments
+   that the first list shows rightly are repeated, so no repeat can book a lost payment again.
 """
 
 from __future__ import annotations
 
 import hashlib
+import heapq
+import math
 import time
+from operator import itemgetter
 from pathlib import Path
 from typing import Final, Literal
 
 from deploy.inputs.values import InputError
 from loadtest.client import history_file
 from loadtest.client.history import History, Result, ResultRecord
+from loadtest.client.system import Payment
 from loadtest.evidence.bundle import read_bookings
-from loadtest.evidence.charges import CHARGES, LISTING, PREFIX_LENGTH, Listing, list_balances
-from loadtest.evidence.events import EventLog, Healed, now_ms
-from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
+from loadtest.evidence.charges import (
+    CHARGES,
+    LISTING,
+    PREFIX_LENGTH,
+    Listing,
+    list_balances,
+    payment_id,
+    terminal_number,
+)
+from loadtest.evidence.events import EventLog, Healed, Injected, now_ms
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
 from loadtest.load.own_system.file import UserCodeFailed
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.seal import write_json
 
 _MAX_FAILURES: Final = 3
 
+_REPEATS_PER_FAULT: Final = 20
+"""Keys that replicate late are missing for the last payments, and keys that do not for all."""
+
 _Digest = tuple[int, int]
 """The number of a list's rows and the sum of their hashes, which ignore the order."""
 
 
-def save_charges(system: OwnSystem, folder: Path, tag: str, log: EventLog) -> None:
-    """Write the charges of the run with this `tag`, or why they are unknown. Raises `OSError`."""
+def save_charges(
+    system: OwnSystem, folder: Path, tag: str, log: EventLog, *, repeats: bool = False
+) -> None:
+    """Write the charges of the run with this `tag`, or why they are unknown. Raises `OSError`.
+
+    With `repeats`, step 4 is done too.
+    """
     if not system.file.can_list:
         skip_charges(folder, f"{system.file.path} has no method charges", log)
         return
@@ -47,12 +70,19 @@ def save_charges(system: OwnSystem, folder: Path, tag: str, log: EventLog) -> No
     try:
         reader = _Reader(system, history_file.scan(folder), tag[:PREFIX_LENGTH], folder / CHARGES)
         reader.read_until_settled()
+        repeated = reader.repeat_across_faults(log) if repeats else ()
     except (InputError, history_file.HistoryError) as problem:
         (folder / CHARGES).unlink(missing_ok=True)
         skip_charges(folder, str(problem), log)
         return
     after_s = round((reader.read_at_ms - since_ms) / 1000, 1)
-    listing = Listing(bookings=reader.digest[0], lists=reader.lists, after_s=after_s, since=since)
+    listing = Listing(
+        bookings=reader.digest[0],
+        lists=reader.lists,
+        after_s=after_s,
+        since=since,
+        repeated=repeated,
+    )
     write_json(folder / LISTING, listing)
     log.note(f"listed {listing.bookings:,} bookings")
 
@@ -74,26 +104,77 @@ class _Reader:
         self.digest: _Digest = (-1, 0)
         self.lists = 0
         self.read_at_ms = self._changed_at_ms = now_ms()
-        # Each list takes its own time on top, because a large one is slow.
-        self._waits_left_s = system.file.recover_s + 3 * system.patience_s
+        self._is_repeat_unanswered = self._is_wrong = False
+        self._waits_left_s = 0.0
 
     def read_until_settled(self) -> None:
         """Leave the list that the verdict uses in `out`."""
+        # Each list takes its own time on top, because a large one is slow.
+        self._waits_left_s = self._system.file.recover_s + 3 * self._system.patience_s
         while True:
             if self._read_again() and self._is_final():
                 return
 
+    def repeat_across_faults(self, log: EventLog) -> tuple[str, ...]:
+        """Do step 4, and return the ids that were sent again."""
+        faults_ms = [event.at_ms for event in log.events if isinstance(event, Injected)]
+        if not self._system.file.sends_again or not (payments := self._choose_repeats(faults_ms)):
+            return ()
+        log.note(f"sending {len(payments)} payments from before the fault again")
+        first = self._out.read_bytes(), self.digest, self.read_at_ms
+        is_first_wrong = self._is_wrong
+        try:
+            return self._send_and_read(payments)
+        except InputError as problem:
+            if not is_first_wrong:
+                raise
+            log.note("keeping the first list, which already breaks the rule", str(problem))
+            content, self.digest, self.read_at_ms = first
+            self._out.write_bytes(content)
+            return ()
+
+    def _send_and_read(self, payments: list[Payment]) -> tuple[str, ...]:
+        answered = self._system.send_again(payments)
+        self._is_repeat_unanswered = not all(answered.values())
+        self._changed_at_ms = now_ms()
+        self._waits_left_s = math.inf
+        # If an approved repeat has changed nothing by now, there is nothing to wait for.
+        if self._is_repeat_unanswered or not (self._read_again() and self._read_again()):
+            self.read_until_settled()
+        return tuple(answered)
+
+    def _choose_repeats(self, faults_ms: list[float]) -> list[Payment]:
+        """Return the last sales that were approved before each fault, and are rightly charged."""
+        if not faults_ms:
+            return []
+        balances = list_balances(self._history, read_bookings(self._out))
+        wrong = {balance.id for balance in balances if balance.excess}
+        approved = [
+            (last.heard_ms, intent.request)
+            for intent, last in self._history.customer_calls()
+            if last and last.result is Result.OK and last.heard_ms < max(faults_ms)
+            if payment_id(intent.key) not in wrong
+        ]
+        chosen = {}
+        for fault_ms in faults_ms:
+            earlier = (pair for pair in approved if pair[0] < fault_ms)
+            for _, sale in heapq.nlargest(_REPEATS_PER_FAULT, earlier, key=itemgetter(0)):
+                id_, terminal = payment_id(sale.key), terminal_number(sale.terminal)
+                chosen[id_] = Payment(id_, sale.amount_minor, terminal, is_repeat=True)
+        return list(chosen.values())
+
     def _is_final(self) -> bool:
         """Whether a list that has agreed with the previous one also passes steps 2 and 3."""
-        is_wrong = False
+        self._is_wrong = False
         missing: dict[str, int] = {}
         for balance in list_balances(self._history, read_bookings(self._out)):
-            is_wrong |= balance.excess != 0
+            self._is_wrong |= balance.excess != 0
             if balance.excess < 0:
                 missing[balance.id] = sum(balance.booked)
                 if len(missing) > 2:  # a page is cut at one end or the other
                     del missing[sorted(missing)[1]]
-        if not (is_wrong or any(map(_had_unanswered_attempt, self._history.heard))):
+        is_doubtful = self._is_wrong or self._is_repeat_unanswered
+        if not (is_doubtful or any(map(_had_unanswered_attempt, self._history.heard))):
             return True
         # Asked first: if a payment has only now been booked, the full list changes too.
         found = [id_ for id_, net in missing.items() if self._is_listed_alone(id_, net)]
@@ -152,7 +233,7 @@ class _Reader:
 def _had_unanswered_attempt(record: ResultRecord) -> bool:
     """Whether a call was retried, reversed or given up."""
     is_answered = record.result is Result.OK or record.code == DECLINED_BY_SYSTEM
-    return record.attempts > 1 or not is_answered
+    return record.attempts > 1 or not is_answered or record.code == UNANSWERED_REPEAT
 
 
 def _digest(path: Path) -> _Digest:

@@ -7,6 +7,7 @@ cannot outlive the command.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import numbers
 import os
@@ -15,7 +16,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from decimal import Decimal
 from itertools import islice
 from pathlib import Path
@@ -30,10 +31,13 @@ from loadtest.evidence.charges import Booking, SystemFile
 from loadtest.load.own_system.file import (
     UserCodeFailed,
     check_outcome,
+    create_instance,
     describe_type,
     load_system,
     running_user_code,
 )
+from loadtest.load.own_system.pool import Lease, open_pool
+from loadtest.load.own_system.threads import call_on_thread
 
 _TRIAL_AMOUNT: Final = 1234
 _TRIAL_DECLINES: Final = 3
@@ -57,6 +61,13 @@ class Trial(Job, frozen=True):
     prefix: str
 
 
+class Repeat(Job, frozen=True):
+    """Send each of these payments once more."""
+
+    file: SystemFile
+    payments: tuple[Payment, ...]
+
+
 class ListCharges(Job, frozen=True):
     """Write the bookings with this `prefix` to the file `out`."""
 
@@ -76,6 +87,9 @@ class Answer(msgspec.Struct, frozen=True):
 
     ignored: int = 0
     """The listed rows that lacked the prefix."""
+
+    answered: dict[str, bool] = {}
+    """Whether each repeat that was sent got an answer, by its id."""
 
 
 class _Failure(msgspec.Struct, frozen=True):
@@ -115,7 +129,8 @@ def run(job: Job, within_s: float) -> Answer:
 
 def _describe(job: Job) -> str:
     """Name what the user's code does in a job."""
-    return {Trial: "the trial payment", ListCharges: "charges"}.get(type(job), "loading the file")
+    activities = {Trial: "the trial payment", Repeat: "a repeated payment", ListCharges: "charges"}
+    return activities.get(type(job), "loading the file")
 
 
 def _kill_group(leader: int) -> None:
@@ -134,7 +149,7 @@ def main() -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     sys.stdout = sys.stderr  # which is not buffered
-    job = msgspec.json.decode(jobs.readline(), type=Job | Trial | ListCharges)
+    job = msgspec.json.decode(jobs.readline(), type=Job | Trial | Repeat | ListCharges)
 
     def end_with_parent() -> None:
         """Wait until the command has ended."""
@@ -153,20 +168,45 @@ def main() -> None:
 
 
 def _do(job: Job) -> Answer:
-    """Load the file, and do the rest of the job on one connection. Raises `InputError`."""
-    path = Path(job.path)
-    file, kind = load_system(path, job.sha256)
-    if not isinstance(job, Trial | ListCharges):
-        return Answer(file, dict(kind.faults))
-    with running_user_code(path, "connecting"):
-        system = kind()
+    """Load the file, and do the rest of the job. Raises `InputError`."""
+    if isinstance(job, Repeat):
+        return Answer(job.file, {}, answered=asyncio.run(_send_again(job)))
     if isinstance(job, Trial):
-        answer = Answer(file, {}, due=_send_trial(system, file, job.prefix))
-    else:
-        answer = Answer(file, {}, ignored=_write_charges(system, job))
-    with running_user_code(path, "close"):
+        # As in the load, so that code which needs the main thread fails here, with its line.
+        file, kind = call_on_thread(load_system, Path(job.path), job.sha256)
+        return Answer(file, {}, due=call_on_thread(_try_out, kind, file, job.prefix))
+    file, kind = load_system(Path(job.path), job.sha256)
+    if isinstance(job, ListCharges):
+        with _connected(kind, file) as system:
+            return Answer(file, {}, ignored=_write_charges(system, job))
+    return Answer(file, dict(kind.faults))
+
+
+@contextmanager
+def _connected(kind: type[System], file: SystemFile) -> Iterator[System]:
+    """Yield one connection. After an error it is left open, as the process is about to end."""
+    with running_user_code(Path(file.path), "connecting"):
+        system = create_instance(kind, 0 if file.connection == "terminal" else None)
+    yield system
+    with running_user_code(Path(file.path), "close"):
         system.close()
-    return answer
+
+
+async def _send_again(job: Repeat) -> dict[str, bool]:
+    """Send the repeats in turn. One without a connection is left out. Raises `InputError`."""
+    pool = open_pool(job.file)
+    answered = {}
+    for payment in job.payments:
+        if isinstance(lease := await pool.acquire(payment.terminal), Lease):
+            result = await pool.call(lease, "pay", payment)
+            answered[payment.id] = result.outcome is not Outcome.UNKNOWN
+    await pool.close()
+    return answered
+
+
+def _try_out(kind: type[System], file: SystemFile, prefix: str) -> dict[str, int]:
+    with _connected(kind, file) as system:
+        return _send_trial(system, file, prefix)
 
 
 def _send_trial(system: System, file: SystemFile, prefix: str) -> dict[str, int]:

@@ -1,22 +1,27 @@
 """Only the user's commands inject faults, and a fault counts only if `healthy` shows it."""
 
+import math
 import os
+import shutil
 import signal
 
 import psutil
 import pytest
 
 from deploy.clusters.clock import Clock
+from deploy.inputs.values import InputError
 from loadtest.client.system import Commands
+from loadtest.drills.control.guard import SafetyLimits
 from loadtest.drills.definition.drill import DrillError, Thresholds, find
 from loadtest.drills.faults.command import Command
-from loadtest.drills.own_system import definition, nemesis, shell
+from loadtest.drills.own_system import definition, health, nemesis, shell
 from loadtest.drills.own_system.nemesis import CommandNemesis
 from loadtest.drills.own_system.shell import Shell
+from loadtest.drills.own_system.time_limits import fit_limits
 from loadtest.drills.steps.base import describe_step
 from loadtest.drills.verdict.result import compute_verdict
 from loadtest.drills.verdict.summary import RunSummary, summarise_events
-from loadtest.evidence.charges import Listing, SystemFile
+from loadtest.evidence.charges import Listing
 from loadtest.evidence.events import EventLog, Healed
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import RunTarget
@@ -25,6 +30,7 @@ from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.watch import DrillFailed
 from tests.loadtest.drills.test_verdict import figures
 from tests.loadtest.own_system.shop import is_alive
+from tests.loadtest.own_system.simulated import system_file
 from tests.waiting import LIMIT_S, until
 
 COMMANDS = {"inject": "touch down", "repair": "rm down", "healthy": "test ! -e down"}
@@ -32,16 +38,7 @@ COMMANDS = {"inject": "touch down", "repair": "rm down", "healthy": "test ! -e d
 
 class Harness:
     def __init__(self, shop, output, recover_s=LIMIT_S, **commands):
-        file = SystemFile(
-            name="shop",
-            path=str(shop.path),
-            sha256="",
-            on_unknown="retry",
-            timeout_s=1,
-            settle_s=1,
-            recover_s=recover_s,
-            can_list=True,
-        )
+        file = system_file(path=str(shop.path), recover_s=recover_s)
         system = OwnSystem(file, {"down": Commands(**COMMANDS | commands)}, 1)
         self.log, self.said = EventLog(), []
         self.nemesis = CommandNemesis(system, Clock(), self.log, output, self.said.append, LIMIT_S)
@@ -49,8 +46,18 @@ class Harness:
     def run(self):
         """Inject the fault, end the drill, and return its summary."""
         self.nemesis.inject(Command("down"))
+        return self.finish()
+
+    def finish(self):
         self.nemesis.confirm_all()
+        self.is_healthy = self.nemesis.await_rest()
         return summarise_events(self.log.events)
+
+
+@pytest.fixture(autouse=True)
+def quick_checks(monkeypatch):
+    monkeypatch.setattr(health, "_PAUSE_S", 0.005)
+    monkeypatch.setattr(nemesis, "POLL_INTERVAL_S", 0.005)
 
 
 @pytest.fixture
@@ -63,8 +70,8 @@ def output(tmp_path):
 @pytest.mark.parametrize(
     "healthy", ["test ! -e down", "test ! -e down || exit 7", "test ! -e down || sleep 600"]
 )
-def test_fault_is_confirmed_by_any_failure_of_its_check(shop, output, monkeypatch, healthy):
-    monkeypatch.setattr(nemesis, "_MIN_CHECK_S", 0.5)
+def test_fault_is_confirmed_by_any_lasting_failure_of_its_check(shop, output, monkeypatch, healthy):
+    monkeypatch.setattr(health, "_MIN_RUN_S", 0.5)
     summary = Harness(shop, output, healthy=healthy).run()
     assert [each.took_effect for each in summary.observed] == [True]
     assert (summary.unplayed, summary.failed_steps, shop.is_down) == ("", (), False)
@@ -74,11 +81,68 @@ def test_fault_that_is_over_before_inject_exits_is_confirmed(shop, output):
     harness = Harness(
         shop,
         output,
-        inject="touch down; until test -e seen; do sleep 0.01; done; rm down",
+        inject="touch down seen; until test $(wc -l <seen) -ge 3; do sleep 0.01; done; rm down",
         repair="true",
-        healthy="test ! -e down || { touch seen; false; }",
+        healthy="test ! -e down || { echo >>seen; false; }",
     )
     assert harness.run().observed[0].took_effect
+
+
+@pytest.mark.parametrize("have_payments_stalled", [False, True])
+def test_one_failure_of_the_check_confirms_a_fault_only_if_payments_stalled(
+    shop, output, monkeypatch, have_payments_stalled
+):
+    harness = Harness(shop, output, healthy="test ! -e down || { echo >>runs; ! mkdir once; }")
+    harness.nemesis.inject(Command("down"))
+    until(lambda: (shop.folder / "once").exists() and (shop.folder / "runs").stat().st_size > 3)
+    harness.nemesis.troubled_ms = math.inf if have_payments_stalled else 0
+    monkeypatch.setattr(Clock, "wait", lambda self, look, *_: look())
+    assert harness.finish().observed[0].took_effect == have_payments_stalled
+
+
+def every_run(healthy):
+    """Return a check that counts its runs in `$n`."""
+    return f"echo >>runs; n=$(wc -l <runs); {healthy}"
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize(("inject", "took_effect"), [("touch down", True), ("true", False)])
+def test_check_that_flickers_under_load_confirms_only_a_real_fault(
+    shop, output, inject, took_effect
+):
+    healthy = every_run("test ! -e down && test $((n % 5)) = 0")
+    harness = Harness(shop, output, inject=inject, repair="rm -f down", healthy=healthy)
+    harness.nemesis.inject(Command("down"))
+    harness.nemesis.confirm_all()
+    summary = summarise_events(harness.log.events)
+    assert (summary.observed[0].took_effect, summary.failed_steps) == (took_effect, ())
+
+
+@pytest.mark.soak(ci=True)
+def test_system_that_is_healthy_only_now_and_then_has_not_recovered(shop, output):
+    healthy = every_run("test ! -e down && { test ! -e repaired || test $((n % 2)) = 0; }")
+    harness = Harness(shop, output, recover_s=2, repair="mv down repaired", healthy=healthy)
+    (failed,) = harness.run().failed_steps
+    assert ("not healthy" in failed, harness.is_healthy) == (True, False)
+
+
+def test_active_confirms_a_fault_that_leaves_the_system_healthy(shop, output):
+    harness = Harness(shop, output, healthy="true", active="test -e down")
+    harness.nemesis.require_ready("down")
+    assert (harness.run().observed[0].took_effect, harness.is_healthy) == (True, True)
+
+
+def test_active_that_always_succeeds_is_refused_before_the_load(shop, output, monkeypatch):
+    monkeypatch.setattr(nemesis, "_READY_WITHIN_S", 0)
+    with pytest.raises(DrillFailed, match="`active` of down succeeds before the fault"):
+        Harness(shop, output, active="true").nemesis.require_ready("down")
+
+
+@pytest.mark.soak(ci=True)
+def test_active_shows_a_repair_that_did_nothing(shop, output):
+    harness = Harness(shop, output, 2, healthy="true", repair="true", active="test -e down")
+    assert "MAY STILL BE ACTIVE" in harness.run().unplayed
+    assert (harness.nemesis.unrepaired, harness.is_healthy) == ("down", False)
 
 
 def test_fault_without_an_effect_keeps_the_drill_from_passing(shop, output, monkeypatch):
@@ -89,8 +153,9 @@ def test_fault_without_an_effect_keeps_the_drill_from_passing(shop, output, monk
     assert "no effect observed" in summarise_events(harness.log.events).unplayed
 
 
+@pytest.mark.soak(ci=True)
 def test_nothing_is_injected_into_a_system_that_is_not_healthy(shop, output):
-    harness = Harness(shop, output, healthy="./ctk hunter2")
+    harness = Harness(shop, output, recover_s=2, healthy="./ctk hunter2")
     with pytest.raises(DrillFailed, match=r"`healthy` of down exited with status 127$"):
         harness.run()
     assert "ctk" in harness.said[-1]
@@ -139,7 +204,7 @@ def test_fault_is_repaired_if_its_own_shell_is_terminated(shop, output):
     guardian = start_fault(shop, output)
     process = psutil.Process(guardian._process.pid)
     until(lambda: guardian.poll_injection() == 0)
-    until(lambda: [each.name() for each in process.children(recursive=True)] == ["timeout", "cat"])
+    until(lambda: "sleep" in [each.name() for each in process.children(recursive=True)])
     os.killpg(process.pid, signal.SIGTERM)
     until((shop.folder / "repaired").exists)
     assert guardian.repair() == 0
@@ -159,6 +224,44 @@ def test_hanging_injection_is_ended_by_the_runners_death_or_the_limit(
     until((shop.folder / "repaired").exists)
     assert guardian.repair() == 0
     until(lambda: not is_alive(int((shop.folder / "pid").read_text())))
+
+
+def test_commands_need_no_timeout_program_and_ignore_no_signal(shop, output, monkeypatch, tmp_path):
+    (tmp_path / "bin").mkdir()
+    for program in ("sh", "setsid", "sleep", "grep"):
+        (tmp_path / "bin" / program).symlink_to(shutil.which(program))
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    command = "grep SigIgn /proc/self/status >>ignored"
+    guardian = Shell(shop.folder, output).inject(command, command, within_s=LIMIT_S, max_s=LIMIT_S)
+    until(lambda: guardian.poll_injection() == 0)
+    assert (guardian.repair(), Shell(shop.folder, output).run(command, LIMIT_S)) == (0, 0)
+    masks = (shop.folder / "ignored").read_text().splitlines()
+    assert len(masks) == 3
+    assert len(set(masks)) == 1
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("is_repair", [False, True])
+def test_command_that_hangs_and_ignores_sigterm_is_killed_with_its_children(
+    shop, output, is_repair
+):
+    command, commands = "trap '' TERM; sleep 600 & echo $! >pid; wait", Shell(shop.folder, output)
+    if is_repair:
+        status = commands.inject("true", command, within_s=2, max_s=LIMIT_S).repair()
+    else:
+        status = commands.run(command, 2)
+    assert status == shell.TIMED_OUT
+    until(lambda: not is_alive(int((shop.folder / "pid").read_text())))
+
+
+def test_server_that_a_command_starts_keeps_running(shop, output):
+    command, commands = "sleep 600 & echo $! >>pids", Shell(shop.folder, output)
+    guardian = commands.inject(command, command, within_s=LIMIT_S, max_s=LIMIT_S)
+    until(lambda: guardian.poll_injection() == 0)
+    assert (commands.run(command, LIMIT_S), guardian.repair()) == (0, 0)
+    for pid in map(int, (shop.folder / "pids").read_text().split()):
+        assert is_alive(pid)
+        os.kill(pid, signal.SIGKILL)
 
 
 def test_commands_are_in_no_command_line_where_their_own_pkill_would_match(shop, output):
@@ -213,7 +316,10 @@ def test_faults_may_follow_each_other(tmp_path):
         (f'method = [{FAULT}]\ntopology = "legacy-2node"', "topology needs"),
         (f"method = [{FAULT}]\nwhole = false", "whole needs"),
         (f'method = [{FAULT}]\nload.mix = "mix.toml"', "load.mix needs"),
-        (f"method = [{FAULT}]\nload.connections = 2", "load.connections needs"),
+        (f"method = [{FAULT}]\nload.hedge = false", "load.hedge needs"),
+        (f"method = [{FAULT}]\nthresholds.failover = true", "needs a fault and max_downtime_ms"),
+        (f"method = [{FAULT}]\nthresholds = {{ failover = true, rto_s = 4 }}", "raise hold_s"),
+        (f"method = [{FAULT}]\nhold_s = 100\nlongest_s = 100", "raise longest_s"),
         (f"method = [{FAULT}]\nthresholds.new_leader = true", "thresholds.new_leader needs"),
         (f"method = [{FAULT}]\nthresholds.max_downtime = 1", "did you mean"),
         (f"method = [{FAULT}]\nload.rate = 0", "load.rate"),
@@ -223,6 +329,34 @@ def test_what_cannot_run_on_the_system_is_refused_by_name(tmp_path, text, words)
     with pytest.raises(DrillError) as caught:
         load(tmp_path, text)
     assert words in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("hold_s", "limit_s", "limits", "longest_s"),
+    [(20, 15, (30, 120), 300), (50, 45, (55, 120), 300), (400, 300, (310, 470), 647)],
+)
+def test_time_limits_follow_from_the_drill(tmp_path, hold_s, limit_s, limits, longest_s):
+    thresholds = f"thresholds = {{ failover = true, rto_s = {limit_s} }}"
+    drill = load(tmp_path, f"method = [{FAULT}]\nhold_s = {hold_s}\n{thresholds}")
+    assert fit_limits(drill, 60, abort_after_s=None, repair_after_s=None) == SafetyLimits(*limits)
+    assert drill.longest_s == longest_s
+
+
+def test_given_time_limit_stands_unless_it_would_end_the_drill_early(tmp_path):
+    drill = load(tmp_path, f"method = [{FAULT}]\nhold_s = 50\nthresholds.rto_s = 45")
+    assert fit_limits(drill, 60, abort_after_s=45, repair_after_s=51) == SafetyLimits(45, 51)
+    with pytest.raises(InputError, match="--abort-after 30"):
+        fit_limits(drill, 60, abort_after_s=30, repair_after_s=None)
+    with pytest.raises(InputError, match="--repair-after 50"):
+        fit_limits(drill, 60, abort_after_s=None, repair_after_s=50)
+
+
+def test_failover_threshold_is_refused_on_a_cluster(tmp_path):
+    path = tmp_path / "drill.toml"
+    kill = '{ do = "kill", target = "leader" }'
+    path.write_text(f'title = "t"\nmethod = [{kill}]\nthresholds.failover = true')
+    with pytest.raises(DrillError, match="new_leader"):
+        find(str(path))
 
 
 def test_command_fault_is_refused_on_a_cluster(shop):

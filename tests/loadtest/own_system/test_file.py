@@ -236,3 +236,35 @@ def test_neighbour_that_another_module_hides_is_named(shop, module, is_hidden):
 
 def test_time_of_the_users_own_is_allowed_beside_the_declared_one(shop):
     assert load_system(shop.write("timeout = 30\ntimeout_s = 3"))[0].timeout_s == 3
+
+
+@pytest.mark.parametrize(
+    ("members", "connection", "retries"),
+    [
+        ("", "pool", 0),
+        ("connection = 'terminal'\non_unknown = 'give up'\nretries = 2", "terminal", 2),
+        ("connection = 'host=127.0.0.1 dbname=terminal'\nretries = 2", "pool", 0),
+        ("on_unknown = 'give up'\nconnection = None\nretries = object()", "pool", 0),
+    ],
+)
+def test_connection_and_retries_are_read_and_the_users_own_attributes_left_alone(
+    shop, in_process, members, connection, retries
+):
+    file, _ = load_system(shop.write(members))
+    assert (file.connection, file.retries) == (connection, retries)
+
+
+@pytest.mark.parametrize(
+    ("members", "words"),
+    [
+        ("connection = 'terminals'", "did you mean 'terminal'"),
+        *(
+            (f"on_unknown = 'give up'\nretries = {n}", "retries")
+            for n in ("-1", "1.5", "'2'", "True")
+        ),
+        ("faults = {'down': Commands('a', 'b', 'c', active=None)}", "active"),
+    ],
+)
+def test_wrong_connection_retries_or_active_is_refused(shop, in_process, members, words):
+    with pytest.raises(InputError, match=words):
+        load_system(shop.write(members))

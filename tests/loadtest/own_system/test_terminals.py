@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections import Counter
 from functools import partial
 
 import msgspec
@@ -9,6 +10,7 @@ import pytest
 
 from kessai_client.retry import RetryPolicy
 from loadtest.client.history import Result, gathered
+from loadtest.evidence.attribution import Stage, attribute
 from loadtest.load import terminal_loop
 from loadtest.load.own_system import environment, terminals
 from loadtest.load.own_system.file import load_system
@@ -69,6 +71,38 @@ def pay_once(shop, in_process, monkeypatch):
 async def test_unknown_outcome_is_handled_as_declared(shop, pay_once, policy, result, calls):
     last = await pay_once(f"{LOSES_FIRST_RESPONSE}\n    on_unknown = {policy!r}")
     assert (last.result, shop.bookings()) == (result, calls)
+
+
+@pytest.mark.parametrize("deadline_ms", [1e6, 1])
+@pytest.mark.parametrize(("policy", "reversals"), [("reverse", 1), ("give up", 0)])
+async def test_terminal_retries_as_often_as_declared_and_then_applies_its_policy(
+    shop, pay_once, monkeypatch, policy, reversals, deadline_ms
+):
+    monkeypatch.setattr(terminal_loop, "RetryPolicy", partial(RetryPolicy, deadline_ms=deadline_ms))
+    members = f"""
+        on_unknown = {policy!r}
+        retries = 2
+        timeout_s = 60
+        def pay(self, payment):
+            return book("repeat" if payment.is_repeat else "pay", 0) or Outcome.UNKNOWN
+        def reverse(self, payment):
+            return book("reverse", 0) or Outcome.APPROVED
+    """
+    last = await pay_once(members)
+    assert last.result in (Result.REVERSED, Result.REFUSED)
+    assert shop.bookings() == Counter(pay=1, repeat=2, reverse=reversals)
+
+
+async def test_limited_retry_that_is_answered_is_not_reversed(shop, pay_once):
+    last = await pay_once(f"{LOSES_FIRST_RESPONSE}\n    on_unknown = 'reverse'\n    retries = 1")
+    assert (last.result, last.exchange.unanswered) == (Result.OK, 1)
+    assert shop.bookings() == {"pay": 1, "repeat": 1}
+
+
+async def test_wait_for_a_connection_is_a_stage_of_the_latency(pay_once):
+    last = await pay_once("timeout_s = 60\ndef __init__(self): time.sleep(0.1)")
+    (request,) = attribute(gathered([msgspec.structs.replace(last, lag_ms=0)]))
+    assert request.stages[Stage.CONNECTING] >= 100
 
 
 async def test_decline_is_a_refusal_and_so_ends_no_downtime(pay_once):

@@ -1,0 +1,100 @@
+"""Judges a user's `healthy` or `active` command by a result that holds.
+
+One run proves little: a check can be slow once, and a replica can look caught up for a moment.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable
+from typing import Final
+
+from deploy.clusters.clock import Clock
+
+TIMES: Final = 3
+"""A result counts once it has come this often in a row."""
+
+_PAUSE_S: Final = 0.1
+_MIN_RUN_S: Final = 3.0
+
+_RUN_FACTOR: Final = 5
+"""A run has failed if it takes this many times as long as the slowest one before the fault."""
+
+
+class Check:
+    """A command whose exit status is a state of the system. `run` takes its time limit.
+
+    `has_glimpsed` says whether `watch` has seen its result at least once.
+    """
+
+    def __init__(self, run: Callable[[float], int], clock: Clock, max_run_s: float) -> None:
+        self._run = run
+        self._clock = clock
+        self.max_run_s = max_run_s
+        self.flicker_s = 0.0
+        self.last_failure = 0
+        self.has_glimpsed = False
+
+    def settles(self, *, succeeds: bool, within_s: float, times: int = TIMES) -> bool:
+        """Wait until the command succeeds, or fails, so many `times` in a row."""
+        until_ms = self._clock.now_ms() + 1000 * within_s
+
+        def go_on(streak: int) -> bool:
+            self._clock.sleep(_PAUSE_S)
+            return streak > 0 or self._clock.now_ms() < until_ms
+
+        return self._repeat(succeeds, times, 0.0, go_on)
+
+    def watch(self, *, succeeds: bool, stop: threading.Event) -> bool:
+        """Do what `settles` does until `stop` is set, and for longer than the command flickers."""
+
+        def go_on(streak: int) -> bool:
+            self.has_glimpsed |= streak > 0
+            # A result is checked again at once, because the system may overcome its fault soon.
+            return not stop.wait(0.0 if 0 < streak < TIMES else _PAUSE_S)
+
+        return self._repeat(succeeds, TIMES, self.flicker_s, go_on)
+
+    def learn_usual(self, within_s: float) -> bool:
+        """Run the command under load until it has succeeded `TIMES` times, and return if it has.
+
+        They need not be in a row, because a replica under load is caught up only now and then.
+        Fits `max_run_s` to the successes, and sets `flicker_s` to a time for which a
+        command that failed in between is unlikely to keep failing by chance.
+        """
+        began_ms = self._clock.now_ms()
+        successes = 0
+        slowest_s = 0.0
+        while successes < TIMES:
+            run_ms = self._clock.now_ms()
+            if self._succeeds():
+                successes += 1
+                slowest_s = max(slowest_s, (self._clock.now_ms() - run_ms) / 1000)
+            elif (waited_s := (self._clock.now_ms() - began_ms) / 1000) >= within_s:
+                return False
+            else:
+                self.flicker_s = 2 * waited_s
+            self._clock.sleep(_PAUSE_S)
+        self.max_run_s = max(_MIN_RUN_S, _RUN_FACTOR * slowest_s)
+        return True
+
+    def _repeat(
+        self, succeeds: bool, times: int, for_s: float, go_on: Callable[[int], bool]
+    ) -> bool:
+        """Run the command until a result has held `times` and `for_s`, or `go_on` says no."""
+        streak = 0
+        since_ms = math.inf
+        while True:
+            streak = streak + 1 if self._succeeds() == succeeds else 0
+            if streak == 1:
+                since_ms = self._clock.now_ms()
+            if streak >= times and self._clock.now_ms() - since_ms >= 1000 * for_s:
+                return True
+            if not go_on(streak):
+                return False
+
+    def _succeeds(self) -> bool:
+        status = self._run(self.max_run_s)
+        self.last_failure = status or self.last_failure
+        return status == 0

@@ -1,0 +1,80 @@
+"""Derives the time limits of a drill on a user's own system from the drill, and finds conflicts.
+
+A limit that ends a drill before its own thresholds do would spend a failover without a verdict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from deploy.inputs.values import InputError
+from loadtest.drills.control.guard import SafetyLimits
+from loadtest.drills.definition.drill import Drill, likely_mistakes
+from loadtest.drills.faults.command import Command
+from loadtest.drills.steps.load import Hold, Steady
+from loadtest.drills.steps.repair import Heal
+
+_MARGIN_S: Final = 10.0
+"""The guard sees whole seconds, and a missed limit should show by how much it was missed."""
+
+_TO_STEADY_S: Final = 60.0
+
+
+def list_holds(drill: Drill) -> list[float]:
+    """Return the least time between each fault's `inject` and its `repair`."""
+    holds_s: list[float] = []
+    is_active = False
+    for step in drill.steps:
+        if isinstance(step, Command):
+            holds_s.append(0.0)
+        elif is_active and isinstance(step, Hold | Steady):
+            holds_s[-1] += step.for_s
+        if isinstance(step, Command | Heal):
+            is_active = isinstance(step, Command)
+    return holds_s
+
+
+def fit_timeout(drill: Drill, recover_s: float) -> float:
+    """Return a `longest_s` that leaves time for the waits, and for each fault's commands."""
+    waits_s = sum(step.for_s for step in drill.steps if isinstance(step, Hold | Steady))
+    # `inject`, `repair` and the recovery may each take `recover_s`.
+    return max(drill.longest_s, waits_s + 3 * recover_s * len(list_holds(drill)) + _TO_STEADY_S)
+
+
+def list_conflicts(drill: Drill) -> Iterator[str]:
+    """Yield each reason why a drill cannot show what it asks for."""
+    yield from likely_mistakes(drill)
+    if not drill.thresholds.failover:
+        return
+    limit_ms, holds_s = drill.thresholds.longest_gap_ms, list_holds(drill)
+    if limit_ms is None or not holds_s:
+        yield "thresholds.failover needs a fault and max_downtime_ms"
+    elif 1000 * min(holds_s) <= limit_ms:
+        yield (
+            f"thresholds.failover: a fault of {min(holds_s):g} s would be repaired before a "
+            f"failover is due; raise hold_s above the downtime limit of {limit_ms / 1000:g} s"
+        )
+
+
+def fit_limits(
+    drill: Drill, recover_s: float, *, abort_after_s: float | None, repair_after_s: float | None
+) -> SafetyLimits:
+    """Return the safety limits, with defaults that suit the drill. Raises `InputError`."""
+    limit_s = (drill.thresholds.longest_gap_ms or 0.0) / 1000
+    hold_s = max(list_holds(drill), default=0.0)
+    if abort_after_s is not None and abort_after_s < limit_s:
+        raise InputError(
+            f"--abort-after {abort_after_s:g} would end {drill.name} within its downtime limit of "
+            f"{limit_s:g} s; raise it or leave it out"
+        )
+    if repair_after_s is not None and repair_after_s <= hold_s:
+        raise InputError(
+            f"--repair-after {repair_after_s:g} would cut short the fault of {drill.name}, which "
+            f"lasts {hold_s:g} s; raise it or leave it out"
+        )
+    usual = SafetyLimits()
+    return SafetyLimits(
+        abort_after_s or max(usual.abort_after_s, limit_s + _MARGIN_S),
+        repair_after_s or max(usual.repair_after_s, recover_s + hold_s + _MARGIN_S),
+    )

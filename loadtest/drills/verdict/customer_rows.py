@@ -1,0 +1,37 @@
+"""The rows of a drill's verdict about the customers of a user's own system."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from loadtest.drills.verdict.checks import Measurements
+from loadtest.drills.verdict.rows import Row, RowMaker
+from loadtest.verdicts.checks import Metric
+from loadtest.verdicts.customer_text import describe_exercised, describe_outage
+from loadtest.verdicts.text import LABELS
+
+
+def customer_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
+    """Yield the outage if it tells more than the downtime, the customers, and what was tested."""
+    impact, figures, listing = measured.impact, measured.figures, measured.target.listing
+    if not (impact and figures and listing):
+        return
+    statuses = {
+        rows.checks[key].status
+        for key in ((Metric.OUTAGE, ""), (Metric.DOWNTIME, ""))
+        if key in rows.checks
+    }
+    if impact.exceeds(figures.longest_gap_ms) or (impact.affected and len(statuses) > 1):
+        names = LABELS[Metric.OUTAGE], "一部の顧客の停止時間"
+        yield rows.make(Metric.OUTAGE, *names, describe_outage(impact))
+    if check := rows.checks.get((Metric.NEEDED_REPAIR, "")):
+        value = "not before the repair" if check.value else "before the repair"
+        yield rows.make(Metric.NEEDED_REPAIR, "failover", "フェイルオーバー", value, "required")
+    value = f"{impact.affected:,} of {impact.customers:,}"
+    if impact.affected:
+        waited = impact.affected - impact.turned_away
+        value += f" ({impact.turned_away:,} turned away, {waited:,} kept waiting)"
+    yield Row("customers affected", "影響を受けた顧客", value)
+    yield Row(
+        "exercised", "試験した再送と取消", describe_exercised(impact, len(listing.repeated)).en
+    )

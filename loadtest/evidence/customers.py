@@ -1,0 +1,280 @@
+"""Measures what the customers of a user's own system met, including a partial outage.
+
+Downtime ends when any payment completes, which suits one leader, but not shards or a pool. Here:
+
+- A customer is *affected* if they are turned away, or wait longer than `timeout_s`. They are turned
+  away when their terminal says so, however long its reversal then takes.
+- The wait behind a terminal's previous sale counts only as far as that sale was slower than usual.
+  The rest depends on the number of terminals, and a slow but healthy system has it too.
+- An *outage* is a burst of affected sales, among all sales or among those of one terminal. Bursts
+  that follow each other closely are one outage. Any other affected sale counts alone, for its wait.
+  Like downtime, an outage leaves out the time that the reply which ends it usually takes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from deploy.downtime import OUTAGE_MS
+from loadtest.client.history import SETTLED, History, Result
+from loadtest.evidence.bursts import find_bursts
+from loadtest.evidence.charges import SystemFile, terminal_number
+from loadtest.evidence.metrics import quantile_of_sorted
+from loadtest.evidence.payments import MAX_REFUSED_PERCENT, is_new_payment
+
+_CALM_SALES: Final = 100
+_CALM_MS: Final = 5_000.0
+"""Two bursts are apart after `_CALM_SALES` and `OUTAGE_MS`, or at a low rate after this long."""
+
+_USUAL_QUANTILE: Final = 0.95
+_MAX_USUAL_SHARE: Final = 0.9
+
+_GAPS_TO_END: Final = 3
+"""A burst may still be going on until this many of its mean gaps have passed without a failure."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Impact:
+    """What a run did to the customers of a user's own system, and what it exercised."""
+
+    customers: int
+    affected: int
+
+    turned_away: int
+    """The affected customers who were told "not approved". The others waited."""
+
+    outage_ms: float
+    outage_at_ms: float
+
+    outage_ongoing: bool = False
+    """Whether the run ended in an outage, so that `outage_ms` is only a lower bound."""
+
+    needed_repair: bool = False
+    """Whether an outage lasted until a repair began."""
+
+    retried: int = 0
+    """The payments that were sent again after an attempt that may have arrived."""
+
+    reversed: int = 0
+
+    @property
+    def bounded_outage_ms(self) -> float | None:
+        """The longest outage; None if it has no upper bound, or there was no customer."""
+        return None if self.outage_ongoing or not self.customers else self.outage_ms
+
+    def exceeds(self, downtime_ms: float) -> bool:
+        """Whether some customers' outage was clearly longer than the time without any payment."""
+        return self.outage_ms > downtime_ms + OUTAGE_MS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Conditions:
+    """What a run's outages are measured against. The defaults suit a load test."""
+
+    system: SystemFile
+
+    allowed_percent: float = MAX_REFUSED_PERCENT
+    """The refusals that the user accepts. As many as occur before a fault are then no outage."""
+
+    steady_ms: float = -math.inf
+    disturbed_ms: float = math.inf
+
+    repairs: Sequence[tuple[float, float]] = ()
+    """When each repair began and ended."""
+
+
+class _Sale(NamedTuple):
+    """`freed_ms` is when its terminal could go on. `told_ms` is infinite without an outcome."""
+
+    due_ms: float
+    terminal: int
+    sent_ms: float
+    freed_ms: float
+    told_ms: float
+    is_served: bool
+    is_retried: bool
+
+
+class _Affected(NamedTuple):
+    """An affected sale, with its position among all sales and among those of its terminal."""
+
+    position: int
+    terminal: int
+    turn: int
+    from_ms: float
+    to_ms: float
+    is_turned_away: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Outage:
+    """`over_ms` is later than `to_ms` if customers might still have been turned away until then."""
+
+    first: int
+    last: int
+    from_ms: float
+    to_ms: float
+    over_ms: float
+
+
+def measure_impact(history: History, conditions: Conditions) -> Impact:
+    """Count a run's affected customers, and find its longest outage."""
+    sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
+    affected = list(
+        _list_affected(sales, _usual_response_ms(history, sales, conditions), conditions)
+    )
+    measured = [sale for sale in affected if sales[sale.position].due_ms >= conditions.steady_ms]
+    outages = list(_list_outages(measured, sales, _usual_share(affected, sales, conditions)))
+    end_ms = max((line.heard_ms for line in history.heard), default=0.0)
+    length_ms, at_ms = max(
+        ((min(end_ms, outage.to_ms) - outage.from_ms, outage.from_ms) for outage in outages),
+        default=(0.0, 0.0),
+    )
+    repaired_ms = max((ended_ms for _, ended_ms in conditions.repairs), default=-math.inf)
+    return Impact(
+        customers=len(sales),
+        affected=len(affected),
+        turned_away=sum(sale.is_turned_away for sale in affected),
+        outage_ms=round(max(0.0, length_ms), 3),
+        outage_at_ms=round(at_ms, 3),
+        outage_ongoing=any(
+            outage.over_ms == math.inf and outage.to_ms > repaired_ms + OUTAGE_MS
+            for outage in outages
+        ),
+        needed_repair=any(_lasted_until_repair(outage, conditions) for outage in outages),
+        retried=sum(sale.is_retried for sale in sales),
+        reversed=sum(bool(intent.instead_of) for intent in history.intents),
+    )
+
+
+def _list_sales(history: History, system: SystemFile) -> Iterator[_Sale]:
+    for group in history.groups():
+        first_results = {line.ask: line for line in reversed(group.heard)}
+        for intent in filter(is_new_payment, group.intents):
+            terminal = terminal_number(intent.request.terminal)
+            first, last = first_results.get(intent.ask), group.final.get(intent.ask)
+            if first is None or last is None:
+                due_ms = intent.intended_ms
+                yield _Sale(due_ms, terminal, intent.written_ms, math.inf, math.inf, False, False)
+                continue
+            told_ms = last.heard_ms
+            is_answered = last.result in SETTLED or last.result is Result.REFUSED
+            if not is_answered:
+                is_reversed = last.result is Result.REVERSED or system.on_unknown == "reverse"
+                told_ms = first.heard_ms if is_reversed else math.inf
+            unanswered = last.exchange.unanswered if last.exchange else 0
+            is_served = last.result in SETTLED
+            is_retried = unanswered > 1 or (unanswered == 1 and is_served)
+            times_ms = first.sent_ms, first.heard_ms, told_ms
+            yield _Sale(intent.intended_ms, terminal, *times_ms, is_served, is_retried)
+
+
+def _usual_response_ms(history: History, sales: Iterable[_Sale], conditions: Conditions) -> float:
+    """Return how long the slower replies took before the first fault."""
+    calm = (sale for sale in sales if sale.is_served and sale.told_ms < conditions.disturbed_ms)
+    times_ms = (sale.told_ms - sale.sent_ms for sale in calm)
+    in_time_ms = (ms for ms in times_ms if ms <= 1000 * conditions.system.timeout_s)
+    return quantile_of_sorted(history.scratch.sort(in_time_ms, float), _USUAL_QUANTILE)
+
+
+def _list_affected(
+    sales: Iterable[_Sale], usual_ms: float, conditions: Conditions
+) -> Iterator[_Affected]:
+    timeout_ms = 1000 * conditions.system.timeout_s
+    free_ms: defaultdict[int, float] = defaultdict(lambda: -math.inf)
+    turns: defaultdict[int, int] = defaultdict(int)
+    for position, sale in enumerate(sales):
+        # When the terminal would have been free, had its usual replies taken no time.
+        start_ms = min(sale.sent_ms, max(sale.due_ms, free_ms[sale.terminal]))
+        free_ms[sale.terminal] = start_ms + max(0.0, sale.freed_ms - sale.sent_ms - usual_ms)
+        turns[sale.terminal] += 1
+        took_ms = sale.told_ms - sale.sent_ms
+        queued_ms = start_ms - sale.due_ms
+        if not sale.is_served:
+            to_ms = sale.told_ms
+        elif took_ms > timeout_ms:
+            to_ms = sale.told_ms - usual_ms
+        elif queued_ms + took_ms > timeout_ms:
+            to_ms = start_ms + took_ms - usual_ms
+        else:
+            continue
+        from_ms = min(to_ms, sale.sent_ms - queued_ms)
+        is_turned_away = not sale.is_served and sale.told_ms < math.inf
+        yield _Affected(
+            position, sale.terminal, turns[sale.terminal], from_ms, to_ms, is_turned_away
+        )
+
+
+def _usual_share(
+    affected: Iterable[_Affected], sales: Sequence[_Sale], conditions: Conditions
+) -> float:
+    """Return the share of affected sales that is no outage: 1%, or what the user has accepted."""
+    calm = sum(sale.due_ms < conditions.disturbed_ms for sale in sales)
+    failed = sum(sale.position < calm for sale in affected)
+    at_most = (failed + 3 * math.sqrt(failed)) / max(1, calm)  # the calm period is short
+    accepted = min(at_most, conditions.allowed_percent / 100, _MAX_USUAL_SHARE)
+    return max(MAX_REFUSED_PERCENT / 100, accepted)
+
+
+def _list_outages(
+    affected: Sequence[_Affected], sales: Sequence[_Sale], usual_share: float
+) -> Iterator[_Outage]:
+    """Yield the bursts among all sales, those of single terminals, and each remaining sale."""
+    bursts = find_bursts([sale.position for sale in affected], usual_share)
+    yield from _join(_to_outage(affected[burst.start : burst.stop], sales) for burst in bursts)
+    in_bursts = {index for burst in bursts for index in burst}
+    by_terminal: defaultdict[int, list[_Affected]] = defaultdict(list)
+    for index, sale in enumerate(affected):
+        if index not in in_bursts:
+            by_terminal[sale.terminal].append(sale)
+            yield _Outage(sale.position, sale.position, sale.from_ms, sale.to_ms, sale.to_ms)
+    for strays in by_terminal.values():
+        for burst in find_bursts([sale.turn for sale in strays], usual_share, len(by_terminal)):
+            yield _to_outage(strays[burst.start : burst.stop], sales)
+
+
+def _to_outage(burst: Sequence[_Affected], sales: Sequence[_Sale]) -> _Outage:
+    first, last = burst[0].position, burst[-1].position
+    to_ms = over_ms = max(sale.to_ms for sale in burst)
+    if burst[-1].is_turned_away:
+        later = last + math.ceil(_GAPS_TO_END * (last - first + 1) / len(burst))
+        over_ms = max(to_ms, sales[later].due_ms if later < len(sales) else math.inf)
+    return _Outage(first, last, min(sale.from_ms for sale in burst), to_ms, over_ms)
+
+
+def _join(outages: Iterable[_Outage]) -> list[_Outage]:
+    """Join neighbours that had no real calm between them, as when a system flaps."""
+    joined: list[_Outage] = []
+    for outage in outages:
+        if joined and not _are_apart(joined[-1], outage):
+            earlier = joined.pop()
+            outage = replace(
+                outage,
+                first=earlier.first,
+                from_ms=min(earlier.from_ms, outage.from_ms),
+                to_ms=max(earlier.to_ms, outage.to_ms),
+                over_ms=max(earlier.to_ms, outage.over_ms),
+            )
+        joined.append(outage)
+    return joined
+
+
+def _are_apart(earlier: _Outage, later: _Outage) -> bool:
+    calm_ms = later.from_ms - earlier.to_ms
+    has_enough_sales = later.first - earlier.last > _CALM_SALES
+    return calm_ms >= (OUTAGE_MS if has_enough_sales else _CALM_MS)
+
+
+def _lasted_until_repair(outage: _Outage, conditions: Conditions) -> bool:
+    """Whether an outage began well before a repair, and was not over when that started."""
+    # One lost reply can straddle the start of a repair by chance.
+    is_single = outage.first == outage.last
+    least_ms = OUTAGE_MS + (1000 * conditions.system.timeout_s if is_single else 0.0)
+    return any(
+        outage.from_ms + least_ms <= began_ms <= outage.over_ms
+        for began_ms, _ in conditions.repairs
+    )

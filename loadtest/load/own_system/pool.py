@@ -1,0 +1,297 @@
+"""Lends connections to a user's system, and opens new ones calmly.
+
+An outage makes every waiting payment ask for a connection several times a second. Opening them all
+would use up the generator's CPU and the server's connection limit, and so prolong the outage that
+is being measured. The pool therefore opens one connection every `_PACE_S`. While the system answers
+it may open more, and doubles its size with each round, as a slow system needs many.
+
+An error closes only its own connection. The others may be just as stuck, as a real client's are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import math
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from deploy.inputs.values import InputError
+from loadtest.client.system import Outcome, Payment
+from loadtest.evidence.charges import SystemFile
+from loadtest.load.own_system.file import load_system
+from loadtest.load.own_system.threads import (
+    ADVICE,
+    NO_REPLY,
+    CallResult,
+    Connection,
+    UserCode,
+    call_on_thread,
+)
+
+MAX_HANGING: Final = 10_000
+
+_PACE_S: Final = 0.1
+"""This is also the most that pacing adds to a measured downtime."""
+
+_FIRST_AT_ONCE: Final = 4
+_FAILURES_IN_A_ROW: Final = 4  # fewer happen by chance in a partial outage
+
+_STALE_AFTER_S: Final = 2.0  # servers close idle connections after as little as this
+_WARM_UP_S: Final = 60.0
+_CLOSE_S: Final = 2.0
+_POLL_INTERVAL_S: Final = 0.01
+
+_NOT_CONNECTED: Final = CallResult(None, "timeout")
+NO_TURN: Final = CallResult(None, "no free connection")
+"""The system accepts connections, and only the pool's own pace or limit kept the caller waiting."""
+
+
+class _State(enum.Enum):
+    """A connection that is HANGING has missed its timeout, and counts towards no limit."""
+
+    OPENING = enum.auto()
+    OPEN = enum.auto()
+    CLOSING = enum.auto()
+    HANGING = enum.auto()
+    ENDED = enum.auto()
+
+
+@dataclass(slots=True, eq=False)
+class _Group:
+    """The connections of one terminal, or those that all terminals share."""
+
+    terminal: int | None
+    limit: float
+    counts: dict[_State, int] = field(default_factory=lambda: dict.fromkeys(_State, 0))
+    idle: deque[Lease] = field(default_factory=deque)
+    waiting: dict[bool, dict[asyncio.Future[Lease | CallResult], None]] = field(
+        default_factory=lambda: {False: {}, True: {}}
+    )
+    """The callers without a connection, in order, by whether they have been sent before."""
+
+    @property
+    def needs_connection(self) -> bool:
+        """Whether somebody waits who has no connection on the way, and there is room for one."""
+        opening = self.counts[_State.OPENING]
+        size = opening + self.counts[_State.OPEN] + self.counts[_State.CLOSING]
+        return sum(map(len, self.waiting.values())) > opening and size < self.limit
+
+    def answer_next(self, answer: Lease | CallResult) -> bool:
+        """Answer the caller whose turn it is, and return whether there was one.
+
+        New payments go first. Retries to a dead shard would otherwise use up every connection, and
+        turn a partial outage into a total one.
+        """
+        for futures in self.waiting.values():
+            while futures:
+                future = next(iter(futures))
+                del futures[future]
+                if not future.done():
+                    future.set_result(answer)
+                    return True
+        return False
+
+
+@dataclass(slots=True, eq=False)
+class Lease:
+    """A connection, and what its pool knows about it."""
+
+    group: _Group
+    connection: Connection = field(init=False)
+    state: _State = _State.ENDED
+    idle_since_s: float = 0.0
+    timer: asyncio.TimerHandle | None = None
+
+
+class ConnectionPool:
+    """Up to `limit` shared connections, or one for each terminal. Event loop only.
+
+    Connecting and replying each get `timeout_s`. A payment is handed only to a connection that is
+    already open, so one that opens too late cannot send a payment after its reversal. Methods
+    raise `InputError` for a faulty file.
+    """
+
+    def __init__(
+        self, code: UserCode, timeout_s: float, *, per_terminal: bool, limit: float = math.inf
+    ) -> None:
+        self._code = code
+        self._timeout_s = timeout_s
+        self._shared = None if per_terminal else _Group(None, limit)
+        self._groups: dict[int, _Group] = {}
+        self._counts = dict.fromkeys(_State, 0)
+        self._short: dict[_Group, None] = {}  # the groups that may need a connection, in order
+        self._pace_timer: asyncio.TimerHandle | None = None
+        self._opened_at_s = -math.inf
+        self._failures = 0
+        self._after_waiting = _NOT_CONNECTED
+        self._max_idle_s = math.inf
+
+    async def warm_up(self, terminals: range) -> None:
+        """Connect each terminal, or open one shared connection, so that no payment waits."""
+
+        async def connect(terminal: int) -> None:
+            if isinstance(lease := await self.acquire(terminal, within_s=_WARM_UP_S), Lease):
+                self.release(lease)
+
+        await asyncio.gather(*map(connect, terminals[:1] if self._shared else terminals))
+
+    async def acquire(
+        self, terminal: int, *, is_retry: bool = False, within_s: float | None = None
+    ) -> Lease | CallResult:
+        """Return an open connection for a terminal, or why there is none."""
+        group = self._shared or self._groups.get(terminal)
+        if group is None:
+            group = self._groups[terminal] = _Group(terminal, 1)
+        # The connections take turns, so that none goes stale unless there are too many.
+        stale_s = time.monotonic() - self._max_idle_s
+        while len(group.idle) > 1 and group.idle[0].idle_since_s < stale_s:
+            self.discard(group.idle.popleft())
+        if group.idle:
+            return group.idle.popleft()
+        if self._counts[_State.HANGING] >= MAX_HANGING:
+            path = self._code.path
+            raise InputError(f"{path}: {MAX_HANGING:,} calls have not returned; {ADVICE}")
+        future: asyncio.Future[Lease | CallResult] = asyncio.get_running_loop().create_future()
+        group.waiting[is_retry][future] = None
+        try:
+            self._open_for(group)
+            await asyncio.wait([future], timeout=within_s or self._timeout_s)
+        finally:
+            group.waiting[is_retry].pop(future, None)
+        return future.result() if future.done() else self._after_waiting
+
+    async def call(self, lease: Lease, method: str, payment: Payment) -> CallResult:
+        """Make one call, and then keep the connection unless its outcome is unknown."""
+        idle_s = time.monotonic() - lease.idle_since_s
+        try:
+            result = await lease.connection.call(method, payment, self._timeout_s)
+        except BaseException:
+            self.discard(lease)
+            raise
+        if result.outcome is not Outcome.UNKNOWN:
+            self._failures = 0
+            self.release(lease)
+            return result
+        self._failures += 1
+        if result is not NO_REPLY and result.cause and idle_s >= _STALE_AFTER_S:
+            # The server may close idle connections, and each would cost a payment its outcome.
+            self._max_idle_s = _STALE_AFTER_S / 2
+        self.discard(lease, is_hanging=result is NO_REPLY)
+        return result
+
+    def release(self, lease: Lease) -> None:
+        """Keep an open connection for the next call."""
+        lease.idle_since_s = time.monotonic()
+        if not lease.group.answer_next(lease):
+            lease.group.idle.append(lease)
+        self._open_needed()
+
+    def discard(self, lease: Lease, *, is_hanging: bool = False) -> None:
+        """Close a connection that is not idle."""
+        lease.connection.close()
+        self._move(lease, _State.HANGING if is_hanging else _State.CLOSING)
+        self._open_for(lease.group)
+
+    async def close(self) -> None:
+        """Close the idle connections, and wait briefly for all threads to end."""
+        until_s = time.monotonic() + _CLOSE_S
+        while time.monotonic() < until_s:
+            for group in [self._shared] if self._shared else self._groups.values():
+                while group.idle:
+                    self.discard(group.idle.pop())
+            if not any(count for state, count in self._counts.items() if state is not _State.ENDED):
+                return
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+    def _move(self, lease: Lease, state: _State) -> None:
+        """Change a connection's state, and limit how long it may take to open or close."""
+        for counts in (self._counts, lease.group.counts):
+            counts[lease.state] -= 1
+            counts[state] += 1
+        lease.state = state
+        if lease.timer:
+            lease.timer.cancel()
+        if state in (_State.OPENING, _State.CLOSING):
+            loop = asyncio.get_running_loop()
+            lease.timer = loop.call_later(self._timeout_s, self._abandon, lease)
+
+    def _open_for(self, group: _Group) -> None:
+        self._short[group] = None
+        self._open_needed()
+
+    def _open_needed(self) -> None:
+        """Start opening connections for those who wait, as far as the pace allows."""
+        while self._short:
+            group = next(iter(self._short))
+            if not group.needs_connection:
+                del self._short[group]
+            elif (wait_s := self._time_to_next_s()) > 0:
+                if self._pace_timer is None:
+                    self._pace_timer = asyncio.get_running_loop().call_later(wait_s, self._on_pace)
+                return
+            else:
+                self._open(group)
+
+    def _time_to_next_s(self) -> float:
+        """Return how long it is until another connection may be opened."""
+        has_room = self._counts[_State.OPENING] < _FIRST_AT_ONCE + self._counts[_State.OPEN]
+        if has_room and self._failures < _FAILURES_IN_A_ROW:
+            return 0.0
+        return self._opened_at_s + _PACE_S - time.monotonic()
+
+    def _on_pace(self) -> None:
+        self._pace_timer = None
+        self._open_needed()
+
+    def _open(self, group: _Group) -> None:
+        """Start one connection's thread. If none can be started, the next caller gets the error."""
+        lease = Lease(group)
+        self._opened_at_s = time.monotonic()
+        callbacks = partial(self._on_opened, lease), partial(self._on_ended, lease)
+        try:
+            lease.connection = Connection(self._code, group.terminal, *callbacks)
+        except InputError as problem:
+            for futures in group.waiting.values():
+                while futures:
+                    futures.popitem()[0].set_exception(problem)
+        else:
+            self._move(lease, _State.OPENING)
+
+    def _on_opened(self, lease: Lease, failure: str) -> None:
+        """Use a new connection, even a late one. Pass a failure on to one caller."""
+        group = lease.group
+        self._after_waiting = _NOT_CONNECTED if failure else NO_TURN
+        if failure:
+            self._failures += 1
+            group.answer_next(CallResult(None, failure))
+            self._on_ended(lease)
+        elif group.counts[_State.OPEN] >= group.limit:  # a late one has taken its place
+            self.discard(lease)
+        else:
+            self._move(lease, _State.OPEN)
+            self.release(lease)
+
+    def _abandon(self, lease: Lease) -> None:
+        self._failures += 1
+        self._after_waiting = _NOT_CONNECTED
+        self._move(lease, _State.HANGING)
+        self._open_for(lease.group)
+
+    def _on_ended(self, lease: Lease) -> None:
+        self._move(lease, _State.ENDED)
+        self._open_for(lease.group)
+
+
+def open_pool(file: SystemFile, limit: float = math.inf) -> ConnectionPool:
+    """Run the user's file, and return a pool of its connections. Raises `InputError`."""
+    path = Path(file.path)
+    _, system = call_on_thread(load_system, path, file.sha256)  # it may run an event loop itself
+    per_terminal = file.connection == "terminal"
+    return ConnectionPool(
+        UserCode(system, path), file.timeout_s, per_terminal=per_terminal, limit=limit
+    )

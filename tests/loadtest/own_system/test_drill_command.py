@@ -1,0 +1,158 @@
+"""The verdicts of `kessai drill run --system`, end to end."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.loadtest.own_system.results import (
+    LEAKS,
+    SECRET,
+    WITH_TOKEN,
+    affected,
+    assert_no_secret,
+    count_duplicates,
+)
+
+
+@pytest.mark.soak(ci=True)
+def test_drill_counts_duplicates_as_the_system_does_and_seals_no_secret(shop):
+    shop.write(LEAKS)
+    done = shop.run(*shop.drill_arguments, "--json", **WITH_TOKEN)
+    (result,) = json.loads(done.stdout)["runs"]
+    assert done.returncode == 1, done.stderr
+    assert affected(result) == {"extra_charge": count_duplicates(shop), "missing_charge": 0}
+    assert count_duplicates(shop) > 0
+    assert "s after the repair" in done.stderr.splitlines()[-1]
+    assert not shop.is_down
+
+    assert shop.run("verify", "latest").returncode == 0
+    assert shop.run("report", "latest", "--out", shop.folder / "page/report.html").returncode == 0
+    assert_no_secret(Path(result["evidence"]), shop.folder / "page")
+    assert SECRET not in done.stdout
+    (log,) = (shop.state / "system-logs").iterdir()
+    assert f"ConnectionError: env-{SECRET}" in log.read_text()
+    assert log.stat().st_mode & 0o077 == 0
+
+
+KEYS_STAY_BEHIND = """
+    faults = {"down": Commands("touch down promoted", "rm down", "test ! -e down")}
+    def pay(self, payment):
+        key = f"key-{os.path.exists('promoted')}-{payment.id}"
+        if not os.path.exists(key):
+            Path(key).touch()
+            book(payment.id, payment.amount)
+        return Outcome.APPROVED
+"""
+
+
+def answer_if(condition, reply):
+    """Return a `pay` that books nothing while the condition holds."""
+    return f"usual = pay\ndef pay(s, payment): return {reply} if {condition} else s.usual(payment)"
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize(
+    ("members", "status", "words"),
+    [
+        ("", 0, "as listed"),
+        ("del charges", 2, "no method charges"),
+        ("def charges(self, p): return []", 3, "lists nothing"),
+        (
+            "def charges(self, p): return [e for e in read_book() if e[0].startswith(p)][:20]",
+            2,
+            "one page",
+        ),
+        (
+            "def charges(self, p): return read_book() if len(read_book()) < 9 else 1 / 0",
+            2,
+            "ZeroDivisionError",
+        ),
+        (answer_if("payment.terminal == 7", "None"), 3, "pay returned None"),
+        (
+            answer_if("os.path.exists('down')", "Outcome.APPROVED"),
+            1,
+            "lost payments",
+        ),
+        (
+            answer_if("os.path.exists('down')", "Outcome.DECLINED"),
+            1,
+            "refused",
+        ),
+        ("faults = {'down': Commands('true', 'true', 'true')}", 2, "no effect observed"),
+        (
+            "usual = pay\ndef pay(self, payment):\n"
+            "    if payment.is_repeat and payment.id in dict(read_book()):\n"
+            "        return Outcome.UNKNOWN\n"
+            "    return self.usual(payment)",
+            0,
+            "duplicate charges",
+        ),
+        (KEYS_STAY_BEHIND, 1, "duplicate charges: 20"),
+        ("def __init__(self): __import__('signal').signal(1, 1)", 3, "connecting raised"),
+        (
+            "faults = {'down': Commands('touch down', 'rm down; false', 'test ! -e down')}",
+            2,
+            "STILL BE ACTIVE",
+        ),
+    ],
+    ids=[
+        *("correct", "no list", "empty list", "one page", "list breaks", "returns None later"),
+        *("loses payments", "outage as declines", "fault does nothing"),
+        *("known id gets an error", "standby lacks the keys", "needs the main thread"),
+        "repair fails",
+    ],
+)
+def test_only_a_correct_system_and_file_pass_a_drill(shop, members, status, words):
+    shop.write(members)
+    done = shop.run(*shop.drill_arguments)
+    assert (done.returncode, shop.is_down) == (status, False), done.stdout + done.stderr
+    assert words in (done.stderr if status == 3 else done.stdout).splitlines()[-1]
+
+
+@pytest.mark.soak(ci=True)
+def test_drill_of_the_guide_has_a_verdict_for_a_system_that_takes_250_ms(shop):
+    shop.write(
+        "usual = pay\ndef pay(self, payment): return time.sleep(0.25) or self.usual(payment)"
+    )
+    shop.drill.write_text(
+        'title = "The server is down"\nmethod = [{ do = "command", target = "down" }]\nhold_s = 1\n'
+        "load = { rate = 50 }\nthresholds = { max_downtime_ms = 15000 }\n"
+    )
+    done = shop.run(*shop.drill_arguments)
+    assert done.returncode == 0, done.stdout.splitlines()[-1]
+
+
+@pytest.mark.soak(ci=True)
+def test_repeats_after_a_fault_hide_no_loss(shop):
+    shop.write("faults = {'down': Commands('touch down; rm book', 'rm down', 'test ! -e down')}")
+    done = shop.run(*shop.drill_arguments, "--json")
+    (result,) = json.loads(done.stdout)["runs"]
+    prefix = json.loads(Path(result["evidence"], "load-plan.json").read_text())["tag"][:5]
+    lost = result["figures"]["approved"] - sum(id_[:5] == prefix for id_ in shop.bookings())
+    assert affected(result)["missing_charge"] == lost > 20
+
+
+@pytest.mark.soak(ci=True)
+def test_dead_shard_fails_a_drill_and_the_report_counts_its_customers(shop):
+    dead = "os.path.exists('down') and payment.terminal % 4 == 1"
+    shop.write(
+        "on_unknown = 'reverse'\n"
+        "def reverse(self, payment):\n"
+        "    return book(payment.id, -dict(read_book()).get(payment.id, 0)) or Outcome.APPROVED\n"
+        "def pay(self, payment):\n"
+        f"    if {dead}:\n"
+        "        return book('ZZZZZ' + payment.id, 0) or Outcome.UNKNOWN\n"
+        "    book(payment.id, payment.amount)\n"
+        "    return Outcome.APPROVED"
+    )
+    shop.drill.write_text(shop.write_drill(hold_s=6).read_text().replace("30000", "3000"))
+    done = shop.run(*shop.drill_arguments, "--json", "--strict")
+    (result,) = json.loads(done.stdout)["runs"]
+    turned_away = sum(id_.startswith("ZZZZZ") for id_ in shop.bookings())
+    assert (done.returncode, result["impact"]["turned_away"]) == (1, turned_away)
+    assert "outage for some customers" in done.stderr.splitlines()[-1]
+    assert shop.run("verify", "latest").returncode == 0
+    report = shop.run("report", "latest", "--json", "--out", shop.folder / "report.html")
+    (line,) = json.loads(report.stdout)["comparison"]["lines"]
+    assert line["cells"][0]["affected"] == result["impact"]["affected"]

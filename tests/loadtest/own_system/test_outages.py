@@ -1,0 +1,208 @@
+"""The downtime limit bounds the outage that any customer meets, and nothing else."""
+
+import json
+import random
+
+import msgspec
+import pytest
+
+from loadtest.client.history import gathered
+from loadtest.evidence.bursts import find_bursts
+from loadtest.evidence.charges import Listing
+from loadtest.evidence.customers import Conditions, measure_impact
+from loadtest.evidence.ruling import Ruling
+from loadtest.reports.junit import junit_xml
+from loadtest.reports.verdict_text import describe_verdict
+from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.requests import check_outage
+from tests.loadtest.own_system.simulated import Simulated, system_file
+
+POLICIES = ["retry", "reverse"]
+SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak(ci=True)) for seed in range(2, 6))]
+
+
+def between(attempt, *periods):
+    return any(start <= attempt.at_s < end for start, end in periods)
+
+
+def dead_shard(shards, until_s=20):
+    return lambda attempt: between(attempt, (0, until_s)) and attempt.shard < 1 / shards
+
+
+def missed(verdict):
+    return {check.metric for check in verdict.measured_checks if check.status is Status.MISSED}
+
+
+PARTIAL = {
+    "one shard of 16": {"fails": dead_shard(16)},
+    "one shard of 16, at a low rate": {"fails": dead_shard(16, 90), "rate": 10, "hold_s": 90},
+    "half of the sales": {"fails": dead_shard(2)},
+    "some terminals hang": {
+        "fails": lambda a: between(a, (0, 20)) and a.terminal < 5,
+        "error_s": 2,
+    },
+    "one terminal is stuck": {
+        "fails": lambda a: between(a, (0, 20)) and a.terminal == 0,
+        "terminals": 50,
+    },
+    "a shard stays dead after a failover": {
+        "fails": lambda a: between(a, (0, 3)) or dead_shard(16)(a)
+    },
+    "the system flaps": {
+        "fails": lambda a: between(a, (0, 20)) and a.at_s % 5 < 4.5,
+    },
+}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("case", PARTIAL)
+def test_partial_outage_past_the_limit_fails(case, policy, seed):
+    verdict = Simulated(on_unknown=policy, seed=seed, **PARTIAL[case]).verdict(limit_s=10)
+    assert (verdict.ruling, missed(verdict)) == (Ruling.FAIL, {Metric.OUTAGE})
+
+
+def with_strays(fails):
+    return lambda attempt: fails(attempt) or attempt.luck < 1 / 200
+
+
+HARMLESS = {
+    "a total outage": {"fails": lambda a: between(a, (0, 9))},
+    "a total outage of a slow system": {
+        "fails": lambda a: between(a, (0, 8)),
+        "reply_s": lambda a: 1.0,
+        "terminals": 120,
+    },
+    "a total outage among stray errors": {"fails": with_strays(lambda a: between(a, (0, 9)))},
+    "a late outage, and another at the repair": {"fails": lambda a: between(a, (10, 16), (20, 26))},
+    "the same at a low rate": {"fails": lambda a: between(a, (2, 10), (20, 26)), "rate": 3},
+    "a shard that fails over": {"fails": dead_shard(16, 7)},
+}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("case", HARMLESS)
+def test_outage_within_the_limit_passes(case, policy, seed):
+    verdict = Simulated(on_unknown=policy, seed=seed, **HARMLESS[case]).verdict(10, failover=True)
+    assert verdict.ruling is Ruling.PASS, verdict.rows
+    assert verdict.impact.affected > 0
+
+
+HEALTHY = {
+    "one error in 200": {"fails": with_strays(lambda a: False)},
+    "replies take a second": {"reply_s": lambda a: 1.0, "terminals": 120},
+    "replies take up to 1.5 s": {"reply_s": lambda a: 0.5 + a.luck, "terminals": 120},
+}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("policy", [*POLICIES, "give up"])
+@pytest.mark.parametrize("case", HEALTHY)
+def test_healthy_system_has_no_outage(case, policy, seed):
+    verdict = Simulated(on_unknown=policy, seed=seed, **HEALTHY[case]).verdict(1.5, failover=True)
+    assert verdict.ruling is Ruling.PASS, verdict.rows
+
+
+def test_hundreds_of_reversals_in_a_total_outage_are_counted_and_pass():
+    verdict = Simulated(lambda a: between(a, (0, 9)), "reverse").verdict(10)
+    impact = verdict.impact
+    assert verdict.ruling is Ruling.PASS
+    assert impact.affected == impact.turned_away == impact.reversed > 400
+    assert impact.outage_ms == pytest.approx(9000, abs=200)
+    assert "outage for some customers" not in [row.what for row in verdict.rows]
+
+
+def test_one_long_wait_is_an_outage():
+    waited = []
+
+    def reply_s(attempt):
+        if attempt.at_s > 0 and not waited:
+            waited.append(attempt)
+            return 8.0
+        return 0.005
+
+    verdict = Simulated(reply_s=reply_s).verdict(5)
+    assert (missed(verdict), round(verdict.impact.outage_ms)) == ({Metric.OUTAGE}, 8000 - 5)
+
+
+def test_backlog_behind_replies_that_the_fault_slowed_is_an_outage():
+    slow = Simulated(reply_s=lambda a: 1.9 if between(a, (0, 20)) else 0.005, terminals=40)
+    assert missed(slow.verdict(10)) == {Metric.OUTAGE}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(("extra", "metrics"), [(0.0, set()), (0.3, {Metric.OUTAGE})])
+def test_declines_that_the_drill_accepts_are_an_outage_only_if_the_fault_adds_to_them(
+    extra, metrics, seed
+):
+    def declines(attempt):
+        return attempt.luck < 0.05 + (extra if between(attempt, (0, 20)) else 0)
+
+    verdict = Simulated(declines, "give up", seed=seed).verdict(2, refused_percent=50)
+    assert missed(verdict) == metrics
+
+
+def test_partial_outage_that_outlasts_the_run_misses_every_limit():
+    stuck = Simulated(lambda a: a.at_s > 0 and a.shard < 0.1 and a.luck < 0.9, "reverse")
+    verdict = stuck.verdict(3600)
+    assert (missed(verdict), verdict.impact.outage_ongoing) == ({Metric.OUTAGE}, True)
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("shards", [1, 8])
+def test_outage_that_only_the_repair_ends_fails_only_if_a_failover_is_required(policy, shards):
+    late = Simulated(lambda a: between(a, (14, 20)) and a.shard < 1 / shards, policy)
+    assert missed(late.verdict(10, failover=True)) == {Metric.NEEDED_REPAIR}
+    verdict = late.verdict(10)
+    assert verdict.ruling is Ruling.PASS
+    assert "Nothing took over" in describe_verdict(verdict).en
+
+
+def test_evidence_of_format_7_keeps_its_verdict():
+    verdict = Simulated(dead_shard(2), "reverse").verdict(10, evidence_format=7)
+    assert (verdict.ruling, verdict.impact) == (Ruling.PASS, None)
+
+
+def test_conclusion_json_and_junit_give_the_affected_customers():
+    verdict = Simulated(dead_shard(2), "reverse").verdict(10)
+    count = f"{verdict.impact.affected:,} of {verdict.impact.customers:,}"
+    assert f"{count} customers could not pay, for " in describe_verdict(verdict).en
+    run = json.loads(msgspec.json.encode(verdict)) | {"broken": "", "unplayed": "", "evidence": ""}
+    assert run["impact"]["affected"] == verdict.figures.reversed
+    assert f"customers affected: {count}" in junit_xml(
+        [{"drill": "d", "elapsed_s": 1, "runs": [run]}]
+    )
+
+
+@pytest.mark.parametrize(
+    ("fails", "repeated", "is_tested"),
+    [(lambda a: False, (), False), (lambda a: False, ("ID",), True), (dead_shard(1, 1), (), True)],
+)
+def test_conclusion_says_if_duplicates_were_not_tested(fails, repeated, is_tested):
+    verdict = Simulated(fails, hold_s=2).verdict(10, listing=Listing(repeated=repeated))
+    conclusion = describe_verdict(verdict).en
+    assert verdict.ruling is Ruling.PASS
+    assert ("Duplicates were not tested" in conclusion) != is_tested
+    assert ("duplicate charges" in conclusion) == is_tested
+
+
+@pytest.mark.parametrize("policy", [*POLICIES, "give up"])
+def test_outage_check_is_missed_without_data_and_with_errors_only(policy):
+    conditions = Conditions(system=system_file(policy))
+    errors = Simulated(lambda a: True, policy, hold_s=0, rate=5).history()
+    for history in (gathered([]), errors):
+        (check,) = check_outage(measure_impact(history, conditions), 1e9)
+        assert check.status is Status.MISSED
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_bursts_are_disjoint_and_cover_a_planted_one_but_no_distant_stray(seed):
+    draw = random.Random(seed)
+    share = draw.choice([1, 0.5, 0.1])
+    failed = [n for n in range(5000) if draw.random() < (share if 2000 <= n < 3000 else 0.005)]
+    bursts = find_bursts(failed, 0.01)
+    covered = [failed[index] for burst in bursts for index in burst]
+    assert covered == sorted(set(covered))
+    assert abs(covered[0] - 2000) < 15 / share
+    assert abs(covered[-1] - 3000) < 15 / share
