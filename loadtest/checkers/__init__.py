@@ -35,6 +35,10 @@ class Harm(enum.StrEnum):
 
     LOST = "lost"
     DUPLICATE = "duplicate"
+    LOST_REFUND = "lost-refund"
+    DUPLICATE_REFUND = "duplicate-refund"
+    EXCESS_REFUND = "excess-refund"
+    EXCESS_CAPTURE = "excess-capture"
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm
-from loadtest.evidence.charges import WrongBalances, list_balances
-from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.charges import CHARGING, find_wrong, list_balances
+from loadtest.evidence.ledger import ChargesNotListed, Evidence
 
 COUNTS: Final = Harm.DUPLICATE
 QUESTION: Final = (
@@ -26,19 +26,20 @@ def applies_to(evidence: Evidence) -> bool:
 
 def check(evidence: Evidence) -> CheckResult:
     """Compare each payment's net charge with what is due."""
-    looked_at = 0
-    wrong = WrongBalances()
-    repeated = set(evidence.charges.listing.repeated if evidence.charges else ())
-    doubled_repeats = 0
-    for balance in list_balances(evidence.history, evidence.listed_bookings()):
-        looked_at += 1
-        if balance.excess > 0:
-            wrong.add(balance)
-            doubled_repeats += balance.id in repeated
-    notes = []
-    if doubled_repeats:
-        notes.append(
-            f"{doubled_repeats} of {len(repeated)} payments from before the fault were charged "
-            "again when they were repeated after it; does the standby have the idempotency keys?"
+    charges = evidence.listed_charges()
+    found = find_wrong(evidence.history, charges, CHARGING, is_short=False)
+    listing = charges.listing
+    if listing.unseen and not found.affected:
+        raise ChargesNotListed(
+            f"charges lists references, and {listing.unseen:,} unanswered attempts have none; "
+            "store payment.id with each booking, and list that"
         )
-    return CheckResult(looked_at, wrong.problems, wrong.count, tuple(notes))
+    notes = []
+    if listing.repeated and found.affected:
+        balances = list_balances(evidence.history, charges)
+        if doubled := sum(each.excess > 0 and each.id in listing.repeated for each in balances):
+            notes.append(
+                f"{doubled} of {len(listing.repeated)} payments from before the fault were charged "
+                "again when repeated after it; does the standby have the idempotency keys?"
+            )
+    return CheckResult(*found, tuple(notes))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm
-from loadtest.evidence.charges import WrongBalances, list_balances
+from loadtest.evidence.charges import CHARGING, find_wrong
 from loadtest.evidence.ledger import Evidence
 
 COUNTS: Final = Harm.LOST
@@ -26,10 +26,5 @@ def applies_to(evidence: Evidence) -> bool:
 
 def check(evidence: Evidence) -> CheckResult:
     """Compare each payment's net charge with what is due."""
-    looked_at = 0
-    wrong = WrongBalances()
-    for balance in list_balances(evidence.history, evidence.listed_bookings()):
-        looked_at += balance.due > 0
-        if balance.excess < 0:
-            wrong.add(balance)
-    return CheckResult(looked_at, wrong.problems, wrong.count)
+    charges = evidence.listed_charges()
+    return CheckResult(*find_wrong(evidence.history, charges, CHARGING, is_short=True))

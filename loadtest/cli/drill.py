@@ -246,6 +246,7 @@ def run(
     """Run drills on temporary clusters, your hosts or your own system.
 
     NAME is a built-in drill or a .toml file. A failure does not stop the remaining drills.
+    `retries --system FILE` looks for double charges in your own system, and needs no fault.
     With --on ssh, faults are injected into the running cluster of --topology. With --system, your
     file's commands inject them. On hosts, the first run that does not pass is the last. On your
     own system, so is the first that leaves it unhealthy.

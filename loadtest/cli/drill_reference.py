@@ -25,6 +25,7 @@ from loadtest.drills import targets
 from loadtest.drills.definition.drill import FOLDER, STEPS, Drill, DrillError, catalogue, path_of
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.own_system import definition as own_system
+from loadtest.drills.own_system import retries
 
 _KINDS: Final = {
     Kind.PROCESSES: "processes on loopback",
@@ -46,6 +47,9 @@ def list_(as_json: bool) -> None:
             f"{'':24} {each.about}\n"
             f"{'':24} {each.topology}, {_KINDS[choose(each.name, each.needs, each.on)]}\n"
         )
+    own = retries.create_drill("")
+    click.echo(f"{own.name:24} {localize_title(own)}\n{'':24} {own.about}")
+    click.echo(f"{'':24} your own system, with --system FILE")
 
 
 def _describe(drill: Drill) -> dict[str, object]:

@@ -12,23 +12,26 @@ import click
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import print_json, progress_printer
 from loadtest.cli.drill_live import SafetyOptions
+from loadtest.cli.load_options import warn
 from loadtest.cli.params import is_given, refuse_options
 from loadtest.cli.system_option import NEEDS_CLUSTER
 from loadtest.drills.control.guard import SafetyLimits
-from loadtest.drills.definition.drill import Drill, path_of
+from loadtest.drills.definition.drill import RETRIES, Drill, path_of
 from loadtest.drills.faults.command import Command
 from loadtest.drills.file_traffic import FileTraffic
-from loadtest.drills.own_system import definition
+from loadtest.drills.own_system import definition, retries
 from loadtest.drills.own_system.runner import SystemDrillRunner
 from loadtest.drills.own_system.time_limits import fit_limits
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.base import describe_step
+from loadtest.load.own_system.offer import check_mix, list_methods
+from loadtest.load.own_system.traffic import SALES
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.progress import ProgressReporter
 
 _CLUSTER_OPTIONS: Final = {
     *("run_all", "settled", "topology", "on", "watch", "allow_real_acquirers"),
-    *("mix", "rate_table", "replay", "speed", "map_rules", "fault_at"),
+    *("rate_table", "replay", "speed", "map_rules", "fault_at"),
 }
 
 
@@ -47,7 +50,9 @@ class SystemDrills:
     def find(self, name: str) -> Drill:
         """Load a drill whose faults the system's file defines. Raises `DrillError`."""
         file = self._file
-        return definition.load(path_of(name), file.name, self._system.faults, file.recover_s)
+        if name == RETRIES:
+            return retries.create_drill(file.name)
+        return definition.load(path_of(name), file.name, self._system.faults, file.recover_s, warn)
 
     def built_in(self, log: Callable[[str], None]) -> list[str]:
         """Return no drills: the built-in ones break Kessai's own processes."""
@@ -61,11 +66,15 @@ class SystemDrills:
         *,
         as_json: bool,
     ) -> None:
-        """Print the commands, and get the user's confirmation. Until then, none of them runs."""
+        """Print any faults' commands, and get the user's confirmation. Until then, none runs."""
         name, log = self._file.name, progress_printer(as_json)
         all_limits = [self._fit_limits(drill) for drill in drills]
         for drill, limits in zip(drills, all_limits, strict=True):
             self._system.check_connections(drill.load.connections or None)
+            check_mix(drill.load.mix or SALES)
+            list_methods(
+                self._file, drill.load.mix or None, provokes=bool(drill.load.provoke_percent)
+            )
             log(f"{drill.name} on {name}, at {rate or drill.load.rate:g} payments/s:")
             for step in drill.steps:
                 if isinstance(step, Command):
@@ -73,10 +82,11 @@ class SystemDrills:
                     for key, command in asdict(self._system.faults[step.target]).items():
                         if command:
                             log(f"    {key + ':':9}{command}")
-            log(
-                f"  It aborts after {limits.abort_after_s:g} s without service, and a fault is "
-                f"repaired after {limits.repair_after_s:g} s at most."
-            )
+            if _has_fault(drill):
+                log(
+                    f"  It aborts after {limits.abort_after_s:g} s without service, and a fault is "
+                    f"repaired after {limits.repair_after_s:g} s at most."
+                )
         log("Test payments are not undone.")
         if self._options.dry_run:
             log("dry run: nothing changed")
@@ -88,10 +98,13 @@ class SystemDrills:
                 )
                 print_json({"changed": False, "system": name, "steps": plans, **asdict(longest)})
             click.get_current_context().exit()
-        self._options.require_confirmation("system", name)
+        if self._options.confirm is not None or any(map(_has_fault, drills)):
+            self._options.require_confirmation("system", name)
 
     def run(self, drill: Drill, options: RunOptions, reporter: ProgressReporter) -> DrillResult:
         """Run one drill that the user has approved."""
+        if drill.is_only_provoking:
+            drill = retries.fit_to_rate(drill)
         runner = SystemDrillRunner(drill, self._system, options, reporter, self._fit_limits(drill))
         self.obstacle = "did not leave the system healthy"
         try:
@@ -113,3 +126,7 @@ class SystemDrills:
             abort_after_s=options.abort_after if is_given("abort_after") else None,
             repair_after_s=options.repair_after if is_given("repair_after") else None,
         )
+
+
+def _has_fault(drill: Drill) -> bool:
+    return any(isinstance(step, Command) for step in drill.steps)

@@ -69,6 +69,7 @@ def write_system_template(file: Path) -> None:
     quoted = shlex.quote(str(file))
     click.echo(f"Adapt {file} to your system, then run:")
     click.echo(f"  {COMMAND} validate {quoted}")
+    click.echo(f"  {COMMAND} drill run retries --system {quoted}")
     click.echo(f"  {COMMAND} load --system {quoted} --verify")
 
 

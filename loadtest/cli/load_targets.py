@@ -33,8 +33,6 @@ from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.params import refuse_options
 from loadtest.cli.real_acquirers import refuse_real_acquirers
 from loadtest.cli.system_option import NEEDS_CLUSTER
-from loadtest.client.request import Type
-from loadtest.client.services import Service
 from loadtest.evidence.charges import LISTING, SYSTEM, Listing
 from loadtest.evidence.cluster_health import CLUSTER_HEALTH, ClusterHealth, ClusterState
 from loadtest.evidence.events import EventLog
@@ -43,7 +41,8 @@ from loadtest.gate.health import observe
 from loadtest.gate.ramp import RAMP
 from loadtest.gate.result import Criteria
 from loadtest.gate.run import LoadTarget
-from loadtest.load.mix import Mix, Share
+from loadtest.load.own_system.offer import check_mix, list_methods
+from loadtest.load.own_system.traffic import SALES
 from loadtest.load.plan import LoadPlan
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import MAX_TERMINALS
@@ -56,14 +55,14 @@ from loadtest.runs.seal import EVENTS, write_json
 
 _Log = Callable[[str], None]
 _CLUSTER_OPTIONS: Final = {
-    *("topology", "mix", "replay", "scenario", "no_hedge", "web"),
+    *("topology", "replay", "scenario", "no_hedge", "web"),
     *("allow_real_acquirers", "remote_workers", "require_healthy"),
 }
 _START_UP_S: Final = 10.0
 """How long `--require-healthy` waits for a cluster that was just started to become whole."""
 
 _REPEATED_SHARE: Final = 0.02
-_SALES: Final = Mix((Share(Service.CREDIT, Type.SALE, 1.0, *Service.CREDIT.facts.amounts),))
+_OVERLAPPED_SHARE: Final = 0.01
 
 
 class Target(LoadTarget, Protocol):
@@ -184,17 +183,24 @@ class SystemTarget:
         if not sending.terminals and profile.name != RAMP.name:
             needed = math.ceil(2 * profile.rate * self._system.file.timeout_s)
             profile = replace(profile, terminals=min(MAX_TERMINALS, max(profile.terminals, needed)))
-        return replace(traffic, profile=profile, mix=_SALES)
+        check_mix(traffic.mix or SALES)
+        return replace(traffic, profile=profile, mix=traffic.mix or SALES)
 
     def prepare(self, plan: LoadPlan, criteria: Criteria, log: _Log) -> LoadPlan:
         """Check the disk space, and send the trial payment."""
         folder, system = Path(plan.history).parent, self._system
         check_disk_space(folder, criteria.profile, 0, log)
-        # Terminals that retry rely on idempotency, and a run without faults would never test it.
-        repeated_share = _REPEATED_SHARE if system.file.sends_again else 0.0
         requests = criteria.profile.requests / plan.terminals
-        planned = system.plan(log_path(folder), requests, repeated_share, self._connections)
-        system.try_out(log, lists=criteria.verify)
+        planned = system.plan(log_path(folder), requests, self._connections)
+        # Terminals that retry rely on idempotency, and a run without faults would never test it.
+        if system.file.sends_again:
+            # A host may allow a terminal only one line.
+            overlapped = _OVERLAPPED_SHARE if system.file.connection == "pool" else 0.0
+            planned = msgspec.structs.replace(
+                planned, repeated_share=_REPEATED_SHARE, overlapped_share=overlapped
+            )
+        methods = list_methods(system.file, plan.mix, provokes=False)
+        system.try_out(log, lists=criteria.verify, methods=methods)
         return msgspec.structs.replace(plan, system=planned)
 
     def describe(self, folder: Path, log: _Log) -> None:

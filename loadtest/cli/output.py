@@ -30,7 +30,15 @@ from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
-from loadtest.verdicts.text import describe_check, describe_listing, label_check
+from loadtest.verdicts.situation_text import LESSONS, describe_count
+from loadtest.verdicts.situations import SituationResult
+from loadtest.verdicts.text import (
+    FOLLOW_UP_HARMS,
+    count_follow_up_harms,
+    describe_check,
+    describe_listing,
+    label_check,
+)
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
@@ -86,6 +94,7 @@ _MAIN_FIGURES = (
     "failover",
     "customers affected",
     "exercised",
+    *(label.en for label in FOLLOW_UP_HARMS.values()),
     "lost payments (RPO)",
     "duplicate charges",
     "max latency during faults",
@@ -105,6 +114,7 @@ _CHECKER_LABELS = {
     "acquirer_books": "differences from the acquirers' books",
 }
 _MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "failed", Ruling.INCONCLUSIVE: "inconclusive"}
+_SITUATION_MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "wrong", Ruling.INCONCLUSIVE: "-"}
 _RULINGS_JA = {Ruling.PASS: "合格", Ruling.FAIL: "不合格", Ruling.INCONCLUSIVE: "判定不能"}
 
 
@@ -144,8 +154,11 @@ def describe_charges(result: LoadResult) -> str:
     if lost is None or duplicates is None:
         return f"charges are {listed}{_describe_customers(result)}"
     counts = count_of(lost, "lost payment"), count_of(duplicates, "duplicate charge")
-    text = f"{' and '.join(counts)}, {listed}"
-    if duplicates and result.figures and (repeats := result.figures.repeats):
+    harms = count_follow_up_harms(result.findings).items()
+    others = "".join(f"{FOLLOW_UP_HARMS[harm].en}: {count:,}; " for harm, count in harms if count)
+    text = f"{others}{' and '.join(counts)}, {listed}"
+    repeats = result.figures.repeats + (result.impact.retried if result.impact else 0)
+    if duplicates and result.figures.repeats:
         text += f"; to test idempotency, {count_of(repeats, 'payment')} had been sent again"
     elif result.impact and describe_exercised(result.impact, result.figures.repeats) is NOT_TESTED:
         text += f"; {NOT_TESTED.en}"
@@ -196,10 +209,12 @@ def show(console: Console, result: DrillResult) -> None:
         _print_all_figures(console, verdict)
     if (is_verbose() or is_explaining()) and (explanation := explain(verdict, tr)):
         console.print(Text(explanation + "\n"), soft_wrap=True)
+    is_explained = verdict.is_only_provoked and any(each.wrong for each in verdict.situations)
     findings = [
         each
         for each in verdict.findings
-        if is_verbose() or each.notes or each.verdict is not Verdict.PASS
+        # The situations tell the same payments' stories.
+        if is_verbose() or each.notes or (each.verdict is not Verdict.PASS and not is_explained)
     ]
     for finding in findings:
         _print_finding_with_problems(console, finding)
@@ -207,6 +222,7 @@ def show(console: Console, result: DrillResult) -> None:
         console.print()
     if verdict.ruling is Ruling.FAIL and verdict.course.unplayed:
         console.print(Text(f"not run as written: {verdict.course.unplayed}"), soft_wrap=True)
+    _print_situations(console, verdict.situations)
     _print_main_figures(console, verdict)
     console.print(Text(f"\n{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
     command = f"{COMMAND} report latest"
@@ -237,9 +253,29 @@ def _print_verdict_line(console: Console, result: DrillResult) -> None:
     )
 
 
+def _print_situations(console: Console, results: Sequence[SituationResult]) -> None:
+    """Print a row for each provoked situation, with one payment's story and any remedy."""
+    titles = [tr(*LESSONS[result.situation].title) for result in results]
+    width = max(map(cell_len, titles), default=0)
+    for result, title in zip(results, titles, strict=True):
+        ruling = result.to_check().status.ruling
+        count = tr(*describe_count(result.ran, result.wrong, result.late_s))
+        mark = Text(f"  {_SITUATION_MARKS[ruling]:6}", COLOURS[ruling])
+        console.print(mark + Text(f"{set_cell_size(title, width)}  {count}", ""), soft_wrap=True)
+        if result.story and (result.wrong or is_verbose()):
+            console.print(Text(f"        {result.story}", "dim"), soft_wrap=True)
+        if result.wrong:
+            remedy = tr(*LESSONS[result.situation].remedy)
+            console.print(Text(f"        {remedy}"), soft_wrap=True)
+    if results:
+        console.print()
+
+
 def _print_main_figures(console: Console, verdict: DrillVerdict) -> None:
     """Print the figures behind a conclusion, any that missed its threshold, and a busy machine."""
     rows = [row for row in verdict.rows if row.label.startswith(_MAIN_FIGURES) or row.good is False]
+    if verdict.is_only_provoked:  # its waits are of Kessai's own making
+        rows = [row for row in rows if row.limit]
     labels = [tr(row.label, row.what_ja) for row in rows]
     width = max(map(cell_len, labels), default=0)
     for row, label in zip(rows, labels, strict=True):

@@ -460,6 +460,7 @@ def _read_system(file: Path, warn: _Warn) -> _Understood:
         if declared.connection == "terminal"
         else "the terminals share a pool of connections",
         f"a booking is listed within {declared.settle_s:g} s",
+        f"sends: {', '.join(['pay', *declared.methods])}",
         f"faults: {', '.join(system.faults) or 'none'}",
     ]
 

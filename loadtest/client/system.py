@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-__all__ = ["Commands", "Outcome", "Payment", "System"]
+__all__ = ["Commands", "Outcome", "Payment", "Reply", "System"]
 
 
 class Outcome(enum.Enum):
@@ -19,8 +19,21 @@ class Outcome(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
+class Reply:
+    """An outcome with the system's own id for the payment. Both texts enter the evidence."""
+
+    outcome: Outcome
+
+    reference: str = ""
+    """Up to 255 characters. Two different ones for one payment are a duplicate."""
+
+    note: str = ""
+    """For the report, such as the server that answered. The first 200 characters are kept."""
+
+
+@dataclass(frozen=True, slots=True)
 class Payment:
-    """One sale."""
+    """One sale, refund, authorisation or capture."""
 
     id: str
     """Twelve capitals and digits, as in ISO 8583 field 37. A retry or reversal has the same."""
@@ -33,6 +46,12 @@ class Payment:
 
     is_repeat: bool = False
     """Whether the system may have received this request before."""
+
+    original_id: str = ""
+    """The id of the sale that is refunded, or of the authorisation that is captured."""
+
+    original_reference: str = ""
+    """The `reference` with which the system approved that payment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +75,8 @@ class System:
     """One connection to your system. Its file defines exactly one subclass.
 
     An instance stays on one thread, makes one call at a time, and is dropped after an unknown
-    outcome. An exception in `__init__` means that nothing was sent. An exception in `pay` or
-    `reverse`, or no reply within `timeout_s`, means `Outcome.UNKNOWN`.
+    outcome. An exception in `__init__` means that nothing was sent. An exception while it
+    sends, or no reply within `timeout_s`, means `Outcome.UNKNOWN`.
     """
 
     on_unknown: ClassVar[Literal["retry", "reverse", "give up"]]
@@ -88,21 +107,34 @@ class System:
     faults: ClassVar[Mapping[str, Commands]] = {}
     """The faults that a drill can name."""
 
-    def pay(self, payment: Payment) -> Outcome:
+    def pay(self, payment: Payment) -> Outcome | Reply:
         """Send one sale, once. Do not retry here."""
         raise NotImplementedError
 
-    def reverse(self, payment: Payment) -> Outcome:
+    def reverse(self, payment: Payment) -> Outcome | Reply:
         """Send one reversal, once. Only terminals that "reverse" need this.
 
         APPROVED promises that the sale is not charged and never will be, even if it arrives later.
         """
         raise NotImplementedError
 
+    def refund(self, payment: Payment) -> Outcome | Reply:
+        """Give back an amount of the sale `original_id`. Optional, and always retried."""
+        raise NotImplementedError
+
+    def authorise(self, payment: Payment) -> Outcome | Reply:
+        """Reserve an amount, which books nothing. Optional."""
+        raise NotImplementedError
+
+    def capture(self, payment: Payment) -> Outcome | Reply:
+        """Charge an amount of the authorisation `original_id`. Optional, and always retried."""
+        raise NotImplementedError
+
     def charges(self, prefix: str) -> Iterable[tuple[str, int]]:
         """List the id and amount of every booking whose id starts with `prefix`.
 
-        List a duplicate twice, and a reversal with a negative amount. Other ids are ignored.
+        List a duplicate twice, and a reversal or a refund with a negative amount. A refund or a
+        capture has its own id. A `reference` may stand for an id, and other ids are ignored.
         """
         raise NotImplementedError
 

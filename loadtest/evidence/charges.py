@@ -1,21 +1,25 @@
-"""The evidence from a user's own system, and its one rule.
+"""The evidence from a user's own system, and its rules.
 
 Each payment's net charge must equal what its terminal told the customer: the amount if it was
 approved, and otherwise nothing. Payments are compared one by one, so errors cannot cancel out.
+A refund is due as a negative amount, and an authorisation as nothing. Refunds must not exceed
+their sale, nor captures their authorisation.
 """
 
 from __future__ import annotations
 
+import enum
 import string
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
 from loadtest.client.history import History, Result
+from loadtest.client.request import Type
 
 SYSTEM: Final = "system.json"
 LISTING: Final = "listing.json"
@@ -27,7 +31,34 @@ _SHOWN_BOOKINGS: Final = 5
 _SHOWN_PAYMENTS: Final = 100
 
 Booking = tuple[str, int]
-"""A payment's id, and an amount that is negative for a reversal."""
+"""A payment's id, and an amount that is negative for a reversal or a refund."""
+
+
+class Kind(enum.StrEnum):
+    """What a payment is."""
+
+    SALE = "sale"
+    REFUND = "refund"
+    AUTHORISATION = "authorisation"
+    CAPTURE = "capture"
+
+
+KINDS: Final[dict[int, Kind]] = {
+    Type.SALE: Kind.SALE,
+    Type.REFUND: Kind.REFUND,
+    Type.AUTHORISE: Kind.AUTHORISATION,
+    Type.CAPTURE: Kind.CAPTURE,
+}
+CHARGING: Final = frozenset(Kind) - {Kind.REFUND}
+
+METHODS: Final[dict[int, str]] = {
+    Type.SALE: "pay",
+    Type.REVERSAL: "reverse",
+    Type.REFUND: "refund",
+    Type.AUTHORISE: "authorise",
+    Type.CAPTURE: "capture",
+}
+"""The method of the user's class that sends each type of request."""
 
 
 class SystemFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,6 +74,9 @@ class SystemFile(msgspec.Struct, frozen=True, kw_only=True):
     can_list: bool
     connection: Literal["pool", "terminal"] = "pool"
     retries: int = 0
+
+    methods: tuple[str, ...] = ()
+    """The optional methods that it has, such as "refund"."""
 
     @property
     def sends_again(self) -> bool:
@@ -66,8 +100,14 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
 
     repair_failed: bool = False
 
-    repeated: tuple[str, ...] = ()
-    """The payments from just before a fault that were sent again after the first list."""
+    repeated: dict[str, str] = {}
+    """The payments from before a fault that were sent again, with the reference of each reply."""
+
+    kinds: tuple[Kind, ...] = ()
+    """What the run sent. Evidence before format 8 has only sales, and does not say so."""
+
+    unseen: int = 0
+    """The unanswered attempts, if the list has only references. Their charges cannot be found."""
 
 
 NOT_LISTED: Final = Listing(problem="the charges were not listed")
@@ -89,18 +129,43 @@ class Balance:
     told: str
     due: int
     booked: Sequence[int]
+    kind: Kind = Kind.SALE
+    amount: int = 0
+    original_id: str = ""
+    references: Sequence[str] = ()
 
     @property
     def excess(self) -> int:
-        """By how much the net charge is too high; negative if it is too low."""
-        return sum(self.booked) - self.due
+        """By how much too much was charged, or refunded; negative if too little was."""
+        difference = sum(self.booked) - self.due
+        if not difference and self.is_approved_twice:  # its list may have one row for each id
+            return self.amount
+        return -difference if self.kind is Kind.REFUND else difference
 
-    def __str__(self) -> str:
+    @property
+    def is_approved_twice(self) -> bool:
+        """Whether the system gave the payment two references."""
+        return self.told == "approved" and len(self.references) > 1
+
+    @property
+    def followed_up(self) -> int:
+        """How much of its original's amount the bookings of a refund or a capture have used."""
+        signs = {Kind.REFUND: -1, Kind.CAPTURE: 1}
+        return signs.get(self.kind, 0) * sum(self.booked)
+
+    def describe_result(self) -> str:
+        """Say what the customer was told, and what the system booked."""
         amounts = [str(amount) for amount in sorted(self.booked, reverse=True)]
         booked = ", ".join(amounts[:_SHOWN_BOOKINGS]) or "nothing"
         if len(amounts) > _SHOWN_BOOKINGS:
             booked += f" and {len(amounts) - _SHOWN_BOOKINGS} more"
-        return f"{self.id}: {self.told}, so {self.due} is due; the system booked {booked}"
+        if self.is_approved_twice:
+            booked += f", and gave it the references {' and '.join(self.references)}"
+        return f"{self.told}, so {self.due} is due; the system booked {booked}"
+
+    def __str__(self) -> str:
+        kind = "" if self.kind is Kind.SALE else f"{self.kind} "
+        return f"{self.id}: {kind}{self.describe_result()}"
 
 
 def payment_id(key: str) -> str:
@@ -124,32 +189,67 @@ def _base36(number: int, width: int) -> str:
     return digits
 
 
-def list_balances(history: History, bookings: Iterable[Booking]) -> Iterator[Balance]:
+class _Told(NamedTuple):
+    """One call for a payment. A deliberate repeat adds only its references."""
+
+    id: str
+    kind: Kind
+    amount: int
+    result: Result
+    original_id: str
+    references: tuple[str, ...]
+    is_repeat: bool
+
+
+def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
     """Yield a balance for every id that a terminal sent or the system listed."""
     scratch = history.scratch
-    for sales, listed in zip(
-        scratch.partition(_list_sales(history), tuple[str, int, Result], itemgetter(0)),
-        scratch.partition(bookings, Booking, itemgetter(0)),
+    for calls, listed in zip(
+        scratch.partition(_list_calls(history), _Told, itemgetter(0)),
+        scratch.partition(charges.bookings, Booking, itemgetter(0)),
         strict=True,
     ):
         amounts: defaultdict[str, list[int]] = defaultdict(list)
         for id_, amount in listed:
             amounts[id_].append(amount)
-        for id_, amount, result in sales:
-            booked = amounts.pop(id_, [])
-            if result is Result.OK:
-                yield Balance(id_, "approved", amount, booked)
-            elif result is Result.UNKNOWN:
-                # Charged once or not at all are both right. Its unknown outcome fails the run.
-                yield Balance(id_, "unknown", amount if sum(booked) > 0 else 0, booked)
+        payments = []
+        later: defaultdict[str, list[str]] = defaultdict(list)
+        for call in calls:
+            if call.is_repeat:
+                later[call.id] += call.references
             else:
-                yield Balance(id_, "not approved", 0, booked)
+                payments.append(call)
+        for call in payments:
+            repeated = charges.listing.repeated.get(call.id, "")
+            references = filter(None, (*call.references, *later.get(call.id, ()), repeated))
+            yield _to_balance(call, amounts.pop(call.id, []), tuple(dict.fromkeys(references)))
         for id_, booked in amounts.items():
             yield Balance(id_, "never sent", 0, booked)
 
 
-def _list_sales(history: History) -> Iterator[tuple[str, int, Result]]:
-    """Yield the id, amount and outcome of each sale. A deliberate repeat is no new sale."""
+def _to_balance(call: _Told, booked: list[int], references: tuple[str, ...]) -> Balance:
+    due = {Kind.REFUND: -call.amount, Kind.AUTHORISATION: 0}.get(call.kind, call.amount)
+    told = "approved"
+    if call.result is Result.UNKNOWN:
+        # Booked once or not at all are both right. Its unknown outcome fails the run.
+        told = "unknown"
+        due = due if due * sum(booked) > 0 else 0
+    elif call.result is not Result.OK:
+        told = "not approved"
+        due = 0
+    return Balance(
+        call.id,
+        told,
+        due,
+        booked,
+        kind=call.kind,
+        amount=call.amount,
+        original_id=call.original_id,
+        references=references,
+    )
+
+
+def _list_calls(history: History) -> Iterator[_Told]:
     # A terminal that reverses has told its customer "not approved", whatever the system replies.
     with_declined_reversal = {
         line.ask.removesuffix("/reversal")
@@ -157,28 +257,79 @@ def _list_sales(history: History) -> Iterator[tuple[str, int, Result]]:
         if line.result is Result.REFUSED and line.ask.endswith("/reversal")
     }
     for intent, last in history.customer_calls():
+        request = intent.request
         result = last.result if last else Result.UNKNOWN
         if intent.ask in with_declined_reversal:
             result = Result.REFUSED
-        if not intent.again:
-            yield payment_id(intent.key), intent.request.amount_minor, result
+        original_id = payment_id(request.original_key) if request.original_key else ""
+        references = last.exchange.references if last and last.exchange else ()
+        kind = KINDS.get(request.type, Kind.SALE)
+        id_, amount = payment_id(intent.key), request.amount_minor
+        yield _Told(id_, kind, amount, result, original_id, references, intent.again)
 
 
-class WrongBalances:
-    """Counts wrong balances, and keeps the first by id, so that memory stays bounded."""
+class Found(NamedTuple):
+    """How many payments a rule was applied to, the first that break it, and their number."""
+
+    looked_at: int
+    problems: tuple[str, ...]
+    affected: int
+
+
+def find_wrong(
+    history: History, charges: Charges, kinds: Collection[Kind], *, is_short: bool
+) -> Found:
+    """Find the payments of some kinds for which too little was booked, or else too much."""
+    problems = _FirstProblems()
+    looked_at = 0
+    for balance in list_balances(history, charges):
+        if balance.kind in kinds:
+            looked_at += balance.due != 0 or not is_short
+            if balance.excess < 0 if is_short else balance.excess > 0:
+                problems.add(str(balance))
+    return Found(looked_at, problems.first, problems.count)
+
+
+def find_exceeded(history: History, charges: Charges, kind: Kind) -> Found:
+    """Find the originals whose refunds, or captures, add up to more than their amount."""
+    # An original comes under its own id, and each follow-up under its original's.
+    rows = (
+        (each.original_id, each.followed_up, False)
+        if each.kind is kind
+        else (each.id, each.amount, True)
+        for each in list_balances(history, charges)
+    )
+    problems = _FirstProblems()
+    looked_at = 0
+    for partition in history.scratch.partition(rows, tuple[str, int, bool], itemgetter(0)):
+        amounts: dict[str, int] = {}
+        used: defaultdict[str, list[int]] = defaultdict(list)
+        for id_, amount, is_original in partition:
+            if is_original:
+                amounts[id_] = amount
+            elif amount:
+                used[id_].append(amount)
+        looked_at += len(used)
+        for id_, parts in used.items():
+            if sum(parts) > amounts.get(id_, 0):
+                listed = " + ".join(map(str, sorted(parts)))
+                problems.add(f"{id_}: {kind}s of {listed} exceed its {amounts.get(id_, 0)}")
+    return Found(looked_at, problems.first, problems.count)
+
+
+class _FirstProblems:
+    """Counts problems, and keeps the first by id, so that memory stays bounded."""
 
     def __init__(self) -> None:
         self.count = 0
         self._first: list[str] = []
 
-    def add(self, balance: Balance) -> None:
-        """Count one payment."""
+    def add(self, problem: str) -> None:
         self.count += 1
-        self._first.append(str(balance))
+        self._first.append(problem)
         if len(self._first) >= 2 * _SHOWN_PAYMENTS:
-            self._first = list(self.problems)
+            self._first = list(self.first)
 
     @property
-    def problems(self) -> tuple[str, ...]:
-        """A description of each of the first payments."""
+    def first(self) -> tuple[str, ...]:
         return tuple(sorted(self._first)[:_SHOWN_PAYMENTS])

@@ -166,9 +166,8 @@ def _list_sales(history: History, system: SystemFile) -> Iterator[_Sale]:
             if not is_answered:
                 is_reversed = last.result is Result.REVERSED or system.on_unknown == "reverse"
                 told_ms = first.heard_ms if is_reversed else math.inf
-            unanswered = last.exchange.unanswered if last.exchange else 0
             is_served = last.result in SETTLED
-            is_retried = unanswered > 1 or (unanswered == 1 and is_served)
+            is_retried = last.exchange is not None and last.exchange.resent > 0
             times_ms = first.sent_ms, first.heard_ms, told_ms
             yield _Sale(intent.intended_ms, terminal, *times_ms, is_served, is_retried)
 

@@ -16,6 +16,7 @@ import msgspec
 from deploy.inputs.tables.summary import count_of
 from kessai_client.line_file import append_line, open_for_append
 from loadtest.evidence.overload import OverloadResult
+from loadtest.evidence.situations import Situation
 from loadtest.evidence.usage import Limit
 
 
@@ -75,6 +76,12 @@ class LeaderObserved(Event, frozen=True, tag="led"):
 
     leader: str
     epoch: int
+
+
+class SituationsPlanned(Event, frozen=True, tag="provoking"):
+    """Event: the load on a user's own system will provoke these situations."""
+
+    situations: tuple[Situation, ...]
 
 
 class Steady(Event, frozen=True, tag="steady"):
@@ -207,6 +214,7 @@ AnyEvent = (
     | Preloaded
     | RedundancyRestored
     | LeaderObserved
+    | SituationsPlanned
     | Steady
     | Injected
     | Observed
@@ -240,6 +248,8 @@ def sentence(event: AnyEvent) -> str:
             return f"full redundancy {took_ms / 1000:,.1f} s after the fault on {node}"
         case LeaderObserved(leader, epoch):
             return f"{leader} leads, epoch {epoch}" if leader else f"no leader, epoch {epoch}"
+        case SituationsPlanned(situations):
+            return f"provoking {count_of(len(situations), 'situation')}"
         case Steady(rate):
             return f"steady at {rate:.0f} requests/s"
         case Injected(fault=fault, targets=targets, part=part):

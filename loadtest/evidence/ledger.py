@@ -336,11 +336,15 @@ class Evidence:
 
     def listed_bookings(self) -> Sequence[Booking]:
         """The bookings of a user's own system. Raises `ChargesNotListed`."""
+        return self.listed_charges().bookings
+
+    def listed_charges(self) -> Charges:
+        """Those bookings, with how they were listed. Raises `ChargesNotListed`."""
         if self.charges is None:
             raise ChargesNotListed("a Kessai cluster lists no charges")
         if self.charges.listing.problem:
             raise ChargesNotListed(self.charges.listing.problem)
-        return self.charges.bookings
+        return self.charges
 
     def in_sync_ledgers(self) -> tuple[Ledger, ...]:
         """The ledgers of in-sync replicas. Raises `InsufficientEvidence` when there is none."""

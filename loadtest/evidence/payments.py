@@ -9,6 +9,7 @@ from typing import Final
 
 from loadtest.client.history import SETTLED, History, Intent, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
+from loadtest.evidence.situations import is_abandoned
 
 SLOW_MS: Final = 1_000.0
 """Latency above which a customer notices the wait."""
@@ -55,9 +56,9 @@ def is_payment(request: Request) -> bool:
 def is_new_payment(intent: Intent) -> bool:
     """Whether a request is a payment and not a deliberate repeat of an earlier one.
 
-    A repeat only replays a stored response.
+    A repeat only replays a stored response. A sale that Kessai abandons on purpose is none either.
     """
-    return is_payment(intent.request) and not intent.again
+    return is_payment(intent.request) and not intent.again and not is_abandoned(intent.request)
 
 
 def payments_of(history: History) -> list[Payment]:

@@ -13,6 +13,7 @@ from loadtest.evidence.attribution import split_response_time
 from loadtest.evidence.interference import BEHIND_MS
 from loadtest.evidence.metrics import quantile
 from loadtest.evidence.outcomes import is_served, is_undecided
+from loadtest.evidence.situations import is_abandoned
 from loadtest.load.plan import Progress
 from node.loop_lag import LoopLag
 
@@ -60,7 +61,7 @@ class Meter:
         if last.result is Result.REFUSED:
             self._refused += 1
         elif request.type != Type.REVERSAL:
-            self._served += is_served(last)
+            self._served += is_served(last) or is_abandoned(request)
             self._undecided += is_undecided(last)
             self._latencies_ms.append(last.heard_ms - last.intended_ms)
             late_ms = max(0.0, last.sent_ms - ready_ms)

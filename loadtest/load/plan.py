@@ -14,9 +14,11 @@ from deploy.inputs.tables.summary import count_of
 from kessai_client.endpoints import Directory
 from loadtest.client.request import Request
 from loadtest.evidence.charges import SystemFile
+from loadtest.evidence.situations import Situation
 from loadtest.load.mix import Mix
 
 _BACKOFF_S: Final = 5.0
+_CALLS_TO_PROVOKE: Final = 6
 _OPTIONAL: Final = frozenset(
     {"mix", "script", "constant", "workers", "worker_index", "no_hedge", "scenario", "system"}
 )
@@ -72,6 +74,14 @@ class SystemPlan(msgspec.Struct, frozen=True):
     max_connections: int = 0
     """The limit for all processes together; 0 if there is none."""
 
+    overlapped_share: float = 0.0
+    """The part of the sales that is sent twice at once."""
+
+    situations: tuple[Situation, ...] = ()
+    """What to provoke, in place of `provoked_share` of the requests."""
+
+    provoked_share: float = 0.0
+
     def describe_connections(self) -> str:
         """Return what follows the number of terminals. A pool opens as many as it needs."""
         if self.file.connection == "terminal":
@@ -92,7 +102,7 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     schedule. `constant`: evenly spaced arrivals. `worker_index` selects one worker's terminals.
     `no_hedge` turns off the terminals' hedged requests. With more than one of `connections`, each
     is an independent client that starts with a connection to the leader only. `system` replaces
-    the nodes and the mix.
+    the nodes.
     """
 
     run: str
@@ -125,7 +135,8 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         if self.system is None:
             return 0.0
-        return _BACKOFF_S + (2 + self.system.file.retries) * self.system.file.timeout_s
+        calls = 2 + self.system.file.retries + (_CALLS_TO_PROVOKE if self.system.situations else 0)
+        return _BACKOFF_S + calls * self.system.file.timeout_s
 
     @property
     def connection_count(self) -> int:

@@ -342,7 +342,7 @@ class TerminalLoop:
         )
 
     def _create_traffic(self, number: int) -> TrafficGenerator:
-        """Create a terminal's traffic generator: sales only, a replay, or a mix."""
+        """Create a terminal's traffic generator: the destination's own, a replay, or a mix."""
         plan = self._plan
         create: Callable[..., TrafficGenerator] = TrafficGenerator
         if self._connections.traffic:
@@ -378,10 +378,12 @@ class TerminalLoop:
         terminal.slot_ms = next(terminal.schedule, math.inf)
         ready_ms = max(due_ms, terminal.free_at_ms)
         is_waiting = True
+        is_reversed = False
 
         def on_result(call: RecordedCall) -> None:
             """Count a result, reverse the payment if that is required, and free the terminal."""
-            nonlocal is_waiting
+            nonlocal is_waiting, is_reversed
+            is_reversed = call.needs_reversal
             self._count(call, ready_ms)
             self._reverse(terminal, call, reversal_after(call, traffic))
             if is_waiting:
@@ -393,22 +395,31 @@ class TerminalLoop:
                     self._run_scenario(partial(terminal.scripted.advance, call.last))
                 self._schedule_next(index)
 
-        call = RecordedCall(
-            f"{traffic.terminal}/{number}",
-            action.request,
+        create_call = partial(
+            RecordedCall,
             intended_ms=due_ms,
             selector=terminal.selector,
             policy=self._connections.allow_for_lag(self._policy, self._meter.lag.peak_ms),
             context=terminal.context,
-            again=action.again,
         )
+        if action.companion:
+            self._send_aside(
+                terminal, create_call(f"{traffic.terminal}/{number}+", action.companion)
+            )
+        call = create_call(f"{traffic.terminal}/{number}", action.request, again=action.again)
         await self._run_call(terminal, call, on_result, in_background=False)
+        if call.needs_reversal and not is_reversed:  # giving up after a timeout is no new result
+            self._reverse(terminal, call, traffic.take_back(call.request))
 
     def _reverse(self, terminal: _Terminal, call: RecordedCall, request: Request | None) -> None:
         """Start sending the reversal of a call's payment, if there is one."""
         if request is not None:
-            count = partial(self._count, ready_ms=math.inf)
-            self._spawn(self._run_call(terminal, call.reversal(request), count, in_background=True))
+            self._send_aside(terminal, call.reversal(request))
+
+    def _send_aside(self, terminal: _Terminal, call: RecordedCall) -> None:
+        """Start a call for which its terminal does not wait."""
+        count = partial(self._count, ready_ms=math.inf)
+        self._spawn(self._run_call(terminal, call, count, in_background=True))
 
     async def _run_call(
         self,

@@ -151,10 +151,14 @@ _TRAFFIC_MIX: Final[dict[tuple[Service, Type] | Call, int]] = {
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """A terminal's next request. `again` marks a deliberate repeat of an earlier key."""
+    """A terminal's next request. `again` marks a deliberate repeat of an earlier key.
+
+    A `companion` is sent at the same time, and the terminal does not wait for it.
+    """
 
     request: Request
     again: bool = False
+    companion: Request | None = None
 
 
 @dataclass(slots=True)

@@ -46,6 +46,7 @@ from loadtest.reports.model import (
 from loadtest.reports.usage_plot import plot_usage
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import filled
+from loadtest.verdicts.text import count_follow_up_harms
 
 TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 """Faults that terminate a node."""
@@ -198,6 +199,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         settled=drill.settled,
         own_system=evidence.target.system,
         listing=verdict.listing,
+        situations=verdict.situations,
     )
 
 
@@ -234,6 +236,7 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
     """Extract a drill's headline metrics, such as downtime and lost payments."""
     figures, summary = evidence.verdict.figures, evidence.verdict.course
     impact = evidence.verdict.impact
+    harms = count_follow_up_harms(evidence.verdict.findings)
     ending = gap_ended(figures, evidence.events) if figures else DowntimeEnd.ITSELF
     is_partial = impact and figures and impact.exceeds(figures.longest_gap_ms)
     return Outcome(
@@ -247,6 +250,7 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
         gap_ended=DowntimeEnd.REPAIR if impact and summary.needed_repair else ending,
         affected=impact.affected if impact else None,
         outage_ms=impact.outage_ms if impact and is_partial else None,
+        wrong_follow_ups=sum(filter(None, harms.values())) if harms else None,
     )
 
 

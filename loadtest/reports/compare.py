@@ -177,6 +177,7 @@ def _comparison_cell(reports: Sequence[DrillReport], absent: str) -> ComparisonC
         operator_steps=max(outcome.operator_steps for outcome in outcomes),
         gap_ended=next(each for each in _HARDEST_FIRST if each in endings),
         affected=_worst([outcome.affected for outcome in outcomes]),
+        wrong_follow_ups=_worst([outcome.wrong_follow_ups for outcome in outcomes]),
         worst_ms=Spread.of_known([outcome.worst_ms for outcome in outcomes]),
     )
 
@@ -198,6 +199,7 @@ def _describe_regressions(line: ComparisonRow) -> BilingualText | None:
     for name, old, new, worse in (
         ("settlements_lost", before.lost, after.lost, 1),
         ("doubled_short", before.doubled, after.doubled, 1),
+        ("wrong_follow_ups", before.wrong_follow_ups, after.wrong_follow_ups, 1),
         ("unknown_at_end", before.unknown, after.unknown if is_judged else None, 1),
         ("services", before.services, after.services, -1),
         ("operator_steps", before.operator_steps, after.operator_steps, 1),
@@ -254,6 +256,9 @@ def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:
         en, ja = en + ", no lost payments", ja + "、消失・二重計上なし"
         if any(report.own_system for cell in applicable for report in cell.reports):
             en += " or duplicate charges"
+    if wrong := max((cell.wrong_follow_ups or 0 for cell in applicable), default=0):
+        en += f", up to {wrong:,} wrong refunds or captures"
+        ja += f"、誤った返品・売上確定は最大 {wrong:,} 件"
     if affected := max((cell.affected or 0 for cell in applicable), default=0):
         en += f", and up to {affected:,} customers affected"
         ja += f"、影響を受けた顧客は最大 {affected:,} 人"

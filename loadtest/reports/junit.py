@@ -1,4 +1,4 @@
-"""JUnit XML: one test case per run of a drill, or per check of a load test."""
+"""JUnit XML: one test case per run of a drill and situation in it, or per check of a load test."""
 
 from __future__ import annotations
 
@@ -7,9 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
+import msgspec
+
 from loadtest.drills.verdict.result import row_label
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check
+from loadtest.verdicts.situation_text import LESSONS, describe_count
+from loadtest.verdicts.situations import SituationResult
 
 Document = Mapping[str, Any]
 
@@ -38,6 +42,8 @@ def junit_xml(drills: Sequence[Document]) -> str:
             metrics = [f"{row_label(row['what'])}: {row['value']}" for row in run["rows"]]
             output = SubElement(case, "system-out")
             output.text = "\n".join([*metrics, f"evidence: {run['evidence']}"])
+            for result in msgspec.convert(run.get("situations", ()), tuple[SituationResult, ...]):
+                _add_situation(suite, title, result)
     return _serialise(root)
 
 
@@ -59,6 +65,17 @@ def load_junit_xml(
         SubElement(case, "system-out").text = check.text
     SubElement(suite, "system-out").text = summary
     return _serialise(root)
+
+
+def _add_situation(suite: Element, drill: str, result: SituationResult) -> None:
+    """Add a provoked situation as a test case of its own."""
+    lesson, check = LESSONS[result.situation], result.to_check()
+    case = SubElement(suite, "testcase", classname=drill, name=lesson.title.en, time="0")
+    lines = [describe_count(result.ran, result.wrong, result.late_s).en, result.story]
+    if check.status.ruling is not Ruling.PASS:
+        reasons = [*lines, lesson.remedy.en] if result.wrong else [check.detail]
+        _add_problem(case, check.status.ruling, reasons)
+    SubElement(case, "system-out").text = "\n".join(lines)
 
 
 def _add_problem(case: Element, ruling: str, reasons: Sequence[str]) -> None:

@@ -21,6 +21,7 @@ from loadtest.evidence.metrics import Figures, Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.latency_plot import LatencyPlot
 from loadtest.reports.usage_plot import UsagePlot
+from loadtest.verdicts.situations import SituationResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +122,7 @@ class Outcome:
     replica. `doubled`: duplicate charges. `services`: the minimum number available at any probe.
     `operator_steps`: the number of operator commands. A user's own system has `affected` customers,
     and `outage_ms` if some of them were out for clearly longer than `gap_ms`.
+    `wrong_follow_ups` adds up the harms to its refunds and captures, if it was sent any.
     """
 
     gap_ms: float | None
@@ -133,6 +135,7 @@ class Outcome:
     gap_ended: DowntimeEnd = DowntimeEnd.ITSELF
     affected: int | None = None
     outage_ms: float | None = None
+    wrong_follow_ups: int | None = None
 
     @property
     def worst_ms(self) -> float | None:
@@ -180,6 +183,7 @@ class DrillReport:
     settled: int = 0
     own_system: SystemFile | None = None
     listing: Listing | None = None
+    situations: tuple[SituationResult, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +206,7 @@ class ComparisonCell:
     absent: str = ""
     affected: int | None = None
     worst_ms: Spread | None = None
+    wrong_follow_ups: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.words import describe_limit, filled, paragraph, word
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
+from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.text import describe_listing
 
 
@@ -26,10 +27,26 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
         text = paragraph([text, filled("rate_reduced", *rates)])
     if verdict.listing is None or verdict.ruling is Ruling.INCONCLUSIVE:
         return text
-    remarks = list(_describe_customers(verdict))
+    remarks = [*_describe_situations(verdict), *_describe_customers(verdict)]
     if verdict.course.needed_repair:
         remarks.append(word("needed_repair"))
     return paragraph([text, *remarks, filled("charges_are", describe_listing(verdict.listing))])
+
+
+def _describe_situations(verdict: DrillVerdict) -> Iterator[BilingualText]:
+    """Yield the sentences that name the situations which went wrong, or say what was tried."""
+    results = verdict.situations
+    for key, named in (
+        ("situations_wrong", [result for result in results if result.wrong]),
+        ("situations_unexercised", [result for result in results if not result.ran]),
+    ):
+        if titles := [LESSONS[result.situation].title for result in named]:
+            en, ja = "; ".join(each.en for each in titles), "、".join(each.ja for each in titles)
+            yield filled(key, BilingualText(en, ja))
+    if results and all(result.ran and not result.wrong for result in results):
+        yield filled("situations_held", len(results), f"{sum(each.ran for each in results):,}")
+    if late_s := max((each.late_s or 0.0 for each in results if not each.wrong), default=0.0):
+        yield filled("retried_late", f"{late_s:.0f}")
 
 
 def _describe_customers(verdict: DrillVerdict) -> Iterator[BilingualText]:
@@ -69,6 +86,8 @@ def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualTex
         )
     if summary.carried:
         return _capacity_sentence(summary.carried, is_sampled=is_sampled)
+    if verdict.is_only_provoked:
+        return word("no_wrong_charge")
     gap = f"{verdict.figures.longest_gap_ms / 1000.0 if verdict.figures else 0.0:.2f}"
     if verdict.figures and verdict.figures.downtime_ongoing:  # it passes only without a threshold
         return BilingualText(

@@ -44,6 +44,7 @@ class Metric(enum.StrEnum):
     HALTS = "halts"
     UNEXPECTED_LEADER = "unexpected_leader"
     NEEDED_REPAIR = "needed_repair"
+    SITUATION = "situation"
     SERVICES = "services"
     RESUMPTION = "resumption_ms"
     STEADY_P50 = "steady_p50_ms"

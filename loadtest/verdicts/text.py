@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from deploy.bilingual import BilingualText
-from loadtest.checkers import Harm, harm_of
+from loadtest.checkers import Finding, Harm, count_harm, harm_of
 from loadtest.evidence.charges import Listing
 from loadtest.evidence.usage import REMEDIES, Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
@@ -43,7 +44,19 @@ LABELS: Final = {
 }
 """What drills and load tests call each metric when they print it."""
 
-HARM_LABELS: Final = {Harm.LOST: "lost payments (RPO)", Harm.DUPLICATE: "duplicate charges"}
+FOLLOW_UP_HARMS: Final = {
+    Harm.LOST_REFUND: BilingualText("lost refunds", "失われた返品"),
+    Harm.DUPLICATE_REFUND: BilingualText("duplicate refunds", "二重の返金"),
+    Harm.EXCESS_REFUND: BilingualText("sales refunded above their amount", "返品が超過した売上"),
+    Harm.EXCESS_CAPTURE: BilingualText(
+        "authorisations captured above their amount", "売上確定が超過したオーソリ"
+    ),
+}
+HARM_LABELS: Final = {
+    Harm.LOST: "lost payments (RPO)",
+    Harm.DUPLICATE: "duplicate charges",
+    **{harm: label.en for harm, label in FOLLOW_UP_HARMS.items()},
+}
 
 _NAMES: Final = LABELS | {
     Metric.DOWNTIME: "downtime",
@@ -105,6 +118,12 @@ def describe_listing(listing: Listing) -> BilingualText:
         f"as listed {listing.after_s:.1f} s after the {listing.since}",
         f"{since_ja}の {listing.after_s:.1f} 秒後の一覧による",
     )
+
+
+def count_follow_up_harms(findings: Sequence[Finding]) -> dict[Harm, int | None]:
+    """Return the count of each harm to refunds and captures that a run has checked."""
+    checked = {harm_of(finding.checker) for finding in findings}
+    return {harm: count_harm(findings, harm) for harm in FOLLOW_UP_HARMS if harm in checked}
 
 
 def describe_source(source: Limit, usage: Usage | None) -> str:

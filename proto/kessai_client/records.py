@@ -58,11 +58,18 @@ class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a load generator notes about a call to a user's own system.
 
     `connect_ms` is the last attempt's wait for a connection. `unanswered` counts the attempts that
-    the system may have received, but whose outcome stayed unknown.
+    the system may have received, but whose outcome stayed unknown, and `resent` those that it may
+    have seen before. `references` and `note` are from the system's replies. `story` tells what was
+    done to the call on purpose, and `is_provoked` whether that had the intended effect.
     """
 
     connect_ms: float = 0.0
     unanswered: int = 0
+    resent: int = 0
+    references: tuple[str, ...] = ()
+    note: str = ""
+    story: tuple[str, ...] = ()
+    is_provoked: bool = False
 
 
 class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_defaults=True):

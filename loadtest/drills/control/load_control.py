@@ -84,6 +84,9 @@ class LoadControl:
     rate_remedy = "lower --rate, or omit it to fit the load to this machine"
     limited_by: Limit | None = None
 
+    is_rate_required = True
+    """False if the drill has a result at whatever rate its target answers."""
+
     def __init__(
         self,
         clock: Clock,
@@ -151,6 +154,8 @@ class LoadControl:
         Raises `DrillFailed` if an exact rate, or the minimum rate, is not sustained.
         """
         self._next_second()
+        if not self.is_rate_required:
+            return
         if not self._fitted:
             self._set_rate(self.first)
             self._steady_within(_TO_BEGIN_S)  # opening connections takes a slow machine long

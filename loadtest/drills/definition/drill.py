@@ -60,6 +60,9 @@ STEPS: Final[Mapping[str, type[Step]]] = {
 }
 """Every step other than a fault, by its name in drill files."""
 
+RETRIES: Final = "retries"
+"""The built-in drill for a user's own system."""
+
 NETNS_RATE: Final = 150.0
 """Default requests/s in network namespaces, where capacity is about half that on loopback."""
 
@@ -80,6 +83,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Without `--rate`, the rate is reduced until the machine's measured capacity is `headroom` times
     the rate, but never below `min_rate`. `mix` is the parsed table, or the content of its file.
     The terminals hedge late requests unless `hedge` is false. `constant`: evenly spaced arrivals.
+    `provoke_percent`: on a user's own system, how many payments meet a situation of `retries`.
     """
 
     rate: float = 300.0
@@ -90,6 +94,9 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     hedge: bool | msgspec.UnsetType = msgspec.UNSET
     constant: bool | msgspec.UnsetType = msgspec.UNSET
     connections: Annotated[int, msgspec.Meta(ge=1)] | msgspec.UnsetType = msgspec.UNSET
+    provoke_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -240,6 +247,11 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the highest multiple of the base request rate that any drill step sets."""
         return max((step.times for step in self.steps if isinstance(step, Rate)), default=1.0)
 
+    @property
+    def is_only_provoking(self) -> bool:
+        """Whether it is `retries`. Unlike every drill file, that waits for no steady state."""
+        return not any(isinstance(step, Steady) for step in self.steps)
+
     def changed(self, topology: Topology) -> Topology:
         """Return a copy of the cluster topology with this drill's setting overrides applied."""
         copies = topology.copies_min if self.copies_min is None else self.copies_min
@@ -263,7 +275,7 @@ def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda te
         with files.naming(path):
             problems = Problems()
             try:
-                _include_mix(raw.get("load"), path.parent, warn)
+                include_mix(raw.get("load"), path.parent, warn)
             except ValueError as problem:
                 problems.add(problem)
                 raw["load"] = {key: raw["load"][key] for key in raw["load"] if key not in _MIX_KEYS}
@@ -295,7 +307,7 @@ def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda te
     return drill
 
 
-def _include_mix(table: object, folder: Path, warn: Callable[[str], None]) -> None:
+def include_mix(table: object, folder: Path, warn: Callable[[str], None]) -> None:
     """Replace the file name or the table in `load.mix` with the traffic mix that it holds.
 
     `load.map` has the mapping rules for that file, and is removed.
@@ -447,6 +459,8 @@ def _check_against_topology(drill: Drill) -> None:
     problems = Problems()
     for rule in rules.broken(drill.changed(topology)):
         problems.add(f"{rule} (in {drill.topology}, with this drill's overrides)")
+    if drill.load.provoke_percent:
+        problems.add("load.provoke_percent needs --system")
     if drill.thresholds.failover:
         problems.add("thresholds: failover needs --system; for a cluster, use new_leader")
     if drill.thresholds.about_acquirers and not topology.acquirers:
@@ -476,9 +490,11 @@ def path_of(name: str) -> Path:
         return path
     if Path(name).suffix.lower() == ".toml":
         return Path(name)
+    if name == RETRIES:
+        raise DrillError(f"{name} tests your own system: kessai drill run {name} --system FILE")
     if name in aliases.SCENARIOS_WITHOUT_DRILL:
         raise DrillError(f"{name} has no drill; run it with `kessai review --scenario {name}`")
-    known = [*(each.stem for each in _catalogue_files()), *aliases.DRILL_ALIASES]
+    known = [*(each.stem for each in _catalogue_files()), *aliases.DRILL_ALIASES, RETRIES]
     raise DrillError(f"unknown drill {name!r}{did_you_mean(name, known)}; see `kessai drill list`")
 
 

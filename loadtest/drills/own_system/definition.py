@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +19,7 @@ from loadtest.drills.definition.drill import (
     ShortForm,
     Thresholds,
     check_values,
+    include_mix,
     parse_readable,
 )
 from loadtest.drills.definition.step_list import UNREADABLE_STEP
@@ -29,6 +30,7 @@ from loadtest.drills.own_system.time_limits import fit_timeout, list_conflicts
 from loadtest.drills.steps.base import Step, describe_step
 from loadtest.drills.steps.load import Hold, Rate, Steady
 from loadtest.drills.steps.repair import Heal
+from loadtest.load.own_system.offer import check_mix
 
 SystemStep = Steady | Hold | Rate | Heal
 """The steps that take only a `LoadContext`."""
@@ -36,7 +38,7 @@ SystemStep = Steady | Hold | Rate | Heal
 _NEEDS_CLUSTER: Final = "needs a Kessai cluster, and cannot be used with --system"
 _KEYS: Final = {"title", "title_ja", "about", "longest_s", "load", "thresholds"}
 _STEP_KEYS: Final = {"steps", "method", "steady_s", "hold_s"}
-_LOAD_KEYS: Final = {"rate", "terminals", "constant", "connections"}
+_LOAD_KEYS: Final = {"rate", "terminals", "constant", "connections", "mix", "provoke_percent"}
 _THRESHOLD_KEYS: Final = {
     *("max_downtime_ms", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms"),
     *("p99_ms", "steady_p50_ms", "p50_ratio", "p50_after_ms"),
@@ -45,11 +47,13 @@ _THRESHOLD_KEYS: Final = {
 
 
 def is_for_system(path: Path) -> bool:
-    """Whether a drill file has a `command` fault. An invalid file has none."""
+    """Whether a drill file has a `command` fault or provokes situations. False if invalid."""
     try:
         raw = files.read_toml(path)
     except InputError:
         return False
+    if isinstance(table := raw.get("load"), dict) and table.get("provoke_percent"):
+        return True
     steps = raw.get("method", raw.get("steps"))
     return isinstance(steps, list) and any(
         isinstance(step, dict) and step.get("do") == "command" for step in steps
@@ -61,6 +65,7 @@ def load(
     system: str = "",
     faults: Collection[str] | None = None,
     recover_s: float = System.recover_s,
+    warn: Callable[[str], None] = lambda text: None,
 ) -> Drill:
     """Read a drill for the `system` that has these `faults` and `recover_s`, if they are known.
 
@@ -71,14 +76,15 @@ def load(
         with files.naming(path):
             raw = dict(migrate(raw))
             problems = Problems()
-            if isinstance(raw.get("load"), dict) and "mix" in raw["load"]:  # it may name a file
-                problems.add(f"load.mix {_NEEDS_CLUSTER}")
-                raw["load"] = {key: value for key, value in raw["load"].items() if key != "mix"}
+            include_mix(raw.get("load"), path.parent, warn)
             drill = parse_readable(raw | {"name": path.stem}, problems, has_cluster=False)
             _check_steps(drill.steps, faults, problems)
             _check_keys(raw, problems)
             with problems.catching():
                 check_values(drill)
+            if drill.load.mix:
+                with problems.catching(), files.naming("load.mix"):
+                    check_mix(drill.load.mix)
             if "longest_s" not in raw:
                 drill = replace(drill, longest_s=fit_timeout(drill, recover_s))
             for conflict in list_conflicts(drill):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
-import msgspec
+from msgspec.structs import replace as replace_fields
 
 from deploy.clusters.clock import Clock
 from deploy.inputs.values import InputError
@@ -18,8 +18,9 @@ from loadtest.drills.own_system.nemesis import CommandNemesis
 from loadtest.drills.runner import DrillRunner, RunOptions
 from loadtest.drills.steps.base import Step
 from loadtest.evidence.charges import SystemFile
-from loadtest.evidence.events import EventLog
+from loadtest.evidence.events import EventLog, SituationsPlanned
 from loadtest.load.own_system.environment import open_log
+from loadtest.load.own_system.offer import list_methods, list_situations
 from loadtest.load.plan import LoadPlan, Progress, new_tag
 from loadtest.runs.own_system.handle import OwnSystem, close_log, log_path
 from loadtest.runs.own_system.listing import save_charges, skip_charges
@@ -70,6 +71,7 @@ class SystemDrillRunner(DrillRunner):
         self._clock = clock = Clock()
         super().__init__(drill, clock, replace(run_options, fitted=True, exact=True), reporter)
         self._load.rate_remedy = _RATE_REMEDY
+        self._load.is_rate_required = not drill.is_only_provoking
         self._system = system
         self._tag = new_tag()
         self._guard = AbortGuard(clock, self._log, limits)
@@ -103,18 +105,23 @@ class SystemDrillRunner(DrillRunner):
                 self._nemesis.require_ready(name)
         except DrillFailed as problem:
             raise InputError(str(problem)) from problem
-        self._system.try_out(self._reporter.log, lists=True)
+        load = self._drill.load
+        provokes = bool(load.provoke_percent)
+        methods = list_methods(self._system.file, load.mix or None, provokes=provokes)
+        self._system.try_out(self._reporter.log, lists=True, methods=methods, exceeds=provokes)
 
     def _address(self, plan: LoadPlan) -> LoadPlan:
-        """Send no repeats under load: one could book a lost payment again, and hide the loss."""
-        requests = plan.rate * self._drill.max_rate_multiple * plan.duration_s
-        system = self._system.plan(
-            log_path(self.folder),
-            requests / plan.terminals,
-            0.0,
-            self._drill.load.connections or None,
-        )
-        return msgspec.structs.replace(plan, tag=self._tag, system=system)
+        """Send no plain repeats under load: one could book a lost payment again, and hide that."""
+        drill, file = self._drill, self._system.file
+        requests = plan.rate * drill.max_rate_multiple * plan.duration_s / plan.terminals
+        system = self._system.plan(log_path(self.folder), requests, drill.load.connections or None)
+        if percent := drill.load.provoke_percent:
+            situations = list_situations(file)
+            self._log.add(SituationsPlanned(situations))
+            system = replace_fields(system, situations=situations, provoked_share=percent / 100)
+        if drill.is_only_provoking:  # what a slow system had no time for is not sent afterwards
+            plan = replace_fields(plan, drain_s=0.0)
+        return replace_fields(plan, tag=self._tag, system=system)
 
     def _create_context(self) -> SystemContext:
         """Give the steps the load and the user's commands."""

@@ -27,6 +27,7 @@ from loadtest.verdicts.checks import (
 )
 from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.requests import check_outage, check_requests
+from loadtest.verdicts.situations import SituationResult
 
 _HOLD_IN_ANY_RUN: Final = frozenset(
     {Metric.DOWNTIME, Metric.MAX_LATENCY, Metric.TIMEOUTS, Metric.UNKNOWN, Metric.UNSENT}
@@ -37,7 +38,7 @@ _HOLD_IN_ANY_RUN: Final = frozenset(
 )
 """What terminals suffered counts even if the drill did not run as written."""
 
-_PROVEN: Final = frozenset({Metric.VIOLATIONS, Metric.FAILED_STEPS, Metric.HALTS})
+_PROVEN: Final = frozenset({Metric.VIOLATIONS, Metric.FAILED_STEPS, Metric.HALTS, Metric.SITUATION})
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,7 @@ class Measurements:
     halts: Halts | None = None
     target: RunTarget = CLUSTER
     impact: Impact | None = None
+    situations: tuple[SituationResult, ...] = ()
 
 
 def list_checks(
@@ -66,6 +68,7 @@ def list_checks(
             checks.append(compare(Metric.NEEDED_REPAIR, int(has_waited), 0))
         checks += _check_steps(thresholds, measured.summary, rules)
         checks += _check_acquirers(thresholds, measured.acquirers)
+    checks += [result.to_check() for result in measured.situations]
     void = _find_void_metrics(checks, measured.summary, rules)
     if measured.target.is_unrepaired:
         # A system cannot be blamed for an outage that the user's command kept up.

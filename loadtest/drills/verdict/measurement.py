@@ -18,12 +18,14 @@ from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.summary import RunSummary, with_fault_medians
 from loadtest.evidence.customers import Conditions, Impact, measure_impact
 from loadtest.evidence.downtime import DowntimeEnd, downtime_horizon, ended_by
-from loadtest.evidence.events import AnyEvent, Healed
+from loadtest.evidence.events import AnyEvent, Healed, SituationsPlanned
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures, payments_of
 from loadtest.evidence.repairs import split_downtime
+from loadtest.evidence.situations import Situation
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.situations import judge_situations
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,17 @@ class RecordedDrill:
             self.measure_acquirers(history),
             target=self.target,
             impact=impact,
+            situations=judge_situations(self._planned, evidence, has_faults=self._has_faults),
         )
+
+    @property
+    def _planned(self) -> list[Situation]:
+        plans = (event for event in self.events if isinstance(event, SituationsPlanned))
+        return [situation for plan in plans for situation in plan.situations]
+
+    @property
+    def _has_faults(self) -> bool:
+        return self.summary.disturbed_from_ms is not None
 
     def measure_figures(self, history: History) -> Figures:
         """Compute the figures from the first steady state. Raises `NothingMeasured`."""
@@ -83,6 +95,8 @@ class RecordedDrill:
         """Measure what the customers of a user's own system met; None for a cluster."""
         if self.target.system is None or not self.rules.judges_customers:
             return None
+        if self._planned and self.summary.steady_ms is None and not self._has_faults:
+            return None  # `retries` keeps its terminals waiting on purpose
         repairs = [event for event in self.events if isinstance(event, Healed)]
         steady_ms = self.summary.steady_ms
         conditions = Conditions(

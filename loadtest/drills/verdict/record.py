@@ -278,6 +278,7 @@ def evaluate_evidence(
         halts=halts,
         target=target,
         impact=measured.impact,
+        situations=measured.situations,
         estimates=estimates,
         usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
     )

@@ -28,6 +28,7 @@ from loadtest.evidence.usage import Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
 from loadtest.verdicts.formats import rules_of
+from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import describe_source
 
 
@@ -55,6 +56,12 @@ class DrillVerdict:
     measured_checks: tuple[MeasuredCheck, ...] = ()
     listing: Listing | None = None
     impact: Impact | None = None
+    situations: tuple[SituationResult, ...] = ()
+
+    @property
+    def is_only_provoked(self) -> bool:
+        """Whether the drill was `retries`, whose result is its situations."""
+        return bool(self.situations) and self.impact is None
 
 
 def compute_verdict(
@@ -68,12 +75,22 @@ def compute_verdict(
     halts: Halts | None = None,
     target: RunTarget = CLUSTER,
     impact: Impact | None = None,
+    situations: tuple[SituationResult, ...] = (),
     estimates: Iterable[WithoutDelay] = (),
     usage: Usage | None = None,
 ) -> DrillVerdict:
     """Decide a drill's checks, allowing for the delay in `estimates`, and lay out the result."""
     rules = rules_of(evidence_format)
-    measured = Measurements(figures, summary, findings, acquirers, halts, target, impact)
+    measured = Measurements(
+        figures,
+        summary,
+        findings,
+        acquirers,
+        halts,
+        target=target,
+        impact=impact,
+        situations=situations,
+    )
     checks = list_checks(thresholds, measured, rules)
     checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
     hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
@@ -88,6 +105,7 @@ def compute_verdict(
         usage=usage,
         listing=target.listing,
         impact=impact,
+        situations=situations,
         measured_checks=tuple(checks),
     )
     if verdict.ruling is not Ruling.INCONCLUSIVE:

@@ -69,6 +69,7 @@ def _list_facts(verdict: DrillVerdict, rules: Rules) -> dict[str, object]:
         "acquirers": verdict.acquirers,
         "listing": verdict.listing,
         "impact": verdict.impact,
+        "situations": [replace(result, story="") for result in verdict.situations],
         "fault latency": verdict.latencies,
     }
     for row in verdict.rows:

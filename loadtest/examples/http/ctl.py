@@ -12,6 +12,7 @@ from loadtest.examples.control import Case, Counts, Demo, Example, command_line,
 OPTIONS = {"old": [], "new": ["--idempotent", "--synchronous"]}
 DEMOS = {
     "freeze": Demo("freeze.toml"),
+    "retries": Demo("retries"),
     "weak": Demo("partition.toml", (Case("weak", "old", "pass"), Case("old", "old", "fail"))),
 }
 
@@ -30,11 +31,12 @@ def is_healthy(system: str) -> bool:
 
 
 def count(system: str) -> Counts:
-    """Count the payments that the server's log leaves with no booking, or with several."""
+    """Count the sales that the server's log leaves with no booking, or with several."""
     bookings: Counter[str] = Counter()
     for line in (servers.STATE / f"{system}.bookings").read_text().splitlines():
-        event, payment_id = line.split()
-        bookings[payment_id] += 1 if event == "booked" else -1
+        event, payment_id, amount = line.split()
+        if int(amount) > 0:
+            bookings[payment_id] += 1 if event == "booked" else -1
     return Counts(
         lost=sum(number == 0 for number in bookings.values()),
         duplicate=sum(number > 1 for number in bookings.values()),

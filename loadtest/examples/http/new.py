@@ -8,6 +8,8 @@ from typing import ClassVar
 
 from loadtest.client.system import Commands, Outcome, Payment, System
 
+OUTCOMES = {201: Outcome.APPROVED, 402: Outcome.DECLINED}
+
 
 class New(System):
     """One connection to the API."""
@@ -25,12 +27,18 @@ class New(System):
         self.http.connect()  # a failure here tells Kessai that nothing was sent
 
     def pay(self, payment: Payment) -> Outcome:
-        sale = {"id": payment.id, "amount": payment.amount}
-        self.http.request("POST", "/charges", json.dumps(sale).encode())
+        return self.post("/charges", {"id": payment.id, "amount": payment.amount})
+
+    def refund(self, payment: Payment) -> Outcome:
+        refund = {"id": payment.id, "amount": payment.amount, "sale": payment.original_id}
+        return self.post("/refunds", refund)
+
+    def post(self, path: str, body: object) -> Outcome:
+        self.http.request("POST", path, json.dumps(body).encode())
         response = self.http.getresponse()
         response.read()
-        # A server error does not promise that nothing was charged.
-        return Outcome.APPROVED if response.status == 201 else Outcome.UNKNOWN
+        # A server error does not promise that nothing was booked.
+        return OUTCOMES.get(response.status, Outcome.UNKNOWN)
 
     def charges(self, prefix: str) -> Iterator[tuple[str, int]]:
         self.http.request("GET", f"/charges?prefix={prefix}")

@@ -1,4 +1,4 @@
-"""The old system: its API books a retry again, and approves payments without its replica."""
+"""The old system: it books a retry again, refunds too much, and approves without its replica."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -8,21 +8,23 @@ asynchronous replication and automatic failover behave like this.
 import argparse
 import json
 import threading
+from collections import Counter
 from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 REJOIN_DELAY_S = 20
 """How long a primary that was cut off keeps its own payments after the link is back."""
 
 
 class Charge(TypedDict):
-    """One booking."""
+    """One booking. A refund has a negative amount, and the id of its `sale`."""
 
     id: str
     amount: int
+    sale: NotRequired[str]
 
 
 class Ledger:
@@ -36,22 +38,27 @@ class Ledger:
         self.primary: list[Charge] = []
         self._replica_length = 0  # the replica holds this many of the primary's first charges
         self._ids: set[str] = set()
+        self._refundable: Counter[str] = Counter()  # by sale
         self._log = log.open("a", buffering=1)
         self._lock = threading.Lock()
 
-    def book(self, charge: Charge) -> bool:
-        """Book a charge, and return whether it is approved."""
+    def book(self, charge: Charge) -> HTTPStatus:
+        """Book a sale or a refund, and return the status of the response."""
+        sale = charge.get("sale", charge["id"])
         with self._lock:
             if self.is_synchronous and not self.is_replicating:
-                return False
+                return HTTPStatus.SERVICE_UNAVAILABLE
             if self.is_idempotent and charge["id"] in self._ids:
-                return True
+                return HTTPStatus.CREATED
+            if self.is_idempotent and self._refundable[sale] + charge["amount"] < 0:
+                return HTTPStatus.PAYMENT_REQUIRED
             self.primary.append(charge)
             self._ids.add(charge["id"])
-            self._log.write(f"booked {charge['id']}\n")
+            self._refundable[sale] += charge["amount"]
+            self._log.write(f"booked {charge['id']} {charge['amount']}\n")
             if self.is_replicating:
                 self._replica_length = len(self.primary)
-            return True
+            return HTTPStatus.CREATED
 
     def cut(self) -> None:
         """Cut the link to the replica. Terminals still reach the primary."""
@@ -73,9 +80,12 @@ class Ledger:
             if not self.is_linked:
                 return
             for charge in self.primary[self._replica_length :]:
-                self._log.write(f"discarded {charge['id']}\n")
+                self._log.write(f"discarded {charge['id']} {charge['amount']}\n")
             self.primary = self.primary[: self._replica_length]
             self._ids = {charge["id"] for charge in self.primary}
+            self._refundable.clear()
+            for charge in self.primary:
+                self._refundable[charge.get("sale", charge["id"])] += charge["amount"]
             self.is_replicating = True
 
 
@@ -93,8 +103,10 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if self.path == "/charges":
-            is_approved = self.ledger.book(json.loads(body))
-            self.reply(HTTPStatus.CREATED if is_approved else HTTPStatus.SERVICE_UNAVAILABLE)
+            self.reply(self.ledger.book(json.loads(body)))
+        elif self.path == "/refunds":
+            refund = json.loads(body)
+            self.reply(self.ledger.book(refund | {"amount": -refund["amount"]}))
         elif self.path == "/cut":
             self.ledger.cut()
             self.reply(HTTPStatus.OK)
@@ -133,7 +145,9 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("port", type=int)
     parser.add_argument("log", type=Path)
-    parser.add_argument("--idempotent", action="store_true", help="book each id only once")
+    parser.add_argument(
+        "--idempotent", action="store_true", help="book each id once, and no refund above its sale"
+    )
     parser.add_argument("--synchronous", action="store_true", help="never approve alone")
     options = parser.parse_args()
     Handler.ledger = Ledger(

@@ -18,6 +18,7 @@ from deploy.local.postgres import programs
 from loadtest.examples import servers
 from loadtest.examples.control import SYSTEMS, Counts, Demo, Example, command_line, system_argument
 from loadtest.examples.postgres.member import Member
+from loadtest.examples.postgres.new import TABLE
 
 DEMOS = {"failover": Demo("failover.toml")}
 IS_SYNCHRONOUS = {"old": False, "new": True}
@@ -51,7 +52,7 @@ def start() -> None:
         (servers.STATE / f"{system}.dsn").write_text(dsn)
     for system in SYSTEMS:
         servers.wait_until(partial(is_healthy, system), f"the {system} cluster")
-        query(system, "CREATE TABLE charges (id text PRIMARY KEY, amount bigint NOT NULL)")
+        query(system, TABLE)
 
 
 def start_etcd() -> None:
@@ -97,7 +98,7 @@ def is_healthy(system: str) -> bool:
 
 
 def count(system: str) -> Counts:
-    """Count the payments that a crashed primary had committed, and that the present one lacks.
+    """Count the sales that a crashed primary had committed, and that the present one lacks.
 
     A commit that was never acknowledged is not among them, because its terminal retries it.
     """

@@ -138,13 +138,13 @@ class Member:
         run_as_postgres("cp", "-a", self.data, copy)
 
     def ids_on_kept_disks(self) -> set[str]:
-        """Recover each copy that `keep_disk` made, and return the ids of its committed payments."""
+        """Recover each copy that `keep_disk` made, and return the ids of its committed sales."""
         ids: set[str] = set()
         postgres = programs.find().folder / "postgres"
         options = ("-c", "exit_on_error=on", "postgres")
         for copy in self.folder.glob("crashed-*"):
             # Single-user mode opens no port, and prints each row as: id = "..."
-            query = "SELECT id FROM charges"
+            query = "SELECT id FROM charges WHERE amount > 0"
             output = run_as_postgres(postgres, "--single", "-D", copy, *options, query=query)
             ids.update(re.findall(r'id = "(\w+)"', output))
         return ids

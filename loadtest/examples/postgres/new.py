@@ -8,8 +8,18 @@ import psycopg
 
 from loadtest.client.system import Commands, Outcome, Payment, System
 
-# The primary key makes a retry harmless.
-INSERT = "INSERT INTO charges (id, amount) VALUES (%s, %s) ON CONFLICT (id) DO NOTHING"
+# The primary key makes a retry harmless. DO NOTHING would confirm a retry at once, even if the
+# first attempt has not reached the standby yet. An update waits for the standby again.
+INSERT = """
+    INSERT INTO charges (id, amount, sale) VALUES (%s, %s, %s)
+    ON CONFLICT (id) DO UPDATE SET amount = excluded.amount
+"""
+LOCK_SALE = "SELECT amount FROM charges WHERE id = %s FOR UPDATE"
+OTHER_REFUNDS = "SELECT amount FROM charges WHERE sale = %s AND id <> %s"
+TABLE = """
+    CREATE TABLE charges (id text PRIMARY KEY, amount bigint NOT NULL, sale text);
+    CREATE INDEX ON charges (sale)
+"""
 SELECT = "SELECT id, amount FROM charges WHERE starts_with(id, %s)"
 
 
@@ -29,7 +39,17 @@ class New(System):
         )
 
     def pay(self, payment: Payment) -> Outcome:
-        self.database.execute(INSERT, [payment.id, payment.amount])
+        self.database.execute(INSERT, [payment.id, payment.amount, None])
+        return Outcome.APPROVED
+
+    def refund(self, payment: Payment) -> Outcome:
+        sale = payment.original_id
+        with self.database.transaction():
+            rows = self.database.execute(LOCK_SALE, [sale]).fetchall()
+            rows += self.database.execute(OTHER_REFUNDS, [sale, payment.id]).fetchall()
+            if sum(amount for (amount,) in rows) < payment.amount:
+                return Outcome.DECLINED
+            self.database.execute(INSERT, [payment.id, -payment.amount, sale])
         return Outcome.APPROVED
 
     def charges(self, prefix: str) -> Iterable[tuple[str, int]]:

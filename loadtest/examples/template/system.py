@@ -46,21 +46,34 @@ class PaymentApi(System):
 
     def pay(self, payment: Payment) -> Outcome:
         """Send one sale, once. Kessai retries it with the same id. An exception means UNKNOWN."""
-        sale = json.dumps({"id": payment.id, "amount": payment.amount}).encode()
+        return self.post("/charges", payment)
+
+    def refund(self, payment: Payment) -> Outcome:
+        """Give back an amount of the sale `payment.original_id`. Optional.
+
+        `authorise` and `capture` are written alike. If your system assigns its own ids, return
+        `Reply(outcome, reference=its_id)` from `pay`, and use `payment.original_reference` here.
+        """
+        return self.post("/refunds", payment, sale=payment.original_id)
+
+    def post(self, path: str, payment: Payment, **more: str) -> Outcome:
+        """Send one request, and say what its response promises."""
+        body = json.dumps({"id": payment.id, "amount": payment.amount, **more}).encode()
         headers = {"Content-Type": "application/json", "Idempotency-Key": payment.id}
-        self.http.request("POST", "/charges", sale, headers)
+        self.http.request("POST", path, body, headers)
         response = self.http.getresponse()
         response.read()
         if response.status in (200, 201):
-            return Outcome.APPROVED  # promises that the amount is charged exactly once
+            return Outcome.APPROVED  # promises that the amount is booked exactly once
         if response.status == 402:
-            return Outcome.DECLINED  # promises that nothing was, or will be, charged
+            return Outcome.DECLINED  # promises that nothing was, or will be, booked
         return Outcome.UNKNOWN
 
     def charges(self, prefix: str) -> Iterator[tuple[str, int]]:
         """List the id and amount of every booking whose id starts with `prefix`.
 
-        Read every page. List a duplicate twice, and a reversal with a negative amount.
+        Read every page.
+        List a duplicate twice, and a reversal or a refund with a negative amount.
         A list that has only one row for each id cannot show a duplicate charge.
         """
         self.http.request("GET", f"/charges?prefix={prefix}")

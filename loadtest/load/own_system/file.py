@@ -19,11 +19,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import Final, Literal
+from uuid import UUID
 
 from coordinator.runtime.installation import install_command
 from deploy.inputs.files import naming, read_text
 from deploy.inputs.values import InputError, did_you_mean
-from loadtest.client.system import Commands, Outcome, System
+from loadtest.client.system import Commands, Outcome, Reply, System
 from loadtest.evidence.charges import SystemFile
 
 _MODULE: Final = "kessai_system"
@@ -32,6 +33,10 @@ _OWNERS: Final = ("pool", "terminal")
 _MAX_NAME_LENGTH: Final = 64
 _MAX_SECONDS: Final = 3_600
 _MAX_RETRIES: Final = 100
+_MAX_REFERENCE_LENGTH: Final = 255
+_MAX_NOTE_LENGTH: Final = 200
+_OPTIONAL_METHODS: Final = ("refund", "authorise", "capture")
+_PLAIN_REPLIES: Final = {outcome: Reply(outcome) for outcome in Outcome}
 _LOCUST_IMPORT: Final = re.compile(r"^(from|import) +(locust|loadtest\.load\.locustfile)\b", re.M)
 
 
@@ -77,6 +82,7 @@ def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]
             can_list=system.charges is not System.charges,
             connection=_read_connection(system),
             retries=_read_retries(system),
+            methods=tuple(name for name in _OPTIONAL_METHODS if _defines(system, name)),
         )
     return file, system
 
@@ -150,6 +156,11 @@ def _check_spelling(system: type[System]) -> None:
             raise InputError(f"Kessai does not read {key}; set {key}_s")
 
 
+def _defines(system: type[System], name: str) -> bool:
+    method = getattr(system, name)
+    return callable(method) and method is not getattr(System, name)
+
+
 def _read_connection(system: type[System]) -> Literal["pool", "terminal"]:
     """Return who owns an instance. Raises `InputError` for a misspelt choice.
 
@@ -204,14 +215,38 @@ def create_instance(system: type[System], terminal: int | None) -> System:
     return instance
 
 
-def check_outcome(path: Path, method: str, returned: object) -> Outcome:
-    """Return what `pay` or `reverse` returned. Raises `InputError` unless it is an `Outcome`."""
+def check_reply(path: Path, method: str, returned: object) -> Reply:
+    """Return what a method that sends has returned, fit for the evidence. Raises `InputError`."""
     if isinstance(returned, Outcome):
-        return returned
-    raise InputError(
-        f"{path}: {method} returned {describe_type(returned)}; "
-        "return Outcome.APPROVED, Outcome.DECLINED or Outcome.UNKNOWN"
-    )
+        return _PLAIN_REPLIES[returned]
+    if not isinstance(returned, Reply) or not isinstance(returned.outcome, Outcome):
+        if inspect.iscoroutine(returned):
+            returned.close()
+            raise InputError(f"{path}: {method} must block until it has its result; remove `async`")
+        wrong = returned.outcome if isinstance(returned, Reply) else returned
+        raise InputError(
+            f"{path}: {method} returned {describe_type(wrong)}; "
+            "return Outcome.APPROVED, Outcome.DECLINED or Outcome.UNKNOWN, or a Reply with one"
+        )
+    reference = to_reference(returned.reference)
+    # Cutting it short could make two references one, and would break a refund.
+    if reference is None or len(reference) > _MAX_REFERENCE_LENGTH or not reference.isprintable():
+        raise InputError(
+            f"{path}: {method} returned a reference that is not one line of at most "
+            f"{_MAX_REFERENCE_LENGTH} characters"
+        )
+    note = str(returned.note or "")[:_MAX_NOTE_LENGTH]
+    if not note.isprintable():
+        note = "".join(character if character.isprintable() else " " for character in note)
+    return Reply(returned.outcome, reference, note)
+
+
+def to_reference(value: object) -> str | None:
+    """Return a system's own id as text; None if it is no id. Databases return numbers and UUIDs."""
+    if value is None:
+        return ""
+    is_id = isinstance(value, str | int | UUID) and not isinstance(value, bool)
+    return str(value).strip() if is_id else None
 
 
 def describe_type(value: object) -> str:

@@ -29,6 +29,7 @@ from loadtest.load.own_system.threads import (
     NO_REPLY,
     CallResult,
     Connection,
+    Gate,
     UserCode,
     call_on_thread,
 )
@@ -67,6 +68,7 @@ class _Group:
 
     terminal: int | None
     limit: float
+    is_spare: bool = False
     counts: dict[_State, int] = field(default_factory=lambda: dict.fromkeys(_State, 0))
     idle: deque[Lease] = field(default_factory=deque)
     waiting: dict[bool, dict[asyncio.Future[Lease | CallResult], None]] = field(
@@ -122,7 +124,8 @@ class ConnectionPool:
         self._code = code
         self._timeout_s = timeout_s
         self._shared = None if per_terminal else _Group(None, limit)
-        self._groups: dict[int, _Group] = {}
+        self._groups: dict[tuple[int, bool], _Group] = {}
+        self.can_overlap = per_terminal or limit > 1
         self._counts = dict.fromkeys(_State, 0)
         self._short: dict[_Group, None] = {}  # the groups that may need a connection, in order
         self._pace_timer: asyncio.TimerHandle | None = None
@@ -141,12 +144,20 @@ class ConnectionPool:
         await asyncio.gather(*map(connect, terminals[:1] if self._shared else terminals))
 
     async def acquire(
-        self, terminal: int, *, is_retry: bool = False, within_s: float | None = None
+        self,
+        terminal: int,
+        *,
+        is_retry: bool = False,
+        is_spare: bool = False,
+        within_s: float | None = None,
     ) -> Lease | CallResult:
-        """Return an open connection for a terminal, or why there is none."""
-        group = self._shared or self._groups.get(terminal)
+        """Return an open connection for a terminal, or why there is none.
+
+        A terminal with its own connection uses a spare one while it has abandoned that in mid-call.
+        """
+        group = self._shared or self._groups.get((terminal, is_spare))
         if group is None:
-            group = self._groups[terminal] = _Group(terminal, 1)
+            group = self._groups[terminal, is_spare] = _Group(terminal, 1, is_spare)
         # The connections take turns, so that none goes stale unless there are too many.
         stale_s = time.monotonic() - self._max_idle_s
         while len(group.idle) > 1 and group.idle[0].idle_since_s < stale_s:
@@ -165,17 +176,28 @@ class ConnectionPool:
             group.waiting[is_retry].pop(future, None)
         return future.result() if future.done() else self._after_waiting
 
-    async def call(self, lease: Lease, method: str, payment: Payment) -> CallResult:
-        """Make one call, and then keep the connection unless its outcome is unknown."""
+    async def call(
+        self,
+        lease: Lease,
+        method: str,
+        payment: Payment,
+        *,
+        hangs_up: bool = False,
+        gate: Gate | None = None,
+    ) -> CallResult:
+        """Make one call. Keep the connection, unless the outcome is unknown or it `hangs_up`."""
         idle_s = time.monotonic() - lease.idle_since_s
         try:
-            result = await lease.connection.call(method, payment, self._timeout_s)
+            result = await lease.connection.call(method, payment, self._timeout_s, gate)
         except BaseException:
             self.discard(lease)
             raise
         if result.outcome is not Outcome.UNKNOWN:
             self._failures = 0
-            self.release(lease)
+            if hangs_up or lease.group.is_spare:
+                self.discard(lease)
+            else:
+                self.release(lease)
             return result
         self._failures += 1
         if result is not NO_REPLY and result.cause and idle_s >= _STALE_AFTER_S:

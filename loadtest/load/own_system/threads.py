@@ -13,18 +13,19 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, System
-from loadtest.load.own_system.file import check_outcome, create_instance
+from loadtest.load.own_system.file import check_reply, create_instance
 
 ADVICE: Final = "give your client library a timeout, or use fewer terminals"
 _LOGGED_PER_TYPE: Final = 3
+_AT_ONCE: Final = nullcontext()
 
 _T = TypeVar("_T")
 
@@ -34,6 +35,8 @@ class CallResult(NamedTuple):
 
     outcome: Outcome | None
     cause: str = ""
+    reference: str = ""
+    note: str = ""
 
 
 NO_REPLY: Final = CallResult(Outcome.UNKNOWN, "timeout")
@@ -54,9 +57,10 @@ class UserCode:
         except BaseException as problem:
             return CallResult(Outcome.UNKNOWN, self.log(problem))
         try:
-            return CallResult(check_outcome(self.path, method, returned))
+            reply = check_reply(self.path, method, returned)
         except InputError as problem:
             return problem
+        return CallResult(reply.outcome, "", reply.reference, reply.note)
 
     def log(self, problem: BaseException) -> str:
         """Print the first exceptions of each type. Return only the type, as text may be secret."""
@@ -72,10 +76,49 @@ class UserCode:
         return name
 
 
+class Gate:
+    """Starts the calls of two connections together, and notes whether they have overlapped.
+
+    The second to be handed to a connection starts `offset_s` later. If the other has not come
+    `within_s`, a call goes ahead alone.
+    """
+
+    def __init__(self, offset_s: float, within_s: float) -> None:
+        self.within_s = within_s
+        self.has_overlapped = False
+        self._offsets_s = [offset_s, 0.0]
+        self._barrier = threading.Barrier(2, timeout=within_s)
+        self._running: set[int] = set()
+
+    def abort(self) -> None:
+        """Let a call go ahead, because the other has no connection."""
+        self._barrier.abort()
+
+    def take_offset_s(self) -> float:
+        """Return the delay of the next call. Event loop only."""
+        return self._offsets_s.pop()
+
+    @contextmanager
+    def passing(self, offset_s: float) -> Iterator[None]:
+        """Wait for the other call, and then run the block. Runs on a connection's thread."""
+        with suppress(threading.BrokenBarrierError):
+            self._barrier.wait()
+        if offset_s:
+            time.sleep(offset_s)
+        self._running.add(threading.get_ident())
+        if len(self._running) > 1:
+            self.has_overlapped = True
+        try:
+            yield
+        finally:
+            self._running.discard(threading.get_ident())
+
+
 class _Call(NamedTuple):
     method: str
     payment: Payment
     result: asyncio.Future[CallResult]
+    start: AbstractContextManager[None]
 
 
 class Connection:
@@ -101,10 +144,14 @@ class Connection:
         except RuntimeError as problem:
             raise InputError(f"{code.path}: cannot start another thread; {ADVICE}") from problem
 
-    async def call(self, method: str, payment: Payment, within_s: float) -> CallResult:
+    async def call(
+        self, method: str, payment: Payment, within_s: float, gate: Gate | None = None
+    ) -> CallResult:
         """Run a method, or return `NO_REPLY`. Raises `InputError` for a faulty file."""
         result: asyncio.Future[CallResult] = self._loop.create_future()
-        self._calls.put(_Call(method, payment, result))
+        start = gate.passing(gate.take_offset_s()) if gate else _AT_ONCE
+        self._calls.put(_Call(method, payment, result, start))
+        within_s += gate.within_s if gate else 0.0
         timer = self._loop.call_later(within_s, _finish, result, NO_REPLY)
         try:
             return await result
@@ -127,9 +174,11 @@ class Connection:
             return
         self._call_on_loop(on_opened, "")
         while call := self._calls.get():
-            if not call.result.done():  # otherwise this thread was starved until the timeout
+            with call.start:
+                if call.result.done():  # this thread was starved until the timeout
+                    continue
                 result = code.send(instance, call.method, call.payment)
-                self._call_on_loop(_finish, call.result, result)
+            self._call_on_loop(_finish, call.result, result)
         try:
             instance.close()
         except BaseException as problem:

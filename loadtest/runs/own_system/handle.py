@@ -5,15 +5,17 @@ from __future__ import annotations
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
+import msgspec
+
 from deploy.inputs.values import InputError
 from loadtest.client.request import STAN_MAX
-from loadtest.client.system import Commands, Payment
+from loadtest.client.system import Commands, Payment, Reply
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import PREFIX_LENGTH, SystemFile
 from loadtest.load.plan import SystemPlan, new_tag
@@ -40,6 +42,11 @@ class OwnSystem:
     ignores_prefix: bool = False
     """Whether `charges` has listed payments that it was not asked for."""
 
+    lists_references: bool = False
+    """Whether `charges` has listed the system's own ids in place of Kessai's."""
+
+    _trial_references: dict[str, str] = field(default_factory=dict)
+
     @classmethod
     def load(cls, path: Path) -> Self:
         """Check the file without connecting. Raises `InputError`."""
@@ -59,13 +66,7 @@ class OwnSystem:
                 "and not that of connections"
             )
 
-    def plan(
-        self,
-        log: Path,
-        requests_per_terminal: float,
-        repeated_share: float,
-        connections: int | None = None,
-    ) -> SystemPlan:
+    def plan(self, log: Path, requests_per_terminal: float, connections: int | None) -> SystemPlan:
         """Return the system's part of a load plan. Raises `InputError` if ids would repeat."""
         self.check_connections(connections)
         # A reversal takes a sequence number too.
@@ -74,15 +75,23 @@ class OwnSystem:
                 f"a terminal has ids for {STAN_MAX // 2:,} payments, and would send "
                 f"{requests_per_terminal:,.0f}; use more terminals"
             )
-        return SystemPlan(self.file, str(log), repeated_share, connections or 0)
+        return SystemPlan(self.file, str(log), max_connections=connections or 0)
 
-    def try_out(self, say: Callable[[str], None], *, lists: bool) -> None:
+    def try_out(
+        self,
+        say: Callable[[str], None],
+        *,
+        lists: bool,
+        methods: tuple[str, ...] = (),
+        exceeds: bool = False,
+    ) -> None:
         """Send a trial payment, and find it in the charges if the run `lists` them.
 
-        A mistake in the file would otherwise look like a fault of the system. Raises `InputError`.
+        A mistake in the file would otherwise look like a fault of the system. `methods` and
+        `exceeds` are as for `Trial.run`. Raises `InputError`.
         """
         say(f"sending a trial payment to {self.file.name}")
-        prefix, expected = self._send_trial()
+        prefix, expected = self._send_trial(methods, exceeds=exceeds)
         if not lists:
             return
         if not self.file.can_list:
@@ -91,7 +100,8 @@ class OwnSystem:
             raise InputError(
                 f"{self.file.path}: {self.patience_s:.0f} s after the trial, charges({prefix!r}) "
                 f"lists {_describe(found)}, but should list {_describe(expected)}. Correct its "
-                "ids, unit or signs, or raise settle_s"
+                "ids, unit or signs, or raise settle_s. It runs in a process of its own, and sees "
+                "no variable that pay has set"
             )
 
     def omits_new_payment(self) -> bool:
@@ -102,12 +112,15 @@ class OwnSystem:
             return False
         return not self._await_charges(prefix, expected)
 
-    def _send_trial(self) -> tuple[str, dict[str, int]]:
+    def _send_trial(
+        self, methods: tuple[str, ...] = (), *, exceeds: bool = False
+    ) -> tuple[str, dict[str, int]]:
         """Return the trial's prefix, and the net charges that are due. Raises `InputError`."""
         prefix = new_tag()[:PREFIX_LENGTH]
-        job = probe.Trial(self.file.path, self.file.sha256, prefix)
-        due = probe.run(job, _START_S + 3 * self.file.timeout_s).due
-        return prefix, {id_: amount for id_, amount in due.items() if amount}
+        job = probe.Trial(self.file.path, self.file.sha256, prefix, methods, exceeds)
+        answer = probe.run(job, _START_S + 3 * (1 + len(methods)) * self.file.timeout_s)
+        self._trial_references = answer.references
+        return prefix, {id_: amount for id_, amount in answer.due.items() if amount}
 
     def _await_charges(self, prefix: str, expected: Mapping[str, int]) -> dict[str, int]:
         """List until the charges are as expected or patience runs out, and return the last."""
@@ -125,25 +138,36 @@ class OwnSystem:
         """Return the net charges, other than 0, of a few payments. Raises `InputError`."""
         net: Counter[str] = Counter()
         with tempfile.NamedTemporaryFile(prefix="kessai-charges-") as out:
-            self.write_charges(prefix, Path(out.name), requests)
+            references = (pair for pair in self._trial_references.items() if prefix in pair[1])
+            self.write_charges(prefix, Path(out.name), requests, references)
             for id_, amount in read_bookings(Path(out.name)):
                 net[id_] += amount
         return {id_: amount for id_, amount in net.items() if amount}
 
-    def send_again(self, payments: Sequence[Payment]) -> dict[str, bool]:
-        """Send each payment once more, and return whether each one sent was answered, by id.
+    def send_again(self, payments: Sequence[Payment]) -> dict[str, Reply]:
+        """Send each payment once more, and return the reply to each one that was sent, by id.
 
         Raises `InputError`.
         """
         job = probe.Repeat(self.file.path, self.file.sha256, self.file, tuple(payments))
-        return probe.run(job, _START_S + 2 * len(payments) * self.file.timeout_s).answered
+        return probe.run(job, _START_S + 2 * len(payments) * self.file.timeout_s).replies
 
-    def write_charges(self, prefix: str, out: Path, requests: int) -> None:
-        """Write one list of the charges of a run with so many `requests`. Raises `InputError`."""
+    def write_charges(
+        self, prefix: str, out: Path, requests: int, references: Iterable[tuple[str, str]] = ()
+    ) -> None:
+        """Write one list of the charges of a run with so many `requests`. Raises `InputError`.
+
+        A row may have one of the `references` in place of the id that is paired with it.
+        """
         max_rows = _MAX_BOOKINGS_PER_REQUEST * (requests + 10)
-        job = probe.ListCharges(self.file.path, self.file.sha256, prefix, str(out), max_rows)
-        if probe.run(job, _LIST_S + _LIST_S_PER_REQUEST * requests).ignored:
-            self.ignores_prefix = True
+        with tempfile.NamedTemporaryFile(prefix="kessai-references-") as known:
+            known.writelines(msgspec.json.encode(pair) + b"\n" for pair in references)
+            known.flush()
+            file = self.file
+            job = probe.ListCharges(file.path, file.sha256, prefix, str(out), max_rows, known.name)
+            answer = probe.run(job, _LIST_S + _LIST_S_PER_REQUEST * requests)
+        self.ignores_prefix |= answer.ignored > 0
+        self.lists_references |= answer.by_reference > 0
 
 
 def _describe(net: Mapping[str, int]) -> str:

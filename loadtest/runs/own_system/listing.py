@@ -20,6 +20,7 @@ import hashlib
 import heapq
 import math
 import time
+from collections.abc import Iterator
 from operator import itemgetter
 from pathlib import Path
 from typing import Final, Literal
@@ -27,20 +28,26 @@ from typing import Final, Literal
 from deploy.inputs.values import InputError
 from loadtest.client import history_file
 from loadtest.client.history import History, Result, ResultRecord
-from loadtest.client.system import Payment
+from loadtest.client.request import Type
+from loadtest.client.system import Outcome, Payment
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import (
     CHARGES,
+    KINDS,
     LISTING,
     PREFIX_LENGTH,
+    Balance,
+    Booking,
+    Charges,
     Listing,
     list_balances,
     payment_id,
     terminal_number,
 )
 from loadtest.evidence.events import EventLog, Healed, Injected, now_ms
-from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.load.own_system.file import UserCodeFailed
+from loadtest.load.own_system.provoker import LOST
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.seal import write_json
 
@@ -70,7 +77,7 @@ def save_charges(
     try:
         reader = _Reader(system, history_file.scan(folder), tag[:PREFIX_LENGTH], folder / CHARGES)
         reader.read_until_settled()
-        repeated = reader.repeat_across_faults(log) if repeats else ()
+        repeated = reader.repeat_across_faults(log) if repeats else {}
     except (InputError, history_file.HistoryError) as problem:
         (folder / CHARGES).unlink(missing_ok=True)
         skip_charges(folder, str(problem), log)
@@ -82,6 +89,8 @@ def save_charges(
         after_s=after_s,
         since=since,
         repeated=repeated,
+        kinds=tuple(sorted({KINDS[each] for each in reader.types if each in KINDS})),
+        unseen=reader.count_unseen(),
     )
     write_json(folder / LISTING, listing)
     log.note(f"listed {listing.bookings:,} bookings")
@@ -105,6 +114,7 @@ class _Reader:
         self.lists = 0
         self.read_at_ms = self._changed_at_ms = now_ms()
         self._is_repeat_unanswered = self._is_wrong = False
+        self._repeated: dict[str, str] = {}
         self._waits_left_s = 0.0
 
     def read_until_settled(self) -> None:
@@ -115,11 +125,11 @@ class _Reader:
             if self._read_again() and self._is_final():
                 return
 
-    def repeat_across_faults(self, log: EventLog) -> tuple[str, ...]:
-        """Do step 4, and return the ids that were sent again."""
+    def repeat_across_faults(self, log: EventLog) -> dict[str, str]:
+        """Do step 4, and return the reference of each repeat by its id."""
         faults_ms = [event.at_ms for event in log.events if isinstance(event, Injected)]
         if not self._system.file.sends_again or not (payments := self._choose_repeats(faults_ms)):
-            return ()
+            return {}
         log.note(f"sending {len(payments)} payments from before the fault again")
         first = self._out.read_bytes(), self.digest, self.read_at_ms
         is_first_wrong = self._is_wrong
@@ -131,29 +141,58 @@ class _Reader:
             log.note("keeping the first list, which already breaks the rule", str(problem))
             content, self.digest, self.read_at_ms = first
             self._out.write_bytes(content)
-            return ()
+            return {}
 
-    def _send_and_read(self, payments: list[Payment]) -> tuple[str, ...]:
-        answered = self._system.send_again(payments)
-        self._is_repeat_unanswered = not all(answered.values())
+    def _send_and_read(self, payments: list[Payment]) -> dict[str, str]:
+        replies = self._system.send_again(payments)
+        self._is_repeat_unanswered = Outcome.UNKNOWN in {each.outcome for each in replies.values()}
+        self._repeated = {
+            id_: reply.reference if reply.outcome is Outcome.APPROVED else ""
+            for id_, reply in replies.items()
+        }
         self._changed_at_ms = now_ms()
         self._waits_left_s = math.inf
         # If an approved repeat has changed nothing by now, there is nothing to wait for.
         if self._is_repeat_unanswered or not (self._read_again() and self._read_again()):
             self.read_until_settled()
-        return tuple(answered)
+        return self._repeated
+
+    @property
+    def types(self) -> set[int]:
+        """The types of the run's requests."""
+        return {intent.request.type for intent in self._history.intents}
+
+    def count_unseen(self) -> int:
+        """Count the attempts whose charges a list of references cannot show."""
+        if not self._system.lists_references:
+            return 0
+        exchanges = (last.exchange for _, last in self._history.calls() if last and last.exchange)
+        return self._is_repeat_unanswered + sum(exchange.unanswered for exchange in exchanges)
+
+    def _list_references(self) -> Iterator[tuple[str, str]]:
+        """Yield each reference with its payment's id, if the system lists references."""
+        if not self._system.lists_references:
+            return
+        yield from ((reference, id_) for id_, reference in self._repeated.items() if reference)
+        for intent, last in self._history.calls():
+            if last and last.exchange:
+                key = intent.request.original_key if intent.instead_of else intent.key
+                yield from ((reference, payment_id(key)) for reference in last.exchange.references)
+
+    def _list_balances(self) -> Iterator[Balance]:
+        bookings = self._history.scratch.store(read_bookings(self._out), Booking)
+        return list_balances(self._history, Charges(Listing(), bookings))
 
     def _choose_repeats(self, faults_ms: list[float]) -> list[Payment]:
         """Return the last sales that were approved before each fault, and are rightly charged."""
         if not faults_ms:
             return []
-        balances = list_balances(self._history, read_bookings(self._out))
-        wrong = {balance.id for balance in balances if balance.excess}
+        wrong = {balance.id for balance in self._list_balances() if balance.excess}
         approved = [
             (last.heard_ms, intent.request)
             for intent, last in self._history.customer_calls()
             if last and last.result is Result.OK and last.heard_ms < max(faults_ms)
-            if payment_id(intent.key) not in wrong
+            if intent.request.type == Type.SALE and payment_id(intent.key) not in wrong
         ]
         chosen = {}
         for fault_ms in faults_ms:
@@ -167,7 +206,7 @@ class _Reader:
         """Whether a list that has agreed with the previous one also passes steps 2 and 3."""
         self._is_wrong = False
         missing: dict[str, int] = {}
-        for balance in list_balances(self._history, read_bookings(self._out)):
+        for balance in self._list_balances():
             self._is_wrong |= balance.excess != 0
             if balance.excess < 0:
                 missing[balance.id] = sum(balance.booked)
@@ -186,12 +225,12 @@ class _Reader:
         return False
 
     def _is_listed_alone(self, id_: str, net: int) -> bool:
-        """Whether a payment has a higher net charge when only its own id is asked for."""
+        """Whether a payment has more booked when only its own id is asked for."""
         try:
             alone = self._system.read_net_charges(id_, len(self._history.intents))
         except InputError:  # it may accept only a run's prefix
             return False
-        return alone.get(id_, 0) > net
+        return abs(alone.get(id_, 0)) > abs(net)
 
     def _require_whole_list(self, found_alone: list[str]) -> None:
         """Raise if a list that lacks payments is shown to be cut short."""
@@ -218,7 +257,8 @@ class _Reader:
             time.sleep(self._system.settle_s)
             self.read_at_ms = now_ms()
             try:
-                self._system.write_charges(self._prefix, self._out, len(self._history.intents))
+                requests, references = len(self._history.intents), self._list_references()
+                self._system.write_charges(self._prefix, self._out, requests, references)
                 break
             except UserCodeFailed:  # a system that has just recovered may drop a connection
                 if failures == _MAX_FAILURES:
@@ -231,9 +271,11 @@ class _Reader:
 
 
 def _had_unanswered_attempt(record: ResultRecord) -> bool:
-    """Whether a call was retried, reversed or given up."""
+    """Whether the system may still book an attempt. A reply that was withheld had arrived."""
+    if record.exchange and record.exchange.unanswered:
+        return True
     is_answered = record.result is Result.OK or record.code == DECLINED_BY_SYSTEM
-    return record.attempts > 1 or not is_answered or record.code == UNANSWERED_REPEAT
+    return not is_answered and record.detail != LOST.cause
 
 
 def _digest(path: Path) -> _Digest:

@@ -26,21 +26,20 @@ import msgspec
 
 from deploy.inputs.values import InputError
 from deploy.state import PROJECT
-from loadtest.client.system import Commands, Outcome, Payment, System
+from loadtest.client.system import Commands, Outcome, Payment, Reply, System
 from loadtest.evidence.charges import Booking, SystemFile
 from loadtest.load.own_system.file import (
     UserCodeFailed,
-    check_outcome,
     create_instance,
     describe_type,
     load_system,
     running_user_code,
+    to_reference,
 )
 from loadtest.load.own_system.pool import Lease, open_pool
 from loadtest.load.own_system.threads import call_on_thread
+from loadtest.runs.own_system import trial
 
-_TRIAL_AMOUNT: Final = 1234
-_TRIAL_DECLINES: Final = 3
 _MAX_ID_LENGTH: Final = 64
 _MAX_AMOUNT: Final = 2**63
 _BATCH_ROWS: Final = 1_000
@@ -56,9 +55,11 @@ class Job(msgspec.Struct, frozen=True, tag_field="job", tag=True):
 
 
 class Trial(Job, frozen=True):
-    """Send a payment with this `prefix`, and reverse another if the terminals do that."""
+    """Do `trial.Trial.run` with this `prefix`."""
 
     prefix: str
+    methods: tuple[str, ...] = ()
+    exceeds: bool = False
 
 
 class Repeat(Job, frozen=True):
@@ -75,6 +76,9 @@ class ListCharges(Job, frozen=True):
     out: str
     max_rows: int
 
+    references: str = ""
+    """A file of references with their ids, for a system that lists its own ids."""
+
 
 class Answer(msgspec.Struct, frozen=True):
     """What a job has found."""
@@ -88,8 +92,14 @@ class Answer(msgspec.Struct, frozen=True):
     ignored: int = 0
     """The listed rows that lacked the prefix."""
 
-    answered: dict[str, bool] = {}
-    """Whether each repeat that was sent got an answer, by its id."""
+    by_reference: int = 0
+    """The listed rows that had a reference in place of an id."""
+
+    references: dict[str, str] = {}
+    """The id of each trial payment, by its reference."""
+
+    replies: dict[str, Reply] = {}
+    """The reply to each repeat that was sent, by its id."""
 
 
 class _Failure(msgspec.Struct, frozen=True):
@@ -170,15 +180,15 @@ def main() -> None:
 def _do(job: Job) -> Answer:
     """Load the file, and do the rest of the job. Raises `InputError`."""
     if isinstance(job, Repeat):
-        return Answer(job.file, {}, answered=asyncio.run(_send_again(job)))
+        return Answer(job.file, {}, replies=asyncio.run(_send_again(job)))
     if isinstance(job, Trial):
         # As in the load, so that code which needs the main thread fails here, with its line.
         file, kind = call_on_thread(load_system, Path(job.path), job.sha256)
-        return Answer(file, {}, due=call_on_thread(_try_out, kind, file, job.prefix))
+        return call_on_thread(_try_out, kind, file, job)
     file, kind = load_system(Path(job.path), job.sha256)
     if isinstance(job, ListCharges):
         with _connected(kind, file) as system:
-            return Answer(file, {}, ignored=_write_charges(system, job))
+            return _write_charges(system, file, job)
     return Answer(file, dict(kind.faults))
 
 
@@ -192,61 +202,39 @@ def _connected(kind: type[System], file: SystemFile) -> Iterator[System]:
         system.close()
 
 
-async def _send_again(job: Repeat) -> dict[str, bool]:
+async def _send_again(job: Repeat) -> dict[str, Reply]:
     """Send the repeats in turn. One without a connection is left out. Raises `InputError`."""
     pool = open_pool(job.file)
-    answered = {}
+    replies = {}
     for payment in job.payments:
         if isinstance(lease := await pool.acquire(payment.terminal), Lease):
             result = await pool.call(lease, "pay", payment)
-            answered[payment.id] = result.outcome is not Outcome.UNKNOWN
+            replies[payment.id] = Reply(result.outcome or Outcome.UNKNOWN, result.reference)
     await pool.close()
-    return answered
+    return replies
 
 
-def _try_out(kind: type[System], file: SystemFile, prefix: str) -> dict[str, int]:
+def _try_out(kind: type[System], file: SystemFile, job: Trial) -> Answer:
     with _connected(kind, file) as system:
-        return _send_trial(system, file, prefix)
+        sent = trial.Trial(system, file, job.prefix)
+        sent.run(job.methods, exceeds=job.exceeds)
+    return Answer(file, {}, due=sent.due, references=sent.references)
 
 
-def _send_trial(system: System, file: SystemFile, prefix: str) -> dict[str, int]:
-    """Send the trial, and return what is due for each of its payments. Raises `InputError`."""
-    path = Path(file.path)
-    due: dict[str, int] = {}
-
-    def call(method: str, payment: Payment) -> Outcome:
-        """Call `pay` or `reverse`."""
-        with running_user_code(path, f"the trial of {method}"):
-            returned = getattr(system, method)(payment)
-        return check_outcome(path, method, returned)
-
-    def pay() -> Payment:
-        """Return an approved payment. A system may decline a few at random."""
-        for _ in range(_TRIAL_DECLINES):
-            payment = Payment(f"{prefix}{len(due) + 1:07d}", _TRIAL_AMOUNT + len(due), 0)
-            outcome = call("pay", payment)
-            due[payment.id] = payment.amount if outcome is Outcome.APPROVED else 0
-            if outcome is Outcome.APPROVED:
-                return payment
-            if outcome is Outcome.UNKNOWN:
-                break
-        raise InputError(f"{path}: the trial payment was not approved: pay returned {outcome}")
-
-    pay()
-    if file.on_unknown == "reverse":
-        payment = pay()
-        if (outcome := call("reverse", payment)) is not Outcome.APPROVED:
-            raise InputError(f"{path}: the trial reversal was not approved: it returned {outcome}")
-        due[payment.id] = 0
-    return due
-
-
-def _write_charges(system: System, job: ListCharges) -> int:
-    """Write one list of charges, and return how many rows it ignored. Raises `InputError`."""
+def _write_charges(system: System, file: SystemFile, job: ListCharges) -> Answer:
+    """Write one list of charges. Raises `InputError`."""
+    ids: dict[str, str] = {}
+    if job.references:
+        with open(job.references, "rb") as lines:
+            ids = dict(map(msgspec.json.Decoder(tuple[str, str]).decode, lines))
     encode = msgspec.json.Encoder().encode
-    rows = ignored = 0
+    rows = ignored = by_reference = 0
     with open(job.out, "wb") as out:
         for row in _call_charges(system, Path(job.path), job.prefix):
+            if ids and isinstance(row, tuple) and row and (name := to_reference(row[0])):
+                # A system may use the payment's id as its reference.
+                by_reference += ids.get(name, name) != name
+                row = ids.get(name, name), *row[1:]
             if (booking := _parse_booking(row, job)) is None:
                 ignored += 1
                 continue
@@ -257,7 +245,7 @@ def _write_charges(system: System, job: ListCharges) -> int:
                     "were sent; does it return one page again and again?"
                 )
             out.write(encode(booking) + b"\n")
-    return ignored
+    return Answer(file, {}, ignored=ignored, by_reference=by_reference)
 
 
 def _call_charges(system: System, path: Path, prefix: str) -> Iterator[object]:

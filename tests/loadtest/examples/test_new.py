@@ -101,5 +101,7 @@ def test_system_template_pays_and_lists_charges_once_it_has_a_port(tmp_path):
         assert template["PORT"] == int(port)
         api = template["PaymentApi"]()
         assert api.pay(Payment("AB0000000001", 120, terminal=0)) is Outcome.APPROVED
-        assert list(api.charges("AB")) == [("AB0000000001", 120)]
+        for id_, outcome in ("AB0000000002", Outcome.APPROVED), ("AB0000000003", Outcome.DECLINED):
+            assert api.refund(Payment(id_, 70, terminal=0, original_id="AB0000000001")) is outcome
+        assert list(api.charges("AB")) == [("AB0000000001", 120), ("AB0000000002", -70)]
         api.close()

@@ -24,6 +24,16 @@ def test_http_demo_finds_duplicates_only_without_idempotency(tmp_path):
 
 
 @pytest.mark.soak
+def test_http_retries_finds_the_duplicates_and_excess_refunds_of_the_old_system(tmp_path):
+    copy = Copy("http", tmp_path / "http")
+    with copy.up():
+        old = copy.drill("retries", "old")
+        assert min(old.duplicate, copy.affected["extra_refund"], copy.affected["excess_refund"]) > 0
+        assert old == Result("fail", *copy.count("old"))
+        assert copy.drill("retries", "new") == PASSED
+
+
+@pytest.mark.soak
 def test_http_partition_loses_payments_only_with_asynchronous_replication(tmp_path):
     copy = Copy("http", tmp_path / "http")
     with copy.up():
@@ -60,7 +70,7 @@ def test_patroni_failover_loses_payments_only_with_asynchronous_replication(tmp_
     copy = Copy("postgres", tmp_path / "postgres")
     with copy.up():
         old = copy.drill("failover.toml", "old")
-        assert old.lost > 0
+        assert min(old.lost, copy.affected["missing_refund"]) > 0
         assert old == Result("fail", *copy.count("old"))
         assert copy.drill("failover.toml", "new") == PASSED
         assert copy.count("new") == (0, 0)

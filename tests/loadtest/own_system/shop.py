@@ -18,10 +18,14 @@ PREFIX = TAG[:5]
 
 SOURCE = """\
 import os
+import threading
 import time
 from pathlib import Path
 
 from loadtest.client.system import Commands, Outcome, System
+
+LOCK = threading.Lock()
+SEEN = set()
 
 
 def book(id_, amount):
@@ -42,8 +46,11 @@ class Shop(System):
     def pay(self, payment):
         if os.path.exists("down"):
             raise ConnectionError
-        if not (payment.is_repeat and payment.id in dict(read_book())):
-            book(payment.id, payment.amount)
+        with LOCK:
+            is_known = payment.is_repeat and payment.id in dict(read_book())
+            if not (is_known or payment.id in SEEN):
+                book(payment.id, payment.amount)
+            SEEN.add(payment.id)
         return Outcome.APPROVED
 
     def charges(self, prefix):

@@ -83,7 +83,9 @@ class Simulated:
 
         def record(ask, request, result, at_s, failures):
             times_ms = 1000 * due_s, 1000 * sent_s, 1000 * at_s
-            exchange = Exchange(unanswered=failures)
+            exchange = Exchange(
+                unanswered=failures, resent=failures if self.on_unknown == "retry" else 0
+            )
             lines.append(
                 ResultRecord(ask, request.key, result, *times_ms, 1, "", exchange=exchange)
             )

@@ -16,7 +16,7 @@ from tests.waiting import until
 
 
 @pytest.mark.parametrize(
-    "option", ["--all", "--topology=renewed-3node", "--on=ssh", "--settled=1", "--watch", "--mix=m"]
+    "option", ["--all", "--topology=renewed-3node", "--on=ssh", "--settled=1", "--watch"]
 )
 def test_drill_option_that_needs_a_cluster_is_refused_by_name(shop, option):
     result = CliRunner().invoke(run, [*map(str, shop.drill_arguments[2:]), option])

@@ -315,7 +315,7 @@ def test_faults_may_follow_each_other(tmp_path):
         ('method = [{ do = "rate", times = 0 }]', "above 0"),
         (f'method = [{FAULT}]\ntopology = "legacy-2node"', "topology needs"),
         (f"method = [{FAULT}]\nwhole = false", "whole needs"),
-        (f'method = [{FAULT}]\nload.mix = "mix.toml"', "load.mix needs"),
+        (f'method = [{FAULT}]\nload.mix = "mix.toml"', "mix.toml"),
         (f"method = [{FAULT}]\nload.hedge = false", "load.hedge needs"),
         (f"method = [{FAULT}]\nthresholds.failover = true", "needs a fault and max_downtime_ms"),
         (f"method = [{FAULT}]\nthresholds = {{ failover = true, rto_s = 4 }}", "raise hold_s"),

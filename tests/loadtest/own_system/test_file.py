@@ -34,7 +34,7 @@ pytestmark = pytest.mark.usefixtures("in_process")
         ("faults = {'down': ('a', 'b', 'c')}", "faults: expected"),
         ("faults = {'down': Commands('a', ' ', 'c')}", "down: repair"),
         ("faults = {'down': Commands(['a'], 'b', 'c')}", "down: inject"),
-        ("def (", "shop.py:33: loading the file raised SyntaxError"),
+        ("def (", "shop.py:40: loading the file raised SyntaxError"),
         ("import no_such_library", "pip install"),
         ("raise SystemExit(0)", "raised SystemExit"),
     ],
@@ -74,7 +74,7 @@ def test_text_of_an_exception_goes_only_to_standard_error(shop, capfd):
     with pytest.raises(InputError) as caught:
         load_system(shop.write("raise ValueError('hunter2')"))
     assert "hunter2" not in str(caught.value)
-    assert "shop.py:33: ValueError: hunter2" in capfd.readouterr().err
+    assert "shop.py:40: ValueError: hunter2" in capfd.readouterr().err
 
 
 def run_trial(path):
@@ -85,7 +85,7 @@ def run_trial(path):
 @pytest.mark.parametrize(
     ("members", "words"),
     [
-        ("def __init__(self): raise OSError('hunter2')", "shop.py:33: connecting raised OSError"),
+        ("def __init__(self): raise OSError('hunter2')", "shop.py:40: connecting raised OSError"),
         ("def pay(self, payment): return True", "pay returned a value of type bool"),
         ("def pay(self, payment): return 'hunter2'", "pay returned a value of type str"),
         ("def pay(self, payment): pass", "pay returned None"),

@@ -9,7 +9,7 @@ from deploy.inputs.values import InputError
 from loadtest.client.history import Result
 from loadtest.client.history_file import Recorder
 from loadtest.evidence import bundle
-from loadtest.evidence.charges import CHARGES, LISTING, Listing, SystemFile
+from loadtest.evidence.charges import CHARGES, LISTING, Kind, Listing, SystemFile
 from loadtest.evidence.events import EventLog, Healed
 from loadtest.load.own_system.file import UserCodeFailed
 from loadtest.runs.own_system import handle, listing, probe
@@ -85,7 +85,7 @@ def scripted(tmp_path, monkeypatch):
 
 def test_right_list_is_read_twice_in_any_order(scripted):
     found = scripted.save(lambda at_s, _: ALL if at_s < 2 else ALL[::-1])
-    assert found == (Listing(bookings=20, lists=2, after_s=2.0), sorted(ALL))
+    assert found == (Listing(bookings=20, lists=2, after_s=2.0, kinds=(Kind.SALE,)), sorted(ALL))
 
 
 def test_time_of_the_list_counts_from_the_repair(scripted):
@@ -174,9 +174,9 @@ def test_lists_are_as_far_apart_as_the_trial_took_to_appear(scripted, lag_s, set
 
 
 def test_run_whose_ids_would_repeat_is_refused(scripted, tmp_path):
-    assert scripted.system.plan(tmp_path, 400_000, 0.0).file == FILE
+    assert scripted.system.plan(tmp_path, 400_000, None).file == FILE
     with pytest.raises(InputError, match="more terminals"):
-        scripted.system.plan(tmp_path, 600_000, 0.0)
+        scripted.system.plan(tmp_path, 600_000, None)
 
 
 @pytest.mark.parametrize("told", [Result.REVERSED, Result.REFUSED])

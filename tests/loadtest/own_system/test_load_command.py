@@ -40,7 +40,6 @@ def test_load_test_of_a_correct_system_passes_and_says_when_it_was_listed(shop):
     [
         *(
             "--topology=renewed-3node",
-            "--mix=mix.toml",
             "--replay=a.csv",
             "--scenario=a.py",
             "--web",
@@ -168,5 +167,5 @@ def test_load_test_passes_a_system_that_rejects_a_known_id_and_obeys_its_connect
     done, result = shop.load("--verify", "--connections=2", "--duration=4")
     assert done.returncode == 0, done.stderr
     counts = shop.bookings()
-    assert counts["repeat"] == result["figures"]["repeats"] > 0
+    assert counts["repeat"] == result["figures"]["repeats"] + result["impact"]["retried"] > 0
     assert sum(name.startswith("line-") for name in counts) == 2 + 1  # with the trial's

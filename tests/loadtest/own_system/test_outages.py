@@ -180,7 +180,9 @@ def test_conclusion_json_and_junit_give_the_affected_customers():
     [(lambda a: False, (), False), (lambda a: False, ("ID",), True), (dead_shard(1, 1), (), True)],
 )
 def test_conclusion_says_if_duplicates_were_not_tested(fails, repeated, is_tested):
-    verdict = Simulated(fails, hold_s=2).verdict(10, listing=Listing(repeated=repeated))
+    verdict = Simulated(fails, hold_s=2).verdict(
+        10, listing=Listing(repeated=dict.fromkeys(repeated, ""))
+    )
     conclusion = describe_verdict(verdict).en
     assert verdict.ruling is Ruling.PASS
     assert ("Duplicates were not tested" in conclusion) != is_tested

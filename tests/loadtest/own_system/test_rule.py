@@ -4,13 +4,15 @@ import random
 import re
 
 import pytest
+from msgspec.structs import replace
 
+from kessai_client.records import Exchange
 from loadtest.checkers import Harm, Verdict, count_harm, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import Result, gathered
-from loadtest.client.request import STAN_MAX
+from loadtest.client.request import STAN_MAX, Type
 from loadtest.client.scratch.disk import DiskScratch
-from loadtest.evidence.charges import NOT_LISTED, Charges, Listing, payment_id
+from loadtest.evidence.charges import NOT_LISTED, Charges, Kind, Listing, payment_id
 from loadtest.evidence.ledger import Evidence
 from tests.loadtest.own_system.shop import (
     PREFIX,
@@ -128,6 +130,54 @@ def test_counts_equal_the_planted_faults_in_memory_and_on_disk(seed, tmp_path):
     findings = check(on_disk, bookings)
     assert findings == check(history_of(results, amounts), bookings)
     assert max(len(each.problems) for each in findings) == 100 < errors.count(-1)
+
+
+def follow_up(kind, amount, told=OK, references=()):
+    """Return a history in which a sale or an authorisation of 100 has one follow-up."""
+    original = replace(sale(0), type=Type.SALE if kind is Type.REFUND else Type.AUTHORISE)
+    request = replace(sale(1, amount), type=kind, original_key=original.key)
+    intent, result = call_lines("b", request, told)
+    result = replace(result, exchange=Exchange(references=references))
+    return gathered([*call_lines("a", original, OK), intent, result])
+
+
+@pytest.mark.parametrize(
+    ("kind", "told", "booked", "references", "harms"),
+    [
+        (Type.REFUND, OK, [-40], (), set()),
+        (Type.REFUND, OK, [], (), {Harm.LOST_REFUND}),
+        (Type.REFUND, OK, [40], (), {Harm.LOST_REFUND}),
+        (Type.REFUND, OK, [-40, -40], (), {Harm.DUPLICATE_REFUND}),
+        (Type.REFUND, OK, [-40], ("a", "b"), {Harm.DUPLICATE_REFUND}),
+        (Type.REFUND, OK, [-40] * 3, (), {Harm.DUPLICATE_REFUND, Harm.EXCESS_REFUND}),
+        (Type.REFUND, Result.DECLINED, [-40], (), {Harm.DUPLICATE_REFUND}),
+        (Type.REFUND, Result.UNKNOWN, [-40], (), set()),
+        (Type.CAPTURE, OK, [40], ("a",), set()),
+        (Type.CAPTURE, OK, [], (), {Harm.LOST}),
+        (Type.CAPTURE, OK, [40] * 3, (), {Harm.DUPLICATE, Harm.EXCESS_CAPTURE}),
+    ],
+)
+def test_each_harm_to_a_follow_up_has_its_own_name(kind, told, booked, references, harms):
+    bookings = [(id_of(1), amount) for amount in booked]
+    if kind is Type.REFUND:
+        bookings.append((id_of(0), 100))
+    findings = check(follow_up(kind, 40, told, references), bookings, Listing(kinds=tuple(Kind)))
+    assert {harm for harm in Harm if count_harm(findings, harm)} == harms
+
+
+@pytest.mark.parametrize("told", [Result.REFUSED, Result.UNKNOWN])
+def test_refunds_that_were_never_approved_do_not_pass_as_paid_or_within_their_sale(told):
+    findings = check(
+        follow_up(Type.REFUND, 40, told), [(id_of(0), 100)], Listing(kinds=tuple(Kind))
+    )
+    harms = (Harm.LOST_REFUND, Harm.EXCESS_REFUND, Harm.EXCESS_CAPTURE)
+    assert [count_harm(findings, harm) for harm in harms] == [None] * 3
+
+
+@pytest.mark.parametrize(("unseen", "duplicates"), [(0, 0), (1, None)])
+def test_list_of_references_rules_out_no_duplicate_of_an_unanswered_attempt(unseen, duplicates):
+    findings = check(history_of([OK]), [(id_of(0), 100)], Listing(unseen=unseen))
+    assert count_harm(findings, Harm.DUPLICATE) == duplicates
 
 
 def test_ids_are_distinct_and_fit_a_reference_number():

@@ -1,5 +1,6 @@
 """Terminals follow the policy that the file declares."""
 
+import asyncio
 import os
 import sys
 from collections import Counter
@@ -14,10 +15,12 @@ from loadtest.evidence.attribution import Stage, attribute
 from loadtest.load import terminal_loop
 from loadtest.load.own_system import environment, terminals
 from loadtest.load.own_system.file import load_system
-from loadtest.load.own_system.terminals import SystemTraffic
+from loadtest.load.own_system.pool import NO_TURN, ConnectionPool
+from loadtest.load.own_system.traffic import SALES, SystemTraffic
 from loadtest.load.plan import NO_NODES, LoadPlan, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
 from tests.loadtest.own_system.shop import TAG
+from tests.loadtest.own_system.simulated import system_file
 
 LOSES_FIRST_RESPONSE = """
     timeout_s = 60
@@ -89,8 +92,25 @@ async def test_terminal_retries_as_often_as_declared_and_then_applies_its_policy
             return book("reverse", 0) or Outcome.APPROVED
     """
     last = await pay_once(members)
-    assert last.result in (Result.REVERSED, Result.REFUSED)
+    assert last.result is (Result.REVERSED if reversals else Result.REFUSED)
     assert shop.bookings() == Counter(pay=1, repeat=2, reverse=reversals)
+
+
+async def test_overdue_sale_is_reversed_after_its_first_unknown_outcome(
+    shop, pay_once, monkeypatch
+):
+    """It had only waited for a free connection until then."""
+    results = iter([NO_TURN, NO_TURN])
+    acquire = ConnectionPool.acquire
+
+    async def wait_in_vain(pool, terminal, **options):
+        await asyncio.sleep(0.002)
+        return next(results, None) or await acquire(pool, terminal, **options)
+
+    monkeypatch.setattr(ConnectionPool, "acquire", wait_in_vain)
+    monkeypatch.setattr(terminal_loop, "RetryPolicy", partial(RetryPolicy, deadline_ms=1))
+    last = await pay_once(f"{LOSES_FIRST_RESPONSE}\n    on_unknown = 'reverse'")
+    assert (last.result, shop.bookings()) == (Result.REVERSED, {"pay": 1, "reverse": 2})
 
 
 async def test_limited_retry_that_is_answered_is_not_reversed(shop, pay_once):
@@ -142,9 +162,10 @@ async def test_call_that_is_open_at_the_end_of_the_drain_gets_its_timeout(pay_on
 
 
 def test_only_approved_sales_are_repeated():
-    traffic = SystemTraffic(1.0, seed=1, number=0, tag=TAG, business_date=20270101)
+    plan = SystemPlan(system_file(), "", repeated_share=1.0)
+    traffic = SystemTraffic(plan, SALES, seed=1, number=0, tag=TAG, business_date=20270101)
     declined, approved = traffic.next(), traffic.next()
-    traffic.record_approval(approved.request)
+    traffic.record_original(approved.request, "")
     repeat = traffic.next()
     assert [each.again for each in (declined, approved, repeat)] == [False, False, True]
     assert repeat.request == approved.request

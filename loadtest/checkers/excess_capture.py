@@ -1,0 +1,29 @@
+"""Checks that the captures of a user's own system never exceed their authorisation."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from loadtest.checkers import CheckResult, Harm
+from loadtest.evidence.charges import Kind, find_exceeded
+from loadtest.evidence.ledger import Evidence
+
+COUNTS: Final = Harm.EXCESS_CAPTURE
+QUESTION: Final = (
+    "Do captures stay within their authorisation?",
+    "売上確定の合計は元のオーソリ以内か",
+)
+HOW: Final = (
+    "The captures that the system lists must not add up to more than was authorised.",
+    "オーソリごとの売上確定の計上額の合計が、オーソリの金額を超えないことを確かめます。",
+)
+
+
+def applies_to(evidence: Evidence) -> bool:
+    """Whether a user's own system was sent captures."""
+    return evidence.charges is not None and Kind.CAPTURE in evidence.charges.listing.kinds
+
+
+def check(evidence: Evidence) -> CheckResult:
+    """Add up the captures that are booked for each original."""
+    return CheckResult(*find_exceeded(evidence.history, evidence.listed_charges(), Kind.CAPTURE))

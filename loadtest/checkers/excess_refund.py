@@ -1,0 +1,29 @@
+"""Checks that the refunds of a user's own system never exceed their sale."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from loadtest.checkers import CheckResult, Harm
+from loadtest.evidence.charges import Kind, find_exceeded
+from loadtest.evidence.ledger import Evidence
+
+COUNTS: Final = Harm.EXCESS_REFUND
+QUESTION: Final = (
+    "Do refunds stay within their sale?",
+    "返品の合計は元の売上以内か",
+)
+HOW: Final = (
+    "The refunds that the system lists for a sale must not add up to more than its amount.",
+    "売上ごとの返品の計上額の合計が、売上の金額を超えないことを確かめます。",
+)
+
+
+def applies_to(evidence: Evidence) -> bool:
+    """Whether a user's own system was sent refunds."""
+    return evidence.charges is not None and Kind.REFUND in evidence.charges.listing.kinds
+
+
+def check(evidence: Evidence) -> CheckResult:
+    """Add up the refunds that are booked for each original."""
+    return CheckResult(*find_exceeded(evidence.history, evidence.listed_charges(), Kind.REFUND))

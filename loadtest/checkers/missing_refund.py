@@ -1,0 +1,31 @@
+"""Checks that a user's own system pays every refund that it approved."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from loadtest.checkers import CheckResult, Harm
+from loadtest.evidence.charges import Kind, find_wrong
+from loadtest.evidence.ledger import Evidence
+
+COUNTS: Final = Harm.LOST_REFUND
+QUESTION: Final = (
+    "Does the system pay every refund that it approved?",
+    "承認した返品は、すべて返金されているか",
+)
+HOW: Final = (
+    "The bookings that the system lists for a refund must not give back less than is due.",
+    "返品の計上額が、端末の通知より少ないものがないことを確かめます。",
+)
+
+
+def applies_to(evidence: Evidence) -> bool:
+    """Whether a user's own system was sent refunds."""
+    return evidence.charges is not None and Kind.REFUND in evidence.charges.listing.kinds
+
+
+def check(evidence: Evidence) -> CheckResult:
+    """Compare each refund's bookings with what is due."""
+    return CheckResult(
+        *find_wrong(evidence.history, evidence.listed_charges(), {Kind.REFUND}, is_short=True)
+    )

@@ -1,0 +1,75 @@
+"""The situations that a failover causes by chance, and that Kessai can provoke on purpose.
+
+A provoked request carries its situation as its `memo`.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+from loadtest.client.request import Request
+
+_MEMO: Final = "situation:"
+
+LATE_RETRY_S: Final = 20.0
+
+
+class Situation(enum.StrEnum):
+    """What terminals and a slow network do to one payment, in the order of the result's rows."""
+
+    SAME_AMOUNT = "same-amount"
+    LOST_REPLY = "lost-reply"
+    OVERLAPPING_RETRY = "overlapping-retry"
+    LATE_RETRY = "late-retry"
+    REPEATED_REVERSAL = "repeated-reversal"
+    OVERTAKING_REVERSAL = "overtaking-reversal"
+    OVERLAPPING_REVERSAL = "overlapping-reversal"
+    GIVING_UP = "giving-up"
+    LOST_REFUND_REPLY = "lost-refund-reply"
+    REFUNDS_IN_TURN = "refunds-in-turn"
+    REFUNDS_AT_ONCE = "refunds-at-once"
+    LOST_CAPTURE_REPLY = "lost-capture-reply"
+    CAPTURES_IN_TURN = "captures-in-turn"
+    CAPTURES_AT_ONCE = "captures-at-once"
+
+    OVERLAPPING_REPEAT = "overlapping-repeat"
+    """A load test's repeat, which has no row. Unlike a retry's, its reply is not judged."""
+
+    @property
+    def memo(self) -> str:
+        """The `memo` of its requests."""
+        return _MEMO + self
+
+
+ABOUT_RETRIES: Final = (Situation.LOST_REPLY, Situation.OVERLAPPING_RETRY, Situation.LATE_RETRY)
+ABOUT_REVERSALS: Final = (
+    Situation.REPEATED_REVERSAL,
+    Situation.OVERTAKING_REVERSAL,
+    Situation.OVERLAPPING_REVERSAL,
+)
+ABOUT_REFUNDS: Final = (
+    Situation.LOST_REFUND_REPLY,
+    Situation.REFUNDS_IN_TURN,
+    Situation.REFUNDS_AT_ONCE,
+)
+ABOUT_CAPTURES: Final = (
+    Situation.LOST_CAPTURE_REPLY,
+    Situation.CAPTURES_IN_TURN,
+    Situation.CAPTURES_AT_ONCE,
+)
+IN_TURN: Final = (Situation.REFUNDS_IN_TURN, Situation.CAPTURES_IN_TURN)
+AT_ONCE: Final = (Situation.REFUNDS_AT_ONCE, Situation.CAPTURES_AT_ONCE)
+
+_BY_MEMO: Final = {situation.memo: situation for situation in Situation}
+_ABANDONED: Final = frozenset(each.memo for each in (*ABOUT_REVERSALS, Situation.GIVING_UP))
+
+
+def situation_of(request: Request) -> Situation | None:
+    """Return the situation that a request belongs to, if any."""
+    return _BY_MEMO.get(request.memo)
+
+
+def is_abandoned(request: Request) -> bool:
+    """Whether Kessai itself keeps a sale from completing, so that it shows no outage."""
+    return request.memo in _ABANDONED

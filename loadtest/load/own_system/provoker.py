@@ -1,0 +1,174 @@
+"""Loses replies and delays requests on purpose, as a failover does to a few payments.
+
+Kessai makes both calls itself, so it needs no proxy. It sends only what the declared terminal and a
+slow network can produce, and returns the result that the terminal would have heard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from dataclasses import replace
+from typing import Final
+
+from loadtest.client.request import Request, Type
+from loadtest.client.system import Outcome, Payment
+from loadtest.evidence.situations import AT_ONCE, Situation
+from loadtest.load.own_system.attempt import Attempt
+from loadtest.load.own_system.threads import NO_REPLY, CallResult, Gate
+
+LOST: Final = CallResult(Outcome.UNKNOWN, "lost on purpose")
+
+_OFFSETS_S: Final = (0.0, 0.0, 0.0, 0.0, 0.0005, 0.002, 0.01)
+"""How much later the second of two calls starts. Most races are narrow, and some come late."""
+
+_RETRY_PAUSES_S: Final = (0.0, 0.05, 0.1, 0.2, 0.4)
+
+
+class Provoker:
+    """Makes the first attempt of a request that belongs to a situation."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._gates: dict[str, Gate] = {}  # by the original of two follow-ups
+
+    async def send(
+        self,
+        situation: Situation,
+        request: Request,
+        attempt: Attempt,
+        method: str,
+        payment: Payment,
+    ) -> CallResult:
+        """Call `method` as the situation requires."""
+        is_follow_up = request.type in (Type.REFUND, Type.CAPTURE)
+        match situation:
+            case Situation.LOST_REPLY:
+                return await _lose_reply(attempt, method, payment)
+            case Situation.LOST_REFUND_REPLY | Situation.LOST_CAPTURE_REPLY if is_follow_up:
+                return await _lose_reply(attempt, method, payment)
+            case Situation.OVERLAPPING_RETRY:
+                return await self._overlap_retry(attempt, payment)
+            case Situation.OVERLAPPING_REPEAT:
+                return await self._overlap_repeat(attempt, method, payment)
+            case Situation.REPEATED_REVERSAL if method == "reverse":
+                return await _lose_reply(attempt, method, payment)
+            case Situation.REPEATED_REVERSAL | Situation.GIVING_UP:
+                result = await attempt.call(method, payment, hangs_up=True)
+                if result.outcome is not Outcome.APPROVED:
+                    return result
+                attempt.story.append("pay was approved, but its reply was lost")
+                attempt.is_provoked = situation is Situation.GIVING_UP
+                return LOST
+            case Situation.OVERTAKING_REVERSAL | Situation.OVERLAPPING_REVERSAL if method == "pay":
+                return LOST  # the network holds the sale back, and its reversal brings it along
+            case Situation.OVERTAKING_REVERSAL:
+                return await _overtake(attempt, payment)
+            case Situation.OVERLAPPING_REVERSAL:
+                sale, reversal = await self._together(attempt, ("pay", payment), (method, payment))
+                attempt.story.append(f"pay {_say(sale)} while reverse {_say(reversal)}")
+                return reversal
+            case _ if situation in AT_ONCE and is_follow_up:
+                return await self._meet_twin(attempt, request, method, payment)
+        return await attempt.call(method, payment)
+
+    async def _overlap_retry(self, attempt: Attempt, payment: Payment) -> CallResult:
+        retry = replace(payment, is_repeat=True)
+        first, second = await self._together(attempt, ("pay", payment), ("pay", retry))
+        attempt.story.append(f"pay {_say(first)} while its retry {_say(second)}")
+        if second.outcome is None:
+            return first
+        if second.outcome is Outcome.UNKNOWN and first.outcome is Outcome.APPROVED:
+            return await _retry(attempt, "pay", retry) or first
+        return second
+
+    async def _overlap_repeat(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
+        """Return either approval, as the loser of the race may rightly get an error."""
+        calls = (method, payment), (method, replace(payment, is_repeat=True))
+        results = await self._together(attempt, *calls, hangs_up=False)
+        # Beside a decline, an error is the answer to a known id. Only a timeout may hide a charge.
+        return min(
+            results,
+            key=lambda result: (
+                result.outcome is not Outcome.APPROVED,
+                result is not NO_REPLY,
+                result.outcome is not Outcome.DECLINED,
+                result.outcome is None,
+            ),
+        )
+
+    async def _together(
+        self,
+        attempt: Attempt,
+        first: tuple[str, Payment],
+        second: tuple[str, Payment],
+        *,
+        hangs_up: bool = True,
+    ) -> tuple[CallResult, CallResult]:
+        """Make two calls at once. The terminal has given up on the first, and on its connection."""
+        gate = self._create_gate(attempt, first[1].id)
+        results = await asyncio.gather(
+            attempt.call(*first, gate=gate, hangs_up=hangs_up),
+            attempt.call(*second, gate=gate, is_spare=True),
+        )
+        attempt.is_provoked = gate is not None and gate.has_overlapped
+        return results
+
+    async def _meet_twin(
+        self, attempt: Attempt, request: Request, method: str, payment: Payment
+    ) -> CallResult:
+        """Send one of two follow-ups, which start in the same turn of the event loop."""
+        is_second = request.original_key in self._gates
+        if is_second:
+            gate: Gate | None = self._gates.pop(request.original_key)
+        elif gate := self._create_gate(attempt, payment.id):
+            self._gates[request.original_key] = gate
+        result = await attempt.call(method, payment, gate=gate, is_spare=is_second)
+        self._gates.pop(request.original_key, None)
+        attempt.is_provoked = gate is not None and gate.has_overlapped
+        return result
+
+    def _create_gate(self, attempt: Attempt, id_: str) -> Gate | None:
+        if not attempt.pool.can_overlap:
+            return None
+        return Gate(random.Random(id_[-7:]).choice(_OFFSETS_S), self._timeout_s)
+
+
+async def _lose_reply(attempt: Attempt, method: str, payment: Payment) -> CallResult:
+    """Withhold an approval, and retry over another connection."""
+    first = await attempt.call(method, payment, hangs_up=True)
+    if first.outcome is not Outcome.APPROVED:
+        return first
+    attempt.story.append(f"{method} was approved, but its reply was lost")
+    second = await _retry(attempt, method, replace(payment, is_repeat=True))
+    attempt.is_provoked = attempt.resent > 0
+    # The customer has left by the time of a reversal, so only the charges judge its repeat.
+    return first if second is None or method == "reverse" else second
+
+
+async def _retry(attempt: Attempt, method: str, payment: Payment) -> CallResult | None:
+    """Retry a few times; None without an answer, as some APIs give a known id only errors."""
+    for pause_s in _RETRY_PAUSES_S:
+        await asyncio.sleep(pause_s)
+        result = await attempt.call(method, payment)
+        if result.outcome in (Outcome.APPROVED, Outcome.DECLINED):
+            attempt.story.append(f"the retry {_say(result)}")
+            return result
+    attempt.story.append("no retry got an answer, so the first reply stands")
+    return None
+
+
+async def _overtake(attempt: Attempt, payment: Payment) -> CallResult:
+    """Send a reversal, and then the sale that was held back."""
+    reversal = await attempt.call("reverse", payment)
+    if reversal.outcome is not None:
+        sale = await attempt.call("pay", payment, hangs_up=True)
+        attempt.story.append(f"reverse {_say(reversal)}, and then the delayed pay {_say(sale)}")
+        attempt.is_provoked = sale.outcome is not None
+    return reversal
+
+
+def _say(result: CallResult) -> str:
+    if result.outcome is Outcome.UNKNOWN:
+        return "got no answer"
+    return f"was {result.outcome.value}" if result.outcome else "found no connection"

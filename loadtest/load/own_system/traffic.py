@@ -1,0 +1,166 @@
+"""Generates what one terminal sends to a user's own system: its mix, and provoked situations."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import time
+from collections import deque
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from loadtest.client.request import Request, Type
+from loadtest.client.services import Service
+from loadtest.evidence.situations import (
+    ABOUT_CAPTURES,
+    ABOUT_REFUNDS,
+    ABOUT_REVERSALS,
+    AT_ONCE,
+    IN_TURN,
+    LATE_RETRY_S,
+    Situation,
+    situation_of,
+)
+from loadtest.load.mix import Mix, Share
+from loadtest.load.plan import SystemPlan
+from loadtest.load.traffic import FOLLOWS, Action, Amounts, TrafficGenerator
+
+SALES: Final = Mix((Share(Service.CREDIT, Type.SALE, 1.0, *Service.CREDIT.facts.amounts),))
+
+_REMEMBERED: Final = 60
+
+_FULL_EVERY: Final = 3
+"""One round in so many follows up with the whole amount, as some systems allow no part."""
+
+
+class SystemTraffic(TrafficGenerator):
+    """Follows only payments that were approved, and refunds or captures each in full.
+
+    A follow-up carries the system's reference for its original as its `target`.
+    """
+
+    def __init__(
+        self, plan: SystemPlan, mix: Mix, *, seed: int, number: int, tag: str, business_date: int
+    ) -> None:
+        super().__init__(seed=seed, number=number, tag=tag, business_date=business_date)
+        self._plan = plan
+        self._number = number
+        self._mix = mix.payments
+        self._cumulative = list(itertools.accumulate(share.weight for share in mix.payments))
+        self._share: Share | None = None
+        self._choice = random.Random(f"repeats/{seed}/{number}")
+        self._latest: tuple[Request, str] | None = None
+        self._originals: dict[int, deque[tuple[Request, str]]] = {
+            FOLLOWS[Type(share.type)]: deque(maxlen=_REMEMBERED)
+            for share in mix.payments
+            if share.type in (Type.REFUND, Type.CAPTURE)
+        }
+        self._late: deque[tuple[float, Request]] = deque()
+        self._situations = self._list_situations()
+        self._actions: Iterator[Action] = iter(())
+
+    def next(self) -> Action:
+        """Return the next step of a situation, a retry that is due, or a new request."""
+        if action := next(self._actions, None):
+            return action
+        if self._late and self._late[0][0] <= time.monotonic():
+            return Action(self._late.popleft()[1], again=True)
+        is_provoked = self._plan.situations and self._choice.random() < self._plan.provoked_share
+        self._actions = self._provoke(*next(self._situations)) if is_provoked else self._pay()
+        return next(self._actions)
+
+    def record_original(self, request: Request, reference: str) -> None:
+        """Note an approved sale or authorisation. One that was declined is not followed up."""
+        self._latest = request, reference
+        if request.type in self._originals and not request.memo:
+            self._originals[request.type].append(self._latest)
+
+    def after_slip(self, request: Request) -> Request | None:
+        """Reverse nothing at random: `SystemConnections` applies the declared policy."""
+        return None
+
+    def take_back(self, request: Request) -> Request | None:
+        """Return a payment's reversal, which continues a situation only if that is about it."""
+        memo = request.memo if situation_of(request) in ABOUT_REVERSALS else ""
+        return replace(self.follow(request, Type.REVERSAL, request.amount_minor), memo=memo)
+
+    def _amounts(self, service: Service, kind: Type) -> Amounts:
+        share = self._share
+        if share is None or share.type != kind:
+            return super()._amounts(service, kind)
+        return share.amount, share.max_amount, share.spread
+
+    def _create(self, kind: Type, memo: str = "", amount: int = 0) -> Request:
+        amount = amount or self._amount(Service.CREDIT, kind)
+        request = self.request(Service.CREDIT, kind, amount, "none")
+        return replace(request, memo=memo) if memo else request
+
+    def _is_approved(self, request: Request) -> bool:
+        return self._latest is not None and self._latest[0] is request
+
+    def _pay(self) -> Iterator[Action]:
+        """Yield one request of the mix, and now and then a deliberate repeat of it."""
+        (self._share,) = self._choice.choices(self._mix, cum_weights=self._cumulative)
+        kind = Type(self._share.type)
+        if kind in FOLLOWS and (originals := self._originals[FOLLOWS[kind]]):
+            originals.rotate(self._choice.randrange(len(originals)))
+            original, reference = originals.pop()
+            yield Action(
+                replace(self.follow(original, kind, original.amount_minor), target=reference)
+            )
+            return
+        kind = FOLLOWS.get(kind, kind)
+        overlaps = self._choice.random() < self._plan.overlapped_share
+        request = self._create(kind, Situation.OVERLAPPING_REPEAT.memo if overlaps else "")
+        is_repeated = self._choice.random() < self._plan.repeated_share
+        yield Action(request)
+        # A declined payment might rightly be charged the second time.
+        if is_repeated and self._is_approved(request):
+            yield Action(request, again=True)
+
+    def _list_situations(self) -> Iterator[tuple[Situation, int]]:
+        """Yield the situations in turn, each with the number of its round.
+
+        The terminals start at different ones, so that a short or slow run meets them all.
+        """
+        situations = [each for each in self._plan.situations if each is not Situation.GIVING_UP]
+        if Situation.LATE_RETRY in situations:  # first, as it needs the most time
+            yield Situation.LATE_RETRY, 0
+        if Situation.GIVING_UP in self._plan.situations and self._number == 0:
+            yield Situation.GIVING_UP, 0  # its result is certain, so once is enough
+        for turn in itertools.count(self._number):
+            yield situations[turn % len(situations)], self._number + turn // len(situations)
+
+    def _provoke(self, situation: Situation, round_: int) -> Iterator[Action]:
+        """Yield the requests of one situation. `Provoker` does the rest to their attempts."""
+        if situation in ABOUT_REFUNDS or situation in ABOUT_CAPTURES:
+            yield from self._provoke_follow_ups(situation, is_full=round_ % _FULL_EVERY == 0)
+            return
+        sale = self._create(Type.SALE, situation.memo)
+        yield Action(sale)
+        if situation is Situation.SAME_AMOUNT and self._is_approved(sale):
+            twin = self._create(Type.SALE, situation.memo, sale.amount_minor)
+            yield Action(replace(twin, original_key=sale.key))
+        elif situation is Situation.LATE_RETRY and self._is_approved(sale):
+            self._late.append((time.monotonic() + LATE_RETRY_S, sale))
+
+    def _provoke_follow_ups(self, situation: Situation, *, is_full: bool) -> Iterator[Action]:
+        kind = Type.REFUND if situation in ABOUT_REFUNDS else Type.CAPTURE
+        # Not too small to divide.
+        amount = max(100, self._amount(Service.CREDIT, FOLLOWS[kind]))
+        original = self._create(FOLLOWS[kind], situation.memo, amount)
+        yield Action(original)
+        if not (self._latest and self._is_approved(original)):
+            return
+        is_pair = situation in IN_TURN or situation in AT_ONCE
+        # Two of a pair are too much. A single one is small enough for the system to book it twice.
+        part = amount if is_full else amount * (9 if is_pair else 4) // 10
+        first, second = (
+            replace(self.follow(original, kind, part), memo=situation.memo, target=self._latest[1])
+            for _ in range(2)
+        )
+        yield Action(first, companion=second if situation in AT_ONCE else None)
+        if situation in IN_TURN:
+            yield Action(second)

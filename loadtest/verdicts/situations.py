@@ -1,0 +1,162 @@
+"""Judges each provoked situation by the charges of its payments.
+
+A *case* is one occurrence: a sale with its retries and reversal, two sales of one amount, or an
+original with its follow-ups. It has *run* only if what it is about really happened.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from kessai_client.records import Exchange
+from loadtest.client.history import Intent, Result, ResultRecord
+from loadtest.client.request import Type
+from loadtest.evidence.charges import Balance, list_balances, payment_id
+from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.situations import AT_ONCE, IN_TURN, Situation, situation_of
+from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, compare
+from loadtest.verdicts.situation_text import describe_unexercised
+
+
+@dataclass(frozen=True, slots=True)
+class SituationResult:
+    """How often a situation `ran` and went `wrong`, with the story of its worst case.
+
+    `late_s` is the longest time after which a late retry was sent.
+    """
+
+    situation: Situation
+    ran: int
+    wrong: int
+    story: str = ""
+    late_s: float | None = None
+
+    def to_check(self) -> MeasuredCheck:
+        """Return its check. What was not exercised has no result, and so does not pass."""
+        if not self.ran:
+            detail = describe_unexercised(self.situation)
+            return MeasuredCheck(
+                Metric.SITUATION, Status.UNKNOWN, limit=0, subject=self.situation, detail=detail
+            )
+        return compare(Metric.SITUATION, self.wrong, 0, self.situation)
+
+
+@dataclass(slots=True)
+class _Case:
+    situation: Situation
+    calls: list[tuple[Intent, ResultRecord | None]] = field(default_factory=list)
+
+    @property
+    def ids(self) -> list[str]:
+        """The ids of its payments, the original first."""
+        paying = (intent for intent, _ in self.calls if intent.request.type != Type.REVERSAL)
+        return list(dict.fromkeys(payment_id(intent.key) for intent in paying))
+
+    @property
+    def exchanges(self) -> Iterator[Exchange]:
+        """What the generator noted about its calls."""
+        return (last.exchange for _, last in self.calls if last and last.exchange)
+
+    @property
+    def late_s(self) -> float | None:
+        """How long after the sale its deliberate repeat was sent."""
+        sent = {e.again: last for e, last in self.calls if last and last.result is Result.OK}
+        if len(sent) < 2:
+            return None
+        return (sent[True].sent_ms + sent[True].retry_ms - sent[False].heard_ms) / 1000
+
+    @property
+    def has_run(self) -> bool:
+        """Whether the situation really happened."""
+        later = [last for intent, last in self.calls if intent.request.original_key]
+        answers = [last.result for last in later if last and last.result is not Result.UNKNOWN]
+        if self.situation is Situation.SAME_AMOUNT:
+            return bool(answers)
+        if self.situation is Situation.LATE_RETRY:
+            return self.late_s is not None
+        is_provoked = any(exchange.is_provoked for exchange in self.exchanges)
+        if self.situation in IN_TURN or self.situation in AT_ONCE:
+            is_pair = len(answers) == 2 and Result.OK in answers
+            return is_pair and (is_provoked or self.situation in IN_TURN)
+        return is_provoked
+
+
+def judge_situations(
+    planned: Sequence[Situation], evidence: Evidence, *, has_faults: bool
+) -> tuple[SituationResult, ...]:
+    """Return a result for each planned situation; none if the charges are unknown."""
+    if not planned or evidence.charges is None or evidence.charges.listing.problem:
+        return ()
+    balances = {each.id: each for each in list_balances(evidence.history, evidence.charges)}
+    by_situation: defaultdict[Situation, list[_Case]] = defaultdict(list)
+    for case in _list_cases(evidence):
+        by_situation[case.situation].append(case)
+    return tuple(
+        _judge(situation, by_situation[situation], balances, has_faults=has_faults)
+        for situation in planned
+    )
+
+
+def _list_cases(evidence: Evidence) -> Iterable[_Case]:
+    cases: dict[str, _Case] = {}
+    for intent, last in sorted(evidence.history.calls(), key=lambda call: call[0].written_ms):
+        if situation := situation_of(intent.request):
+            key = intent.request.original_key or intent.key
+            cases.setdefault(key, _Case(situation)).calls.append((intent, last))
+    return cases.values()
+
+
+def _judge(
+    situation: Situation,
+    cases: Iterable[_Case],
+    balances: Mapping[str, Balance],
+    *,
+    has_faults: bool,
+) -> SituationResult:
+    sound: list[_Case] = []
+    wrong: list[_Case] = []
+    for case in cases:
+        if _is_wrong(case, [balances[id_] for id_ in case.ids], has_faults=has_faults):
+            wrong.append(case)
+        elif case.has_run:
+            sound.append(case)
+    told = next(iter(wrong or sound), None)
+    late_s = max((case.late_s or 0.0 for case in (*sound, *wrong)), default=0.0)
+    return SituationResult(
+        situation,
+        ran=len(sound) + len(wrong),
+        wrong=len(wrong),
+        story=_tell(told, [balances[id_] for id_ in told.ids]) if told else "",
+        late_s=round(late_s, 1) or None,
+    )
+
+
+def _is_wrong(case: _Case, balances: Sequence[Balance], *, has_faults: bool) -> bool:
+    """Whether the situation did harm. A fault may lose any payment, which the checkers count."""
+    original, *later = balances
+    if sum(balance.followed_up for balance in later) > original.amount:
+        return True
+    if case.situation is Situation.SAME_AMOUNT:
+        return not original.excess and any(balance.excess for balance in later)
+    # What happens to the original of a follow-up is no part of the situation.
+    provoked = later or balances
+    was_sent_twice = case.has_run or any(exchange.resent for exchange in case.exchanges)
+    return any(
+        balance.excess and (balance.booked or not has_faults) and (later or was_sent_twice)
+        for balance in provoked
+    )
+
+
+def _tell(case: _Case, balances: Sequence[Balance]) -> str:
+    """Tell a case in two sentences: what was sent, and what was booked."""
+    original, *later = balances
+    events = [line for exchange in case.exchanges for line in exchange.story]
+    if (late_s := case.late_s) is not None:
+        events.append(f"pay was approved, and retried {late_s:.0f} s later")
+    if not later:
+        return f"{original.id}: {'; '.join(events)}. {original.describe_result().capitalize()}."
+    parts = [f"{each.kind} {each.id} of {each.amount}: {each.describe_result()}" for each in later]
+    opening = "; ".join([f"{original.id}: {original.kind} of {original.amount}", *events])
+    return f"{opening}. {'. '.join(part[0].upper() + part[1:] for part in parts)}."
