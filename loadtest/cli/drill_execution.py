@@ -43,6 +43,7 @@ def runs_as_json(
     `ruling` is the worst of the runs' results. `extra` adds keys.
     """
     figures = [each.verdict.figures for each in results if each.verdict.figures]
+    impacts = [each.verdict.impact for each in results if each.verdict.impact]
     document = {
         "drill": drill.name,
         "title": drill.title,
@@ -61,6 +62,7 @@ def runs_as_json(
         ],
         "longest_gap_ms": _spread([each.longest_gap_ms for each in figures]),
         "longest_wait_ms": _spread([each.longest_wait_ms for each in figures]),
+        "outage_ms": _spread([impact.outage_ms for impact in impacts]),
         **extra,
     }
     return msgspec.json.format(msgspec.json.encode(document), indent=2)

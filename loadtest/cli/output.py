@@ -18,6 +18,7 @@ from deploy.state import COMMAND
 from loadtest.checkers import Finding, Harm, Verdict, count_harm
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict.result import DrillVerdict
+from loadtest.evidence.customers import Impact
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
@@ -91,7 +92,7 @@ _SHOWN = 5
 _MAIN_FIGURES = (
     "downtime",
     "outage",
-    "failover",
+    "payments resumed",
     "customers affected",
     "exercised",
     *(label.en for label in FOLLOW_UP_HARMS.values()),
@@ -347,14 +348,16 @@ def print_summary(console: Console, results: Sequence[DrillResult]) -> None:
     passed = sum(each.verdict.ruling is Ruling.PASS for each in results)
     console.print(f"\n{passed} of {len(results)} passed")
     if figures:
+        console.print("min / median / max")
+        _print_impacts(console, [each.verdict.impact for each in results if each.verdict.impact])
         gaps = Spread.of([each.longest_gap_ms for each in figures])
         waits = Spread.of([each.longest_wait_ms for each in figures])
-        console.print(
-            "min / median / max\n"
-            f"downtime: {seconds(gaps)}\n"
-            f"max latency during faults: {seconds(waits)}"
-        )
-    if impacts := [each.verdict.impact for each in results if each.verdict.impact]:
+        console.print(f"downtime: {seconds(gaps)}\nmax latency during faults: {seconds(waits)}")
+
+
+def _print_impacts(console: Console, impacts: Sequence[Impact]) -> None:
+    """Print the spread of the outages and affected customers of a user's own system."""
+    if impacts:
         outages = Spread.of([impact.outage_ms for impact in impacts])
         affected = Spread.of([impact.affected for impact in impacts])
         counts = " / ".join(

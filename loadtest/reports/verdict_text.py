@@ -88,7 +88,10 @@ def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualTex
         return _capacity_sentence(summary.carried, is_sampled=is_sampled)
     if verdict.is_only_provoked:
         return word("no_wrong_charge")
-    gap = f"{verdict.figures.longest_gap_ms / 1000.0 if verdict.figures else 0.0:.2f}"
+    gap_ms = verdict.figures.longest_gap_ms if verdict.figures else 0.0
+    if verdict.impact and verdict.impact.exceeds(gap_ms):
+        gap_ms = verdict.impact.outage_ms
+    gap = f"{gap_ms / 1000:.2f}"
     if verdict.figures and verdict.figures.downtime_ongoing:  # it passes only without a threshold
         return BilingualText(
             f"Payments stopped for at least {gap} s and did not resume; no threshold limits that.",

@@ -35,7 +35,7 @@ def describe_affected(impact: Impact, downtime_ms: float) -> BilingualText:
     ja += "決済できませんでした"
     if impact.exceeds(downtime_ms):
         outage_s, downtime_s = impact.outage_ms / 1000, downtime_ms / 1000
-        en += f", for {outage_s:,.1f} s (all of them for {downtime_s:,.1f} s)"
+        en += f", for {outage_s:,.1f} s (nobody could for {downtime_s:,.1f} s)"
         ja += f"（{outage_s:,.1f} 秒間。全面停止は {downtime_s:,.1f} 秒）"
     return BilingualText(en, ja)
 

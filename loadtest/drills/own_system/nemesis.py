@@ -182,7 +182,9 @@ class CommandNemesis:
         active.ending.set()
         self._log.add(Observed("command", active.name, took_effect))
         if sign is not active.healthy:
-            if not took_effect:
+            if took_effect:
+                self._log.note(f"`active` of {active.name} succeeded")
+            else:
                 self._say(f"`active` of {active.name} kept failing; correct it or `inject`")
         elif took_effect:
             self._log.note(f"`healthy` of {active.name} {_describe_status(sign.last_failure)}")

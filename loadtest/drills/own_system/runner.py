@@ -18,7 +18,7 @@ from loadtest.drills.own_system.nemesis import CommandNemesis
 from loadtest.drills.runner import DrillRunner, RunOptions
 from loadtest.drills.steps.base import Step
 from loadtest.evidence.charges import SystemFile
-from loadtest.evidence.events import EventLog, SituationsPlanned
+from loadtest.evidence.events import EventLog, Injected, SituationsPlanned
 from loadtest.load.own_system.environment import open_log
 from loadtest.load.own_system.offer import list_methods, list_situations
 from loadtest.load.plan import LoadPlan, Progress, new_tag
@@ -81,11 +81,13 @@ class SystemDrillRunner(DrillRunner):
         )
 
     def describe_remaining_fault(self) -> str:
-        """Say which fault may still be active after an interrupted run; "" if none is."""
+        """Say what is known about the fault of an interrupted run; "" if it had none."""
         if name := self._nemesis.unrepaired:
             return f"{name} WAS NOT REPAIRED"
         if name := self._nemesis.active:
             return f"the repair of {name} continues in the background; check that it succeeds"
+        if not self.is_healthy and any(isinstance(event, Injected) for event in self._log.events):
+            return "`repair` has run, but neither health nor charges were checked"
         return ""
 
     @property

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.rows import Row, RowMaker
 from loadtest.verdicts.checks import Metric
-from loadtest.verdicts.customer_text import describe_exercised, describe_outage
+from loadtest.verdicts.customer_text import NOT_TESTED, describe_exercised, describe_outage
 from loadtest.verdicts.text import LABELS
 
 
@@ -26,12 +26,12 @@ def customer_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
         yield rows.make(Metric.OUTAGE, *names, describe_outage(impact))
     if check := rows.checks.get((Metric.NEEDED_REPAIR, "")):
         value = "not before the repair" if check.value else "before the repair"
-        yield rows.make(Metric.NEEDED_REPAIR, "failover", "フェイルオーバー", value, "required")
+        yield rows.make(Metric.NEEDED_REPAIR, "payments resumed", "決済の再開", value, "required")
     value = f"{impact.affected:,} of {impact.customers:,}"
     if impact.affected:
         waited = impact.affected - impact.turned_away
         value += f" ({impact.turned_away:,} turned away, {waited:,} kept waiting)"
     yield Row("customers affected", "影響を受けた顧客", value)
-    yield Row(
-        "exercised", "試験した再送と取消", describe_exercised(impact, len(listing.repeated)).en
-    )
+    exercised = describe_exercised(impact, len(listing.repeated))
+    value = "no payment was retried or reversed" if exercised is NOT_TESTED else exercised.en
+    yield Row("exercised", "試験した再送と取消", value)

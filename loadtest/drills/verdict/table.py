@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from loadtest.checkers import Harm, Verdict, combine_verdicts, count_harm
 from loadtest.client.services import OFFERED
@@ -34,7 +35,10 @@ def list_rows(
     """Yield the rows of a drill's verdict, in their released order."""
     summary = measured.summary
     if figures := measured.figures:
-        yield timed_row(rows, Metric.DOWNTIME, figures, rules)
+        downtime = timed_row(rows, Metric.DOWNTIME, figures, rules)
+        if measured.impact and measured.impact.exceeds(figures.longest_gap_ms):
+            downtime = replace(downtime, value=f"{downtime.value} for all customers")
+        yield downtime
         if parts := summary.downtime_parts:
             yield Row(
                 "downtime from the failure", "障害による停止時間", f"{parts.failure_ms:,.0f} ms"

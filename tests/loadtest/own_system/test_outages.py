@@ -208,3 +208,8 @@ def test_bursts_are_disjoint_and_cover_a_planted_one_but_no_distant_stray(seed):
     assert covered == sorted(set(covered))
     assert abs(covered[0] - 2000) < 15 / share
     assert abs(covered[-1] - 3000) < 15 / share
+
+
+def test_pass_leads_with_the_longer_of_outage_and_downtime():
+    verdict = Simulated(dead_shard(8, 5)).verdict(10)
+    assert f"downtime was {verdict.impact.outage_ms / 1000:.2f} s" in describe_verdict(verdict).en
