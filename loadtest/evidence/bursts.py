@@ -18,32 +18,54 @@ from typing import Final
 
 _SHARES: Final = (0.95, 0.7, 0.4, 0.2, 0.1, 0.06, 0.03)
 
-_MIN_EVIDENCE: Final = 9.5
-"""The log of the least likelihood ratio. At a share of 1%, three failures in a row reach it."""
+_MIN_EVIDENCE: Final = 3.0
+"""The log of the least likelihood ratio, if only one failure could have started the stretch."""
+
+_MIN_FAILURES: Final = 5
+
+CALM_SALES: Final = 100
+"""So many good sales in a row end any burst."""
+
+_GAPS_TO_END: Final = 5
+"""A burst goes on by chance for this many of its mean gaps in under one case of a hundred."""
 
 _CHANCE_OF_GAP: Final = 0.001
 """A stretch is two bursts if its longest run of good sales is less likely than this."""
 
 
-def find_bursts(failed: Sequence[int], usual_share: float, searches: int = 1) -> list[range]:
-    """Return the bursts among the ascending positions `failed`, in order, as ranges of indexes.
-
-    The more `searches` a run gets, the more evidence a burst needs to be no coincidence.
-    """
+def find_bursts(failed: Sequence[int], usual_share: float) -> list[range]:
+    """Return the bursts among the ascending positions `failed`, in order, as ranges of indexes."""
     bursts = []
     pending = [range(len(failed))]
     while pending:
         part = pending.pop()
         evidence, first, last = max(_list_candidates(failed, part, usual_share), default=(0, 0, 0))
-        if evidence < _MIN_EVIDENCE + math.log(searches):
+        if last - first + 1 < _MIN_FAILURES or evidence < _MIN_EVIDENCE + math.log(len(part)):
             continue
         found = range(first, last + 1)
         if split := _find_calm(failed, found):
             pending += [range(part.start, split), range(split, part.stop)]
         else:
+            found = _widen(failed, found, part)
             bursts.append(found)
             pending += [range(part.start, found.start), range(found.stop, part.stop)]
     return sorted(bursts, key=lambda burst: burst.start)
+
+
+def count_sales_to_end(first: int, last: int, failures: int) -> int:
+    """Return how many good sales show that a burst between these positions is over."""
+    return min(CALM_SALES, math.ceil(_GAPS_TO_END * (last - first + 1) / failures))
+
+
+def _widen(failed: Sequence[int], stretch: range, part: range) -> range:
+    """Add the failures nearby. The best fit leaves out the sparser ends of a burst."""
+    first, last = stretch[0], stretch[-1]
+    reach = count_sales_to_end(failed[first], failed[last], len(stretch))
+    while first > part.start and failed[first] - failed[first - 1] <= reach:
+        first -= 1
+    while last < part[-1] and failed[last + 1] - failed[last] <= reach:
+        last += 1
+    return range(first, last + 1)
 
 
 def _list_candidates(

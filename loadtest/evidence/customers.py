@@ -4,9 +4,10 @@ Downtime ends when any payment completes, which suits one leader, but not shards
 
 - A customer is *affected* if they are turned away, or wait longer than `timeout_s`. They are turned
   away when their terminal says so, however long its reversal then takes.
-- The wait behind a terminal's previous sale counts only as far as that sale was slower than usual.
-  The rest depends on the number of terminals, and a slow but healthy system has it too.
-- An *outage* is a burst of affected sales, among all sales or among those of one terminal. Bursts
+- The wait behind a terminal's previous sale counts if that sale was affected. Any other queue
+  depends on the number of terminals, and a slow but healthy system has it too. It counts only once
+  it is so long that the system is clearly not keeping up.
+- An *outage* is a burst of affected sales, or a run of them at one terminal. Bursts
   that follow each other closely are one outage. Any other affected sale counts alone, for its wait.
   Like downtime, an outage leaves out the time that the reply which ends it usually takes.
 """
@@ -21,20 +22,24 @@ from typing import Final, NamedTuple
 
 from deploy.downtime import OUTAGE_MS
 from loadtest.client.history import SETTLED, History, Result
-from loadtest.evidence.bursts import find_bursts
+from loadtest.evidence.bursts import CALM_SALES, count_sales_to_end, find_bursts
 from loadtest.evidence.charges import SystemFile, terminal_number
 from loadtest.evidence.metrics import quantile_of_sorted
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT, is_new_payment
 
-_CALM_SALES: Final = 100
 _CALM_MS: Final = 5_000.0
-"""Two bursts are apart after `_CALM_SALES` and `OUTAGE_MS`, or at a low rate after this long."""
+"""Two bursts are apart after `CALM_SALES` and `OUTAGE_MS`, or at a low rate after this long."""
 
 _USUAL_QUANTILE: Final = 0.95
 _MAX_USUAL_SHARE: Final = 0.9
 
-_GAPS_TO_END: Final = 3
-"""A burst may still be going on until this many of its mean gaps have passed without a failure."""
+_FLAWLESS_SHARE: Final = 0.004
+"""The usual share of a system that affected nobody outside its faults, so that fewer show."""
+
+_BACKLOG_TIMEOUTS: Final = 5
+
+_MIN_TERMINAL_EVIDENCE: Final = 6.0
+"""The log of the odds against a run at one terminal. Among 100, three stray errors reach it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -187,16 +192,18 @@ def _list_affected(
     free_ms: defaultdict[int, float] = defaultdict(lambda: -math.inf)
     turns: defaultdict[int, int] = defaultdict(int)
     for position, sale in enumerate(sales):
-        # When the terminal would have been free, had its usual replies taken no time.
+        # When the terminal would have been free, had only its affected sales taken extra time.
         start_ms = min(sale.sent_ms, max(sale.due_ms, free_ms[sale.terminal]))
-        free_ms[sale.terminal] = start_ms + max(0.0, sale.freed_ms - sale.sent_ms - usual_ms)
-        turns[sale.terminal] += 1
+        if sale.sent_ms - start_ms > _BACKLOG_TIMEOUTS * timeout_ms:
+            start_ms = sale.sent_ms
         took_ms = sale.told_ms - sale.sent_ms
+        has_failed = not sale.is_served or took_ms > timeout_ms
+        extra_ms = max(0.0, sale.freed_ms - sale.sent_ms - usual_ms) if has_failed else 0.0
+        free_ms[sale.terminal] = start_ms + extra_ms
+        turns[sale.terminal] += 1
         queued_ms = start_ms - sale.due_ms
-        if not sale.is_served:
-            to_ms = sale.told_ms
-        elif took_ms > timeout_ms:
-            to_ms = sale.told_ms - usual_ms
+        if has_failed:
+            to_ms = sale.told_ms - usual_ms if sale.is_served else sale.told_ms
         elif queued_ms + took_ms > timeout_ms:
             to_ms = start_ms + took_ms - usual_ms
         else:
@@ -209,12 +216,17 @@ def _list_affected(
 
 
 def _usual_share(
-    affected: Iterable[_Affected], sales: Sequence[_Sale], conditions: Conditions
+    affected: Sequence[_Affected], sales: Sequence[_Sale], conditions: Conditions
 ) -> float:
-    """Return the share of affected sales that is no outage: 1%, or what the user has accepted."""
+    """Return the share of affected sales that is no outage: about 1%, or what is accepted."""
+    repaired_ms = max((ended_ms for _, ended_ms in conditions.repairs), default=math.inf)
+    has_stray = any(not conditions.disturbed_ms <= sale.from_ms <= repaired_ms for sale in affected)
+    if not has_stray and conditions.allowed_percent <= MAX_REFUSED_PERCENT:
+        return _FLAWLESS_SHARE
     calm = sum(sale.due_ms < conditions.disturbed_ms for sale in sales)
     failed = sum(sale.position < calm for sale in affected)
-    at_most = (failed + 3 * math.sqrt(failed)) / max(1, calm)  # the calm period is short
+    # The calm period is short, so take an upper bound of its Poisson count.
+    at_most = (failed + 3 * math.sqrt(failed) + 6) / max(1, calm)
     accepted = min(at_most, conditions.allowed_percent / 100, _MAX_USUAL_SHARE)
     return max(MAX_REFUSED_PERCENT / 100, accepted)
 
@@ -225,22 +237,38 @@ def _list_outages(
     """Yield the bursts among all sales, those of single terminals, and each remaining sale."""
     bursts = find_bursts([sale.position for sale in affected], usual_share)
     yield from _join(_to_outage(affected[burst.start : burst.stop], sales) for burst in bursts)
-    in_bursts = {index for burst in bursts for index in burst}
-    by_terminal: defaultdict[int, list[_Affected]] = defaultdict(list)
-    for index, sale in enumerate(affected):
-        if index not in in_bursts:
-            by_terminal[sale.terminal].append(sale)
+    shares: dict[int, float] = {}  # of the burst that a sale belongs to, by its position
+    for burst in bursts:
+        share = len(burst) / (affected[burst[-1]].position - affected[burst[0]].position + 1)
+        shares.update((affected[index].position, share) for index in burst)
+    for sale in affected:
+        if sale.position not in shares:
             yield _Outage(sale.position, sale.position, sale.from_ms, sale.to_ms, sale.to_ms)
-    for strays in by_terminal.values():
-        for burst in find_bursts([sale.turn for sale in strays], usual_share, len(by_terminal)):
-            yield _to_outage(strays[burst.start : burst.stop], sales)
+    least = _MIN_TERMINAL_EVIDENCE + math.log(len({sale.terminal for sale in sales}) or 1)
+    for run in _list_runs(affected):
+        # A total outage explains any run, even one whose sales are in two such outages.
+        if -sum(math.log(shares.get(sale.position, usual_share)) for sale in run) >= least:
+            yield _to_outage(run, sales)
+
+
+def _list_runs(affected: Iterable[_Affected]) -> list[list[_Affected]]:
+    """Group the sales that followed each other at one terminal."""
+    runs: list[list[_Affected]] = []
+    latest: dict[int, list[_Affected]] = {}
+    for sale in affected:
+        run = latest.get(sale.terminal)
+        if run is None or run[-1].turn != sale.turn - 1:
+            run = latest[sale.terminal] = []
+            runs.append(run)
+        run.append(sale)
+    return runs
 
 
 def _to_outage(burst: Sequence[_Affected], sales: Sequence[_Sale]) -> _Outage:
     first, last = burst[0].position, burst[-1].position
     to_ms = over_ms = max(sale.to_ms for sale in burst)
     if burst[-1].is_turned_away:
-        later = last + math.ceil(_GAPS_TO_END * (last - first + 1) / len(burst))
+        later = last + count_sales_to_end(first, last, len(burst))
         over_ms = max(to_ms, sales[later].due_ms if later < len(sales) else math.inf)
     return _Outage(first, last, min(sale.from_ms for sale in burst), to_ms, over_ms)
 
@@ -264,7 +292,7 @@ def _join(outages: Iterable[_Outage]) -> list[_Outage]:
 
 def _are_apart(earlier: _Outage, later: _Outage) -> bool:
     calm_ms = later.from_ms - earlier.to_ms
-    has_enough_sales = later.first - earlier.last > _CALM_SALES
+    has_enough_sales = later.first - earlier.last > CALM_SALES
     return calm_ms >= (OUTAGE_MS if has_enough_sales else _CALM_MS)
 
 

@@ -17,6 +17,7 @@ TIMES: Final = 3
 
 _PAUSE_S: Final = 0.1
 _MIN_RUN_S: Final = 3.0
+_BLIP_S: Final = 1.0  # a check of replication lag can fail this long without any fault
 
 _RUN_FACTOR: Final = 5
 """A run has failed if it takes this many times as long as the slowest one before the fault."""
@@ -47,14 +48,15 @@ class Check:
         return self._repeat(succeeds, times, 0.0, go_on)
 
     def watch(self, *, succeeds: bool, stop: threading.Event) -> bool:
-        """Do what `settles` does until `stop` is set, and for longer than the command flickers."""
+        """Do what `settles` does until `stop` is set. A failure must also outlast any flicker."""
 
         def go_on(streak: int) -> bool:
             self.has_glimpsed |= streak > 0
-            # A result is checked again at once, because the system may overcome its fault soon.
-            return not stop.wait(0.0 if 0 < streak < TIMES else _PAUSE_S)
+            return not stop.wait(_PAUSE_S)
 
-        return self._repeat(succeeds, TIMES, self.flicker_s, go_on)
+        return self._repeat(
+            succeeds, TIMES, 0.0 if succeeds else max(_BLIP_S, self.flicker_s), go_on
+        )
 
     def learn_usual(self, within_s: float) -> bool:
         """Run the command under load until it has succeeded `TIMES` times, and return if it has.

@@ -52,7 +52,7 @@ class CommandNemesis:
     """The `FaultInjector` of a user's own system. One fault is active at a time.
 
     `unrepaired` names a fault whose repair has failed. The runner sets `troubled_ms` whenever
-    payments stall.
+    payments take much longer than usual.
     """
 
     def __init__(
@@ -85,6 +85,11 @@ class CommandNemesis:
     def active(self) -> str:
         """The fault whose repair has not ended yet, if any."""
         return self._active.name if self._active else ""
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether any fault has been injected."""
+        return self._injected > 0
 
     def require_ready(self, name: str) -> None:
         """Check that a fault is absent, and the system whole. Raises `DrillFailed`."""
@@ -211,13 +216,13 @@ class CommandNemesis:
             raise DrillFailed(f"{_STILL_ACTIVE}: {failure}; {_BY_HAND}")
         self._recovering = active
         self._log.add(Healed(active.number, active.name, began_ms))
-        if self._watcher:
-            self._watcher.join()
 
     def _await_health(self) -> None:
         """Wait until the system has recovered from a repaired fault. Raises `StepCheckFailed`."""
         if (repaired := self._recovering) is None:
             return
+        if self._watcher:
+            self._watcher.join()
         name, healthy = repaired.name, repaired.healthy
         self._repaired[name] = healthy
         if repaired.sign is not healthy and not repaired.sign.settles(

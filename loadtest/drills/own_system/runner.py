@@ -18,7 +18,8 @@ from loadtest.drills.own_system.nemesis import CommandNemesis
 from loadtest.drills.runner import DrillRunner, RunOptions
 from loadtest.drills.steps.base import Step
 from loadtest.evidence.charges import SystemFile
-from loadtest.evidence.events import EventLog, Injected, SituationsPlanned
+from loadtest.evidence.events import EventLog, SituationsPlanned
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.load.own_system.environment import open_log
 from loadtest.load.own_system.offer import list_methods, list_situations
 from loadtest.load.plan import LoadPlan, Progress, new_tag
@@ -26,6 +27,9 @@ from loadtest.runs.own_system.handle import OwnSystem, close_log, log_path
 from loadtest.runs.own_system.listing import save_charges, skip_charges
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.watch import DrillFailed
+
+_STALL_FACTOR: Final = 3
+"""Payments have stalled if they wait so many times as long as any did before the first fault."""
 
 _RATE_REMEDY: Final = (
     "a steady load also needs a median under 1 s and half of the terminals free, so lower the "
@@ -74,6 +78,8 @@ class SystemDrillRunner(DrillRunner):
         self._load.is_rate_required = not drill.is_only_provoking
         self._system = system
         self._tag = new_tag()
+        self._served_at_s = 0.0
+        self._stall_ms = SLOW_MS
         self._guard = AbortGuard(clock, self._log, limits)
         self._output = open_log(log_path(self.folder))
         self._nemesis = CommandNemesis(
@@ -86,7 +92,7 @@ class SystemDrillRunner(DrillRunner):
             return f"{name} WAS NOT REPAIRED"
         if name := self._nemesis.active:
             return f"the repair of {name} continues in the background; check that it succeeds"
-        if not self.is_healthy and any(isinstance(event, Injected) for event in self._log.events):
+        if not self.is_healthy and self._nemesis.has_begun:
             return "`repair` has run, but neither health nor charges were checked"
         return ""
 
@@ -132,8 +138,12 @@ class SystemDrillRunner(DrillRunner):
     def _record_progress(self, progress: Progress) -> None:
         """Also tell the nemesis when payments stall."""
         super()._record_progress(progress)
-        is_slow = progress.p99_ms > 1000 * self._system.file.timeout_s
-        if is_slow or (not progress.rate and (progress.waiting or progress.refused)):
+        if progress.rate or not (progress.waiting or progress.refused):
+            self._served_at_s = progress.at_s
+        wait_ms = max(progress.p99_ms, 1000 * (progress.at_s - self._served_at_s))
+        if not self._nemesis.has_begun:
+            self._stall_ms = max(self._stall_ms, _STALL_FACTOR * wait_ms)
+        elif wait_ms >= self._stall_ms:
             self._nemesis.troubled_ms = self._clock.now_ms()
 
     def _collect_evidence(self) -> None:

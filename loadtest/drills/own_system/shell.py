@@ -38,6 +38,7 @@ exec 3<&-
 #
 # `start` runs a command in a session of its own, and prints its process group and then its status.
 # It runs in a pipeline, because a server that is started in the background would ignore SIGINT.
+# The timer gets SIGKILL, because this shell's handler would swallow a SIGTERM that comes at once.
 # `end_after` gives that group some ticks of 0.1 s, then sends SIGTERM, and SIGKILL after more.
 _GUARDIAN: Final = """
 run=$1 command_ticks=$2 fault_s=$3 grace_ticks=$4
@@ -60,10 +61,10 @@ start 4 | {
     read -r group
     sleep "$fault_s" 3<&- &
     timer=$!
-    { read -r _; kill $timer; } <&3 &
+    { read -r _; kill -KILL $timer; } <&3 &
     reader=$!
     wait $timer 2>/dev/null
-    kill $reader $timer 2>/dev/null
+    kill -KILL $reader $timer 2>/dev/null
     end_after "$group" $grace_ticks 10
 }
 FAULT_COMMAND=$FAULT_REPAIR

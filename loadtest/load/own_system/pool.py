@@ -3,7 +3,8 @@
 An outage makes every waiting payment ask for a connection several times a second. Opening them all
 would use up the generator's CPU and the server's connection limit, and so prolong the outage that
 is being measured. The pool therefore opens one connection every `_PACE_S`. While the system answers
-it may open more, and doubles its size with each round, as a slow system needs many.
+it may open more, and doubles its size with each round, as a slow system needs many. So it may for
+a new payment as long as connecting succeeds, or it would spare that customer the system's error.
 
 An error closes only its own connection. The others may be just as stuck, as a real client's are.
 """
@@ -42,7 +43,7 @@ _PACE_S: Final = 0.1
 _FIRST_AT_ONCE: Final = 4
 _FAILURES_IN_A_ROW: Final = 4  # fewer happen by chance in a partial outage
 
-_STALE_AFTER_S: Final = 2.0  # servers close idle connections after as little as this
+_MAX_IDLE_S: Final = 1.0  # servers close idle connections after as little as two seconds
 _WARM_UP_S: Final = 60.0
 _CLOSE_S: Final = 2.0
 _POLL_INTERVAL_S: Final = 0.01
@@ -53,7 +54,7 @@ NO_TURN: Final = CallResult(None, "no free connection")
 
 
 class _State(enum.Enum):
-    """A connection that is HANGING has missed its timeout, and counts towards no limit."""
+    """A connection that is HANGING has missed its timeout."""
 
     OPENING = enum.auto()
     OPEN = enum.auto()
@@ -81,6 +82,8 @@ class _Group:
         """Whether somebody waits who has no connection on the way, and there is room for one."""
         opening = self.counts[_State.OPENING]
         size = opening + self.counts[_State.OPEN] + self.counts[_State.CLOSING]
+        if self.terminal is None:  # a terminal hangs up, but the user's limit protects the server
+            size += self.counts[_State.HANGING]
         return sum(map(len, self.waiting.values())) > opening and size < self.limit
 
     def answer_next(self, answer: Lease | CallResult) -> bool:
@@ -131,8 +134,7 @@ class ConnectionPool:
         self._pace_timer: asyncio.TimerHandle | None = None
         self._opened_at_s = -math.inf
         self._failures = 0
-        self._after_waiting = _NOT_CONNECTED
-        self._max_idle_s = math.inf
+        self._can_connect = False
 
     async def warm_up(self, terminals: range) -> None:
         """Connect each terminal, or open one shared connection, so that no payment waits."""
@@ -159,7 +161,7 @@ class ConnectionPool:
         if group is None:
             group = self._groups[terminal, is_spare] = _Group(terminal, 1, is_spare)
         # The connections take turns, so that none goes stale unless there are too many.
-        stale_s = time.monotonic() - self._max_idle_s
+        stale_s = time.monotonic() - _MAX_IDLE_S
         while len(group.idle) > 1 and group.idle[0].idle_since_s < stale_s:
             self.discard(group.idle.popleft())
         if group.idle:
@@ -174,7 +176,9 @@ class ConnectionPool:
             await asyncio.wait([future], timeout=within_s or self._timeout_s)
         finally:
             group.waiting[is_retry].pop(future, None)
-        return future.result() if future.done() else self._after_waiting
+        if future.done():
+            return future.result()
+        return NO_TURN if self._can_connect else _NOT_CONNECTED
 
     async def call(
         self,
@@ -186,7 +190,6 @@ class ConnectionPool:
         gate: Gate | None = None,
     ) -> CallResult:
         """Make one call. Keep the connection, unless the outcome is unknown or it `hangs_up`."""
-        idle_s = time.monotonic() - lease.idle_since_s
         try:
             result = await lease.connection.call(method, payment, self._timeout_s, gate)
         except BaseException:
@@ -200,9 +203,6 @@ class ConnectionPool:
                 self.release(lease)
             return result
         self._failures += 1
-        if result is not NO_REPLY and result.cause and idle_s >= _STALE_AFTER_S:
-            # The server may close idle connections, and each would cost a payment its outcome.
-            self._max_idle_s = _STALE_AFTER_S / 2
         self.discard(lease, is_hanging=result is NO_REPLY)
         return result
 
@@ -245,6 +245,9 @@ class ConnectionPool:
     def _open_for(self, group: _Group) -> None:
         self._short[group] = None
         self._open_needed()
+        # It may have a new payment, which must not wait behind other terminals' retries.
+        if group.needs_connection and self._time_to_next_s(group) <= 0:
+            self._open(group)
 
     def _open_needed(self) -> None:
         """Start opening connections for those who wait, as far as the pace allows."""
@@ -252,17 +255,19 @@ class ConnectionPool:
             group = next(iter(self._short))
             if not group.needs_connection:
                 del self._short[group]
-            elif (wait_s := self._time_to_next_s()) > 0:
+            elif (wait_s := self._time_to_next_s(group)) > 0:
                 if self._pace_timer is None:
                     self._pace_timer = asyncio.get_running_loop().call_later(wait_s, self._on_pace)
                 return
             else:
                 self._open(group)
 
-    def _time_to_next_s(self) -> float:
+    def _time_to_next_s(self, group: _Group) -> float:
         """Return how long it is until another connection may be opened."""
         has_room = self._counts[_State.OPENING] < _FIRST_AT_ONCE + self._counts[_State.OPEN]
-        if has_room and self._failures < _FAILURES_IN_A_ROW:
+        has_new_payment = len(group.waiting[False]) > group.counts[_State.OPENING]
+        is_answering = self._failures < _FAILURES_IN_A_ROW
+        if has_room and (is_answering or (has_new_payment and self._can_connect)):
             return 0.0
         return self._opened_at_s + _PACE_S - time.monotonic()
 
@@ -287,7 +292,7 @@ class ConnectionPool:
     def _on_opened(self, lease: Lease, failure: str) -> None:
         """Use a new connection, even a late one. Pass a failure on to one caller."""
         group = lease.group
-        self._after_waiting = _NOT_CONNECTED if failure else NO_TURN
+        self._can_connect = not failure
         if failure:
             self._failures += 1
             group.answer_next(CallResult(None, failure))
@@ -300,7 +305,7 @@ class ConnectionPool:
 
     def _abandon(self, lease: Lease) -> None:
         self._failures += 1
-        self._after_waiting = _NOT_CONNECTED
+        self._can_connect = False
         self._move(lease, _State.HANGING)
         self._open_for(lease.group)
 

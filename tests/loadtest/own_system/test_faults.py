@@ -57,6 +57,7 @@ class Harness:
 @pytest.fixture(autouse=True)
 def quick_checks(monkeypatch):
     monkeypatch.setattr(health, "_PAUSE_S", 0.005)
+    monkeypatch.setattr(health, "_BLIP_S", 0)
     monkeypatch.setattr(nemesis, "POLL_INTERVAL_S", 0.005)
 
 
@@ -198,6 +199,13 @@ def test_fault_is_repaired_at_its_limit_if_the_runner_is_suspended(shop, output)
     guardian = start_fault(shop, output, max_s=0.1)
     until((shop.folder / "repaired").exists)
     assert guardian.repair() == 0
+
+
+def test_fault_that_ends_at_once_is_repaired_before_its_limit(shop, output):
+    for _ in range(3):
+        guardian = Shell(shop.folder, output).inject("true", "true", within_s=LIMIT_S, max_s=3600)
+        guardian._input.close()
+        assert guardian._process.wait(LIMIT_S) == guardian.repair() == 0
 
 
 def test_fault_is_repaired_if_its_own_shell_is_terminated(shop, output):

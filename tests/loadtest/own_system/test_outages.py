@@ -213,3 +213,47 @@ def test_bursts_are_disjoint_and_cover_a_planted_one_but_no_distant_stray(seed):
 def test_pass_leads_with_the_longer_of_outage_and_downtime():
     verdict = Simulated(dead_shard(8, 5)).verdict(10)
     assert f"downtime was {verdict.impact.outage_ms / 1000:.2f} s" in describe_verdict(verdict).en
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_terminal_that_stays_stuck_after_a_failover_has_one_outage(seed):
+    def fails(attempt):
+        return between(attempt, (0, 8)) or (between(attempt, (0, 17)) and attempt.terminal == 0)
+
+    assert missed(Simulated(fails, "reverse", terminals=50, seed=seed).verdict(10)) == {
+        Metric.OUTAGE
+    }
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"fails": lambda a: between(a, (0, 20)) and a.terminal < 3},
+        {"fails": dead_shard(16), "rate": 20},
+        {"fails": dead_shard(8), "rate": 10},
+        {"fails": lambda a: between(a, (14, 20)) and a.shard < 1 / 8},
+    ],
+)
+def test_few_customers_who_are_turned_away_until_the_repair_nearly_always_fail_a_failover(case):
+    """By chance, the last of them can come long before the repair."""
+    runs = (Simulated(on_unknown="reverse", seed=seed, **case) for seed in range(10))
+    assert sum(run.verdict(15, failover=True).ruling is Ruling.FAIL for run in runs) >= 9
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"reply_s": lambda a: 1.9 if a.luck < 0.04 else 0.1, "terminals": 20},
+        {"reply_s": lambda a: 1.0 if between(a, (0, 20)) else 0.005},
+    ],
+    ids=["a few slow replies", "a delay within the timeout"],
+)
+def test_queue_at_a_terminal_behind_replies_in_time_is_no_outage(case, seed):
+    assert Simulated(seed=seed, **case).verdict(2, failover=True).ruling is Ruling.PASS
+
+
+def test_accepted_declines_are_no_outage_if_none_came_before_the_fault():
+    declines = Simulated(lambda a: a.luck < 0.04, "give up", rate=10, seed=8)
+    assert declines.verdict(10, refused_percent=15).ruling is Ruling.PASS

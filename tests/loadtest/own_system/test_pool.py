@@ -86,7 +86,7 @@ async def test_outage_does_not_open_a_connection_for_each_waiting_payment(monkey
     client = Client(**{failing: fail})
     for _ in range(4):
         await client.pay()
-    results = await asyncio.gather(*(client.pay(within_s=0.01) for _ in range(200)))
+    results = await asyncio.gather(*(client.pay(within_s=0.01, is_retry=True) for _ in range(200)))
     # Only a system that refuses connections is the reason why a payment was not sent.
     assert set(results) == {CallResult(None, "timeout") if failing == "connect" else NO_TURN}
     assert len(client.tried) == 4
@@ -141,7 +141,7 @@ async def test_connection_is_closed_after_an_unknown_outcome(pay, cause):
 
 @pytest.mark.parametrize("per_terminal", [False, True])
 async def test_error_repairs_no_other_stuck_connection(monkeypatch, per_terminal):
-    monkeypatch.setattr(pool, "_STALE_AFTER_S", math.inf)
+    monkeypatch.setattr(pool, "_MAX_IDLE_S", math.inf)
     client = Client(fail, per_terminal=per_terminal)
     await (client.pool.warm_up(range(3)) if per_terminal else client.fill(3))
     stuck = set(client.opened)
@@ -221,13 +221,35 @@ async def test_time_to_connect_does_not_shorten_the_wait_for_a_reply(monkeypatch
     assert set(waits_s) == {LIMIT_S}
 
 
-@pytest.mark.parametrize(("first", "used"), [(lambda: Outcome.APPROVED, 4), (fail, 2)])
-async def test_idle_connections_are_kept_unless_the_server_has_closed_one(monkeypatch, first, used):
-    monkeypatch.setattr(pool, "_STALE_AFTER_S", -1)
-    client = Client(lambda: Outcome.APPROVED if len(client.paid) > 1 else first())
-    await client.fill(4)
-    for _ in range(8):
+@pytest.mark.parametrize(("max_idle_s", "used"), [(LIMIT_S, 3), (-1, 1)])
+async def test_connections_take_turns_and_stale_ones_are_closed(monkeypatch, max_idle_s, used):
+    client = Client()
+    monkeypatch.setattr(pool, "_MAX_IDLE_S", LIMIT_S)
+    await client.fill(3)
+    monkeypatch.setattr(pool, "_MAX_IDLE_S", max_idle_s)
+    for _ in range(6):
         await client.pay()
-    assert (len(set(client.paid)), len(client.opened)) == (used, 4)
+    assert (len(set(client.paid)), len(client.opened)) == (used, 3)
     await client.pool.close()
-    until(lambda: len(client.closed) == 4)
+    until(lambda: len(client.closed) == 3)
+
+
+async def test_limit_is_obeyed_while_the_server_is_frozen():
+    thaws = threading.Event()
+    client = Client(thaws.wait, timeout_s=0.01, limit=2)
+    for _ in range(10):
+        await asyncio.gather(client.pay(), client.pay())
+    assert len(client.tried) == 2
+    thaws.set()
+
+
+@pytest.mark.parametrize("per_terminal", [False, True])
+async def test_pace_spares_no_new_payment_the_systems_error(monkeypatch, per_terminal):
+    monkeypatch.setattr(pool, "_PACE_S", 1e6)
+    client = Client(fail, per_terminal=per_terminal)
+    for _ in range(4):
+        await client.pay()
+    retry = asyncio.ensure_future(client.pay(is_retry=True))
+    results = [await client.pay(terminal) for terminal in range(1, 20)]
+    assert {result.outcome for result in results} == {Outcome.UNKNOWN}
+    retry.cancel()
