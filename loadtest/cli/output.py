@@ -31,7 +31,7 @@ from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
-from loadtest.verdicts.situation_text import LESSONS, describe_count
+from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import (
     FOLLOW_UP_HARMS,
@@ -260,13 +260,13 @@ def _print_situations(console: Console, results: Sequence[SituationResult]) -> N
     width = max(map(cell_len, titles), default=0)
     for result, title in zip(results, titles, strict=True):
         ruling = result.to_check().status.ruling
-        count = tr(*describe_count(result.ran, result.wrong, result.late_s))
+        count = tr(*result.count)
         mark = Text(f"  {_SITUATION_MARKS[ruling]:6}", COLOURS[ruling])
         console.print(mark + Text(f"{set_cell_size(title, width)}  {count}", ""), soft_wrap=True)
         if result.story and (result.wrong or is_verbose()):
             console.print(Text(f"        {result.story}", "dim"), soft_wrap=True)
         if result.wrong:
-            remedy = tr(*LESSONS[result.situation].remedy)
+            remedy = tr(*result.remedy)
             console.print(Text(f"        {remedy}"), soft_wrap=True)
     if results:
         console.print()

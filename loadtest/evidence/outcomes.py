@@ -11,8 +11,8 @@ _UNDECIDED_CODES: Final = ("68", "91")
 DECLINED_BY_SYSTEM: Final = "DECLINED"
 """The code of the refusal that stands for a decline by a user's own system."""
 
-UNANSWERED_REPEAT: Final = "REPEAT_NOT_APPROVED"
-"""The code of a deliberate repeat that a user's own system answered with anything but approval."""
+UNANSWERED_REPEAT: Final = "REPEAT_UNANSWERED"
+"""The code of a deliberate repeat that a user's own system gave no answer to."""
 
 
 def is_undecided(last: ResultRecord) -> bool:

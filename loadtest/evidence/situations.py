@@ -12,7 +12,13 @@ from loadtest.client.request import Request
 
 _MEMO: Final = "situation:"
 
+NO_RETRY_ANSWERED: Final = "no retry got an answer, so the first reply stands"
+"""The last line of such a story. Evidence is judged by it, so it must not be reworded."""
+
 LATE_RETRY_S: Final = 20.0
+
+MAX_FOLLOW_UP_WAIT_S: Final = 10.0
+"""A follow-up waits for `settle_s`, but no longer, as a system may take only booked originals."""
 
 
 class Situation(enum.StrEnum):
@@ -27,9 +33,11 @@ class Situation(enum.StrEnum):
     OVERLAPPING_REVERSAL = "overlapping-reversal"
     GIVING_UP = "giving-up"
     LOST_REFUND_REPLY = "lost-refund-reply"
+    OVERLAPPING_REFUND_RETRY = "overlapping-refund-retry"
     REFUNDS_IN_TURN = "refunds-in-turn"
     REFUNDS_AT_ONCE = "refunds-at-once"
     LOST_CAPTURE_REPLY = "lost-capture-reply"
+    OVERLAPPING_CAPTURE_RETRY = "overlapping-capture-retry"
     CAPTURES_IN_TURN = "captures-in-turn"
     CAPTURES_AT_ONCE = "captures-at-once"
 
@@ -50,16 +58,23 @@ ABOUT_REVERSALS: Final = (
 )
 ABOUT_REFUNDS: Final = (
     Situation.LOST_REFUND_REPLY,
+    Situation.OVERLAPPING_REFUND_RETRY,
     Situation.REFUNDS_IN_TURN,
     Situation.REFUNDS_AT_ONCE,
 )
 ABOUT_CAPTURES: Final = (
     Situation.LOST_CAPTURE_REPLY,
+    Situation.OVERLAPPING_CAPTURE_RETRY,
     Situation.CAPTURES_IN_TURN,
     Situation.CAPTURES_AT_ONCE,
 )
 IN_TURN: Final = (Situation.REFUNDS_IN_TURN, Situation.CAPTURES_IN_TURN)
 AT_ONCE: Final = (Situation.REFUNDS_AT_ONCE, Situation.CAPTURES_AT_ONCE)
+OVERLAPPING_RETRIES: Final = (
+    Situation.OVERLAPPING_RETRY,
+    Situation.OVERLAPPING_REFUND_RETRY,
+    Situation.OVERLAPPING_CAPTURE_RETRY,
+)
 
 _BY_MEMO: Final = {situation.memo: situation for situation in Situation}
 _ABANDONED: Final = frozenset(each.memo for each in (*ABOUT_REVERSALS, Situation.GIVING_UP))

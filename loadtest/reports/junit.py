@@ -12,7 +12,7 @@ import msgspec
 from loadtest.drills.verdict.result import row_label
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check
-from loadtest.verdicts.situation_text import LESSONS, describe_count
+from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
 
 Document = Mapping[str, Any]
@@ -71,9 +71,9 @@ def _add_situation(suite: Element, drill: str, result: SituationResult) -> None:
     """Add a provoked situation as a test case of its own."""
     lesson, check = LESSONS[result.situation], result.to_check()
     case = SubElement(suite, "testcase", classname=drill, name=lesson.title.en, time="0")
-    lines = [describe_count(result.ran, result.wrong, result.late_s).en, result.story]
+    lines = [result.count.en, result.story]
     if check.status.ruling is not Ruling.PASS:
-        reasons = [*lines, lesson.remedy.en] if result.wrong else [check.detail]
+        reasons = [*lines, result.remedy.en] if result.wrong else [check.detail]
         _add_problem(case, check.status.ruling, reasons)
     SubElement(case, "system-out").text = "\n".join(lines)
 

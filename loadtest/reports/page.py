@@ -21,7 +21,7 @@ from loadtest.reports.old_keys import add_old_keys
 from loadtest.reports.usage_panels import build_panels
 from loadtest.reports.words import fault_label, filled, word
 from loadtest.verdicts.customer_text import describe_affected, describe_exercised
-from loadtest.verdicts.situation_text import LESSONS, describe_count
+from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.text import describe_listing
 
 FORMAT: Final = 1
@@ -122,7 +122,6 @@ def environment(*folders: Path) -> jinja2.Environment:
         listed=describe_listing,
         affected=describe_affected,
         lessons=LESSONS,
-        situation_count=describe_count,
         exercised=describe_exercised,
         asked=_checker_description,
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),

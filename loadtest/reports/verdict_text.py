@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from deploy.bilingual import BilingualText
 from loadtest.checkers import Harm, Verdict, count_harm
@@ -13,6 +14,8 @@ from loadtest.reports.words import describe_limit, filled, paragraph, word
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.text import describe_listing
+
+_NAMED_SITUATIONS: Final = 2
 
 
 def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> BilingualText:
@@ -40,7 +43,9 @@ def _describe_situations(verdict: DrillVerdict) -> Iterator[BilingualText]:
         ("situations_wrong", [result for result in results if result.wrong]),
         ("situations_unexercised", [result for result in results if not result.ran]),
     ):
-        if titles := [LESSONS[result.situation].title for result in named]:
+        if len(named) > _NAMED_SITUATIONS:
+            yield filled(f"{key}_many", len(named), len(results))
+        elif titles := [LESSONS[result.situation].title for result in named]:
             en, ja = "; ".join(each.en for each in titles), "、".join(each.ja for each in titles)
             yield filled(key, BilingualText(en, ja))
     if results and all(result.ran and not result.wrong for result in results):

@@ -10,6 +10,7 @@ from loadtest.evidence.situations import (
     ABOUT_REFUNDS,
     AT_ONCE,
     LATE_RETRY_S,
+    OVERLAPPING_RETRIES,
     Situation,
 )
 
@@ -28,7 +29,7 @@ def _lesson(title: str, title_ja: str, remedy: str, remedy_ja: str) -> Lesson:
 def _about_follow_ups(
     situations: tuple[Situation, ...], noun: str, original: str, noun_ja: str
 ) -> dict[Situation, Lesson]:
-    lost_reply, in_turn, at_once = situations
+    lost_reply, overlap, in_turn, at_once = situations
     return {
         lost_reply: _lesson(
             f"a {noun}'s reply is lost",
@@ -37,6 +38,13 @@ def _about_follow_ups(
             "answer a retry with the first result.",
             f"{noun_ja}にも冪等キーが必要です。"
             "ID を計上と同時に保存し、再送には最初の結果を返してください。",
+        ),
+        overlap: _lesson(
+            f"a {noun} overlaps its own retry",
+            f"{noun_ja}が自身の再送と重なる",
+            f"A {noun}'s key is usually stored only after its booking. Claim the key first, with a "
+            "unique constraint.",
+            "キーの保存が計上の後になっています。一意制約で先にキーを確保してください。",
         ),
         in_turn: _lesson(
             f"two {noun}s in turn exceed their {original}",
@@ -57,7 +65,7 @@ def _about_follow_ups(
 
 LESSONS: Final = {
     Situation.SAME_AMOUNT: _lesson(
-        "two sales have one amount",
+        "two sales have the same amount",
         "同じ金額の売上が 2 件",
         "Duplicates are usually recognised by their amount and terminal. Use the id alone.",
         "重複は金額や端末ではなく、ID だけで判定してください。",
@@ -118,8 +126,8 @@ LESSONS: Final = {
 
 def describe_unexercised(situation: Situation) -> str:
     """Say that a situation did not happen, and what can have prevented it."""
-    causes = ["nothing was approved"]
-    if situation in (*AT_ONCE, Situation.OVERLAPPING_RETRY, Situation.OVERLAPPING_REVERSAL):
+    causes = ["all were declined"]
+    if situation in (*AT_ONCE, *OVERLAPPING_RETRIES, Situation.OVERLAPPING_REVERSAL):
         causes.append("the calls never overlapped")
     if situation is Situation.LATE_RETRY:
         causes.append(f"the load did not last {LATE_RETRY_S:g} s more")
@@ -127,7 +135,7 @@ def describe_unexercised(situation: Situation) -> str:
     return f'"{LESSONS[situation].title.en}" was not exercised: {", or ".join(causes)}'
 
 
-def describe_count(ran: int, wrong: int, late_s: float | None) -> BilingualText:
+def describe_count(ran: int, wrong: int, late_s: float | None, unanswered: int) -> BilingualText:
     """Say how often a situation ran, and how often it went wrong."""
     if not ran:
         return BilingualText("not exercised", "未実施")
@@ -135,4 +143,13 @@ def describe_count(ran: int, wrong: int, late_s: float | None) -> BilingualText:
     if late_s:
         en += f", up to {late_s:.0f} s late"
         ja += f"（最大 {late_s:.0f} 秒後）"
+    if unanswered:
+        en += f"; in {unanswered:,}, no retry got an answer"
+        ja += f"（{unanswered:,} 回は再送に応答なし）"
     return BilingualText(en, ja)
+
+
+def describe_knock_on(simpler: Situation) -> BilingualText:
+    """Refer to the simpler situation that went wrong every time."""
+    title = LESSONS[simpler].title
+    return BilingualText(f'Fix "{title.en}" first.', f"先に「{title.ja}」を直してください。")

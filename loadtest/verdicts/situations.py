@@ -8,23 +8,49 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Final
 
+from deploy.bilingual import BilingualText
 from kessai_client.records import Exchange
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.request import Type
 from loadtest.evidence.charges import Balance, list_balances, payment_id
 from loadtest.evidence.ledger import Evidence
-from loadtest.evidence.situations import AT_ONCE, IN_TURN, Situation, situation_of
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
+from loadtest.evidence.situations import (
+    AT_ONCE,
+    IN_TURN,
+    NO_RETRY_ANSWERED,
+    OVERLAPPING_RETRIES,
+    Situation,
+    situation_of,
+)
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, compare
-from loadtest.verdicts.situation_text import describe_unexercised
+from loadtest.verdicts.situation_text import (
+    LESSONS,
+    describe_count,
+    describe_knock_on,
+    describe_unexercised,
+)
+
+_SIMPLER: Final = {
+    Situation.OVERLAPPING_RETRY: Situation.LOST_REPLY,
+    Situation.LATE_RETRY: Situation.LOST_REPLY,
+    Situation.OVERLAPPING_REVERSAL: Situation.OVERTAKING_REVERSAL,
+    Situation.OVERLAPPING_REFUND_RETRY: Situation.LOST_REFUND_REPLY,
+    Situation.REFUNDS_AT_ONCE: Situation.REFUNDS_IN_TURN,
+    Situation.OVERLAPPING_CAPTURE_RETRY: Situation.LOST_CAPTURE_REPLY,
+    Situation.CAPTURES_AT_ONCE: Situation.CAPTURES_IN_TURN,
+}
 
 
 @dataclass(frozen=True, slots=True)
 class SituationResult:
     """How often a situation `ran` and went `wrong`, with the story of its worst case.
 
-    `late_s` is the longest time after which a late retry was sent.
+    `late_s` is the longest time after which a late retry was sent. `unanswered` counts the cases
+    in which no retry got an answer. `follows` is a simpler situation that explains the failure.
     """
 
     situation: Situation
@@ -32,6 +58,18 @@ class SituationResult:
     wrong: int
     story: str = ""
     late_s: float | None = None
+    unanswered: int = 0
+    follows: Situation | None = None
+
+    @property
+    def count(self) -> BilingualText:
+        """How often it ran and went wrong."""
+        return describe_count(self.ran, self.wrong, self.late_s, self.unanswered)
+
+    @property
+    def remedy(self) -> BilingualText:
+        """The usual cause of its failure, and what to do."""
+        return describe_knock_on(self.follows) if self.follows else LESSONS[self.situation].remedy
 
     def to_check(self) -> MeasuredCheck:
         """Return its check. What was not exercised has no result, and so does not pass."""
@@ -68,15 +106,25 @@ class _Case:
         return (sent[True].sent_ms + sent[True].retry_ms - sent[False].heard_ms) / 1000
 
     @property
+    def is_late_retry_declined(self) -> bool:
+        """Whether the system declined the deliberate repeat."""
+        return any(e.again and last and last.code == DECLINED_BY_SYSTEM for e, last in self.calls)
+
+    @property
     def has_run(self) -> bool:
         """Whether the situation really happened."""
         later = [last for intent, last in self.calls if intent.request.original_key]
         answers = [last.result for last in later if last and last.result is not Result.UNKNOWN]
         if self.situation is Situation.SAME_AMOUNT:
-            return bool(answers)
+            return Result.OK in answers
         if self.situation is Situation.LATE_RETRY:
             return self.late_s is not None
-        is_provoked = any(exchange.is_provoked for exchange in self.exchanges)
+        provoked = [
+            last for _, last in self.calls if last and last.exchange and last.exchange.is_provoked
+        ]
+        if self.situation in OVERLAPPING_RETRIES:  # two declines show nothing about a race
+            return any(last.result is Result.OK for last in provoked)
+        is_provoked = bool(provoked)
         if self.situation in IN_TURN or self.situation in AT_ONCE:
             is_pair = len(answers) == 2 and Result.OK in answers
             return is_pair and (is_provoked or self.situation in IN_TURN)
@@ -93,9 +141,16 @@ def judge_situations(
     by_situation: defaultdict[Situation, list[_Case]] = defaultdict(list)
     for case in _list_cases(evidence):
         by_situation[case.situation].append(case)
-    return tuple(
-        _judge(situation, by_situation[situation], balances, has_faults=has_faults)
+    results = {
+        situation: _judge(situation, by_situation[situation], balances, has_faults=has_faults)
         for situation in planned
+    }
+    always_wrong = {each.situation for each in results.values() if 0 < each.ran == each.wrong}
+    return tuple(
+        replace(result, follows=_SIMPLER[situation])
+        if result.wrong and _SIMPLER.get(situation) in always_wrong
+        else result
+        for situation, result in results.items()
     )
 
 
@@ -130,6 +185,9 @@ def _judge(
         wrong=len(wrong),
         story=_tell(told, [balances[id_] for id_ in told.ids]) if told else "",
         late_s=round(late_s, 1) or None,
+        unanswered=sum(
+            NO_RETRY_ANSWERED in each.story for case in sound for each in case.exchanges
+        ),
     )
 
 
@@ -140,6 +198,10 @@ def _is_wrong(case: _Case, balances: Sequence[Balance], *, has_faults: bool) -> 
         return True
     if case.situation is Situation.SAME_AMOUNT:
         return not original.excess and any(balance.excess for balance in later)
+    if case.situation in IN_TURN or case.situation in AT_ONCE:
+        return any(balance.excess > 0 for balance in later)
+    if case.is_late_retry_declined:  # that is all that its terminal would have heard
+        return bool(original.booked)
     # What happens to the original of a follow-up is no part of the situation.
     provoked = later or balances
     was_sent_twice = case.has_run or any(exchange.resent for exchange in case.exchanges)
@@ -154,9 +216,15 @@ def _tell(case: _Case, balances: Sequence[Balance]) -> str:
     original, *later = balances
     events = [line for exchange in case.exchanges for line in exchange.story]
     if (late_s := case.late_s) is not None:
-        events.append(f"pay was approved, and retried {late_s:.0f} s later")
+        outcome = ", which was declined" if case.is_late_retry_declined else ""
+        events.append(f"pay was approved, and retried {late_s:.0f} s later{outcome}")
     if not later:
-        return f"{original.id}: {'; '.join(events)}. {original.describe_result().capitalize()}."
+        return f"{original.id}: {'; '.join(events)}. {_capitalise(original.describe_result())}."
     parts = [f"{each.kind} {each.id} of {each.amount}: {each.describe_result()}" for each in later]
     opening = "; ".join([f"{original.id}: {original.kind} of {original.amount}", *events])
-    return f"{opening}. {'. '.join(part[0].upper() + part[1:] for part in parts)}."
+    return f"{opening}. {'. '.join(map(_capitalise, parts))}."
+
+
+def _capitalise(text: str) -> str:
+    """Unlike `str.capitalize`, leave the case of a reference alone."""
+    return text[0].upper() + text[1:]

@@ -13,23 +13,27 @@ from typing import Final
 
 from loadtest.client.request import Request, Type
 from loadtest.client.system import Outcome, Payment
-from loadtest.evidence.situations import AT_ONCE, Situation
+from loadtest.evidence.charges import SystemFile
+from loadtest.evidence.situations import AT_ONCE, NO_RETRY_ANSWERED, OVERLAPPING_RETRIES, Situation
 from loadtest.load.own_system.attempt import Attempt
 from loadtest.load.own_system.threads import NO_REPLY, CallResult, Gate
 
 LOST: Final = CallResult(Outcome.UNKNOWN, "lost on purpose")
 
+_ANSWERS: Final = (Outcome.APPROVED, Outcome.DECLINED)
+
 _OFFSETS_S: Final = (0.0, 0.0, 0.0, 0.0, 0.0005, 0.002, 0.01)
 """How much later the second of two calls starts. Most races are narrow, and some come late."""
 
-_RETRY_PAUSES_S: Final = (0.0, 0.05, 0.1, 0.2, 0.4)
+_RETRY_PAUSES_S: Final = (0.0, 0.05, 0.2, 0.75, 2.0)
+"""Long enough for a request in flight to end, and for a rate limit to pass."""
 
 
 class Provoker:
     """Makes the first attempt of a request that belongs to a situation."""
 
-    def __init__(self, timeout_s: float) -> None:
-        self._timeout_s = timeout_s
+    def __init__(self, file: SystemFile) -> None:
+        self._file = file
         self._gates: dict[str, Gate] = {}  # by the original of two follow-ups
 
     async def send(
@@ -44,20 +48,22 @@ class Provoker:
         is_follow_up = request.type in (Type.REFUND, Type.CAPTURE)
         match situation:
             case Situation.LOST_REPLY:
-                return await _lose_reply(attempt, method, payment)
+                return await self._lose_reply(attempt, method, payment)
             case Situation.LOST_REFUND_REPLY | Situation.LOST_CAPTURE_REPLY if is_follow_up:
-                return await _lose_reply(attempt, method, payment)
-            case Situation.OVERLAPPING_RETRY:
-                return await self._overlap_retry(attempt, payment)
+                return await self._lose_reply(attempt, method, payment)
+            case _ if situation in OVERLAPPING_RETRIES and (
+                is_follow_up or situation is Situation.OVERLAPPING_RETRY
+            ):
+                return await self._overlap_retry(attempt, method, payment)
             case Situation.OVERLAPPING_REPEAT:
                 return await self._overlap_repeat(attempt, method, payment)
             case Situation.REPEATED_REVERSAL if method == "reverse":
-                return await _lose_reply(attempt, method, payment)
+                return await self._lose_reply(attempt, method, payment)
             case Situation.REPEATED_REVERSAL | Situation.GIVING_UP:
                 result = await attempt.call(method, payment, hangs_up=True)
                 if result.outcome is not Outcome.APPROVED:
                     return result
-                attempt.story.append("pay was approved, but its reply was lost")
+                attempt.story.append(f"pay {_say(result)}, but its reply was lost")
                 attempt.is_provoked = situation is Situation.GIVING_UP
                 return LOST
             case Situation.OVERTAKING_REVERSAL | Situation.OVERLAPPING_REVERSAL if method == "pay":
@@ -72,15 +78,39 @@ class Provoker:
                 return await self._meet_twin(attempt, request, method, payment)
         return await attempt.call(method, payment)
 
-    async def _overlap_retry(self, attempt: Attempt, payment: Payment) -> CallResult:
+    async def _lose_reply(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
+        """Withhold an approval, and retry over another connection."""
+        first = await attempt.call(method, payment, hangs_up=True)
+        if first.outcome is not Outcome.APPROVED:
+            return first
+        attempt.story.append(f"{method} {_say(first)}, but its reply was lost")
+        second = await self._retry(attempt, method, replace(payment, is_repeat=True))
+        attempt.is_provoked = attempt.resent > 0
+        # The customer has left by the time of a reversal, so only the charges judge its repeat.
+        return first if second is None or method == "reverse" else second
+
+    async def _overlap_retry(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
         retry = replace(payment, is_repeat=True)
-        first, second = await self._together(attempt, ("pay", payment), ("pay", retry))
-        attempt.story.append(f"pay {_say(first)} while its retry {_say(second)}")
+        first, second = await self._together(attempt, (method, payment), (method, retry))
+        attempt.story.append(f"{method} {_say(first)} while its retry {_say(second)}")
         if second.outcome is None:
             return first
-        if second.outcome is Outcome.UNKNOWN and first.outcome is Outcome.APPROVED:
-            return await _retry(attempt, "pay", retry) or first
+        if second.outcome is Outcome.UNKNOWN and first.outcome in _ANSWERS:
+            return await self._retry(attempt, method, retry) or first
         return second
+
+    async def _retry(self, attempt: Attempt, method: str, payment: Payment) -> CallResult | None:
+        """Retry a few times; None without an answer, as some APIs give a known id only errors."""
+        is_limited = method == "pay" and self._file.on_unknown != "retry"
+        left = self._file.retries - attempt.resent if is_limited else None
+        for pause_s in _RETRY_PAUSES_S[:left]:
+            await asyncio.sleep(pause_s)
+            result = await attempt.call(method, payment)
+            if result.outcome in _ANSWERS:
+                attempt.story.append(f"the retry {_say(result)}")
+                return result
+        attempt.story.append(NO_RETRY_ANSWERED)
+        return None
 
     async def _overlap_repeat(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
         """Return either approval, as the loser of the race may rightly get an error."""
@@ -131,31 +161,7 @@ class Provoker:
     def _create_gate(self, attempt: Attempt, id_: str) -> Gate | None:
         if not attempt.pool.can_overlap:
             return None
-        return Gate(random.Random(id_[-7:]).choice(_OFFSETS_S), self._timeout_s)
-
-
-async def _lose_reply(attempt: Attempt, method: str, payment: Payment) -> CallResult:
-    """Withhold an approval, and retry over another connection."""
-    first = await attempt.call(method, payment, hangs_up=True)
-    if first.outcome is not Outcome.APPROVED:
-        return first
-    attempt.story.append(f"{method} was approved, but its reply was lost")
-    second = await _retry(attempt, method, replace(payment, is_repeat=True))
-    attempt.is_provoked = attempt.resent > 0
-    # The customer has left by the time of a reversal, so only the charges judge its repeat.
-    return first if second is None or method == "reverse" else second
-
-
-async def _retry(attempt: Attempt, method: str, payment: Payment) -> CallResult | None:
-    """Retry a few times; None without an answer, as some APIs give a known id only errors."""
-    for pause_s in _RETRY_PAUSES_S:
-        await asyncio.sleep(pause_s)
-        result = await attempt.call(method, payment)
-        if result.outcome in (Outcome.APPROVED, Outcome.DECLINED):
-            attempt.story.append(f"the retry {_say(result)}")
-            return result
-    attempt.story.append("no retry got an answer, so the first reply stands")
-    return None
+        return Gate(random.Random(id_[-7:]).choice(_OFFSETS_S), self._file.timeout_s)
 
 
 async def _overtake(attempt: Attempt, payment: Payment) -> CallResult:
@@ -169,6 +175,7 @@ async def _overtake(attempt: Attempt, payment: Payment) -> CallResult:
 
 
 def _say(result: CallResult) -> str:
-    if result.outcome is Outcome.UNKNOWN:
-        return "got no answer"
-    return f"was {result.outcome.value}" if result.outcome else "found no connection"
+    if result.outcome is None:
+        return "found no connection"
+    text = "got no answer" if result.outcome is Outcome.UNKNOWN else f"was {result.outcome.value}"
+    return f"{text} ({result.note})" if result.note else text

@@ -58,7 +58,7 @@ class SystemConnections:
         self._system = system
         self._file = system.file
         self._mix = plan.mix or SALES
-        self._provoker = Provoker(system.file.timeout_s)
+        self._provoker = Provoker(system.file)
         self._traffic: dict[int, SystemTraffic] = {}
         self.nodes = Directory((system.file.name,))
         self.clients = [self]
@@ -106,16 +106,17 @@ class SystemConnections:
             result = await self._provoker.send(situation, request, attempt, method, payment)
         else:
             result = await attempt.call(method, payment)
-        if result.outcome is Outcome.APPROVED and request.type in (Type.SALE, Type.AUTHORISE):
-            self._record_original(call, result)
+        traffic = self._traffic[payment.terminal]
+        is_original = request.type in (Type.SALE, Type.AUTHORISE) and not _is_deliberate_repeat(
+            call
+        )
+        if result is LOST:
+            traffic.record_giving_up()
+        elif is_original and result.outcome is Outcome.APPROVED:
+            traffic.record_original(request, result.reference)
         exchange = attempt.to_exchange()
         translated = self._translate(call, result, exchange.unanswered if exchange else 0)
         return replace(translated, exchange=exchange) if exchange else translated
-
-    def _record_original(self, call: RecordedCall, result: CallResult) -> None:
-        if not _is_deliberate_repeat(call):
-            traffic = self._traffic[terminal_number(call.request.terminal)]
-            traffic.record_original(call.request, result.reference)
 
     def _translate(self, call: RecordedCall, result: CallResult, unanswered: int) -> AttemptResult:
         """Say what a terminal does after an attempt."""
@@ -128,7 +129,8 @@ class SystemConnections:
         if _is_deliberate_repeat(call):
             # Some APIs answer a known id with an error. The first approval stands, and only the
             # charges judge the repeat.
-            return replace(_APPROVED, code=UNANSWERED_REPEAT, detail=result.cause)
+            code = DECLINED_BY_SYSTEM if result.outcome is Outcome.DECLINED else UNANSWERED_REPEAT
+            return replace(_APPROVED, code=code, detail=result.cause)
         if result.outcome is Outcome.DECLINED:
             is_provoked_follow_up = request.type in _FOLLOW_UPS and situation_of(request)
             return _DECLINED_AS_EXPECTED if is_provoked_follow_up else _DECLINED

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import itertools
 import random
 import time
@@ -20,6 +21,7 @@ from loadtest.evidence.situations import (
     AT_ONCE,
     IN_TURN,
     LATE_RETRY_S,
+    MAX_FOLLOW_UP_WAIT_S,
     Situation,
     situation_of,
 )
@@ -52,21 +54,24 @@ class SystemTraffic(TrafficGenerator):
         self._share: Share | None = None
         self._choice = random.Random(f"repeats/{seed}/{number}")
         self._latest: tuple[Request, str] | None = None
-        self._originals: dict[int, deque[tuple[Request, str]]] = {
+        self._originals: dict[int, deque[tuple[float, Request, str]]] = {
             FOLLOWS[Type(share.type)]: deque(maxlen=_REMEMBERED)
             for share in mix.payments
             if share.type in (Type.REFUND, Type.CAPTURE)
         }
-        self._late: deque[tuple[float, Request]] = deque()
+        self._settle_s = min(MAX_FOLLOW_UP_WAIT_S, plan.file.settle_s)
+        self._later: list[tuple[float, int, Iterator[Action]]] = []  # a heap
+        self._has_given_up = False
         self._situations = self._list_situations()
         self._actions: Iterator[Action] = iter(())
 
     def next(self) -> Action:
-        """Return the next step of a situation, a retry that is due, or a new request."""
+        """Return the next step of a situation, one that has become due, or a new request."""
         if action := next(self._actions, None):
             return action
-        if self._late and self._late[0][0] <= time.monotonic():
-            return Action(self._late.popleft()[1], again=True)
+        if self._later and self._later[0][0] <= time.monotonic():
+            self._actions = heapq.heappop(self._later)[2]
+            return next(self._actions)
         is_provoked = self._plan.situations and self._choice.random() < self._plan.provoked_share
         self._actions = self._provoke(*next(self._situations)) if is_provoked else self._pay()
         return next(self._actions)
@@ -75,7 +80,11 @@ class SystemTraffic(TrafficGenerator):
         """Note an approved sale or authorisation. One that was declined is not followed up."""
         self._latest = request, reference
         if request.type in self._originals and not request.memo:
-            self._originals[request.type].append(self._latest)
+            self._originals[request.type].append((time.monotonic() + self._settle_s, *self._latest))
+
+    def record_giving_up(self) -> None:
+        """Note that the terminal has given up a sale whose approval was withheld."""
+        self._has_given_up = True
 
     def after_slip(self, request: Request) -> Request | None:
         """Reverse nothing at random: `SystemConnections` applies the declared policy."""
@@ -104,9 +113,11 @@ class SystemTraffic(TrafficGenerator):
         """Yield one request of the mix, and now and then a deliberate repeat of it."""
         (self._share,) = self._choice.choices(self._mix, cum_weights=self._cumulative)
         kind = Type(self._share.type)
-        if kind in FOLLOWS and (originals := self._originals[FOLLOWS[kind]]):
-            originals.rotate(self._choice.randrange(len(originals)))
-            original, reference = originals.pop()
+        originals = self._originals[FOLLOWS[kind]] if kind in FOLLOWS else deque()
+        now_s = time.monotonic()
+        if settled := [entry for entry in originals if entry[0] <= now_s]:
+            _, original, reference = chosen = self._choice.choice(settled)
+            originals.remove(chosen)
             yield Action(
                 replace(self.follow(original, kind, original.amount_minor), target=reference)
             )
@@ -128,8 +139,10 @@ class SystemTraffic(TrafficGenerator):
         situations = [each for each in self._plan.situations if each is not Situation.GIVING_UP]
         if Situation.LATE_RETRY in situations:  # first, as it needs the most time
             yield Situation.LATE_RETRY, 0
-        if Situation.GIVING_UP in self._plan.situations and self._number == 0:
-            yield Situation.GIVING_UP, 0  # its result is certain, so once is enough
+        while Situation.GIVING_UP in self._plan.situations and self._number == 0:
+            yield Situation.GIVING_UP, 0
+            if self._has_given_up:  # its result is certain, so once is enough
+                break
         for turn in itertools.count(self._number):
             yield situations[turn % len(situations)], self._number + turn // len(situations)
 
@@ -144,7 +157,7 @@ class SystemTraffic(TrafficGenerator):
             twin = self._create(Type.SALE, situation.memo, sale.amount_minor)
             yield Action(replace(twin, original_key=sale.key))
         elif situation is Situation.LATE_RETRY and self._is_approved(sale):
-            self._late.append((time.monotonic() + LATE_RETRY_S, sale))
+            self._postpone(LATE_RETRY_S, [Action(sale, again=True)])
 
     def _provoke_follow_ups(self, situation: Situation, *, is_full: bool) -> Iterator[Action]:
         kind = Type.REFUND if situation in ABOUT_REFUNDS else Type.CAPTURE
@@ -161,6 +174,12 @@ class SystemTraffic(TrafficGenerator):
             replace(self.follow(original, kind, part), memo=situation.memo, target=self._latest[1])
             for _ in range(2)
         )
-        yield Action(first, companion=second if situation in AT_ONCE else None)
+        actions = [Action(first, companion=second if situation in AT_ONCE else None)]
         if situation in IN_TURN:
-            yield Action(second)
+            actions.append(Action(second))
+        self._postpone(self._settle_s, actions)
+
+    def _postpone(self, wait_s: float, actions: list[Action]) -> None:
+        """Let the terminal send other requests first."""
+        entry = time.monotonic() + wait_s, actions[0].request.stan, iter(actions)
+        heapq.heappush(self._later, entry)

@@ -45,6 +45,8 @@ class OwnSystem:
     lists_references: bool = False
     """Whether `charges` has listed the system's own ids in place of Kessai's."""
 
+    _latest_list: probe.Answer | None = None
+    _rows_before_load: int = 0
     _trial_references: dict[str, str] = field(default_factory=dict)
 
     @classmethod
@@ -103,6 +105,13 @@ class OwnSystem:
                 "ids, unit or signs, or raise settle_s. It runs in a process of its own, and sees "
                 "no variable that pay has set"
             )
+        if latest := self._latest_list:
+            self._rows_before_load = latest.ignored + latest.by_reference
+
+    @property
+    def lists_new_strangers(self) -> bool:
+        """Whether the latest list has more rows that Kessai cannot place than before the load."""
+        return self._latest_list is not None and self._latest_list.ignored > self._rows_before_load
 
     def omits_new_payment(self) -> bool:
         """Whether a further trial is approved and then not listed. Raises `InputError`."""
@@ -168,6 +177,7 @@ class OwnSystem:
             answer = probe.run(job, _LIST_S + _LIST_S_PER_REQUEST * requests)
         self.ignores_prefix |= answer.ignored > 0
         self.lists_references |= answer.by_reference > 0
+        self._latest_list = answer
 
 
 def _describe(net: Mapping[str, int]) -> str:

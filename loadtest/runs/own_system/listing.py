@@ -164,7 +164,7 @@ class _Reader:
 
     def count_unseen(self) -> int:
         """Count the attempts whose charges a list of references cannot show."""
-        if not self._system.lists_references:
+        if not (self._system.lists_references and self._system.lists_new_strangers):
             return 0
         exchanges = (last.exchange for _, last in self._history.calls() if last and last.exchange)
         return self._is_repeat_unanswered + sum(exchange.unanswered for exchange in exchanges)
@@ -174,10 +174,15 @@ class _Reader:
         if not self._system.lists_references:
             return
         yield from ((reference, id_) for id_, reference in self._repeated.items() if reference)
-        for intent, last in self._history.calls():
-            if last and last.exchange:
-                key = intent.request.original_key if intent.instead_of else intent.key
-                yield from ((reference, payment_id(key)) for reference in last.exchange.references)
+        # A later pair wins, and a capture may have its authorisation's reference.
+        for is_authorisation in (True, False):
+            for intent, last in self._history.calls():
+                is_wanted = (intent.request.type == Type.AUTHORISE) == is_authorisation
+                if is_wanted and last and last.exchange:
+                    id_ = payment_id(
+                        intent.request.original_key if intent.instead_of else intent.key
+                    )
+                    yield from ((reference, id_) for reference in last.exchange.references)
 
     def _list_balances(self) -> Iterator[Balance]:
         bookings = self._history.scratch.store(read_bookings(self._out), Booking)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Final
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, Reply, System
 from loadtest.evidence.charges import SystemFile
+from loadtest.evidence.situations import MAX_FOLLOW_UP_WAIT_S
 from loadtest.load.own_system.file import check_reply, running_user_code
 
 _AMOUNT: Final = 1234
@@ -78,6 +80,7 @@ class Trial:
 
     def _follow(self, method: str, original: Payment, reference: str, *, exceeds: bool) -> None:
         """Refund or capture a payment in full. A decline is for the run to judge."""
+        time.sleep(min(MAX_FOLLOW_UP_WAIT_S, self._file.settle_s))
         payment = replace(
             original, id=self._next_id(), original_id=original.id, original_reference=reference
         )

@@ -2,7 +2,10 @@ import sys
 
 import pytest
 
+from tests.loadtest.own_system.provoking import provoke
 from tests.loadtest.own_system.shop import Shop
+
+__all__ = ["provoke"]
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """`kessai drill run retries --system FILE`, and refunds in load tests and drills, end to end."""
 
+import html
 import json
 from xml.etree import ElementTree
 
@@ -8,7 +9,7 @@ from click.testing import CliRunner
 
 from loadtest.cli.drill import run
 from loadtest.verdicts.situation_text import LESSONS
-from tests.loadtest.own_system.bank import BUGS, TWINS, Bank, serving
+from tests.loadtest.own_system.bank import BUGS, TWINS, UNKNOWN, Bank, serving
 from tests.loadtest.own_system.results import affected
 
 IN_CI = ("lists one row for each id", "lists its own ids and reverses")
@@ -29,17 +30,32 @@ def test_bug_fails_in_its_own_row_in_the_terminal_junit_and_report(shop, bug):
     with serving(Bank(bug), shop.path, policy, reply_s=0.02):
         done = retries(shop, "--junit", shop.folder / "junit.xml")
     lesson = LESSONS[situation]
-    assert (done.returncode, lesson.remedy.en in done.stderr) == (1, True), done.stderr
+    assert (done.returncode, lesson.title.en in done.stderr) == (1, True), done.stderr
     junit = ElementTree.parse(shop.folder / "junit.xml")
-    assert junit.find(f'.//testcase[@name="{lesson.title.en}"]/failure') is not None
+    failure = junit.find(f'.//testcase[@name="{lesson.title.en}"]/failure')
+    remedy = failure.text.splitlines()[-1]
+    assert remedy in done.stderr
     assert shop.run("verify", "latest").returncode == 0
     assert shop.run("report", "latest", "--out", shop.folder / "page.html").returncode == 0
-    assert lesson.remedy.ja in (shop.folder / "page.html").read_text()
+    assert remedy in html.unescape((shop.folder / "page.html").read_text())
 
 
 @pytest.mark.parametrize("twin", cases(TWINS))
 def test_sound_system_passes_without_a_confirmation(shop, twin):
     with serving(Bank(twin), shop.path, TWINS[twin], reply_s=0.02):
+        done = retries(shop)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.soak
+def test_sound_system_with_own_ids_that_answers_409_in_flight_passes(shop):
+    class Service(Bank):
+        def handle(self, server, method, payment):
+            if self._locks[payment["id"]].locked():
+                return UNKNOWN, ""
+            return super().handle(server, method, payment)
+
+    with serving(Service("lists its own ids"), shop.path, reply_s=0.02):
         done = retries(shop)
     assert done.returncode == 0, done.stdout + done.stderr
 

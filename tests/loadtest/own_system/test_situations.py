@@ -1,108 +1,31 @@
 """Each planted bug fails in its own row, and no sound system fails in any.
 
-These runs use the real terminals, pool and verdict in this process. `test_retries_command.py` runs
-the whole command.
+`test_retries_command.py` runs the same services through the whole command.
 """
 
-import asyncio
 import json
 import os
-import sys
 from xml.etree import ElementTree
 
 import msgspec
 import pytest
 
 from loadtest.checkers import Harm, count_harm
-from loadtest.client.history import Result, gathered
+from loadtest.client.history import Result
 from loadtest.client.request import Type
-from loadtest.drills.definition.drill import Thresholds
-from loadtest.drills.verdict.record import evaluate_evidence
-from loadtest.drills.verdict.summary import RunSummary
-from loadtest.evidence.charges import Charges, Kind, Listing, payment_id
-from loadtest.evidence.events import SituationsPlanned
-from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.charges import payment_id
 from loadtest.evidence.ruling import Ruling
-from loadtest.evidence.situations import ABOUT_REFUNDS, AT_ONCE, Situation
-from loadtest.evidence.target import RunTarget
+from loadtest.evidence.situations import ABOUT_REFUNDS, AT_ONCE, OVERLAPPING_RETRIES, Situation
 from loadtest.load.mix_file import parse_mix
-from loadtest.load.own_system import provoker, terminals, traffic
-from loadtest.load.own_system.file import load_system
-from loadtest.load.own_system.offer import list_situations
-from loadtest.load.plan import NO_NODES, LoadPlan, Stop, SystemPlan
-from loadtest.load.terminal_loop import TerminalLoop
 from loadtest.reports.junit import junit_xml
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.verdicts.situation_text import LESSONS
-from tests.loadtest.own_system.bank import BUGS, TWINS, Bank, serving
-from tests.loadtest.own_system.shop import PREFIX, TAG
-from tests.waiting import until_async
+from tests.loadtest.own_system.bank import BUGS, TWINS, Bank
+from tests.loadtest.own_system.provoking import PAYMENTS, wrong_rows
 
 pytestmark = pytest.mark.soak(ci=True)
 
 SEEDS = range(int(os.environ.get("KESSAI_SITUATION_RUNS", "1")))
-PAYMENTS = 600
-
-
-@pytest.fixture
-def provoke(tmp_path, in_process, monkeypatch):
-    """Send a fixed number of payments as `retries` does, and return the verdict."""
-    monkeypatch.setattr(terminals, "redirect_streams", lambda path: None)
-    monkeypatch.setattr(sys, "stdout", sys.stdout)
-    monkeypatch.setattr(traffic, "LATE_RETRY_S", 0.3)
-    monkeypatch.setattr(provoker, "_RETRY_PAUSES_S", (0, 0.01, 0.02))
-
-    async def provoke(bank, policy="retry", *, seed=1, members="", mix=None, **system):
-        path = tmp_path / "bank.py"
-        with serving(bank, path, policy):
-            path.write_text(f"{path.read_text()}\n    timeout_s = 60\n    {members}\n")
-            file, _ = load_system(path)
-            system = {"situations": list_situations(file), "provoked_share": 1.0} | system
-            plan = LoadPlan(
-                run="run",
-                nodes=NO_NODES,
-                history="",
-                rate=400,
-                terminals=10,
-                seed=seed,
-                tag=TAG,
-                business_date=20270101,
-                duration_s=600,
-                drain_s=0,
-                constant=True,
-                mix=mix,
-                system=SystemPlan(file, "", **system),
-            )
-            history = await send(plan)
-        listing = Listing(kinds=tuple(Kind))
-        rows = bank.charges(PREFIX)
-        if bank.trait.startswith("lists its own ids"):
-            rows = [(id_, amount) for id_, amount, _ in bank.rows]
-        provoke.history = history
-        return evaluate_evidence(
-            Thresholds(unserved=10**9, refused_percent=100),
-            RunSummary(),
-            Evidence(history, (), (), charges=Charges(listing, rows)),
-            logged=[SituationsPlanned(plan.system.situations)],
-            target=RunTarget.of_system(file, listing),
-        )
-
-    return provoke
-
-
-async def send(plan):
-    lines, results = [], []
-    loop = TerminalLoop(plan, None, lines.append, lambda *_: results.append(None))
-    await loop.connect()
-    running = asyncio.ensure_future(loop.run())
-    await until_async(lambda: len(results) >= PAYMENTS or running.done())
-    loop.apply(Stop())
-    await running
-    return gathered(lines)
-
-
-def wrong_rows(verdict):
-    return {result.situation for result in verdict.situations if result.wrong}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -112,7 +35,6 @@ async def test_bug_fails_in_its_own_row(provoke, bug, seed):
     verdict = await provoke(Bank(bug, key_ttl_s=0.25), policy, seed=seed)
     assert verdict.ruling is Ruling.FAIL
     assert situation in wrong_rows(verdict)
-    assert LESSONS[situation].title.en in describe_verdict(verdict).en
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -120,7 +42,7 @@ async def test_bug_fails_in_its_own_row(provoke, bug, seed):
 async def test_sound_system_passes_every_row(provoke, twin, seed):
     verdict = await provoke(Bank(twin), TWINS[twin], seed=seed)
     assert verdict.ruling is Ruling.PASS, describe_verdict(verdict).en
-    assert len(verdict.situations) == 10
+    assert len(verdict.situations) == 12
 
 
 @pytest.mark.parametrize(
@@ -134,7 +56,7 @@ async def test_terminals_with_a_line_of_their_own_meet_every_situation(
 ):
     verdict = await provoke(Bank(bug), "reverse", members=members)
     assert verdict.ruling is ruling, describe_verdict(verdict).en
-    assert len(verdict.situations) == (13 if "retries" in members else 10)
+    assert len(verdict.situations) == (15 if "retries" in members else 12)
 
 
 @pytest.mark.parametrize(
@@ -163,14 +85,16 @@ async def test_terminals_that_give_up_get_one_finding(provoke):
     ("trait", "system", "unexercised"),
     [
         ("declines every refund", {}, set(ABOUT_REFUNDS)),
-        ("", {"max_connections": 1}, {*AT_ONCE, Situation.OVERLAPPING_RETRY}),
+        ("", {"max_connections": 1}, {*AT_ONCE, *OVERLAPPING_RETRIES}),
     ],
 )
 async def test_what_was_not_exercised_does_not_pass(provoke, trait, system, unexercised):
     verdict = await provoke(Bank(trait), **system)
     assert verdict.ruling is Ruling.INCONCLUSIVE
     assert {result.situation for result in verdict.situations if not result.ran} == unexercised
-    assert len(to_junit(verdict).findall(".//testcase[@classname='retries']/error")) == 3
+    assert len(to_junit(verdict).findall(".//testcase[@classname='retries']/error")) == len(
+        unexercised
+    )
 
 
 def to_junit(verdict):

@@ -20,7 +20,7 @@ ONCE = "def refund(self, payment): return Outcome.APPROVED if payment.id[4] != '
 
 
 def try_out(shop, members, *, exceeds=True):
-    file, kind = load_system(shop.write(members))
+    file, kind = load_system(shop.write(f"settle_s = 0\n{members}"))
     trial = Trial(kind(), file, PREFIX)
     trial.run(file.methods, exceeds=exceeds)
     return sorted(trial.due.values())
