@@ -21,7 +21,7 @@ from loadtest.drills.faults.command import Command
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.own_system import definition, retries
 from loadtest.drills.own_system.runner import SystemDrillRunner
-from loadtest.drills.own_system.time_limits import fit_limits
+from loadtest.drills.own_system.time_limits import fit_limits, list_holds
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.base import describe_step
 from loadtest.load.own_system.offer import check_mix, list_methods
@@ -49,10 +49,12 @@ class SystemDrills:
 
     def find(self, name: str) -> Drill:
         """Load a drill whose faults the system's file defines. Raises `DrillError`."""
-        file = self._file
+        system, file = self._system, self._file
         if name == RETRIES:
             return retries.create_drill(file.name)
-        return definition.load(path_of(name), file.name, self._system.faults, file.recover_s, warn)
+        return definition.load(
+            path_of(name), file.name, system.faults, file.recover_s, warn, system.operations
+        )
 
     def built_in(self, log: Callable[[str], None]) -> list[str]:
         """Return no drills: the built-in ones break Kessai's own processes."""
@@ -78,15 +80,18 @@ class SystemDrills:
             log(f"{drill.name} on {name}, at {rate or drill.load.rate:g} payments/s:")
             for step in drill.steps:
                 if isinstance(step, Command):
-                    log(f"  fault {step.target}, in {Path(self._file.path).parent}")
+                    what = f"fault {step.target}"
+                    if step.target in self._system.operations:
+                        what = f"planned operation {step.target}, which has no repair"
+                    log(f"  {what}, in {Path(self._file.path).parent}")
                     for key, command in asdict(self._system.faults[step.target]).items():
                         if command:
                             log(f"    {key + ':':9}{command}")
             if _has_fault(drill):
-                log(
-                    f"  It aborts after {limits.abort_after_s:g} s without service, and a fault is "
-                    f"repaired after {limits.repair_after_s:g} s at most."
-                )
+                abort = f"  It aborts after {limits.abort_after_s:g} s without service"
+                if list_holds(drill, self._system.operations):
+                    abort += f", and a fault is repaired after {limits.repair_after_s:g} s at most"
+                log(f"{abort}.")
         log("Test payments are not undone.")
         if self._options.dry_run:
             log("dry run: nothing changed")
@@ -125,6 +130,7 @@ class SystemDrills:
             self._file.recover_s,
             abort_after_s=options.abort_after if is_given("abort_after") else None,
             repair_after_s=options.repair_after if is_given("repair_after") else None,
+            operations=self._system.operations,
         )
 
 

@@ -20,6 +20,7 @@ from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.latency import FaultLatency
+from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import OUTSIDE_SHARE
@@ -31,6 +32,7 @@ from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
+from loadtest.verdicts.loss_text import describe_losses
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import (
@@ -95,6 +97,7 @@ _MAIN_FIGURES = (
     "payments resumed",
     "customers affected",
     "exercised",
+    "operation ",
     *(label.en for label in FOLLOW_UP_HARMS.values()),
     "lost payments (RPO)",
     "duplicate charges",
@@ -163,7 +166,11 @@ def describe_charges(result: LoadResult) -> str:
         text += f"; to test idempotency, {count_of(repeats, 'payment')} had been sent again"
     elif result.impact and describe_exercised(result.impact, result.figures.repeats) is NOT_TESTED:
         text += f"; {NOT_TESTED.en}"
-    return text + _describe_customers(result)
+    text += _describe_customers(result)
+    if result.losses:
+        explained = " ".join(each.en for each in describe_losses(result.losses))
+        text += f". {explained} {WRONG_PAYMENTS} in the evidence has each one"
+    return text
 
 
 def _describe_customers(result: LoadResult) -> str:
@@ -218,7 +225,7 @@ def show(console: Console, result: DrillResult) -> None:
         if is_verbose() or each.notes or (each.verdict is not Verdict.PASS and not is_explained)
     ]
     for finding in findings:
-        _print_finding_with_problems(console, finding)
+        print_finding_with_problems(console, finding)
     if findings:
         console.print()
     if verdict.ruling is Ruling.FAIL and verdict.course.unplayed:
@@ -226,6 +233,9 @@ def show(console: Console, result: DrillResult) -> None:
     _print_situations(console, verdict.situations)
     _print_main_figures(console, verdict)
     console.print(Text(f"\n{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
+    if verdict.losses:
+        label = tr("Every wrong payment", "誤った決済の一覧")
+        console.print(Text(f"{label}: {result.folder / WRONG_PAYMENTS}"), soft_wrap=True)
     command = f"{COMMAND} report latest"
     console.print(
         tr(
@@ -307,7 +317,7 @@ def _print_all_figures(console: Console, verdict: DrillVerdict) -> None:
         console.print(_latency_table(verdict.latencies), "")
 
 
-def _print_finding_with_problems(console: Console, finding: Finding) -> None:
+def print_finding_with_problems(console: Console, finding: Finding) -> None:
     """Print a checker's result, its notes and its first few problems."""
     print_finding(console, finding)
     for note in finding.notes:

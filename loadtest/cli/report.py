@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,11 +20,14 @@ from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from deploy.state import STATE
 from loadtest.cli.drill_options import PagePath
+from loadtest.cli.later_listing import unfinished_junit_xml, verify_system
 from loadtest.cli.output import print_finding
+from loadtest.cli.verdict_status import JunitCommand, junit_option
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.verify import verify as verify_evidence
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.charges import SYSTEM
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import is_load_test, recheck
 from loadtest.gate.unfinished import is_abandoned
@@ -31,31 +36,46 @@ from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.cutover import compare_systems
 from loadtest.reports.model import DrillReport
+from loadtest.runs.own_system import later_listing
 from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult
 
 _SHOWN: Final = 20
 _LATEST: Final = "latest"
+_UNSEALED: Final = "still running, or ended without a verdict"
 
 
 class _Verdict(msgspec.Struct):
     ruling: Ruling
 
 
-@click.command()
+@click.command(cls=JunitCommand)
 @click.argument("folder", metavar="EVIDENCE")
+@click.option(
+    "--system",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    help="List the run's charges again, through the Python file of this or another system.",
+)
+@junit_option(unfinished_junit_xml)
 @json_option
-def verify(folder: str, as_json: bool) -> None:
+def verify(folder: str, system: Path | None, junit: Path | None, as_json: bool) -> None:
     """Recheck a drill or load test: checkers, metrics and file hashes.
 
     EVIDENCE is a path, a name in the state directory's `evidence`, or `latest` (drill or
     `load --verify`).
 
     Exit status 0: confirmed; 1: the verdict differs, or a file was changed, removed or added;
-    2: the evidence cannot be read.
+    2: the evidence cannot be read. With --system, 0: pass; 1: fail; 2: no verdict.
     """
+    if junit and not system:
+        raise click.UsageError("--junit needs --system")
     try:
-        path = _folder(folder, needs_ledgers=True)
-        verified = recheck(path) if is_load_test(path) else verify_evidence(path)
+        path = _folder(folder, needs_ledgers=not system, needs_system=bool(system))
+        if system:
+            sys.exit(verify_system(path, system, junit, as_json=as_json))
+        if later_listing.is_later_listing(path):
+            verified = later_listing.recheck(path)
+        else:
+            verified = recheck(path) if is_load_test(path) else verify_evidence(path)
     except EvidenceError as problem:
         raise CannotRunError(f"cannot be read: {problem}") from problem
     if as_json:
@@ -88,6 +108,8 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
     for name in folders:
         try:
             folder = _folder(name, needs_drill=len(folders) > 1)
+            if later_listing.is_later_listing(folder):
+                raise CannotRunError(f"{folder} is a later listing; its result is {VERDICT}")
             if is_load_test(folder):
                 if len(folders) > 1:
                     raise CannotRunError(f"{folder} is a load test, which needs its own report")
@@ -111,22 +133,31 @@ def _announce(out: Path, content: str, as_json: bool) -> None:
         click.echo(out.with_suffix(".json").read_bytes())
 
 
-def _folder(name: str, *, needs_ledgers: bool = False, needs_drill: bool = False) -> Path:
+def _folder(
+    name: str, *, needs_ledgers: bool = False, needs_drill: bool = False, needs_system: bool = False
+) -> Path:
     """Return the evidence folder for an argument: a path, a run's name, or `latest`."""
     if Path(name).exists():
         return Path(name)
     if name == _LATEST:
-        return _latest(needs_ledgers=needs_ledgers, needs_drill=needs_drill)
-    return STATE / "evidence" / name
+        return _latest(
+            partial(_reason_to_skip, needs_ledgers=needs_ledgers, needs_drill=needs_drill)
+            if not needs_system
+            else _reason_not_to_list
+        )
+    found = (
+        path for kind in ("evidence", "load", "listings") if (path := STATE / kind / name).exists()
+    )
+    return next(found, STATE / "evidence" / name)
 
 
-def _latest(*, needs_ledgers: bool, needs_drill: bool) -> Path:
+def _latest(reason_to_skip: Callable[[Path], str]) -> Path:
     """Return the newest usable run's evidence folder, and warn if a newer run is skipped."""
     runs = [each for kind in ("evidence", "load") for each in STATE.glob(f"{kind}/[0-9]*/")]
     runs.sort(key=lambda each: each.name, reverse=True)  # their names begin with the time
     skipped = []
     for folder in runs:
-        if reason := _reason_to_skip(folder, needs_ledgers=needs_ledgers, needs_drill=needs_drill):
+        if reason := reason_to_skip(folder):
             skipped.append(f"{folder.name} ({reason})")
             continue
         if skipped:
@@ -139,12 +170,19 @@ def _latest(*, needs_ledgers: bool, needs_drill: bool) -> Path:
     raise EvidenceError(f"no drill has run here yet: try `kessai demo`{unusable}")
 
 
+def _reason_not_to_list(folder: Path) -> str:
+    """Return why `latest` cannot list this run's charges again, or an empty string."""
+    if not (folder / bundle.MANIFEST).exists():
+        return _UNSEALED
+    return "" if (folder / SYSTEM).exists() else "a run on a Kessai cluster"
+
+
 def _reason_to_skip(folder: Path, *, needs_ledgers: bool, needs_drill: bool) -> str:
     """Return why the `latest` argument cannot select this run, or an empty string."""
     if not (needs_ledgers or needs_drill) and is_abandoned(folder):
         return ""
     if not (folder / bundle.MANIFEST).exists():
-        return "still running, or ended without a verdict"
+        return _UNSEALED
     if folder.parent.name == "load" and needs_drill:
         return "a load test, which needs its own report"
     if folder.parent.name != "load" or not needs_ledgers or (folder / EVENTS).exists():

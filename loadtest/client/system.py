@@ -56,19 +56,22 @@ class Payment:
 
 @dataclass(frozen=True, slots=True)
 class Commands:
-    """The shell commands of one fault. They run in the folder of the system's file."""
+    """The shell commands of one fault. They run in the folder of the system's file.
+
+    Without `repair`, they are a planned operation, such as a cutover, which Kessai never undoes.
+    """
 
     inject: str
-    """Causes the fault, and exits."""
+    """Causes the fault, or does the operation, and exits."""
 
-    repair: str
+    repair: str = ""
     """Undoes the fault, and exits. It also runs if `inject` has failed."""
 
-    healthy: str
-    """Exits with 0 only if the system is whole again, with every replica following one primary."""
+    healthy: str = ""
+    """Required. Exits with 0 only if the system is whole, with its replicas on one primary."""
 
     active: str = ""
-    """Optional. Exits with 0 only during the fault, to confirm one that `healthy` cannot see."""
+    """Optional. Exits with 0 only during the fault, or once the operation has taken effect."""
 
 
 class System:
@@ -105,7 +108,7 @@ class System:
     """How long a fault's command can take, and then the system to become healthy."""
 
     faults: ClassVar[Mapping[str, Commands]] = {}
-    """The faults that a drill can name."""
+    """The faults and planned operations that a drill can name."""
 
     def pay(self, payment: Payment) -> Outcome | Reply:
         """Send one sale, once. Do not retry here."""
@@ -135,6 +138,13 @@ class System:
 
         List a duplicate twice, and a reversal or a refund with a negative amount. A refund or a
         capture has its own id. A `reference` may stand for an id, and other ids are ignored.
+        """
+        raise NotImplementedError
+
+    def look_up(self, payment_id: str) -> Iterable[int]:
+        """List the amount of every booking with this id, for a system that cannot have `charges`.
+
+        Kessai asks for each id that it has sent. List nothing for an id that is not found.
         """
         raise NotImplementedError
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +27,6 @@ from loadtest.drills.definition.aged import extend_timeouts, require_preloadable
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.definition.scaling import scale_thresholds
 from loadtest.drills.prometheus.alert_watch import AlertWatch
-from loadtest.drills.prometheus.query_guard import QueryGuard
 from loadtest.drills.runner import DrillResult, DrillRunner, RunOptions
 from loadtest.drills.steps.alerts import start_alert_watch
 from loadtest.drills.steps.base import StepContext
@@ -113,15 +111,6 @@ class KessaiDrillRunner(DrillRunner):
                 self._alerts = start_alert_watch(self._drill.steps, settings, name)
             except DrillFailed as problem:
                 raise ClusterError(str(problem)) from problem
-
-    @contextmanager
-    def _all_guards(self) -> Iterator[None]:
-        """Within the block, abort the drill if a safety limit or Prometheus condition is hit."""
-        with ExitStack() as stack:
-            stack.enter_context(super()._all_guards())
-            if (settings := self._drill.prometheus) and settings.abort:
-                stack.enter_context(QueryGuard(settings, self._cluster, self._log).armed())
-            yield
 
     def _address(self, plan: LoadPlan) -> LoadPlan:
         """Send the load to the cluster's nodes."""

@@ -24,6 +24,7 @@ from loadtest.drills.control.nemesis import FaultInjector
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.file_traffic import FileTraffic, FileTrafficSender
+from loadtest.drills.prometheus.query_guard import QueryGuard
 from loadtest.drills.steps.base import LoadContext, Step, describe_step
 from loadtest.drills.steps.load import Steady
 from loadtest.drills.targets import NoTarget
@@ -185,6 +186,7 @@ class DrillRunner(ABC):
         self, drill: Drill, clock: Clock, run_options: RunOptions, reporter: ProgressReporter
     ) -> None:
         self._drill = drill
+        self._clock = clock
         self._run_options = run_options
         self._reporter = reporter
         self._started = datetime.datetime.now(JST)
@@ -257,9 +259,15 @@ class DrillRunner(ABC):
         """Wrap a command to run on the terminals' host."""
         return command
 
-    def _all_guards(self) -> AbstractContextManager[None]:
-        """Within the block, abort the drill if a safety limit is hit."""
-        return self._guard.armed() if self._guard else nullcontext()
+    @contextmanager
+    def _all_guards(self) -> Iterator[None]:
+        """Within the block, abort the drill if a safety limit or Prometheus condition is hit."""
+        with ExitStack() as stack:
+            if self._guard:
+                stack.enter_context(self._guard.armed())
+            if (settings := self._drill.prometheus) and settings.abort:
+                stack.enter_context(QueryGuard(settings, self._clock, self._log).armed())
+            yield
 
     # --- under load ------------------------------------------------------------------------------
 

@@ -8,6 +8,8 @@
 | `cluster-health.json` | a load test's cluster, before and after the load |
 | `acquirers.json`, `acquirer-NAME.csv` | the acquirers, and each test acquirer's books |
 | `system.json`, `listing.json`, `charges.ndjson` | a user's own system, and its bookings |
+| `charges-N.ndjson` | its bookings between two commands of a drill |
+| `wrong-payments.csv`, `prometheus.json` | its wrong payments, and the series for its report |
 | `events.ndjson` | what the runner did and saw, and when |
 | `drill.json`, `load-plan.json` | what was run |
 | `replay-rows.ndjson` | the row of each replayed request (loadtest/evidence/replay_rows.py) |
@@ -126,9 +128,7 @@ def _read_evidence(
     """Add a folder's ledgers, audits and books to its history. Raises `EvidenceError`."""
     try:
         if listing := read_target(folder).listing:
-            bookings = () if listing.problem else read_bookings(folder / CHARGES)
-            charges = Charges(listing, history.scratch.store(bookings, Booking))
-            return Evidence(history, (), (), charges=charges)
+            return Evidence(history, (), (), charges=_read_charges(folder, listing, history))
         replicas = _read_replicas(folder / REPLICAS)
         ledgers = tuple(
             open_ledger(path, replicas.counted) for path in sorted(folder.glob("ledger-*.ndjson"))
@@ -140,6 +140,14 @@ def _read_evidence(
     missing = tuple(replica for replica in replicas.counted if replica not in there)
     given_up = frozenset(replicas.given_up)
     return Evidence(history, ledgers, replicas.audits, missing, given_up, acquirers=acquirers)
+
+
+def _read_charges(folder: Path, listing: Listing, history: History) -> Charges:
+    if listing.problem:
+        return Charges(listing)
+    names = CHARGES, *(checkpoint.file_name for checkpoint in listing.checkpoints)
+    last, *earlier = (history.scratch.store(read_bookings(folder / n), Booking) for n in names)
+    return Charges(listing, last, earlier)
 
 
 def read_target(folder: Path) -> RunTarget:

@@ -11,13 +11,14 @@ from __future__ import annotations
 import enum
 import string
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from kessai_client.records import Exchange
 from loadtest.client.history import History, Result
 from loadtest.client.request import Type
 
@@ -29,6 +30,7 @@ PREFIX_LENGTH: Final = 5
 _DIGITS: Final = string.digits + string.ascii_uppercase
 _SHOWN_BOOKINGS: Final = 5
 _SHOWN_PAYMENTS: Final = 100
+_NO_EXCHANGE: Final = Exchange()
 
 Booking = tuple[str, int]
 """A payment's id, and an amount that is negative for a reversal or a refund."""
@@ -72,6 +74,7 @@ class SystemFile(msgspec.Struct, frozen=True, kw_only=True):
     settle_s: float
     recover_s: float
     can_list: bool
+    looks_up: bool = False
     connection: Literal["pool", "terminal"] = "pool"
     retries: int = 0
 
@@ -82,6 +85,22 @@ class SystemFile(msgspec.Struct, frozen=True, kw_only=True):
     def sends_again(self) -> bool:
         """Whether its terminals can send a sale twice, and so rely on idempotency."""
         return self.on_unknown == "retry" or self.retries > 0
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """A list that was read under load, after so many `commands` of the drill.
+
+    A rollback brings back the payments that its cutover left behind, so the last list would hide
+    them. This one judges the payments that had ended by `until_ms`.
+    """
+
+    commands: int
+    until_ms: float
+
+    @property
+    def file_name(self) -> str:
+        """The name of its bookings in the evidence."""
+        return f"charges-{self.commands}.ndjson"
 
 
 class Listing(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,7 +115,7 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     after_s: float = 0.0
     """From the end of `since` until the last list was requested."""
 
-    since: Literal["load", "repair"] = "load"
+    since: Literal["load", "repair", "run"] = "load"
 
     repair_failed: bool = False
 
@@ -109,6 +128,8 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     unseen: int = 0
     """The unanswered attempts, if the list has only references. Their charges cannot be found."""
 
+    checkpoints: tuple[Checkpoint, ...] = ()
+
 
 NOT_LISTED: Final = Listing(problem="the charges were not listed")
 
@@ -119,6 +140,9 @@ class Charges:
 
     listing: Listing
     bookings: Sequence[Booking] = ()
+
+    earlier: Sequence[Sequence[Booking]] = ()
+    """The bookings at each of the listing's checkpoints."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +157,13 @@ class Balance:
     amount: int = 0
     original_id: str = ""
     references: Sequence[str] = ()
+    note: str = ""
+    attempts: int = 0
+    sent_ms: float | None = None
+    told_ms: float | None = None
+
+    checkpoint: int | None = None
+    """The position of the checkpoint that `booked` is from; None for the last list."""
 
     @property
     def excess(self) -> int:
@@ -199,19 +230,25 @@ class _Told(NamedTuple):
     original_id: str
     references: tuple[str, ...]
     is_repeat: bool
+    note: str
+    attempts: int
+    sent_ms: float
+    told_ms: float | None
 
 
 def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
-    """Yield a balance for every id that a terminal sent or the system listed."""
+    """Yield a balance for every id that a terminal sent or the system listed.
+
+    It is from the first checkpoint at which it was wrong, and otherwise from the last list.
+    """
     scratch = history.scratch
+    lists = (charges.bookings, *charges.earlier)
     for calls, listed in zip(
         scratch.partition(_list_calls(history), _Told, itemgetter(0)),
-        scratch.partition(charges.bookings, Booking, itemgetter(0)),
+        zip(*(scratch.partition(each, Booking, itemgetter(0)) for each in lists), strict=True),
         strict=True,
     ):
-        amounts: defaultdict[str, list[int]] = defaultdict(list)
-        for id_, amount in listed:
-            amounts[id_].append(amount)
+        amounts, *earlier = map(_group_amounts, listed)
         payments = []
         later: defaultdict[str, list[str]] = defaultdict(list)
         for call in calls:
@@ -222,9 +259,29 @@ def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
         for call in payments:
             repeated = charges.listing.repeated.get(call.id, "")
             references = filter(None, (*call.references, *later.get(call.id, ()), repeated))
-            yield _to_balance(call, amounts.pop(call.id, []), tuple(dict.fromkeys(references)))
+            last = _to_balance(call, amounts.pop(call.id, []), tuple(dict.fromkeys(references)))
+            yield _find_earlier_fault(call, charges.listing.checkpoints, earlier) or last
         for id_, booked in amounts.items():
             yield Balance(id_, "never sent", 0, booked)
+
+
+def _group_amounts(bookings: Iterable[Booking]) -> dict[str, list[int]]:
+    amounts: defaultdict[str, list[int]] = defaultdict(list)
+    for id_, amount in bookings:
+        amounts[id_].append(amount)
+    return amounts
+
+
+def _find_earlier_fault(
+    call: _Told, checkpoints: Sequence[Checkpoint], lists: Sequence[dict[str, list[int]]]
+) -> Balance | None:
+    """Return a payment's balance at the first checkpoint at which it had ended, and was wrong."""
+    for place, (checkpoint, amounts) in enumerate(zip(checkpoints, lists, strict=True)):
+        if call.told_ms is not None and call.told_ms <= checkpoint.until_ms:
+            balance = _to_balance(call, amounts.get(call.id, []), call.references)
+            if balance.excess:
+                return replace(balance, checkpoint=place)
+    return None
 
 
 def _to_balance(call: _Told, booked: list[int], references: tuple[str, ...]) -> Balance:
@@ -246,6 +303,10 @@ def _to_balance(call: _Told, booked: list[int], references: tuple[str, ...]) -> 
         amount=call.amount,
         original_id=call.original_id,
         references=references,
+        note=call.note,
+        attempts=call.attempts,
+        sent_ms=call.sent_ms,
+        told_ms=call.told_ms,
     )
 
 
@@ -262,10 +323,20 @@ def _list_calls(history: History) -> Iterator[_Told]:
         if intent.ask in with_declined_reversal:
             result = Result.REFUSED
         original_id = payment_id(request.original_key) if request.original_key else ""
-        references = last.exchange.references if last and last.exchange else ()
-        kind = KINDS.get(request.type, Kind.SALE)
-        id_, amount = payment_id(intent.key), request.amount_minor
-        yield _Told(id_, kind, amount, result, original_id, references, intent.again)
+        exchange = (last and last.exchange) or _NO_EXCHANGE
+        yield _Told(
+            id=payment_id(intent.key),
+            kind=KINDS.get(request.type, Kind.SALE),
+            amount=request.amount_minor,
+            result=result,
+            original_id=original_id,
+            references=exchange.references,
+            is_repeat=intent.again,
+            note=exchange.note,
+            attempts=1 + exchange.resent,
+            sent_ms=intent.written_ms,
+            told_ms=last.heard_ms if last and result is not Result.UNKNOWN else None,
+        )
 
 
 class Found(NamedTuple):

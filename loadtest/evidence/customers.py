@@ -18,6 +18,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from deploy.downtime import OUTAGE_MS
@@ -40,6 +41,15 @@ _BACKLOG_TIMEOUTS: Final = 5
 
 _MIN_TERMINAL_EVIDENCE: Final = 6.0
 """The log of the odds against a run at one terminal. Among 100, three stray errors reach it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """What customers met from the start of one of a drill's commands until that of the next."""
+
+    affected: int
+    outage_ms: float
+    is_outage_over: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +76,9 @@ class Impact:
 
     reversed: int = 0
 
+    periods: tuple[Period, ...] = ()
+    """One for each fault and planned operation."""
+
     @property
     def bounded_outage_ms(self) -> float | None:
         """The longest outage; None if it has no upper bound, or there was no customer."""
@@ -90,6 +103,14 @@ class Conditions:
 
     repairs: Sequence[tuple[float, float]] = ()
     """When each repair began and ended."""
+
+    commands: Sequence[tuple[float, float]] = ()
+    """When each fault or planned operation began and ended."""
+
+    def find_last_end_ms(self, default: float) -> float:
+        """Return when the last repair or planned operation ended."""
+        ends_ms = (to_ms for _, to_ms in (*self.repairs, *self.commands) if to_ms < math.inf)
+        return max(ends_ms, default=default)
 
 
 class _Sale(NamedTuple):
@@ -129,9 +150,7 @@ class _Outage:
 def measure_impact(history: History, conditions: Conditions) -> Impact:
     """Count a run's affected customers, and find its longest outage."""
     sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
-    affected = list(
-        _list_affected(sales, _usual_response_ms(history, sales, conditions), conditions)
-    )
+    affected = _find_affected(history, sales, conditions)
     measured = [sale for sale in affected if sales[sale.position].due_ms >= conditions.steady_ms]
     outages = list(_list_outages(measured, sales, _usual_share(affected, sales, conditions)))
     end_ms = max((line.heard_ms for line in history.heard), default=0.0)
@@ -139,7 +158,7 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
         ((min(end_ms, outage.to_ms) - outage.from_ms, outage.from_ms) for outage in outages),
         default=(0.0, 0.0),
     )
-    repaired_ms = max((ended_ms for _, ended_ms in conditions.repairs), default=-math.inf)
+    repaired_ms = conditions.find_last_end_ms(-math.inf)
     return Impact(
         customers=len(sales),
         affected=len(affected),
@@ -150,10 +169,40 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
             outage.over_ms == math.inf and outage.to_ms > repaired_ms + OUTAGE_MS
             for outage in outages
         ),
-        needed_repair=any(_lasted_until_repair(outage, conditions) for outage in outages),
+        needed_repair=any(
+            _lasted_until(outage, began_ms, conditions)
+            for outage in outages
+            for began_ms, _ in conditions.repairs
+        ),
         retried=sum(sale.is_retried for sale in sales),
         reversed=sum(bool(intent.instead_of) for intent in history.intents),
+        periods=tuple(_list_periods(affected, outages, conditions, end_ms)),
     )
+
+
+def list_waits(history: History, conditions: Conditions) -> list[tuple[float, float]]:
+    """Return from when until when each affected customer could not pay."""
+    sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
+    return [(sale.from_ms, sale.to_ms) for sale in _find_affected(history, sales, conditions)]
+
+
+def _find_affected(
+    history: History, sales: Sequence[_Sale], conditions: Conditions
+) -> list[_Affected]:
+    return list(_list_affected(sales, _usual_response_ms(history, sales, conditions), conditions))
+
+
+def _list_periods(
+    affected: Sequence[_Affected], outages: Sequence[_Outage], conditions: Conditions, end_ms: float
+) -> Iterator[Period]:
+    for from_ms, to_ms in pairwise([*(at_ms for at_ms, _ in conditions.commands), math.inf]):
+        lengths_ms = (min(e.to_ms, to_ms, end_ms) - max(e.from_ms, from_ms) for e in outages)
+        yield Period(
+            affected=sum(from_ms < sale.to_ms and sale.from_ms < to_ms for sale in affected),
+            outage_ms=round(max([0.0, *lengths_ms]), 3),
+            is_outage_over=to_ms == math.inf
+            or not any(_lasted_until(outage, to_ms, conditions) for outage in outages),
+        )
 
 
 def _list_sales(history: History, system: SystemFile) -> Iterator[_Sale]:
@@ -219,7 +268,7 @@ def _usual_share(
     affected: Sequence[_Affected], sales: Sequence[_Sale], conditions: Conditions
 ) -> float:
     """Return the share of affected sales that is no outage: about 1%, or what is accepted."""
-    repaired_ms = max((ended_ms for _, ended_ms in conditions.repairs), default=math.inf)
+    repaired_ms = conditions.find_last_end_ms(math.inf)
     has_stray = any(not conditions.disturbed_ms <= sale.from_ms <= repaired_ms for sale in affected)
     if not has_stray and conditions.allowed_percent <= MAX_REFUSED_PERCENT:
         return _FLAWLESS_SHARE
@@ -296,12 +345,9 @@ def _are_apart(earlier: _Outage, later: _Outage) -> bool:
     return calm_ms >= (OUTAGE_MS if has_enough_sales else _CALM_MS)
 
 
-def _lasted_until_repair(outage: _Outage, conditions: Conditions) -> bool:
-    """Whether an outage began well before a repair, and was not over when that started."""
-    # One lost reply can straddle the start of a repair by chance.
+def _lasted_until(outage: _Outage, began_ms: float, conditions: Conditions) -> bool:
+    """Whether an outage began well before a command, and was not over when that started."""
+    # One lost reply can straddle the start of a command by chance.
     is_single = outage.first == outage.last
     least_ms = OUTAGE_MS + (1000 * conditions.system.timeout_s if is_single else 0.0)
-    return any(
-        outage.from_ms + least_ms <= began_ms <= outage.over_ms
-        for began_ms, _ in conditions.repairs
-    )
+    return outage.from_ms + least_ms <= began_ms <= outage.over_ms

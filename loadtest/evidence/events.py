@@ -30,6 +30,10 @@ ENDED: Final = "arrivals stop"
 """The note logged when the load stops."""
 
 
+OPERATION: Final = "operation"
+"""The `fault` of the events about a planned operation of a user's own system."""
+
+
 class Noted(Event, frozen=True, tag="noted"):
     """Event: an informational message that does not affect the verdict."""
 
@@ -82,6 +86,20 @@ class SituationsPlanned(Event, frozen=True, tag="provoking"):
     """Event: the load on a user's own system will provoke these situations."""
 
     situations: tuple[Situation, ...]
+
+
+class OperationsPlanned(Event, frozen=True, tag="planned"):
+    """Event: the drill on a user's own system will run these planned operations, in order."""
+
+    names: tuple[str, ...]
+
+
+class Operated(Event, frozen=True, tag="operated"):
+    """Event: the command of the planned operation with the number `id` has ended."""
+
+    id: int
+    target: str
+    has_succeeded: bool
 
 
 class Steady(Event, frozen=True, tag="steady"):
@@ -215,6 +233,8 @@ AnyEvent = (
     | RedundancyRestored
     | LeaderObserved
     | SituationsPlanned
+    | OperationsPlanned
+    | Operated
     | Steady
     | Injected
     | Observed
@@ -250,6 +270,14 @@ def sentence(event: AnyEvent) -> str:
             return f"{leader} leads, epoch {epoch}" if leader else f"no leader, epoch {epoch}"
         case SituationsPlanned(situations):
             return f"provoking {count_of(len(situations), 'situation')}"
+        case OperationsPlanned(operations):
+            return f"planned operations: {', '.join(operations)}"
+        case Operated(target=target, has_succeeded=has_succeeded):
+            return f"the command of {target} has {'finished' if has_succeeded else 'failed'}"
+        case Observed(fault, target, took_effect) if (
+            fault == OPERATION and took_effect is not False
+        ):
+            return f"{target} is done, and the system is healthy"
         case Steady(rate):
             return f"steady at {rate:.0f} requests/s"
         case Injected(fault=fault, targets=targets, part=part):
@@ -288,8 +316,10 @@ def sentence(event: AnyEvent) -> str:
 def _is_routine(event: AnyEvent) -> bool:
     """Whether an event only confirms that a run goes as planned."""
     match event:
-        case Steady() | Admitted() | Observed(took_effect=True):
+        case Steady() | Admitted() | OperationsPlanned():
             return True
+        case Observed(fault, took_effect=True):
+            return fault != OPERATION
         case LoadFitted(asked, played, added=""):
             return played == asked  # the drill has already announced that rate
     return isinstance(event, Noted) and event.what == ENDED

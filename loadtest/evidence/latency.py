@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from loadtest.evidence.events import AnyEvent, Healed, Injected, Steady
+from loadtest.evidence.events import AnyEvent, Healed, Injected, Operated, Steady
 from loadtest.evidence.metrics import Payment, quantile
 
 _OPERATION_MS: Final = 2_000.0
@@ -86,7 +86,8 @@ def around_faults(
 def _repaired_at(fault: Injected, events: Sequence[AnyEvent], stopped_ms: float) -> float:
     """Return when a fault's last target was repaired, or the end of the load if never."""
     if not fault.lasts:
-        return fault.at_ms + _OPERATION_MS
+        ends_ms = (e.at_ms for e in events if isinstance(e, Operated) and e.id == fault.id)
+        return next(ends_ms, fault.at_ms + _OPERATION_MS)
     repairs = {
         each.target: each.at_ms
         for each in reversed(events)  # keep the first: a `busy` step shares the next fault's id

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from loadtest.checkers import Finding, run_checkers
+from loadtest.checkers import Finding, Verdict, combine_verdicts, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.evidence import bundle, events
@@ -19,6 +19,7 @@ from loadtest.evidence.charges import Listing
 from loadtest.evidence.cluster_health import ClusterHealth, read_cluster_health
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.events import Stopped
+from loadtest.evidence.losses import Loss, explain_run, write_csv
 from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit, Usage, summarise_usage
@@ -87,6 +88,7 @@ class LoadResult:
     listing: Listing | None = None
     cluster: ClusterHealth | None = None
     impact: Impact | None = None
+    losses: tuple[Loss, ...] = ()
 
     @property
     def degradation(self) -> str:
@@ -164,6 +166,7 @@ def _evaluate_history(
         unfinished=criteria.unfinished,
         listing=target.listing,
         impact=measured.impact,
+        losses=_explain_losses(folder, history, findings, figures) if measured.impact else (),
         cluster=cluster,
         latency_breakdown=break_down_run(folder, history, figures.began_ms),
         reason=_explain(checks, limit, usage) if is_inconclusive else "",
@@ -172,6 +175,15 @@ def _evaluate_history(
         measured_checks=tuple(checks),
         latency_ranges=measured.ranges or {},
     )
+
+
+def _explain_losses(
+    folder: Path, history: History, findings: Sequence[Finding], figures: Figures
+) -> tuple[Loss, ...]:
+    """Explain the wrong payments of a user's own system, if the checkers have found any."""
+    if combine_verdicts(findings) is not Verdict.FAIL:
+        return ()
+    return explain_run(history, bundle.scan(folder, history).charges, (), figures.began_ms)
 
 
 def _check_health(cluster: ClusterHealth | None) -> MeasuredCheck:
@@ -223,6 +235,9 @@ def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifes
     """Write a load test's criteria and result, then a manifest of its files' hashes."""
     for name, content in ((CRITERIA, criteria), (VERDICT, result)):
         write_json(folder / name, content)
+    if result.losses:
+        history = history_file.scan(folder)
+        write_csv(folder, history, bundle.scan(folder, history).charges, ())
     bundle.seal(folder, manifest)
 
 

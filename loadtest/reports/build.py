@@ -16,22 +16,28 @@ from deploy.topology import Topology
 from loadtest.checkers import Harm, count_harm
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.definition.drill import Drill
+from loadtest.drills.verdict.measurement import find_conditions
 from loadtest.drills.verdict.record import DrillEvidence
 from loadtest.drills.verdict.result import DrillVerdict, Row
+from loadtest.evidence.customers import list_waits
 from loadtest.evidence.downtime import DowntimeEnd, ended_by
 from loadtest.evidence.events import (
+    OPERATION,
     AnyEvent,
     DateEnded,
     Entry,
     Healed,
     Injected,
+    Operated,
     RateChanged,
     sentence,
 )
+from loadtest.evidence.losses import explain, list_commands
 from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.reports.latency_plot import plot_latency
+from loadtest.reports.marks import add_marks, list_examples, place_plots
 from loadtest.reports.model import (
     DrillReport,
     FailoverPhase,
@@ -60,10 +66,11 @@ def faults(events: Iterable[AnyEvent]) -> tuple[Span, ...]:
         match event:
             case Injected(number, fault, targets, lasts=lasts):
                 for target in targets:
-                    if lasts:
+                    if lasts or fault == OPERATION:
                         lasting[number, target] = len(found)
-                    found.append(Span(event.at_ms, None if lasts else event.at_ms, fault, target))
-            case Healed(number, target) if (number, target) in lasting:
+                    until_ms = None if (number, target) in lasting else event.at_ms
+                    found.append(Span(event.at_ms, until_ms, fault, target))
+            case Healed(number, target) | Operated(number, target) if (number, target) in lasting:
                 place = lasting.pop((number, target))
                 found[place] = replace(found[place], until_s=event.at_ms)
             case RateChanged(rate):
@@ -158,7 +165,11 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     found = recoveries(done, log_entries, evidence.history)
     outcome = _build_outcome(evidence)
     breakdown = plot = usage = None
-    if figures:  # from the history, because earlier verdicts have no breakdown
+    timeline = None
+    if figures:  # from the history, because earlier verdicts have no breakdown or losses
+        timeline = _mark(_build_timeline(evidence, figures, log_entries, done), evidence, figures)
+        losses = explain(evidence.wrong, list_commands(evidence.events), figures.began_ms)
+        verdict = replace(verdict, losses=losses)
         breakdown = break_down_run(
             evidence.folder, evidence.history, figures.began_ms, summary.steady_ms
         )
@@ -174,7 +185,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         outcome=outcome,
         gap_limit_ms=drill.thresholds.longest_gap_ms,
         rows=tuple(_shown_rows(verdict)),
-        timeline=_build_timeline(evidence, figures, log_entries, done) if figures else None,
+        timeline=timeline,
         recoveries=tuple(
             replace(each, at_s=_seconds_since_load_start(each.at_s, figures))
             for each in found
@@ -200,6 +211,9 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         own_system=evidence.target.system,
         listing=verdict.listing,
         situations=verdict.situations,
+        losses=verdict.losses,
+        wrong_examples=list_examples(evidence.wrong, figures.began_ms) if figures else (),
+        operations=verdict.operations,
     )
 
 
@@ -308,6 +322,19 @@ def _build_timeline(
             (round(_seconds_since_load_start(event.at_ms, figures), 3), sentence(event))
             for event in evidence.events
         ),
+    )
+
+
+def _mark(timeline: Timeline, evidence: DrillEvidence, figures: Figures) -> Timeline:
+    """Add what is known about the payments and metrics of a user's own system."""
+    if (system := evidence.target.system) is None:
+        return timeline
+    history, verdict = evidence.history, evidence.verdict
+    conditions = find_conditions(system, evidence.drill.thresholds, verdict.course, evidence.events)
+    waits = () if verdict.is_only_provoked else list_waits(history, conditions)
+    plots = place_plots(evidence.plots, history.headers[0].unix_at_zero_ms + figures.began_ms)
+    return add_marks(
+        replace(timeline, plots=plots), figures.began_ms, history, evidence.wrong, waits
     )
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import Final
 
-from deploy.bilingual import BilingualText
+from deploy.bilingual import BilingualText, same
+from loadtest.evidence.events import OPERATION
+from loadtest.evidence.plots import Plot, PlotLine
 from loadtest.reports.model import SecondMetrics, Span, Timeline
 from loadtest.reports.words import fault_label, word
 
@@ -20,6 +22,9 @@ LATENCY: Final = (216.0, 346.0)
 """Top and bottom edges of the throughput and latency plots."""
 LANES: Final = 368.0
 LANE: Final = 24.0
+PLOT: Final = 124.0
+"""The height of each of the user's Prometheus plots, with its title and legend."""
+_PLOT_AXIS: Final = 70.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +48,28 @@ class Lane:
     bars: tuple[Bar, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class PlotFrame:
+    """Where one of the user's Prometheus plots is drawn, and the values at its two edges."""
+
+    plot: Plot
+    top: float
+    bottom: float
+    least: float
+    most: float
+
+    @classmethod
+    def of(cls, plot: Plot, top: float) -> PlotFrame:
+        """Fit the axis to the plot's values, and include zero."""
+        values = [0.0, *(value for line in plot.lines for _, value in line.points)]
+        least, most = min(values), max(values)
+        return cls(plot, top, top + _PLOT_AXIS, least, most if most > least else 1.0)
+
+    def y(self, value: float) -> float:
+        """Convert a value to its y coordinate."""
+        return round(self.bottom - _PLOT_AXIS * (value - self.least) / (self.most - self.least), 2)
+
+
 class Chart:
     """The scales and lanes of a drill's timeline chart."""
 
@@ -59,7 +86,11 @@ class Chart:
             least, max(least + 1, math.ceil(math.log10(max(waits, default=10.0)))) + 1
         )
         self.lanes = tuple(lanes_of(timeline))
-        self.bottom = LANES + LANE * len(self.lanes)
+        self.plots = tuple(
+            PlotFrame.of(plot, LANES + PLOT * number + 14)
+            for number, plot in enumerate(timeline.plots)
+        )
+        self.bottom = LANES + PLOT * len(self.plots) + LANE * len(self.lanes)
 
     def x(self, at_s: float | None) -> float:
         """Convert a time to an x coordinate within the chart; None gives the right edge."""
@@ -86,6 +117,17 @@ class Chart:
             if points:  # a single one is a dot
                 parts.append(f"M{' L'.join(points)}" + (" h0.01" if len(points) == 1 else ""))
         return " ".join(parts)
+
+    def series(self, frame: PlotFrame, line: PlotLine) -> str:
+        """Return the SVG path of a Prometheus series, with a gap wherever it has no samples."""
+        step_s = min((b[0] - a[0] for a, b in pairwise(line.points)), default=0.0)
+        parts, last_s = [], -math.inf
+        for at_s, value in line.points:
+            if 0 <= at_s <= self._length_s:
+                point = f"{self.x(at_s)} {frame.y(value)}"
+                parts.append(f"L{point}" if at_s - last_s < 1.5 * step_s else f"M{point}h0")
+                last_s = at_s
+        return "".join(parts)
 
 
 def round_step(rough: float) -> float:
@@ -129,10 +171,21 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
         yield Lane(word("lane_mode"), tuple(stood))
     for number, spans in enumerate(_pack_into_rows(timeline)):
         done = (
-            Bar(each.from_s, each.until_s, "fault", fault_label(each.kind, each.who))
+            Bar(
+                each.from_s,
+                each.until_s,
+                "reign" if each.kind == OPERATION else "fault",
+                fault_label(each.kind, each.who),
+            )
             for each in spans
         )
         yield Lane(BilingualText("", "") if number else word("lane_faults"), tuple(done))
+    for (kind, _), marks in groupby(timeline.marks, lambda mark: (mark.kind, mark.who)):
+        bars = (
+            Bar(each.from_s, each.until_s, f"mark_{kind}", same(each.who or f"{each.payments:,}"))
+            for each in marks
+        )
+        yield Lane(word(f"mark_{kind}"), tuple(bars))
 
 
 def _pack_into_rows(timeline: Timeline) -> list[list[Span]]:

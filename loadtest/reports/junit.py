@@ -10,8 +10,10 @@ from xml.etree.ElementTree import Element, SubElement, indent, tostring
 import msgspec
 
 from loadtest.drills.verdict.result import row_label
+from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check
+from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
 
@@ -48,18 +50,23 @@ def junit_xml(drills: Sequence[Document]) -> str:
 
 
 def load_junit_xml(
-    checks: Sequence[Check], summary: str = "", elapsed_s: float = 0.0, *, cluster: str = ""
+    checks: Sequence[Check],
+    summary: str = "",
+    elapsed_s: float = 0.0,
+    *,
+    cluster: str = "",
+    name: str = "load",
 ) -> str:
     """Format a load test's checks as JUnit XML, with an `error` for an inconclusive one.
 
     `cluster` describes the health of the tested cluster, and becomes a property of the suite.
     """
     root = Element("testsuites", name="kessai")
-    suite = SubElement(root, "testsuite", name="load", time=f"{elapsed_s:.3f}")
+    suite = SubElement(root, "testsuite", name=name, time=f"{elapsed_s:.3f}")
     if cluster:
         SubElement(SubElement(suite, "properties"), "property", name="cluster", value=cluster)
     for check in checks:
-        case = SubElement(suite, "testcase", classname="load", name=check.name, time="0")
+        case = SubElement(suite, "testcase", classname=name, name=check.name, time="0")
         if check.ruling is not Ruling.PASS:
             _add_problem(case, check.ruling, [check.text])
         SubElement(case, "system-out").text = check.text
@@ -102,6 +109,8 @@ def _failure_reasons(run: Document) -> Iterator[str]:
         for row in run["rows"]:
             if row["good"] is False:
                 yield f"{row_label(row['what'])}: {row['value']} (threshold {row['limit']})"
+    losses = msgspec.convert(run.get("losses", ()), tuple[Loss, ...])
+    yield from (describe_loss(loss).en for loss in losses)
     for finding in run["findings"]:
         if finding["verdict"] != "pass":
             yield f"{finding['checker']}: {next(iter(finding['problems']), finding['verdict'])}"

@@ -17,7 +17,10 @@ from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.charges import Listing, SystemFile
 from loadtest.evidence.downtime import DowntimeEnd as DowntimeEnd
 from loadtest.evidence.latency import FaultLatency
+from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures, Spread
+from loadtest.evidence.operations import OperationResult
+from loadtest.evidence.plots import Plot
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.latency_plot import LatencyPlot
 from loadtest.reports.usage_plot import UsagePlot
@@ -29,7 +32,8 @@ class SecondMetrics:
     """Throughput, latency and errors during one second of load.
 
     `settled` counts the payments completed in it. Latencies (None without data), `refused` and
-    `unknown` (timed out) cover the requests scheduled in it.
+    `unknown` (timed out) cover the requests scheduled in it. `lost` counts those of `settled` that
+    a user's own system has lost.
     """
 
     at_s: int
@@ -38,6 +42,29 @@ class SecondMetrics:
     p99_ms: float | None
     refused: int = 0
     unknown: int = 0
+    lost: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Mark:
+    """So many `payments` in a row that were "lost", "duplicate", "affected" or from a "server"."""
+
+    from_s: float
+    until_s: float
+    kind: str
+    payments: int
+    who: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class WrongExample:
+    """One wrong payment, as the report lists it."""
+
+    id: str
+    told_s: float | None
+    attempts: int
+    note: str
+    result: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +109,8 @@ class Timeline:
     calibrated_s: float = 0.0
     knows_leaders: bool = True
     scaled_to: tuple[SecondMetrics, ...] = ()
+    marks: tuple[Mark, ...] = ()
+    plots: tuple[Plot, ...] = ()
 
 
 class FailoverStage(enum.StrEnum):
@@ -184,6 +213,9 @@ class DrillReport:
     own_system: SystemFile | None = None
     listing: Listing | None = None
     situations: tuple[SituationResult, ...] = ()
+    losses: tuple[Loss, ...] = ()
+    wrong_examples: tuple[WrongExample, ...] = ()
+    operations: tuple[OperationResult, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from markupsafe import Markup, escape
 from deploy.bilingual import BilingualText, same
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
+from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import charts, compare, cutover, latency_text
 from loadtest.reports.model import Comparison, DrillReport
@@ -21,6 +22,7 @@ from loadtest.reports.old_keys import add_old_keys
 from loadtest.reports.usage_panels import build_panels
 from loadtest.reports.words import fault_label, filled, word
 from loadtest.verdicts.customer_text import describe_affected, describe_exercised
+from loadtest.verdicts.loss_text import describe_loss, suggest_cause
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.text import describe_listing
 
@@ -28,7 +30,7 @@ FORMAT: Final = 1
 _TEMPLATES: Final = Path(__file__).parent / "templates"
 _STYLES: Final = (PROJECT / "deploy/web/static/shared.css", _TEMPLATES / "style.css")
 _SHOWN: Final = 10
-"""Maximum problems shown per checker; verdict.json has more."""
+"""Maximum problems shown per checker."""
 
 
 def html(comparison: Comparison) -> str:
@@ -122,6 +124,10 @@ def environment(*folders: Path) -> jinja2.Environment:
         listed=describe_listing,
         affected=describe_affected,
         lessons=LESSONS,
+        describe_loss=describe_loss,
+        suggest_cause=suggest_cause,
+        csv_name=WRONG_PAYMENTS,
+        same=same,
         exercised=describe_exercised,
         asked=_checker_description,
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),

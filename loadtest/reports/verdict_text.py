@@ -9,9 +9,11 @@ from deploy.bilingual import BilingualText
 from loadtest.checkers import Harm, Verdict, count_harm
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
+from loadtest.evidence.operations import State
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.words import describe_limit, filled, paragraph, word
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
+from loadtest.verdicts.loss_text import describe_losses
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.text import describe_listing
 
@@ -29,11 +31,23 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
         rates = f"{reduction.played:,.0f}", f"{reduction.asked:,.0f}"
         text = paragraph([text, filled("rate_reduced", *rates)])
     if verdict.listing is None or verdict.ruling is Ruling.INCONCLUSIVE:
-        return text
-    remarks = [*_describe_situations(verdict), *_describe_customers(verdict)]
+        return paragraph([text, *_describe_operations(verdict)])
+    remarks = [
+        *_describe_operations(verdict),
+        *(() if verdict.is_only_provoked else describe_losses(verdict.losses)),
+        *_describe_situations(verdict),
+        *_describe_customers(verdict),
+    ]
     if verdict.course.needed_repair:
         remarks.append(word("needed_repair"))
     return paragraph([text, *remarks, filled("charges_are", describe_listing(verdict.listing))])
+
+
+def _describe_operations(verdict: DrillVerdict) -> Iterator[BilingualText]:
+    """Yield the sentences that say which planned operations ran."""
+    for state in State:
+        if names := [each.name for each in verdict.operations if each.state is state]:
+            yield filled(f"operations_{state.name.lower()}", ", ".join(names))
 
 
 def _describe_situations(verdict: DrillVerdict) -> Iterator[BilingualText]:

@@ -461,6 +461,8 @@ def _check_against_topology(drill: Drill) -> None:
         problems.add(f"{rule} (in {drill.topology}, with this drill's overrides)")
     if drill.load.provoke_percent:
         problems.add("load.provoke_percent needs --system")
+    if drill.prometheus and drill.prometheus.plot:
+        problems.add("prometheus.plot needs --system")
     if drill.thresholds.failover:
         problems.add("thresholds: failover needs --system; for a cluster, use new_leader")
     if drill.thresholds.about_acquirers and not topology.acquirers:

@@ -36,7 +36,7 @@ SystemStep = Steady | Hold | Rate | Heal
 """The steps that take only a `LoadContext`."""
 
 _NEEDS_CLUSTER: Final = "needs a Kessai cluster, and cannot be used with --system"
-_KEYS: Final = {"title", "title_ja", "about", "longest_s", "load", "thresholds"}
+_KEYS: Final = {"title", "title_ja", "about", "longest_s", "load", "thresholds", "prometheus"}
 _STEP_KEYS: Final = {"steps", "method", "steady_s", "hold_s"}
 _LOAD_KEYS: Final = {"rate", "terminals", "constant", "connections", "mix", "provoke_percent"}
 _THRESHOLD_KEYS: Final = {
@@ -66,10 +66,11 @@ def load(
     faults: Collection[str] | None = None,
     recover_s: float = System.recover_s,
     warn: Callable[[str], None] = lambda text: None,
+    operations: Collection[str] = (),
 ) -> Drill:
     """Read a drill for the `system` that has these `faults` and `recover_s`, if they are known.
 
-    Raises `DrillError`.
+    `operations` names those of its faults that have no repair. Raises `DrillError`.
     """
     try:
         raw = files.read_toml(path)
@@ -78,7 +79,7 @@ def load(
             problems = Problems()
             include_mix(raw.get("load"), path.parent, warn)
             drill = parse_readable(raw | {"name": path.stem}, problems, has_cluster=False)
-            _check_steps(drill.steps, faults, problems)
+            _check_steps(drill.steps, faults, operations, problems)
             _check_keys(raw, problems)
             with problems.catching():
                 check_values(drill)
@@ -87,7 +88,7 @@ def load(
                     check_mix(drill.load.mix)
             if "longest_s" not in raw:
                 drill = replace(drill, longest_s=fit_timeout(drill, recover_s))
-            for conflict in list_conflicts(drill):
+            for conflict in list_conflicts(drill, operations):
                 problems.add(conflict)
             problems.raise_if_any()
     except InputError as problem:
@@ -111,7 +112,10 @@ def _check_keys(raw: Mapping[str, object], problems: Problems) -> None:
 
 
 def _check_steps(
-    steps: Sequence[Step | Fault], faults: Collection[str] | None, problems: Problems
+    steps: Sequence[Step | Fault],
+    faults: Collection[str] | None,
+    operations: Collection[str],
+    problems: Problems,
 ) -> None:
     """Add an error for each step that cannot run, with one fault at a time."""
     active = ""
@@ -127,12 +131,15 @@ def _check_steps(
                     known = ", ".join(faults) or "none"
                     hint = did_you_mean(name, list(faults)) or f"; it has {known}"
                     raise ValueError(f"the system's file has no such fault{hint}")
-                case Command() if active and is_order_known:
+                # Without the system's file, the earlier command may be a planned operation.
+                case Command() if active and is_order_known and faults is not None:
                     raise ValueError(
                         f"{active} is still active; heal it first, or combine both in one fault"
                     )
                 case Command(target=name):
-                    active = name
+                    active = "" if name in operations else name
+                case Heal(target=name) if name in operations:
+                    raise ValueError("it has no repair; undo it with another operation")
                 case Heal(target=name) if name not in ("", active) and is_order_known:
                     raise ValueError("no such fault is active")
                 case Heal():

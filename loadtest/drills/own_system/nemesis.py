@@ -2,8 +2,7 @@
 
 A fault counts only if `healthy` succeeds before it, fails during it, and succeeds again after its
 repair. `active`, if there is one, takes its place during the fault.
-Events name a command and its status. Its text and output may be secret, and go only to the
-terminal and the log.
+Commands without a repair are passed on to `Operations`.
 """
 
 from __future__ import annotations
@@ -13,25 +12,22 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
-from pathlib import Path
 from typing import BinaryIO, Final
 
 from deploy.clusters.clock import Clock
 from loadtest.drills.faults import Fault
+from loadtest.drills.own_system.commands import UserCommands, describe_status
 from loadtest.drills.own_system.health import TIMES, Check
-from loadtest.drills.own_system.shell import TIMED_OUT, Guardian, Shell
+from loadtest.drills.own_system.operations import Operations
+from loadtest.drills.own_system.shell import Guardian
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, Observed, Stopped
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.watch import POLL_INTERVAL_S, DrillFailed, StepCheckFailed
 
 _READY_WITHIN_S: Final = 5.0  # before the load, a system has nothing to catch up with
-_INJECTION_POLL_S: Final = 0.02
 
 _STILL_ACTIVE: Final = "THE FAULT MAY STILL BE ACTIVE"
 _BY_HAND: Final = "repair it by hand"
-_SHOWN_BYTES: Final = 2_000
-_SHOWN_LINES: Final = 5
 
 
 @dataclass(slots=True)
@@ -52,7 +48,8 @@ class CommandNemesis:
     """The `FaultInjector` of a user's own system. One fault is active at a time.
 
     `unrepaired` names a fault whose repair has failed. The runner sets `troubled_ms` whenever
-    payments take much longer than usual.
+    payments take much longer than usual, and `before_command` to what must precede each command,
+    given the number of earlier ones and its name.
     """
 
     def __init__(
@@ -66,8 +63,8 @@ class CommandNemesis:
     ) -> None:
         self._faults = system.faults
         self._recover_s = system.file.recover_s
-        self._shell = Shell(Path(system.file.path).parent, output)
-        self._output = Path(output.name)
+        self._commands = UserCommands(system.file, clock, output, say)
+        self.operations = Operations(self._commands, log)
         self._clock = clock
         self._log = log
         self._say = say
@@ -80,6 +77,7 @@ class CommandNemesis:
         self._has_recovered = True
         self.unrepaired = ""
         self.troubled_ms = -math.inf
+        self.before_command: Callable[[int, str], None] = lambda earlier, name: None
 
     @property
     def active(self) -> str:
@@ -94,28 +92,34 @@ class CommandNemesis:
     def require_ready(self, name: str) -> None:
         """Check that a fault is absent, and the system whole. Raises `DrillFailed`."""
         commands = self._faults[name]
-        healthy = self._check(commands.healthy)
+        healthy = self._commands.create_check(commands.healthy)
         if not healthy.settles(succeeds=True, within_s=_READY_WITHIN_S):
             raise self._explain_unhealthy(name, healthy)
-        if commands.active and not self._check(commands.active).settles(
+        if commands.active and not self._commands.create_check(commands.active).settles(
             succeeds=False, within_s=_READY_WITHIN_S
         ):
-            raise DrillFailed(f"`active` of {name} succeeds before the fault; it must fail then")
+            raise DrillFailed(f"`active` of {name} succeeds before `inject`; it must fail then")
 
     def inject(self, fault: Fault) -> None:
         """Break a healthy system, and wait until `inject` has exited. Raises `DrillFailed`."""
         name, commands = fault.target, self._faults[fault.target]
-        healthy = self._check(commands.healthy)
+        self.before_command(self._injected, name)
+        healthy = self._commands.create_check(commands.healthy)
         if not healthy.learn_usual(self._recover_s):
             raise self._explain_unhealthy(name, healthy)
-        sign = self._check(commands.active) if commands.active else healthy
+        if not commands.repair:
+            self._injected += 1
+            self._repaired = {name: healthy}  # the earlier checks may be about the old system
+            self.operations.run(self._injected - 1, name, commands, healthy)
+            return
+        sign = self._commands.create_check(commands.active) if commands.active else healthy
         if sign.flicker_s:
             self._say(
                 f"`healthy` of {name} fails at times under load, so the fault may last longer"
             )
         self._log.add(Injected(self._injected, "command", (name,)))
         began_ms = self._clock.now_ms()
-        guardian = self._shell.inject(
+        guardian = self._commands.shell.inject(
             commands.inject, commands.repair, within_s=self._recover_s, max_s=self._repair_after_s
         )
         self._active = active = _ActiveFault(
@@ -126,12 +130,9 @@ class CommandNemesis:
         # and so that a check which hangs does not prolong the fault.
         self._watcher = threading.Thread(target=self._watch, args=(active,), daemon=True)
         self._watcher.start()
-        until_ms = self._clock.now_ms() + 1000 * self._recover_s
-        while (status := guardian.poll_injection()) is None and self._clock.now_ms() < until_ms:
-            self._clock.sleep(_INJECTION_POLL_S)
-        if status != 0:
+        if (status := self._commands.await_injection(guardian)) != 0:
             active.ending.set()
-            raise DrillFailed(self._describe_failure("inject", name, status))
+            raise DrillFailed(self._commands.describe_failure("inject", name, status))
 
     def heal(self, target: str = "", *, everything: bool = False) -> None:
         """Repair the active fault, and wait until the system is healthy. Raises `DrillFailed`."""
@@ -152,20 +153,20 @@ class CommandNemesis:
     def heal_all_ignoring_errors(self) -> None:
         """Repair as cleanup, without waiting for health. A failure keeps the drill from passing."""
         try:
+            self.operations.let_finish()
             self._repair()
         except DrillFailed as problem:
             self._log.add(Stopped(str(problem)))
 
     def await_rest(self) -> bool:
         """After the load, wait until the system stays healthy, and return whether it does."""
+        if self.operations.unfinished:
+            return False
         for name, healthy in self._repaired.items():
             if self._has_recovered and not healthy.settles(succeeds=True, within_s=self._recover_s):
                 self._has_recovered = False
                 self._log.add(CheckFailed(self._describe_no_recovery(name)))
         return self._has_recovered and not self.unrepaired
-
-    def _check(self, command: str) -> Check:
-        return Check(partial(self._shell.run, command), self._clock, self._recover_s)
 
     def _watch(self, active: _ActiveFault) -> None:
         """Run the fault's check until it shows the fault, or the fault ends. Runs on a thread."""
@@ -192,7 +193,7 @@ class CommandNemesis:
             else:
                 self._say(f"`active` of {active.name} kept failing; correct it or `inject`")
         elif took_effect:
-            self._log.note(f"`healthy` of {active.name} {_describe_status(sign.last_failure)}")
+            self._log.note(f"`healthy` of {active.name} {describe_status(sign.last_failure)}")
         else:
             self._say(
                 f"`healthy` of {active.name} did not keep failing; correct it or `inject`, or add "
@@ -208,11 +209,11 @@ class CommandNemesis:
         began_ms = round(self._clock.now_ms(), 3)
         status = active.guardian.repair()
         if status < 0:
-            status = self._shell.run(self._faults[active.name].repair, self._recover_s)
+            status = self._commands.shell.run(self._faults[active.name].repair, self._recover_s)
         self._active = None
         if status:
             self.unrepaired = active.name
-            failure = self._describe_failure("repair", active.name, status)
+            failure = self._commands.describe_failure("repair", active.name, status)
             raise DrillFailed(f"{_STILL_ACTIVE}: {failure}; {_BY_HAND}")
         self._recovering = active
         self._log.add(Healed(active.number, active.name, began_ms))
@@ -240,28 +241,11 @@ class CommandNemesis:
         self._log.note("healthy again")
 
     def _explain_unhealthy(self, name: str, healthy: Check) -> DrillFailed:
-        failure = self._describe_failure("healthy", name, healthy.last_failure)
-        return DrillFailed(f"the system is not healthy before the fault: {failure}")
+        failure = self._commands.describe_failure("healthy", name, healthy.last_failure)
+        what = "fault" if self._faults[name].repair else "operation"
+        return DrillFailed(f"the system is not healthy before the {what}: {failure}")
 
     def _describe_no_recovery(self, name: str) -> str:
-        self._show_output()
-        return f"not healthy {self._recover_s:g} s after the repair of {name} (recover_s)"
-
-    def _describe_failure(self, command: str, name: str, status: int | None) -> str:
-        """Show the end of the commands' output, and return a description without it."""
-        self._show_output()
-        hint = " (recover_s)" if status in (None, TIMED_OUT) else ""
-        return f"`{command}` of {name} {_describe_status(status)}{hint}"
-
-    def _show_output(self) -> None:
-        """Print the last lines of the log."""
-        with suppress(OSError), self._output.open("rb") as output:
-            output.seek(max(0, self._output.stat().st_size - _SHOWN_BYTES))
-            for line in output.read().decode(errors="replace").splitlines()[-_SHOWN_LINES:]:
-                self._say(f"   | {line}")
-
-
-def _describe_status(status: int | None) -> str:
-    if status is None or status == TIMED_OUT:
-        return "did not exit in time"
-    return "was killed" if status < 0 else f"exited with status {status}"
+        self._commands.show_output()
+        what = f"the repair of {name}" if self._faults[name].repair else name
+        return f"not healthy {self._recover_s:g} s after {what} (recover_s)"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
@@ -9,27 +10,38 @@ from msgspec.structs import replace as replace_fields
 
 from deploy.clusters.clock import Clock
 from deploy.inputs.values import InputError
+from loadtest.client.history_file import HistoryError
 from loadtest.drills.control.guard import AbortGuard, SafetyLimits
 from loadtest.drills.control.load_control import LoadControl
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults.command import Command
 from loadtest.drills.own_system.definition import SystemStep
 from loadtest.drills.own_system.nemesis import CommandNemesis
+from loadtest.drills.prometheus.plots import check_queries, fetch_plot, list_queries
 from loadtest.drills.runner import DrillRunner, RunOptions
 from loadtest.drills.steps.base import Step
-from loadtest.evidence.charges import SystemFile
-from loadtest.evidence.events import EventLog, SituationsPlanned
+from loadtest.evidence.charges import Checkpoint, SystemFile
+from loadtest.evidence.events import EventLog, OperationsPlanned, SituationsPlanned, Stopped
+from loadtest.evidence.losses import list_commands
+from loadtest.evidence.operations import list_states
 from loadtest.evidence.payments import SLOW_MS
+from loadtest.evidence.plots import PLOTS
 from loadtest.load.own_system.environment import open_log
 from loadtest.load.own_system.offer import list_methods, list_situations
 from loadtest.load.plan import LoadPlan, Progress, new_tag
 from loadtest.runs.own_system.handle import OwnSystem, close_log, log_path
-from loadtest.runs.own_system.listing import save_charges, skip_charges
+from loadtest.runs.own_system.listing import save_charges, save_checkpoint, skip_charges
 from loadtest.runs.progress import ProgressReporter
+from loadtest.runs.seal import write_json
 from loadtest.runs.watch import DrillFailed
 
 _STALL_FACTOR: Final = 3
 """Payments have stalled if they wait so many times as long as any did before the first fault."""
+
+_STEADY_WITHIN_S: Final = 30.0
+
+_JUDGED_AFTER_S: Final = 2.0
+"""A list between two commands judges the payments of at least so long after the first."""
 
 _RATE_REMEDY: Final = (
     "a steady load also needs a median under 1 s and half of the terminals free, so lower the "
@@ -72,7 +84,7 @@ class SystemDrillRunner(DrillRunner):
         reporter: ProgressReporter,
         limits: SafetyLimits,
     ) -> None:
-        self._clock = clock = Clock()
+        clock = Clock()
         super().__init__(drill, clock, replace(run_options, fitted=True, exact=True), reporter)
         self._load.rate_remedy = _RATE_REMEDY
         self._load.is_rate_required = not drill.is_only_provoking
@@ -85,15 +97,26 @@ class SystemDrillRunner(DrillRunner):
         self._nemesis = CommandNemesis(
             system, clock, self._log, self._output, reporter.log, limits.repair_after_s
         )
+        self._nemesis.before_command = self._check_between
+        self._commands = [step.target for step in drill.steps if isinstance(step, Command)]
+        self._checkpoints: list[Checkpoint] = []
+        self._load_began_s = 0.0
 
     def describe_remaining_fault(self) -> str:
         """Say what is known about the fault of an interrupted run; "" if it had none."""
+        if states := list_states(self._log.events):
+            said = [f"{name}: {state.replace('-', ' ')}" for name, state in states]
+            said += filter(None, [self._nemesis.operations.unfinished, self._describe_fault()])
+            return "; ".join(said)
+        if not (text := self._describe_fault()) and not self.is_healthy and self._nemesis.has_begun:
+            return "`repair` has run, but neither health nor charges were checked"
+        return text
+
+    def _describe_fault(self) -> str:
         if name := self._nemesis.unrepaired:
             return f"{name} WAS NOT REPAIRED"
         if name := self._nemesis.active:
             return f"the repair of {name} continues in the background; check that it succeeds"
-        if not self.is_healthy and self._nemesis.has_begun:
-            return "`repair` has run, but neither health nor charges were checked"
         return ""
 
     @property
@@ -107,16 +130,44 @@ class SystemDrillRunner(DrillRunner):
 
     def _prepare(self) -> None:
         """Try the health checks, a payment and the list of charges. Raises `InputError`."""
-        names = (step.target for step in self._drill.steps if isinstance(step, Command))
+        operations = tuple(name for name in self._commands if name in self._system.operations)
         try:
-            for name in dict.fromkeys(names):
+            if settings := self._drill.prometheus:
+                check_queries(settings, time.time())
+            for name in dict.fromkeys(self._commands):
                 self._nemesis.require_ready(name)
+                if name in operations:  # the later checks may hold only once it is done
+                    break
         except DrillFailed as problem:
             raise InputError(str(problem)) from problem
         load = self._drill.load
         provokes = bool(load.provoke_percent)
         methods = list_methods(self._system.file, load.mix or None, provokes=provokes)
         self._system.try_out(self._reporter.log, lists=True, methods=methods, exceeds=provokes)
+        if operations:
+            self._log.add(OperationsPlanned(operations))
+        self._load_began_s = time.time()
+
+    def _check_between(self, earlier: int, name: str) -> None:
+        """Before or after a planned operation, see payments flow, and list their charges.
+
+        Each command then has counts of its own, and a rollback cannot hide what a cutover lost.
+        """
+        system = self._system
+        if not earlier or system.operations.isdisjoint((self._commands[earlier - 1], name)):
+            return
+        ended_ms = list_commands(self._log.events)[-1].to_ms
+        limit_s = (self._drill.thresholds.longest_gap_ms or 0.0) / 1000
+        self._load.await_steady(max(_STEADY_WITHIN_S, limit_s))
+        if not system.file.can_list:
+            return
+        self._log.note(f"waiting for the charges to settle, to list them before {name}")
+        due_ms = ended_ms + 1000 * (system.patience_s + _JUDGED_AFTER_S)
+        self._load.hold(max(0.0, due_ms - self._clock.now_ms()) / 1000)
+        try:
+            self._checkpoints.append(save_checkpoint(system, self.folder, self._tag, earlier))
+        except (InputError, HistoryError) as problem:  # no reason to leave out a rollback
+            self._log.add(Stopped(f"the charges before {name} are unknown: {problem}"))
 
     def _address(self, plan: LoadPlan) -> LoadPlan:
         """Send no plain repeats under load: one could book a lost payment again, and hide that."""
@@ -148,11 +199,22 @@ class SystemDrillRunner(DrillRunner):
 
     def _collect_evidence(self) -> None:
         """List the charges, unless a fault that is still active might hide some."""
+        if settings := self._drill.prometheus:
+            period_s = self._load_began_s, time.time()
+            plots = [fetch_plot(settings, query, *period_s) for query in list_queries(settings)]
+            write_json(self.folder / PLOTS, plots)
         self.is_healthy = self._nemesis.await_rest()
         if name := self._nemesis.unrepaired:
             skip_charges(self.folder, f"{name} was not repaired", self._log, repair_failed=True)
         else:
-            save_charges(self._system, self.folder, self._tag, self._log, repeats=self.is_healthy)
+            save_charges(
+                self._system,
+                self.folder,
+                self._tag,
+                self._log,
+                repeats=self.is_healthy,
+                checkpoints=self._checkpoints,
+            )
 
     def _tear_down(self) -> None:
         """Close the log of the user's code. The system keeps running."""

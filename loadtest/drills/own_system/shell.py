@@ -110,7 +110,16 @@ class Shell:
 
     def inject(self, inject: str, repair: str, *, within_s: float, max_s: float) -> Guardian:
         """Start a fault that lasts at most `max_s`. Its repair may take `within_s`."""
-        limits = str(math.ceil(10 * within_s)), f"{max_s:f}", str(round(10 * GRACE_S))
+        return self._guard(inject, repair, within_s, max_s, GRACE_S)
+
+    def operate(self, command: str, *, within_s: float) -> Guardian:
+        """Start a command that gets `within_s` to finish, whatever happens to the runner."""
+        return self._guard(command, ":", within_s, 0.0, within_s)
+
+    def _guard(
+        self, inject: str, repair: str, within_s: float, max_s: float, grace_s: float
+    ) -> Guardian:
+        limits = str(math.ceil(10 * within_s)), f"{max_s:f}", str(math.ceil(10 * grace_s))
         arguments = ["sh", "-c", _GUARDIAN, "sh", _RUN, *limits]
         commands = {"FAULT_COMMAND": inject, "FAULT_REPAIR": repair}
         return Guardian(self._start(arguments, commands, subprocess.PIPE, subprocess.PIPE))

@@ -5,7 +5,7 @@ A limit that ends a drill before its own thresholds do would spend a failover wi
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from deploy.inputs.values import InputError
@@ -21,11 +21,16 @@ _MARGIN_S: Final = 10.0
 _TO_STEADY_S: Final = 60.0
 
 
-def list_holds(drill: Drill) -> list[float]:
-    """Return the least time between each fault's `inject` and its `repair`."""
+def list_holds(drill: Drill, operations: Collection[str]) -> list[float]:
+    """Return the least time between each fault's `inject` and its `repair`.
+
+    `operations` names the commands that have no repair.
+    """
     holds_s: list[float] = []
     is_active = False
     for step in drill.steps:
+        if isinstance(step, Command) and step.target in operations:
+            continue
         if isinstance(step, Command):
             holds_s.append(0.0)
         elif is_active and isinstance(step, Hold | Steady):
@@ -38,18 +43,21 @@ def list_holds(drill: Drill) -> list[float]:
 def fit_timeout(drill: Drill, recover_s: float) -> float:
     """Return a `longest_s` that leaves time for the waits, and for each fault's commands."""
     waits_s = sum(step.for_s for step in drill.steps if isinstance(step, Hold | Steady))
+    commands = sum(isinstance(step, Command) for step in drill.steps)
     # `inject`, `repair` and the recovery may each take `recover_s`.
-    return max(drill.longest_s, waits_s + 3 * recover_s * len(list_holds(drill)) + _TO_STEADY_S)
+    return max(
+        drill.longest_s, waits_s + 3 * recover_s * commands + _TO_STEADY_S * max(1, commands)
+    )
 
 
-def list_conflicts(drill: Drill) -> Iterator[str]:
+def list_conflicts(drill: Drill, operations: Collection[str]) -> Iterator[str]:
     """Yield each reason why a drill cannot show what it asks for."""
     yield from likely_mistakes(drill)
     if not drill.thresholds.failover:
         return
-    limit_ms, holds_s = drill.thresholds.longest_gap_ms, list_holds(drill)
+    limit_ms, holds_s = drill.thresholds.longest_gap_ms, list_holds(drill, operations)
     if limit_ms is None or not holds_s:
-        yield "thresholds.failover needs a fault and max_downtime_ms"
+        yield "thresholds.failover needs a fault with a repair, and max_downtime_ms"
     elif 1000 * min(holds_s) <= limit_ms:
         yield (
             f"thresholds.failover: a fault of {min(holds_s):g} s would be repaired before a "
@@ -58,11 +66,16 @@ def list_conflicts(drill: Drill) -> Iterator[str]:
 
 
 def fit_limits(
-    drill: Drill, recover_s: float, *, abort_after_s: float | None, repair_after_s: float | None
+    drill: Drill,
+    recover_s: float,
+    *,
+    abort_after_s: float | None,
+    repair_after_s: float | None,
+    operations: Collection[str] = (),
 ) -> SafetyLimits:
     """Return the safety limits, with defaults that suit the drill. Raises `InputError`."""
     limit_s = (drill.thresholds.longest_gap_ms or 0.0) / 1000
-    hold_s = max(list_holds(drill), default=0.0)
+    hold_s = max(list_holds(drill, operations), default=0.0)
     if abort_after_s is not None and abort_after_s < limit_s:
         raise InputError(
             f"--abort-after {abort_after_s:g} would end {drill.name} within its downtime limit of "

@@ -51,11 +51,15 @@ class AbortCondition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PrometheusSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The `prometheus` table. A drill stops if an `abort` query has no data for `no_data_s`."""
+    """The `prometheus` table. A drill stops if an `abort` query has no data for `no_data_s`.
+
+    The report of a drill on a user's own system draws the queries in `plot`.
+    """
 
     url: str
     abort: tuple[AbortCondition, ...] = ()
     no_data_s: Annotated[float, msgspec.Meta(gt=0)] = 15.0
+    plot: tuple[Annotated[str, msgspec.Meta(min_length=1)], ...] = ()
 
     def check(self) -> None:
         """Raise `ValueError` if the URL or an abort condition is invalid."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from deploy.clusters.interface import Cluster
+from deploy.clusters.clock import Clock
 from loadtest.drills.prometheus.client import NoData, PrometheusClient, PrometheusSettings
 from loadtest.evidence.events import EventLog, Injected
 from loadtest.runs.watch import DrillFailed, StepCheckFailed
@@ -39,9 +39,9 @@ class QueryGuard:
     Like `AbortGuard`, it raises from the steps' waits and never interrupts an injection.
     """
 
-    def __init__(self, settings: PrometheusSettings, cluster: Cluster, log: EventLog) -> None:
+    def __init__(self, settings: PrometheusSettings, clock: Clock, log: EventLog) -> None:
         self._settings = settings
-        self._cluster = cluster
+        self._clock = clock
         self._log = log
         self._breach = self._error = ""
         self._evaluated_ms = 0.0
@@ -50,13 +50,13 @@ class QueryGuard:
     def armed(self) -> Iterator[None]:
         """Within the block, poll the Prometheus abort conditions and raise if one is breached.
 
-        `check` runs before every cluster sleep. The queries must return data at the start and at
+        `check` runs before every sleep. The queries must return data at the start and at
         the end.
         """
-        other_check, finished = self._cluster.before_sleep, threading.Event()
+        other_check, finished = self._clock.before_sleep, threading.Event()
 
         def check_both() -> None:
-            """Run the cluster's earlier check, if any, and then this one."""
+            """Run the clock's earlier check, if any, and then this one."""
             if other_check:
                 other_check()
             self.check()
@@ -72,12 +72,12 @@ class QueryGuard:
         self._evaluate()
         self.check()
         threading.Thread(target=poll, name="query-guard", daemon=True).start()
-        self._cluster.before_sleep = check_both
+        self._clock.before_sleep = check_both
         try:
             yield
         finally:
             finished.set()
-            self._cluster.before_sleep = other_check
+            self._clock.before_sleep = other_check
         self.check()
         self._evaluate()
         self.check()
@@ -87,7 +87,7 @@ class QueryGuard:
         if self._breach:
             injected = any(isinstance(each, Injected) for each in self._log.events)
             raise (StepCheckFailed if injected else DrillFailed)(f"aborted: {self._breach}")
-        if self._cluster.now_ms() - self._evaluated_ms > self._settings.no_data_s * 1000:
+        if self._clock.now_ms() - self._evaluated_ms > self._settings.no_data_s * 1000:
             raise NoData(
                 f"aborted after {self._settings.no_data_s:g} s without data (no_data_s): "
                 f"{self._error or 'Prometheus does not respond'}"
@@ -97,4 +97,4 @@ class QueryGuard:
         """Evaluate the conditions once, and keep the first breach. Raises `NoData`."""
         breach = find_breach(self._settings)
         self._breach = self._breach or breach
-        self._evaluated_ms, self._error = self._cluster.now_ms(), ""
+        self._evaluated_ms, self._error = self._clock.now_ms(), ""

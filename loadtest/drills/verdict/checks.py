@@ -13,7 +13,9 @@ from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.summary import NOBODY, RunSummary
 from loadtest.evidence.customers import Impact
+from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures
+from loadtest.evidence.operations import OperationResult
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.verdicts.checks import (
     MeasuredCheck,
@@ -53,6 +55,8 @@ class Measurements:
     target: RunTarget = CLUSTER
     impact: Impact | None = None
     situations: tuple[SituationResult, ...] = ()
+    losses: tuple[Loss, ...] = ()
+    operations: tuple[OperationResult, ...] = ()
 
 
 def list_checks(
@@ -63,6 +67,11 @@ def list_checks(
     if measured.figures:
         checks += _check_requests(thresholds, measured.figures, measured.summary, rules)
         checks += check_outage(measured.impact, thresholds.longest_gap_ms)
+        checks += (
+            compare(Metric.OUTAGE, None, thresholds.longest_gap_ms or 0.0, str(number))
+            for number, operation in enumerate(measured.operations, 1)
+            if not operation.is_outage_over  # the next command may be all that ended it
+        )
         if thresholds.failover:
             has_waited = measured.summary.needed_repair or measured.figures.downtime_ongoing
             checks.append(compare(Metric.NEEDED_REPAIR, int(has_waited), 0))

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.rows import Row, RowMaker
+from loadtest.evidence.operations import OperationResult, State
 from loadtest.verdicts.checks import Metric
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_exercised, describe_outage
 from loadtest.verdicts.text import LABELS
@@ -35,3 +36,18 @@ def customer_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
     exercised = describe_exercised(impact, len(listing.repeated))
     value = "no payment was retried or reversed" if exercised is NOT_TESTED else exercised.en
     yield Row("exercised", "試験した再送と取消", value)
+
+
+def operation_rows(rows: RowMaker, operations: Sequence[OperationResult]) -> Iterator[Row]:
+    """Yield a row for each planned operation, with its own downtime and counts."""
+    for number, each in enumerate(operations, 1):
+        names = f"operation {number}, {each.name}", f"作業 {number}、{each.name}"
+        if each.state is State.NOT_STARTED:
+            yield Row(*names, "not started")
+            continue
+        value = f"{each.state} after {(each.took_ms or 0.0) / 1000:,.1f} s; downtime "
+        value += f"{each.downtime_ms:,.0f} ms" if each.is_outage_over else "until the next command"
+        value += f", {each.affected:,} affected"
+        if each.lost is not None:
+            value += f", {each.lost:,} lost, {each.duplicate:,} duplicate"
+        yield rows.make(Metric.OUTAGE, *names, value, "payments resume first", str(number))

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from loadtest.checkers import run_checkers
+from loadtest.checkers import Harm, Verdict, combine_verdicts, count_harm, run_checkers
 from loadtest.client.history import History
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import (
@@ -16,16 +16,34 @@ from loadtest.drills.verdict.acquirer_metrics import (
 )
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.summary import RunSummary, with_fault_medians
+from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.customers import Conditions, Impact, measure_impact
 from loadtest.evidence.downtime import DowntimeEnd, downtime_horizon, ended_by
 from loadtest.evidence.events import AnyEvent, Healed, SituationsPlanned
 from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.losses import Loss, explain_run, list_commands
 from loadtest.evidence.metrics import Figures, payments_of
+from loadtest.evidence.operations import measure_operations
 from loadtest.evidence.repairs import split_downtime
 from loadtest.evidence.situations import Situation
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.situations import judge_situations
+
+
+def find_conditions(
+    system: SystemFile, thresholds: Thresholds, summary: RunSummary, events: Sequence[AnyEvent]
+) -> Conditions:
+    """Return what the outages of a drill on a user's own system are measured against."""
+    repairs = (event for event in events if isinstance(event, Healed))
+    return Conditions(
+        system=system,
+        allowed_percent=thresholds.refused_percent,
+        steady_ms=-math.inf if summary.steady_ms is None else summary.steady_ms,
+        disturbed_ms=summary.disturbed[0],
+        repairs=[(event.began_ms or event.at_ms, event.at_ms) for event in repairs],
+        commands=[(command.from_ms, command.to_ms) for command in list_commands(events)],
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,14 +80,22 @@ class RecordedDrill:
             expected = count_expected_undecided(self.evidence, self.events, counts_failover)
             summary = replace(summary, expected_undecided=expected)
         evidence = replace(self.evidence, before_format_3=self.rules.has_early_checkers)
+        findings = run_checkers(evidence)
+        losses: tuple[Loss, ...] = ()
+        if self.rules.judges_customers and combine_verdicts(findings) is Verdict.FAIL:
+            losses = explain_run(history, evidence.charges, self.events, figures.began_ms)
+        known = None if count_harm(findings, Harm.LOST) is None else losses
+        periods = impact.periods if impact else ()
         return Measurements(
             figures,
             summary,
-            run_checkers(evidence),
+            findings,
             self.measure_acquirers(history),
             target=self.target,
             impact=impact,
             situations=judge_situations(self._planned, evidence, has_faults=self._has_faults),
+            losses=losses,
+            operations=tuple(measure_operations(self.events, payments, periods, known, until_ms)),
         )
 
     @property
@@ -97,15 +123,7 @@ class RecordedDrill:
             return None
         if self._planned and self.summary.steady_ms is None and not self._has_faults:
             return None  # `retries` keeps its terminals waiting on purpose
-        repairs = [event for event in self.events if isinstance(event, Healed)]
-        steady_ms = self.summary.steady_ms
-        conditions = Conditions(
-            system=self.target.system,
-            allowed_percent=self.thresholds.refused_percent,
-            steady_ms=-math.inf if steady_ms is None else steady_ms,
-            disturbed_ms=self.summary.disturbed[0],
-            repairs=[(event.began_ms or event.at_ms, event.at_ms) for event in repairs],
-        )
+        conditions = find_conditions(self.target.system, self.thresholds, self.summary, self.events)
         return measure_impact(history, conditions)
 
     def measure_acquirers(self, history: History) -> AcquirerMetrics | None:

@@ -27,12 +27,14 @@ from loadtest.drills.verdict import result as verdict
 from loadtest.drills.verdict.halts import Halts, find_halts
 from loadtest.drills.verdict.measurement import RecordedDrill
 from loadtest.drills.verdict.result import DrillVerdict, RunSummary, summarise_events
-from loadtest.evidence import bundle, events, latency, metrics
+from loadtest.evidence import bundle, events, latency, losses, metrics
 from loadtest.evidence.bundle import EvidenceError, Manifest
-from loadtest.evidence.charges import SYSTEM, SystemFile
+from loadtest.evidence.charges import CHARGES, SYSTEM, SystemFile
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.losses import WrongPayment
 from loadtest.evidence.metrics import NothingMeasured
+from loadtest.evidence.plots import PLOTS, Plot
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.evidence.usage import summarise_usage
@@ -61,7 +63,7 @@ class DrillEvidence:
     """One drill's evidence in memory, except for the ledgers.
 
     `process_logs`: the node and coordinator logs, on the histories' clock. `seal`: the manifest's
-    SHA-256.
+    SHA-256. `wrong` and `plots`: the wrong payments and Prometheus series of a user's own system.
     """
 
     folder: Path
@@ -74,6 +76,8 @@ class DrillEvidence:
     history: History
     target: RunTarget
     cluster: Topology | None
+    wrong: tuple[WrongPayment, ...] = ()
+    plots: tuple[Plot, ...] = ()
 
     @property
     def topology(self) -> Topology:
@@ -87,17 +91,22 @@ def read(folder: Path) -> DrillEvidence:
     """Read a drill's evidence except for the ledgers. Raises `EvidenceError` naming the file."""
     history = _read_history(folder)
     target = bundle.read_target(folder)
+    logged = read_events(folder)
+    charges = bundle.scan(folder, history).charges if (folder / CHARGES).exists() else None
+    has_plots = (folder / PLOTS).exists()
     return DrillEvidence(
         folder=folder,
         manifest=bundle.read_manifest(folder),
         seal=bundle.digest(folder / bundle.MANIFEST),
         drill=read_drill(folder),
         verdict=read_verdict(folder),
-        events=read_events(folder),
+        events=logged,
         process_logs=_read_process_logs(folder, history),
         history=history,
         target=target,
         cluster=None if target.system else read_topology(folder),
+        wrong=tuple(losses.list_wrong(history, charges, losses.list_commands(logged))),
+        plots=bundle.read_json(folder / PLOTS, tuple[Plot, ...]) if has_plots else (),
     )
 
 
@@ -279,6 +288,8 @@ def evaluate_evidence(
         target=target,
         impact=measured.impact,
         situations=measured.situations,
+        losses=measured.losses,
+        operations=measured.operations,
         estimates=estimates,
         usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
     )
@@ -336,4 +347,7 @@ def seal(
     """Write a drill's verdict, definition and target, then a manifest of its files' hashes."""
     begin(folder, drill, target)
     write_json(folder / VERDICT, evaluated)
+    if evaluated.losses:
+        evidence = bundle.read(folder)
+        losses.write_csv(folder, evidence.history, evidence.charges, read_events(folder))
     bundle.seal(folder, Manifest(drill.name, command, started_at, seed, versions()))

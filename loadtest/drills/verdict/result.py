@@ -21,7 +21,9 @@ from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.charges import Listing
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.latency import FaultLatency
+from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures
+from loadtest.evidence.operations import OperationResult
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.evidence.usage import Limit, Usage
@@ -57,6 +59,8 @@ class DrillVerdict:
     listing: Listing | None = None
     impact: Impact | None = None
     situations: tuple[SituationResult, ...] = ()
+    losses: tuple[Loss, ...] = ()
+    operations: tuple[OperationResult, ...] = ()
 
     @property
     def is_only_provoked(self) -> bool:
@@ -76,6 +80,8 @@ def compute_verdict(
     target: RunTarget = CLUSTER,
     impact: Impact | None = None,
     situations: tuple[SituationResult, ...] = (),
+    losses: tuple[Loss, ...] = (),
+    operations: tuple[OperationResult, ...] = (),
     estimates: Iterable[WithoutDelay] = (),
     usage: Usage | None = None,
 ) -> DrillVerdict:
@@ -90,6 +96,8 @@ def compute_verdict(
         target=target,
         impact=impact,
         situations=situations,
+        losses=losses,
+        operations=operations,
     )
     checks = list_checks(thresholds, measured, rules)
     checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
@@ -106,6 +114,8 @@ def compute_verdict(
         listing=target.listing,
         impact=impact,
         situations=situations,
+        losses=losses,
+        operations=operations,
         measured_checks=tuple(checks),
     )
     if verdict.ruling is not Ruling.INCONCLUSIVE:

@@ -11,7 +11,7 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_rows import acquirer_rows
 from loadtest.drills.verdict.checks import Measurements
-from loadtest.drills.verdict.customer_rows import customer_rows
+from loadtest.drills.verdict.customer_rows import customer_rows, operation_rows
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.ledger_rows import ledger_rows
 from loadtest.drills.verdict.request_rows import (
@@ -22,7 +22,7 @@ from loadtest.drills.verdict.request_rows import (
 )
 from loadtest.drills.verdict.rows import Row, RowMaker
 from loadtest.drills.verdict.summary import RunSummary, describe_bound
-from loadtest.evidence.events import Observed, sentence
+from loadtest.evidence.events import OPERATION, Observed, sentence
 from loadtest.evidence.overload import OverloadResult
 from loadtest.verdicts.checks import Metric, Status
 from loadtest.verdicts.formats import Rules
@@ -51,6 +51,7 @@ def list_rows(
         yield _harm_row("double effects", "二重計上", count_harm(measured.findings, Harm.DUPLICATE))
         for harm, count in count_follow_up_harms(measured.findings).items():
             yield _harm_row(FOLLOW_UP_HARMS[harm].en, FOLLOW_UP_HARMS[harm].ja, count)
+        yield from operation_rows(rows, measured.operations)
         yield from unanswered_rows(rows, figures)
         yield from ledger_rows(summary.settled, summary.rebuilds)
         yield from _capacity_rows(rows, summary)
@@ -124,7 +125,7 @@ def _recovery_rows(rows: RowMaker, thresholds: Thresholds, summary: RunSummary) 
 
 def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
     """Yield the drill verdict's row that counts the faults whose effect was observed."""
-    if observed:
+    if observed := [each for each in observed if each.fault != OPERATION]:
         others = [each for each in observed if not each.took_effect]
         count = f"{len(observed) - len(others)} of {len(observed)}"
         yield Row("faults confirmed", "障害の発生確認", "; ".join([count, *map(sentence, others)]))

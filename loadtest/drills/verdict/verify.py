@@ -70,6 +70,8 @@ def _list_facts(verdict: DrillVerdict, rules: Rules) -> dict[str, object]:
         "listing": verdict.listing,
         "impact": verdict.impact,
         "situations": [replace(result, story="") for result in verdict.situations],
+        "losses": verdict.losses,
+        "operations": verdict.operations,
         "fault latency": verdict.latencies,
     }
     for row in verdict.rows:

@@ -79,7 +79,8 @@ def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]
             timeout_s=_check_seconds("timeout_s", system.timeout_s),
             settle_s=_check_seconds("settle_s", system.settle_s, may_be_zero=True),
             recover_s=_check_seconds("recover_s", system.recover_s),
-            can_list=system.charges is not System.charges,
+            can_list=_defines(system, "charges") or _defines(system, "look_up"),
+            looks_up=not _defines(system, "charges") and _defines(system, "look_up"),
             connection=_read_connection(system),
             retries=_read_retries(system),
             methods=tuple(name for name in _OPTIONAL_METHODS if _defines(system, name)),
@@ -142,7 +143,7 @@ def _check_faults(faults: object) -> None:
             raise InputError(f"faults: expected {example}")
         for key in ("inject", "repair", "healthy", "active"):
             command = getattr(commands, key)
-            if key == "active" and command == "":
+            if key in ("repair", "active") and command == "":
                 continue
             if not isinstance(command, str) or not command.strip() or "\0" in command:
                 raise InputError(f"faults: {name}: {key}: expected a shell command in one string")

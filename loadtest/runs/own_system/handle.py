@@ -48,12 +48,19 @@ class OwnSystem:
     _latest_list: probe.Answer | None = None
     _rows_before_load: int = 0
     _trial_references: dict[str, str] = field(default_factory=dict)
+    _trial_prefix: str = ""
+    _trial_due: dict[str, int] = field(default_factory=dict)
 
     @classmethod
     def load(cls, path: Path) -> Self:
         """Check the file without connecting. Raises `InputError`."""
         answer = probe.run(probe.Job(str(path.absolute()), ""), _START_S)
         return cls(answer.file, answer.faults, max(_MIN_INTERVAL_S, answer.file.settle_s))
+
+    @property
+    def operations(self) -> frozenset[str]:
+        """The names of its planned operations, which have no repair."""
+        return frozenset(name for name, commands in self.faults.items() if not commands.repair)
 
     @property
     def patience_s(self) -> float:
@@ -103,7 +110,7 @@ class OwnSystem:
                 f"{self.file.path}: {self.patience_s:.0f} s after the trial, charges({prefix!r}) "
                 f"lists {_describe(found)}, but should list {_describe(expected)}. Correct its "
                 "ids, unit or signs, or raise settle_s. It runs in a process of its own, and sees "
-                "no variable that pay has set"
+                "no variable that pay has set; to be given each id, write look_up instead"
             )
         if latest := self._latest_list:
             self._rows_before_load = latest.ignored + latest.by_reference
@@ -112,6 +119,14 @@ class OwnSystem:
     def lists_new_strangers(self) -> bool:
         """Whether the latest list has more rows that Kessai cannot place than before the load."""
         return self._latest_list is not None and self._latest_list.ignored > self._rows_before_load
+
+    def has_lost_trial(self) -> bool:
+        """Whether the trial's charges, which were once listed rightly, are wrong now."""
+        expected = {id_: amount for id_, amount in self._trial_due.items() if amount}
+        try:
+            return bool(expected) and self._await_charges(self._trial_prefix, expected) != expected
+        except InputError:
+            return False
 
     def omits_new_payment(self) -> bool:
         """Whether a further trial is approved and then not listed. Raises `InputError`."""
@@ -129,6 +144,7 @@ class OwnSystem:
         job = probe.Trial(self.file.path, self.file.sha256, prefix, methods, exceeds)
         answer = probe.run(job, _START_S + 3 * (1 + len(methods)) * self.file.timeout_s)
         self._trial_references = answer.references
+        self._trial_prefix, self._trial_due = prefix, answer.due
         return prefix, {id_: amount for id_, amount in answer.due.items() if amount}
 
     def _await_charges(self, prefix: str, expected: Mapping[str, int]) -> dict[str, int]:
@@ -148,7 +164,8 @@ class OwnSystem:
         net: Counter[str] = Counter()
         with tempfile.NamedTemporaryFile(prefix="kessai-charges-") as out:
             references = (pair for pair in self._trial_references.items() if prefix in pair[1])
-            self.write_charges(prefix, Path(out.name), requests, references)
+            ids = self._trial_due if prefix == self._trial_prefix else [prefix]
+            self.write_charges(prefix, Path(out.name), requests, references, ids)
             for id_, amount in read_bookings(Path(out.name)):
                 net[id_] += amount
         return {id_: amount for id_, amount in net.items() if amount}
@@ -162,19 +179,34 @@ class OwnSystem:
         return probe.run(job, _START_S + 2 * len(payments) * self.file.timeout_s).replies
 
     def write_charges(
-        self, prefix: str, out: Path, requests: int, references: Iterable[tuple[str, str]] = ()
+        self,
+        prefix: str,
+        out: Path,
+        requests: int,
+        references: Iterable[tuple[str, str]],
+        ids: Iterable[str],
     ) -> None:
         """Write one list of the charges of a run with so many `requests`. Raises `InputError`.
 
-        A row may have one of the `references` in place of the id that is paired with it.
+        A row may have one of the `references` in place of the id that is paired with it. The
+        `ids` that were sent are read only if the system must look each one up.
         """
         max_rows = _MAX_BOOKINGS_PER_REQUEST * (requests + 10)
-        with tempfile.NamedTemporaryFile(prefix="kessai-references-") as known:
+        file, per_request_s = self.file, _LIST_S_PER_REQUEST
+        with (
+            tempfile.NamedTemporaryFile(prefix="kessai-references-") as known,
+            tempfile.NamedTemporaryFile("w", prefix="kessai-ids-") as sent,
+        ):
             known.writelines(msgspec.json.encode(pair) + b"\n" for pair in references)
             known.flush()
-            file = self.file
-            job = probe.ListCharges(file.path, file.sha256, prefix, str(out), max_rows, known.name)
-            answer = probe.run(job, _LIST_S + _LIST_S_PER_REQUEST * requests)
+            if file.looks_up:
+                sent.writelines(f"{id_}\n" for id_ in ids)
+                sent.flush()
+                per_request_s = file.timeout_s
+            job = probe.ListCharges(
+                file.path, file.sha256, prefix, str(out), max_rows, known.name, sent.name
+            )
+            answer = probe.run(job, _LIST_S + per_request_s * requests)
         self.ignores_prefix |= answer.ignored > 0
         self.lists_references |= answer.by_reference > 0
         self._latest_list = answer

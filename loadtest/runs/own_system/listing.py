@@ -12,6 +12,8 @@ not lost, or duplicates that are on their way. So:
 4. If terminals retry, the last payments before each fault are then sent again, and the charges are
    listed once more. A standby that lacks their idempotency keys charges them twice. Only payments
    that the first list shows rightly are repeated, so no repeat can book a lost payment again.
+5. If the list is right, the trial payment is looked for again. It stands for every payment from
+   before the run, which a migration may have dropped.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import hashlib
 import heapq
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from pathlib import Path
 from typing import Final, Literal
@@ -39,12 +41,14 @@ from loadtest.evidence.charges import (
     Balance,
     Booking,
     Charges,
+    Checkpoint,
+    Kind,
     Listing,
     list_balances,
     payment_id,
     terminal_number,
 )
-from loadtest.evidence.events import EventLog, Healed, Injected, now_ms
+from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, now_ms
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.load.own_system.file import UserCodeFailed
 from loadtest.load.own_system.provoker import LOST
@@ -61,11 +65,17 @@ _Digest = tuple[int, int]
 
 
 def save_charges(
-    system: OwnSystem, folder: Path, tag: str, log: EventLog, *, repeats: bool = False
+    system: OwnSystem,
+    folder: Path,
+    tag: str,
+    log: EventLog,
+    *,
+    repeats: bool = False,
+    checkpoints: Sequence[Checkpoint] = (),
 ) -> None:
     """Write the charges of the run with this `tag`, or why they are unknown. Raises `OSError`.
 
-    With `repeats`, step 4 is done too.
+    With `repeats`, steps 4 and 5 are done too.
     """
     if not system.file.can_list:
         skip_charges(folder, f"{system.file.path} has no method charges", log)
@@ -89,11 +99,46 @@ def save_charges(
         after_s=after_s,
         since=since,
         repeated=repeated,
-        kinds=tuple(sorted({KINDS[each] for each in reader.types if each in KINDS})),
+        kinds=reader.kinds,
         unseen=reader.count_unseen(),
+        checkpoints=tuple(checkpoints),
     )
     write_json(folder / LISTING, listing)
     log.note(f"listed {listing.bookings:,} bookings")
+    has_commands = any(isinstance(event, Injected) for event in log.events)
+    if repeats and has_commands and not reader.is_wrong and system.has_lost_trial():
+        log.add(CheckFailed("the trial payment from before the drill has lost its right charge"))
+
+
+def save_checkpoint(system: OwnSystem, folder: Path, tag: str, commands: int) -> Checkpoint:
+    """Write one list under load, after so many `commands`. Raises `InputError` and `OSError`.
+
+    It cannot wait until lists agree, so it judges only payments that ended `patience_s` earlier.
+    """
+    checkpoint = Checkpoint(commands, round(now_ms() - 1000 * system.patience_s, 3))
+    out = folder / checkpoint.file_name
+    try:
+        _Reader(system, history_file.scan(folder), tag[:PREFIX_LENGTH], out).read()
+    except BaseException:
+        out.unlink(missing_ok=True)
+        raise
+    return checkpoint
+
+
+def list_again(system: OwnSystem, history: History, earlier: Listing, folder: Path) -> Listing:
+    """Do steps 1 to 3 for an earlier run, without sending anything. Raises `InputError`."""
+    prefix = payment_id(history.intents[0].key)[:PREFIX_LENGTH]
+    reader = _Reader(system, history, prefix, folder / CHARGES, earlier)
+    reader.read_until_settled()
+    return Listing(
+        bookings=reader.digest[0],
+        lists=reader.lists,
+        since="run",
+        repeated=earlier.repeated,
+        kinds=reader.kinds,
+        # Without a list from before the run, only the run itself can tell that none is hidden.
+        unseen=reader.count_unseen() if earlier.unseen or earlier.problem else 0,
+    )
 
 
 def skip_charges(folder: Path, problem: str, log: EventLog, *, repair_failed: bool = False) -> None:
@@ -103,9 +148,20 @@ def skip_charges(folder: Path, problem: str, log: EventLog, *, repair_failed: bo
 
 
 class _Reader:
-    """Reads lists into the file `out`. Its methods raise `InputError`."""
+    """Reads lists into the file `out`. Its methods raise `InputError`.
 
-    def __init__(self, system: OwnSystem, history: History, prefix: str, out: Path) -> None:
+    `earlier` is the run's own listing, if the run is over. No trial is sent then.
+    """
+
+    def __init__(
+        self,
+        system: OwnSystem,
+        history: History,
+        prefix: str,
+        out: Path,
+        earlier: Listing | None = None,
+    ) -> None:
+        self._may_send = earlier is None
         self._system = system
         self._history = history
         self._prefix = prefix
@@ -113,8 +169,8 @@ class _Reader:
         self.digest: _Digest = (-1, 0)
         self.lists = 0
         self.read_at_ms = self._changed_at_ms = now_ms()
-        self._is_repeat_unanswered = self._is_wrong = False
-        self._repeated: dict[str, str] = {}
+        self._is_repeat_unanswered = self.is_wrong = False
+        self._repeated = earlier.repeated if earlier else {}
         self._waits_left_s = 0.0
 
     def read_until_settled(self) -> None:
@@ -132,7 +188,7 @@ class _Reader:
             return {}
         log.note(f"sending {len(payments)} payments from before the fault again")
         first = self._out.read_bytes(), self.digest, self.read_at_ms
-        is_first_wrong = self._is_wrong
+        is_first_wrong = self.is_wrong
         try:
             return self._send_and_read(payments)
         except InputError as problem:
@@ -158,9 +214,10 @@ class _Reader:
         return self._repeated
 
     @property
-    def types(self) -> set[int]:
-        """The types of the run's requests."""
-        return {intent.request.type for intent in self._history.intents}
+    def kinds(self) -> tuple[Kind, ...]:
+        """What the run has sent."""
+        types = {intent.request.type for intent in self._history.intents}
+        return tuple(sorted(KINDS[each] for each in types if each in KINDS))
 
     def count_unseen(self) -> int:
         """Count the attempts whose charges a list of references cannot show."""
@@ -170,8 +227,8 @@ class _Reader:
         return self._is_repeat_unanswered + sum(exchange.unanswered for exchange in exchanges)
 
     def _list_references(self) -> Iterator[tuple[str, str]]:
-        """Yield each reference with its payment's id, if the system lists references."""
-        if not self._system.lists_references:
+        """Yield each reference with its payment's id, if the system may list references."""
+        if self._may_send and not self._system.lists_references:  # the trial has shown it
             return
         yield from ((reference, id_) for id_, reference in self._repeated.items() if reference)
         # A later pair wins, and a capture may have its authorisation's reference.
@@ -209,15 +266,15 @@ class _Reader:
 
     def _is_final(self) -> bool:
         """Whether a list that has agreed with the previous one also passes steps 2 and 3."""
-        self._is_wrong = False
+        self.is_wrong = False
         missing: dict[str, int] = {}
         for balance in self._list_balances():
-            self._is_wrong |= balance.excess != 0
+            self.is_wrong |= balance.excess != 0
             if balance.excess < 0:
                 missing[balance.id] = sum(balance.booked)
                 if len(missing) > 2:  # a page is cut at one end or the other
                     del missing[sorted(missing)[1]]
-        is_doubtful = self._is_wrong or self._is_repeat_unanswered
+        is_doubtful = self.is_wrong or self._is_repeat_unanswered
         if not (is_doubtful or any(map(_had_unanswered_attempt, self._history.heard))):
             return True
         # Asked first: if a payment has only now been booked, the full list changes too.
@@ -244,30 +301,41 @@ class _Reader:
             id_ = found_alone[0]
             symptom = f"({self._prefix!r}) leaves out {id_}, although charges({id_!r}) lists it"
         # Twice, because a system that loses payments may lose the trial too.
-        elif system.ignores_prefix and all(system.omits_new_payment() for _ in range(2)):
+        elif (
+            self._may_send
+            and system.ignores_prefix
+            and all(system.omits_new_payment() for _ in range(2))
+        ):
             symptom = " ignores its prefix, and lists no new payment"
         else:
             return
         raise InputError(f"{system.file.path}: charges{symptom}; does it stop after one page?")
 
-    def _read_again(self) -> bool:
-        """Wait, read a list, and return whether it agrees with the previous one."""
+    def read(self) -> None:
+        """Read one list."""
+        system, intents = self._system, self._history.intents
         for failures in range(1, _MAX_FAILURES + 1):
-            if self._waits_left_s <= 0:
-                raise InputError(
-                    f"the charges were still changing after {self.lists} lists; raise settle_s "
-                    f"or recover_s in {self._system.file.path}"
-                )
-            self._waits_left_s -= self._system.settle_s
-            time.sleep(self._system.settle_s)
             self.read_at_ms = now_ms()
+            ids = (payment_id(e.key) for e in intents if not (e.again or e.instead_of))
+            references = self._list_references()
             try:
-                requests, references = len(self._history.intents), self._list_references()
-                self._system.write_charges(self._prefix, self._out, requests, references)
-                break
+                system.write_charges(self._prefix, self._out, len(intents), references, ids)
+                return
             except UserCodeFailed:  # a system that has just recovered may drop a connection
                 if failures == _MAX_FAILURES:
                     raise
+                time.sleep(system.settle_s)
+
+    def _read_again(self) -> bool:
+        """Wait, read a list, and return whether it agrees with the previous one."""
+        if self._waits_left_s <= 0:
+            raise InputError(
+                f"the charges were still changing after {self.lists} lists; raise settle_s "
+                f"or recover_s in {self._system.file.path}"
+            )
+        self._waits_left_s -= self._system.settle_s
+        time.sleep(self._system.settle_s)
+        self.read()
         self.lists += 1
         previous, self.digest = self.digest, _digest(self._out)
         if self.digest != previous:

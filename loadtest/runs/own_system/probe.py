@@ -79,6 +79,9 @@ class ListCharges(Job, frozen=True):
     references: str = ""
     """A file of references with their ids, for a system that lists its own ids."""
 
+    ids: str = ""
+    """A file of the ids that were sent, for a system that can only look one up."""
+
 
 class Answer(msgspec.Struct, frozen=True):
     """What a job has found."""
@@ -229,8 +232,14 @@ def _write_charges(system: System, file: SystemFile, job: ListCharges) -> Answer
             ids = dict(map(msgspec.json.Decoder(tuple[str, str]).decode, lines))
     encode = msgspec.json.Encoder().encode
     rows = ignored = by_reference = 0
+    path = Path(job.path)
+    listed = (
+        _call_look_up(system, path, Path(job.ids))
+        if file.looks_up
+        else _call_charges(system, path, job.prefix)
+    )
     with open(job.out, "wb") as out:
-        for row in _call_charges(system, Path(job.path), job.prefix):
+        for row in listed:
             if ids and isinstance(row, tuple) and row and (name := to_reference(row[0])):
                 # A system may use the payment's id as its reference.
                 by_reference += ids.get(name, name) != name
@@ -265,6 +274,23 @@ def _call_charges(system: System, path: Path, prefix: str) -> Iterator[object]:
         if not batch:
             return
         yield from batch
+
+
+def _call_look_up(system: System, path: Path, ids: Path) -> Iterator[object]:
+    """Yield each id in a file with each of its amounts. Raises `InputError`."""
+    with ids.open(encoding="ascii") as lines:
+        for id_ in map(str.rstrip, lines):
+            with running_user_code(path, "look_up"):
+                found: object = system.look_up(id_)
+                is_list = isinstance(found, Iterable) and not isinstance(found, str | bytes | dict)
+                amounts = list(cast(Iterable[object], found)) if is_list else [found]
+            wrong = [each for each in amounts if not isinstance(each, numbers.Real | Decimal)]
+            if wrong or not is_list:
+                raise InputError(
+                    f"{path}: look_up gave {describe_type((wrong or amounts)[0])}; return a list "
+                    "of amounts, which is empty if the id is not found"
+                )
+            yield from ((id_, amount) for amount in amounts)
 
 
 def _to_fields(row: object) -> object:

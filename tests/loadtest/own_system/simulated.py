@@ -114,9 +114,9 @@ class Simulated:
             record(ask, sale, result, at_s, failures)
         return min(at_s, sent_s + 10)
 
-    def verdict(self, limit_s, evidence_format=8, listing=None, **thresholds):
+    def verdict(self, limit_s, evidence_format=8, listing=None, logged=None, **thresholds):
         history, repair_ms = self.history(), 1000 * (FAULT_S + self.hold_s)
-        logged = [
+        logged = logged or [
             events.Steady(self.rate, at_ms=2000),
             events.Injected(0, "command", ("fault",), at_ms=1000 * FAULT_S),
             events.Healed(0, "fault", repair_ms, at_ms=repair_ms + 50),

@@ -135,7 +135,7 @@ def test_active_confirms_a_fault_that_leaves_the_system_healthy(shop, output):
 
 def test_active_that_always_succeeds_is_refused_before_the_load(shop, output, monkeypatch):
     monkeypatch.setattr(nemesis, "_READY_WITHIN_S", 0)
-    with pytest.raises(DrillFailed, match="`active` of down succeeds before the fault"):
+    with pytest.raises(DrillFailed, match="`active` of down succeeds before `inject`"):
         Harness(shop, output, active="true").nemesis.require_ready("down")
 
 
@@ -325,7 +325,7 @@ def test_faults_may_follow_each_other(tmp_path):
         (f"method = [{FAULT}]\nwhole = false", "whole needs"),
         (f'method = [{FAULT}]\nload.mix = "mix.toml"', "mix.toml"),
         (f"method = [{FAULT}]\nload.hedge = false", "load.hedge needs"),
-        (f"method = [{FAULT}]\nthresholds.failover = true", "needs a fault and max_downtime_ms"),
+        (f"method = [{FAULT}]\nthresholds.failover = true", "needs a fault with a repair"),
         (f"method = [{FAULT}]\nthresholds = {{ failover = true, rto_s = 4 }}", "raise hold_s"),
         (f"method = [{FAULT}]\nhold_s = 100\nlongest_s = 100", "raise longest_s"),
         (f"method = [{FAULT}]\nthresholds.new_leader = true", "thresholds.new_leader needs"),

@@ -1,0 +1,214 @@
+"""Explains the wrong charges of a user's own system: when, how much, and by which server.
+
+Each wrong payment belongs to one of the drill's commands. That is the nearest in time, among those
+which ran between the last list of charges that could not blame it and the first that does.
+"""
+
+from __future__ import annotations
+
+import csv
+import datetime
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from deploy.inputs.spreadsheet import as_text
+from loadtest.client.history import History
+from loadtest.evidence.charges import Balance, Charges, Kind, list_balances
+from loadtest.evidence.events import OPERATION, AnyEvent, Healed, Injected, Operated
+
+WRONG_PAYMENTS: Final = "wrong-payments.csv"
+
+_NEARLY_ALL: Final = 0.9
+_MAX_NOTES: Final = 1_000  # beyond that they are trace ids, and no server's name
+
+_COLUMNS: Final = (
+    *("id", "problem", "kind", "told", "amount", "due", "booked", "difference", "bookings"),
+    *("attempts", "sent_at", "told_at", "command", "reference", "note", "original_id"),
+)
+
+
+class CommandSpan(NamedTuple):
+    """When a fault was active, or a planned operation ran. `to_ms` is infinite without an end."""
+
+    name: str
+    from_ms: float
+    to_ms: float
+    is_operation: bool
+
+
+class WrongPayment(NamedTuple):
+    """A payment whose charge breaks the rule, and the number of its command, if there was any."""
+
+    balance: Balance
+    command: int | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Loss:
+    """The payments of one command for which too little was booked, or else too much.
+
+    `total` adds up the differences. `from_s` and `to_s` are when the first and the last customer
+    were told, from the start of `command`, or of the load if there was none. They are None for ids
+    that were never sent. `note` is the one that nearly all of their replies had.
+    """
+
+    is_short: bool
+    is_refund: bool
+    payments: int
+    total: int
+    from_s: float | None
+    to_s: float | None
+    command: str = ""
+    command_number: int | None = None
+    command_s: float | None = None
+    is_operation: bool = False
+    note: str = ""
+    with_note: int = 0
+
+
+def list_commands(events: Sequence[AnyEvent]) -> list[CommandSpan]:
+    """Return the faults and planned operations of a drill, in order."""
+    ends_ms = {event.id: event.at_ms for event in events if isinstance(event, Healed | Operated)}
+    return [
+        CommandSpan(e.targets[0], e.at_ms, ends_ms.get(e.id, math.inf), e.fault == OPERATION)
+        for e in events
+        if isinstance(e, Injected)
+    ]
+
+
+def list_wrong(
+    history: History, charges: Charges | None, commands: Sequence[CommandSpan]
+) -> Iterator[WrongPayment]:
+    """Yield each wrong payment, in no particular order; none if the charges are unknown."""
+    if charges is None or charges.listing.problem:
+        return
+    bounds = [0, *(each.commands for each in charges.listing.checkpoints), len(commands)]
+    for balance in list_balances(history, charges):
+        if balance.excess:
+            place = len(bounds) - 2 if balance.checkpoint is None else balance.checkpoint
+            distances = {
+                number: _distance_ms(commands[number], balance.told_ms)
+                for number in range(bounds[place], bounds[place + 1])
+            }
+            yield WrongPayment(balance, min(distances, key=distances.__getitem__, default=None))
+
+
+def _distance_ms(command: CommandSpan, at_ms: float | None) -> float:
+    return 0.0 if at_ms is None else max(0.0, command.from_ms - at_ms, at_ms - command.to_ms)
+
+
+@dataclass(slots=True)
+class _Tally:
+    payments: int = 0
+    total: int = 0
+    from_ms: float = math.inf
+    to_ms: float = -math.inf
+    notes: Counter[str] = field(default_factory=Counter)
+
+    def add(self, balance: Balance) -> None:
+        self.payments += 1
+        self.total += abs(balance.excess)
+        if balance.told_ms is not None:
+            self.from_ms = min(self.from_ms, balance.told_ms)
+            self.to_ms = max(self.to_ms, balance.told_ms)
+        if balance.note in self.notes or len(self.notes) < _MAX_NOTES:
+            self.notes[balance.note] += 1
+
+
+def explain(
+    wrong: Iterable[WrongPayment], commands: Sequence[CommandSpan], began_ms: float
+) -> tuple[Loss, ...]:
+    """Group wrong payments by their command and harm, the largest group first."""
+    tallies: dict[tuple[int | None, bool, bool], _Tally] = {}
+    for balance, number in wrong:
+        key = number, balance.excess < 0, balance.kind is Kind.REFUND
+        tallies.setdefault(key, _Tally()).add(balance)
+    losses = []
+    for (number, is_short, is_refund), tally in tallies.items():
+        command = CommandSpan("", began_ms, math.inf, False) if number is None else commands[number]
+        ((note, with_note),) = tally.notes.most_common(1)
+        is_shared = bool(note) and with_note >= _NEARLY_ALL * tally.payments
+        loss = Loss(
+            is_short=is_short,
+            is_refund=is_refund,
+            payments=tally.payments,
+            total=tally.total,
+            from_s=_count_seconds(command.from_ms, tally.from_ms),
+            to_s=_count_seconds(command.from_ms, tally.to_ms),
+            command=command.name,
+            command_number=number,
+            command_s=_count_seconds(command.from_ms, command.to_ms),
+            is_operation=command.is_operation,
+            note=note if is_shared else "",
+            with_note=with_note if is_shared else 0,
+        )
+        losses.append(loss)
+    losses.sort(key=lambda e: (-e.payments, e.command_number or 0, e.is_refund, not e.is_short))
+    return tuple(losses)
+
+
+def _count_seconds(from_ms: float, to_ms: float) -> float | None:
+    return round((to_ms - from_ms) / 1000, 3) if math.isfinite(to_ms) else None
+
+
+def explain_run(
+    history: History, charges: Charges | None, events: Sequence[AnyEvent], began_ms: float
+) -> tuple[Loss, ...]:
+    """Explain all wrong payments of a run."""
+    commands = list_commands(events)
+    return explain(list_wrong(history, charges, commands), commands, began_ms)
+
+
+def write_csv(
+    folder: Path, history: History, charges: Charges | None, events: Sequence[AnyEvent]
+) -> None:
+    """Write a row for each wrong payment, in the order in which they were sent."""
+    commands = list_commands(events)
+    zero_ms = history.headers[0].unix_at_zero_ms if history.headers else 0.0
+    rows = (
+        (each.balance.sent_ms or 0.0, _to_cells(each, commands, zero_ms))
+        for each in list_wrong(history, charges, commands)
+    )
+    ordered = history.scratch.sort(rows, tuple[float, tuple[str, ...]])
+    # With the mark, a spreadsheet reads the user's notes as UTF-8.
+    with (folder / WRONG_PAYMENTS).open("w", encoding="utf-8-sig", newline="") as file:
+        writer = csv.writer(file)
+        writer.writerow(_COLUMNS)
+        writer.writerows(cells for _, cells in ordered)
+
+
+def _to_cells(
+    wrong: WrongPayment, commands: Sequence[CommandSpan], zero_ms: float
+) -> tuple[str, ...]:
+    each = wrong.balance
+    numbers = each.amount, each.due, sum(each.booked), each.excess, len(each.booked), each.attempts
+    command = "" if wrong.command is None else commands[wrong.command].name
+    return (
+        as_text(each.id),
+        _name_problem(each),
+        each.kind,
+        each.told,
+        *map(str, numbers),
+        *(_format_time(zero_ms, at_ms) for at_ms in (each.sent_ms, each.told_ms)),
+        *map(as_text, (command, " ".join(each.references), each.note, each.original_id)),
+    )
+
+
+def _name_problem(balance: Balance) -> str:
+    booked = sum(balance.booked)
+    if not balance.due:
+        return "booked but not due"
+    if not booked:
+        return "lost"
+    return "duplicate" if balance.excess > 0 and booked % balance.due == 0 else "wrong amount"
+
+
+def _format_time(zero_ms: float, at_ms: float | None) -> str:
+    if at_ms is None:
+        return ""
+    moment = datetime.datetime.fromtimestamp((zero_ms + at_ms) / 1000, datetime.UTC)
+    return moment.isoformat(timespec="milliseconds")

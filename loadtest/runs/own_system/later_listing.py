@@ -1,0 +1,196 @@
+"""Lists the charges of an earlier run again, from the same system or from another.
+
+It sends no payment, and changes nothing in the run's evidence. Its result is sealed in a folder of
+its own, which names that evidence by the hash of its manifest.
+"""
+
+from __future__ import annotations
+
+import datetime
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from deploy.inputs.values import InputError
+from loadtest.checkers import Finding, Harm, Verdict, combine_verdicts, count_harm, run_checkers
+from loadtest.client import history_file
+from loadtest.client.history import History
+from loadtest.client.request import JST
+from loadtest.evidence import bundle, events, losses
+from loadtest.evidence.bundle import EvidenceError, Manifest
+from loadtest.evidence.charges import LISTING, SYSTEM, Listing
+from loadtest.evidence.losses import Loss
+from loadtest.evidence.ruling import Ruling
+from loadtest.runs.folders import create_evidence_folder
+from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.runs.own_system.listing import list_again
+from loadtest.runs.seal import (
+    EVENTS,
+    VERDICT,
+    VerificationResult,
+    check_seal,
+    differing,
+    versions,
+    write_json,
+)
+
+_SOURCE: Final = "listed-run.json"
+_RULINGS: Final = {Verdict.PASS: Ruling.PASS, Verdict.FAIL: Ruling.FAIL}
+
+
+class _Source(msgspec.Struct, frozen=True):
+    """The run that was listed again: its evidence folder, and the SHA-256 of its manifest."""
+
+    folder: str
+    seal: str
+
+
+class _SealedFindings(msgspec.Struct):
+    """What the verdicts of a drill and of a load test have in common."""
+
+    findings: tuple[Finding, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LaterListing:
+    """The content of its `verdict.json`.
+
+    `wrong_in_run` counts the lost and duplicate payments of the run's own verdict, if it has them.
+    """
+
+    ruling: Ruling
+    run: str
+    system: str
+    listing: Listing
+    findings: tuple[Finding, ...]
+    losses: tuple[Loss, ...]
+    wrong_in_run: int | None
+
+    @property
+    def has_found_nothing(self) -> bool:
+        """Whether payments are due, and the system listed none of the run's."""
+        return self.ruling is Ruling.FAIL and not self.listing.bookings
+
+
+def list_later(
+    run: Path, system: OwnSystem, parent: Path, command: str, say: Callable[[str], None]
+) -> tuple[LaterListing, Path]:
+    """Return the result, and its folder in `parent`. Raises `InputError` and `EvidenceError`."""
+    run = run.resolve()
+    earlier = _read_listing(run)
+    if not system.file.can_list:
+        raise InputError(f"{system.file.path} needs a method charges or look_up")
+    history = _scan(run)
+    started = datetime.datetime.now(JST)
+    folder = create_evidence_folder(parent, started, "listing")
+    try:
+        say(f"listing the charges of {run.name} in {system.file.name}, until two lists agree")
+        write_json(folder / _SOURCE, _Source(str(run), bundle.digest(run / bundle.MANIFEST)))
+        write_json(folder / SYSTEM, system.file)
+        write_json(folder / LISTING, list_again(system, history, earlier, folder))
+        result = _evaluate(folder, run, history)
+        if result.losses:
+            losses.write_csv(folder, history, bundle.scan(folder, history).charges, _events(run))
+        write_json(folder / VERDICT, result)
+        started_at = started.isoformat(timespec="seconds")
+        bundle.seal(folder, Manifest("listing", command, started_at, 0, versions()))
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+    return result, folder
+
+
+def is_later_listing(folder: Path) -> bool:
+    """Whether a folder has the result of `list_later`."""
+    return (folder / _SOURCE).exists()
+
+
+def recheck(folder: Path) -> VerificationResult:
+    """Check a later listing's hashes, and recompute its result. Raises `EvidenceError`."""
+    found = check_seal(folder)
+    try:
+        sealed = bundle.read_json(folder / VERDICT, LaterListing)
+        run = _find_run(folder)
+        again = _evaluate(folder, run, _scan(run))
+    except EvidenceError as problem:
+        if not found.altered:
+            raise
+        return replace(found, notes=(str(problem),))
+    return replace(
+        found,
+        sealed=sealed.ruling,
+        now=again.ruling,
+        findings=again.findings,
+        differences=tuple(differing(_list_facts(sealed), _list_facts(again))),
+    )
+
+
+def _find_run(folder: Path) -> Path:
+    """Return the listed run's evidence, which may have been copied beside the listing."""
+    source = bundle.read_json(folder / _SOURCE, _Source)
+    recorded = Path(source.folder)
+    for run in (folder.resolve().with_name(recorded.name), recorded):
+        if (run / bundle.MANIFEST).exists() and bundle.digest(run / bundle.MANIFEST) == source.seal:
+            _read_listing(run)
+            return run
+    raise EvidenceError(f"{folder}: copy the evidence of {recorded.name} beside it")
+
+
+def _list_facts(result: LaterListing) -> dict[str, object]:
+    counts = {e.checker: (e.verdict.value, e.looked_at, e.affected) for e in result.findings}
+    return {"the verdict": result.ruling, "losses": result.losses, **counts}
+
+
+def _read_listing(run: Path) -> Listing:
+    """Return how an intact run on an own system was listed. Raises `EvidenceError`."""
+    if is_later_listing(run):
+        raise EvidenceError(f"{run} is a later listing; name the run that sent the payments")
+    if altered := bundle.altered(run):
+        name, how = next(iter(altered.items()))
+        raise EvidenceError(f"{run}: {name} is {how} since the run; see `kessai verify {run.name}`")
+    if (listing := bundle.read_target(run).listing) is None:
+        raise EvidenceError(f"{run} ran on a Kessai cluster, and not with --system")
+    return listing
+
+
+def _scan(run: Path) -> History:
+    try:
+        history = history_file.scan(run)
+    except (OSError, history_file.HistoryError) as problem:
+        raise EvidenceError(f"{run}: {problem}") from problem
+    if not history.intents:
+        raise EvidenceError(f"{run} sent no payment")
+    return history
+
+
+def _events(run: Path) -> tuple[events.AnyEvent, ...]:
+    """Read a run's events. A load test without `--verify` has none."""
+    return events.read(run / EVENTS) if (run / EVENTS).exists() else ()
+
+
+def _evaluate(folder: Path, run: Path, history: History) -> LaterListing:
+    """Apply the checkers to a run's history and the charges in `folder`."""
+    evidence, target = bundle.scan(folder, history), bundle.read_target(folder)
+    if target.system is None or target.listing is None:
+        raise EvidenceError(f"{folder / SYSTEM} is missing")
+    findings = run_checkers(evidence)
+    ruling = _RULINGS.get(combine_verdicts(findings), Ruling.INCONCLUSIVE)
+    began_ms = min((mark.at_ms for mark in history.marks), default=0.0)
+    in_run = bundle.read_json(run / VERDICT, _SealedFindings).findings
+    counts = [count_harm(in_run, harm) for harm in (Harm.LOST, Harm.DUPLICATE)]
+    is_wrong = ruling is Ruling.FAIL
+    return LaterListing(
+        ruling=ruling,
+        run=run.name,
+        system=target.system.name,
+        listing=target.listing,
+        findings=findings,
+        losses=losses.explain_run(history, evidence.charges, _events(run), began_ms)
+        if is_wrong
+        else (),
+        wrong_in_run=None if None in counts else sum(filter(None, counts)),
+    )

@@ -1,0 +1,133 @@
+"""Wrong payments are told with their window, sum, server and command."""
+
+import csv
+import random
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from kessai_client.records import Exchange
+from loadtest.client.history import Result, ResultRecord, gathered
+from loadtest.evidence import events, losses
+from loadtest.evidence.charges import Charges, Checkpoint, Listing
+from loadtest.verdicts import loss_text
+from loadtest.verdicts.loss_text import describe_loss, describe_losses, suggest_cause
+from tests.loadtest.own_system.shop import history_lines, id_of
+from tests.loadtest.own_system.simulated import Simulated
+
+SALES = 1_000  # one is approved every 10 ms
+
+
+def history(note=lambda number: "db-1"):
+    lines = history_lines([Result.OK] * SALES)
+    return gathered(
+        [
+            msgspec.structs.replace(line, exchange=Exchange(note=note(int(line.sent_ms // 10))))
+            if isinstance(line, ResultRecord)
+            else line
+            for line in lines
+        ]
+    )
+
+
+def book(without=(), twice=()):
+    return [(id_of(n), 100) for n in (*range(SALES), *twice) if n not in without]
+
+
+def fault(number, from_s, to_s):
+    return [
+        events.Injected(number, "command", (f"fault-{number}",), at_ms=1000 * from_s),
+        events.Healed(number, f"fault-{number}", at_ms=1000 * to_s),
+    ]
+
+
+def explain(bookings, logged=(), **more):
+    return losses.explain_run(history(**more), Charges(Listing(), bookings), logged, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("lost", "window", "cause"),
+    [
+        (range(300, 500), "1.0 to 3.0 s after fault-0 began", loss_text._DISCARDED),
+        (range(100, 190), "1.0 to 0.1 s before fault-0 began", loss_text._LAGGED),
+        (range(150, 300), "from 0.5 s before to 1.0 s after fault-0 began", loss_text._DISCARDED),
+        (range(900, 950), "7.0 to 7.5 s after fault-0 began", None),
+    ],
+)
+def test_sentence_has_the_window_the_sum_and_the_server(lost, window, cause):
+    (loss,) = explain(book(without=lost), fault(0, 2, 6))
+    assert describe_loss(loss).en == (
+        f"{len(lost)} payments are lost or short, by {100 * len(lost):,} in total; "
+        f'they were approved by "db-1" {window} (it lasted 4.0 s).'
+    )
+    assert suggest_cause(loss) is cause
+
+
+@pytest.mark.parametrize(("every", "named"), [(20, "db-1"), (3, "")])
+def test_server_is_named_only_if_nearly_all_share_it(every, named):
+    (loss,) = explain(book(without=range(100)), note=lambda n: "db-1" if n % every else "db-2")
+    assert loss.note == named
+
+
+def test_each_fault_and_harm_has_its_own_window():
+    bookings = [*book(without={*range(100, 130), *range(700, 720)}, twice=[710, 730]), ("X", 5)]
+    found = explain(bookings, fault(0, 1, 2) + fault(1, 7, 8))
+    assert [(e.command, e.is_short, e.payments) for e in found] == [
+        ("fault-0", True, 30),
+        ("fault-1", True, 20),
+        ("fault-0", False, 1),
+        ("fault-1", False, 1),
+    ]
+    assert "never sent" in describe_loss(found[2]).en
+    assert list(describe_losses(found))[-1].en == "The report has 2 more."
+
+
+def test_checkpoint_judges_only_the_payments_that_had_ended():
+    logged = fault(0, 1, 2) + fault(1, 8, 9)
+    listing = Listing(checkpoints=(Checkpoint(1, until_ms=5000),))
+    earlier = book(without={110, 120, *range(500, SALES)})
+    charges = Charges(listing, book(without={120, 130}), [earlier])
+    wrong = losses.list_wrong(history(), charges, losses.list_commands(logged))
+    assert {(each.id, command) for each, command in wrong} == {
+        *((id_of(110), 0), (id_of(120), 0)),
+        (id_of(130), 1),  # it was there before the second command
+    }
+
+
+def test_nothing_is_explained_if_the_charges_are_right_or_unknown():
+    assert explain(book()) == ()
+    assert losses.explain_run(history(), Charges(Listing(problem="no list")), (), 0.0) == ()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_csv_has_every_wrong_payment_and_keeps_notes_as_text(tmp_path, seed):
+    draw = random.Random(seed)
+    notes = ["".join(draw.choices('=+-@",; 決済a1<', k=6)) for _ in range(SALES)]
+    lost = sorted(draw.sample(range(SALES), 300))
+    losses.write_csv(tmp_path, history(notes.__getitem__), Charges(Listing(), book(lost)), ())
+    with (tmp_path / losses.WRONG_PAYMENTS).open(encoding="utf-8-sig", newline="") as file:
+        rows = list(csv.DictReader(file))
+    assert [(row["id"], row["note"].removeprefix("'")) for row in rows] == [
+        (id_of(number), notes[number]) for number in lost
+    ]
+    assert all(row["note"][0] == "'" or row["note"][0].isalpha() for row in rows)
+    assert rows[0]["told_at"].startswith("1970-01-01T00:00:00.")
+
+
+@pytest.mark.parametrize(("until_s", "is_over"), [(3, True), (20, False)])
+def test_outage_of_an_operation_must_end_before_the_next_one(until_s, is_over):
+    system = Simulated(lambda attempt: 0 <= attempt.at_s < until_s and attempt.shard < 0.2)
+    logged = [events.OperationsPlanned(("there", "back")), events.Steady(50, at_ms=2000)]
+    for number, (name, at_ms) in enumerate([("there", 6000), ("back", 25_500)]):
+        logged += [
+            events.Injected(number, events.OPERATION, (name,), lasts=False, at_ms=at_ms),
+            events.Operated(number, name, True, at_ms=at_ms + 500),
+            events.Observed(events.OPERATION, name, None, at_ms=at_ms + 900),
+        ]
+    verdict = replace(system, on_unknown="reverse").verdict(60, logged=logged, refused_percent=50)
+    there, back = verdict.operations
+    assert (there.is_outage_over, verdict.ruling) == (is_over, "pass" if is_over else "fail")
+    assert there.downtime_ms == pytest.approx(1000 * min(until_s, 19.5), abs=1000)
+    assert back.downtime_ms < 1000
+    assert there.affected > 10 * back.affected
