@@ -14,9 +14,9 @@ from deploy.cli.extras import require
 from deploy.state import COMMAND
 from loadtest import examples
 
-EXAMPLES: Final = ("http", "iso8583", "postgres")
+EXAMPLES: Final = ("http", "iso8583", "postgres", "cutover")
 
-_EXTRAS: Final = {"iso8583": "acquirers", "postgres": "postgres"}
+_EXTRAS: Final = {"iso8583": "acquirers", "postgres": "postgres", "cutover": "postgres"}
 _SOURCE: Final = Path(examples.__file__).parent
 
 # A script, because the path in a `#!` line cannot have spaces.
@@ -44,7 +44,8 @@ def copy_example(name: str, folder: Path) -> None:
     launcher = folder / "ctl"
     write_new_file(launcher, os.fsencode(_LAUNCHER.format(python=shlex.quote(sys.executable))))
     launcher.chmod(0o755)
-    click.echo(f"Wrote the {name} example to {folder}. Read new.py and old.py, and run it with:")
+    first = "ctl.py and careful.py" if name == "cutover" else "new.py and old.py"
+    click.echo(f"Wrote the {name} example to {folder}. Read {first}, and run it with:")
     click.echo(f"  {shlex.quote(str(launcher if folder.parts else './ctl'))} demo")
 
 

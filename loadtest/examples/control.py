@@ -43,7 +43,7 @@ class Case(NamedTuple):
     """The system's file, without `.py`."""
 
     system: str
-    """The servers that this file pays: "old" or "new"."""
+    """The servers that this file pays, such as "old"."""
 
     expected: str
     """The verdict that the run demonstrates."""
@@ -58,7 +58,7 @@ class Demo(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Example:
-    """What differs between the examples. A function's argument is "old" or "new"."""
+    """What differs between the examples. A function's argument is one of `systems`."""
 
     start: Callable[[], None]
     """Starts the servers of both systems."""
@@ -73,9 +73,15 @@ class Example:
 
     stop: Callable[[], None] = servers.kill_all
 
+    systems: tuple[str, ...] = SYSTEMS
+
 
 def command_line(example: Example, ctl_file: str) -> click.Group:
     """Return the commands of the example whose `ctl.py` is `ctl_file`. It adds its own faults."""
+    choice = click.Choice(example.systems)
+    which = system_argument
+    if len(example.systems) == 1:
+        which = click.argument("system", type=choice, default=example.systems[0])
 
     @click.group()
     @click.pass_context
@@ -103,13 +109,13 @@ def command_line(example: Example, ctl_file: str) -> click.Group:
         _down(example)
 
     @ctl.command()
-    @system_argument
+    @which
     def healthy(system: str) -> None:
         """Exit with 0 if the system is whole, and otherwise with 1."""
         sys.exit(0 if example.is_healthy(system) else 1)
 
     @ctl.command()
-    @system_argument
+    @which
     def count(system: str) -> None:
         """Count lost and duplicate payments since `up`, without Kessai."""
         click.echo(_describe(_count(example, system)))
@@ -149,7 +155,7 @@ def _up(example: Example) -> None:
     _down(example)  # a reboot leaves files behind
     servers.STATE.mkdir(mode=0o700)  # it may hold passwords
     example.start()
-    for system in SYSTEMS:
+    for system in example.systems:
         servers.wait_until(partial(example.is_healthy, system), f"the {system} system")
     click.echo("The old and the new system are up.")
 

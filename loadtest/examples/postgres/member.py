@@ -3,33 +3,26 @@
 import json
 import re
 import signal
-import subprocess
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import click
 import psutil
 
-from deploy.environment import child_environment
 from deploy.local import postmasters
 from deploy.local.postgres import programs
 from loadtest.examples import servers
+from loadtest.examples.postgres.server import Server, run_as_postgres, wait_while
 
-EXIT_TIMEOUT_S = 10
 
-
-class Member:
+class Member(Server):
     """The processes and files of a member, such as `old-a`."""
 
     def __init__(self, system: str, letter: str) -> None:
+        super().__init__(f"{system}-{letter}")
         self.system = system
-        self.name = f"{system}-{letter}"
-        self.folder = (servers.STATE / self.name).resolve()
-        self.data = self.folder / "data"
         self.patroni = servers.server(self.name)
 
     def configure(self, password: str, *, is_synchronous: bool) -> None:
@@ -98,20 +91,6 @@ class Member:
         """Whether the member accepts writes and holds the leader's lease."""
         return servers.request(f"{self.name}-api", "GET", "/primary") is not None
 
-    def postmaster(self) -> psutil.Process | None:
-        """Return PostgreSQL's main process. Patroni detaches it, so it is not Patroni's child."""
-        with suppress(OSError, ValueError, psutil.Error):
-            pid = int((self.data / "postmaster.pid").read_text().partition("\n")[0])
-            process = psutil.Process(pid)
-            if str(self.data) in process.cmdline():  # the pid may have been reused
-                return process
-        return None
-
-    def backends(self) -> list[psutil.Process]:
-        """Return PostgreSQL's other processes."""
-        postmaster = self.postmaster()
-        return postmasters.descendants(postmaster) if postmaster else []
-
     def stop(self) -> None:
         """Kill the member, but let a running initdb finish, or it would leak shared memory."""
         if self.patroni.signal(signal.SIGSTOP) and (pid := self.patroni.pid()):
@@ -121,16 +100,7 @@ class Member:
     def kill(self) -> None:
         """Crash Patroni and PostgreSQL, as a power failure would."""
         servers.kill(self.patroni)
-        postmaster = self.postmaster()
-        if postmaster is None:
-            return
-        postmasters.send([postmaster], signal.SIGSTOP)
-        postmasters.send(self.backends(), signal.SIGKILL)
-        # Unlike SIGKILL, SIGQUIT lets it release its shared memory. It writes no checkpoint.
-        postmasters.send([postmaster], signal.SIGQUIT)
-        postmasters.send([postmaster], signal.SIGCONT)
-        wait_while(self.postmaster)
-        postmasters.send([postmaster], signal.SIGKILL)
+        self.crash()
 
     def keep_disk(self) -> None:
         """Copy a crashed member's data, before Patroni rewinds it to follow the new primary."""
@@ -157,25 +127,3 @@ def is_initialising(patroni: psutil.Process) -> bool:
             if "initdb" in " ".join(helper.cmdline()):
                 return True
     return False
-
-
-def wait_while(condition: Callable[[], object]) -> None:
-    """Wait until a condition is false, or for at most `EXIT_TIMEOUT_S`."""
-    deadline = time.monotonic() + EXIT_TIMEOUT_S
-    while condition() and time.monotonic() < deadline:
-        time.sleep(0.02)
-
-
-def run_as_postgres(*command: str | Path, query: str = "") -> str:
-    """Run a command as the user who owns PostgreSQL's files, and return its output."""
-    done = subprocess.run(
-        programs.find().wrap(*command),
-        input=query,
-        env=child_environment(),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if done.returncode:
-        raise click.ClickException(f"{command[0]} failed: {done.stderr}")
-    return done.stdout

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import psycopg
 
-from loadtest.client.system import Commands, Outcome, Payment, System
+from loadtest.client.system import Commands, Outcome, Payment, Reply, System
 
 # The primary key makes a retry harmless. DO NOTHING would confirm a retry at once, even if the
 # first attempt has not reached the standby yet. An update waits for the standby again.
@@ -38,7 +38,7 @@ class New(System):
             self.dsn_file.read_text(), target_session_attrs="read-write", autocommit=True
         )
 
-    def pay(self, payment: Payment) -> Outcome:
+    def pay(self, payment: Payment) -> Outcome | Reply:
         self.database.execute(INSERT, [payment.id, payment.amount, None])
         return Outcome.APPROVED
 

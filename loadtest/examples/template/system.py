@@ -32,11 +32,13 @@ class PaymentApi(System):
             inject="./stop-primary.sh",
             repair="./start-primary.sh",  # also runs if `inject` fails, or the drill is interrupted
             # Must fail during the fault, and exit with 0 only when every replica follows one
-            # primary again. WARNING: a weak check, such as a ping, can hide lost payments. Kessai
-            # would list the charges while an old primary still has some that it will discard.
+            # primary again. With a weak check, such as a ping, an old primary may still list
+            # payments that it will discard. `kessai verify RUN --system FILE` finds those later.
             healthy="./check-replication.sh",
             # If the fault leaves the system healthy, add `active`, which exits with 0 during it.
         ),
+        # Without `repair`, it is a planned operation:
+        # "cutover": Commands(inject="./cutover.sh", healthy="./check-replication.sh"),
     }
 
     def __init__(self) -> None:

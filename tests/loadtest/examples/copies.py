@@ -55,7 +55,7 @@ class Copy:
         )
         (run,) = json.loads(done.stdout)["runs"]
         affected = {finding["checker"]: finding["affected"] for finding in run["findings"]}
-        self.affected = affected
+        self.affected, self.run = affected, run
         return Result(run["ruling"], affected["missing_charge"], affected["extra_charge"])
 
     def count(self, system: str) -> tuple[int, int]:

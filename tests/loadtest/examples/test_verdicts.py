@@ -1,9 +1,12 @@
 """Each old system fails, each new one passes, and Kessai counts what the servers recorded."""
 
+import csv
+import json
 import re
 
 import pytest
 
+from tests.compatibility.command_line import kessai
 from tests.loadtest.examples.copies import Copy, Result
 
 PASSED = Result("pass", lost=0, duplicate=0)
@@ -46,12 +49,16 @@ def test_http_partition_loses_payments_only_with_asynchronous_replication(tmp_pa
 
 # Not in CI: on a very slow machine, the primary could discard its payments before they are listed.
 @pytest.mark.soak
-def test_weak_health_check_passes_although_payments_are_lost(tmp_path):
+def test_loss_behind_a_weak_health_check_is_found_by_a_later_listing(tmp_path):
     copy = Copy("http", tmp_path / "http")
     with copy.up():
         assert copy.drill("partition.toml", "weak") == PASSED
         lost, _ = copy.count("old")
-        assert lost > 0
+        later = kessai(
+            "verify", copy.run["evidence"], "--system", copy.folder / "weak.py", "--json"
+        )
+        assert later.exit_code == 1
+        assert sum(each["payments"] for each in json.loads(later.stdout)["losses"]) == lost > 0
 
 
 @pytest.mark.soak
@@ -77,3 +84,29 @@ def test_patroni_failover_loses_payments_only_with_asynchronous_replication(tmp_
         for system in ("old", "new"):
             logs = (copy.folder / "state" / "log").glob(f"{system}-*.log")
             assert any("promoted self to leader" in log.read_text() for log in logs)
+
+
+@pytest.mark.soak(ci=True)
+def test_hasty_cutover_loses_what_only_one_database_has_and_the_careful_one_passes(tmp_path):
+    import psycopg
+
+    copy = Copy("cutover", tmp_path / "cutover")
+
+    def read_ids(name):
+        state = copy.folder / "state"
+        port, password = ((state / each).read_text() for each in (f"{name}.port", "password"))
+        with psycopg.connect(f"postgresql://postgres:{password}@127.0.0.1:{port}/{name}") as db:
+            return {id_ for (id_,) in db.execute("SELECT id FROM charges")}
+
+    with copy.up():
+        assert copy.drill("rehearsal.toml", "careful") == PASSED
+        assert copy.count("service") == (0, 0)
+        hasty = copy.drill("rehearsal.toml", "hasty")
+        assert hasty == Result("fail", *copy.count("service"))
+        old, new = read_ids("old"), read_ids("new")
+    with open(f"{copy.run['evidence']}/wrong-payments.csv", encoding="utf-8-sig") as file:
+        rows = {(row["id"], row["command"], row["note"]) for row in csv.DictReader(file)}
+    assert rows == {(id_, "cutover", "old") for id_ in old - new} | {
+        (id_, "rollback", "new") for id_ in new - old
+    }
+    assert min(each["lost"] for each in copy.run["operations"]) > 0

@@ -1,0 +1,1 @@
+"""A live service moves to a new PostgreSQL database by logical replication, and back."""
