@@ -51,15 +51,17 @@ class WrongPayment(NamedTuple):
 class Loss:
     """The payments of one command for which too little was booked, or else too much.
 
-    `total` adds up the differences. `from_s` and `to_s` are when the first and the last customer
-    were told, from the start of `command`, or of the load if there was none. They are None for ids
-    that were never sent. `note` is the one that nearly all of their replies had.
+    `total` adds up the differences. `is_whole`: each was lost or repeated, and none had just a
+    wrong amount. `from_s` and `to_s` are when the first and the last customer were told, from the
+    start of `command`, or of the load if there was none. They are None if no customer was told.
+    `note` is the one that nearly all of their replies had.
     """
 
     is_short: bool
     is_refund: bool
     payments: int
     total: int
+    is_whole: bool
     from_s: float | None
     to_s: float | None
     command: str = ""
@@ -105,6 +107,7 @@ def _distance_ms(command: CommandSpan, at_ms: float | None) -> float:
 class _Tally:
     payments: int = 0
     total: int = 0
+    is_whole: bool = True
     from_ms: float = math.inf
     to_ms: float = -math.inf
     notes: Counter[str] = field(default_factory=Counter)
@@ -112,6 +115,7 @@ class _Tally:
     def add(self, balance: Balance) -> None:
         self.payments += 1
         self.total += abs(balance.excess)
+        self.is_whole &= _name_problem(balance) in ("lost", "duplicate")
         if balance.told_ms is not None:
             self.from_ms = min(self.from_ms, balance.told_ms)
             self.to_ms = max(self.to_ms, balance.told_ms)
@@ -137,6 +141,7 @@ def explain(
             is_refund=is_refund,
             payments=tally.payments,
             total=tally.total,
+            is_whole=tally.is_whole,
             from_s=_count_seconds(command.from_ms, tally.from_ms),
             to_s=_count_seconds(command.from_ms, tally.to_ms),
             command=command.name,

@@ -169,6 +169,8 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
             Bar(each.from_s, each.until_s, each.kind, word(each.kind)) for each in timeline.modes
         )
         yield Lane(word("lane_mode"), tuple(stood))
+    is_planned = all(each.kind == OPERATION for each in timeline.faults)
+    name = word("lane_operations" if is_planned else "lane_faults")
     for number, spans in enumerate(_pack_into_rows(timeline)):
         done = (
             Bar(
@@ -179,7 +181,7 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
             )
             for each in spans
         )
-        yield Lane(BilingualText("", "") if number else word("lane_faults"), tuple(done))
+        yield Lane(BilingualText("", "") if number else name, tuple(done))
     for (kind, _), marks in groupby(timeline.marks, lambda mark: (mark.kind, mark.who)):
         bars = (
             Bar(each.from_s, each.until_s, f"mark_{kind}", same(each.who or f"{each.payments:,}"))

@@ -39,7 +39,9 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
         *_describe_customers(verdict),
     ]
     if verdict.course.needed_repair:
-        remarks.append(word("needed_repair"))
+        impact, figures = verdict.impact, verdict.figures
+        is_partial = impact and figures and impact.exceeds(figures.longest_gap_ms)
+        remarks.append(word("some_needed_repair" if is_partial else "needed_repair"))
     return paragraph([text, *remarks, filled("charges_are", describe_listing(verdict.listing))])
 
 

@@ -24,8 +24,8 @@ def describe_affected(impact: Impact, downtime_ms: float) -> BilingualText:
     """Say how many customers could not pay, and for how long if that is not the downtime."""
     if not impact.affected:
         return BilingualText(
-            f"none of {count_of(impact.customers, 'customer')} was affected",
-            f"顧客 {impact.customers:,} 人に影響はありません",
+            f"none of {count_of(impact.customers, 'customer')} was turned away or kept waiting",
+            f"顧客 {impact.customers:,} 人に決済の拒否や待ちはありません",
         )
     en = f"{impact.affected:,} of {count_of(impact.customers, 'customer')} could not pay"
     ja = f"顧客 {impact.customers:,} 人中 {impact.affected:,} 人が"

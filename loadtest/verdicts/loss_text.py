@@ -14,11 +14,11 @@ _TOLD: Final = 2
 
 _IN_FLIGHT_S: Final = 0.2
 
-_HARMS: Final = {
-    (True, False): ("payment", "{} lost or short, by {:,} in total", "決済 {} 件が計 {:,} 不足"),
-    (True, True): ("refund", "{} lost or short, by {:,} in total", "返品 {} 件が計 {:,} 不足"),
-    (False, False): ("payment", "{} overcharged, by {:,} in total", "決済 {} 件が計 {:,} 過大"),
-    (False, True): ("refund", "{} overpaid, by {:,} in total", "返品 {} 件が計 {:,} 過大"),
+_HARMS: Final = {  # by `is_short` and `is_refund`
+    (True, False): ("lost payment", "undercharged payment", "決済 {} 件が計 {:,} 不足"),
+    (True, True): ("lost refund", "underpaid refund", "返品 {} 件が計 {:,} 不足"),
+    (False, False): ("duplicate charge", "overcharged payment", "決済 {} 件が計 {:,} 過大"),
+    (False, True): ("duplicate refund", "overpaid refund", "返品 {} 件が計 {:,} 過大"),
 }
 
 _LAGGED: Final = BilingualText(
@@ -34,8 +34,8 @@ _DISCARDED: Final = BilingualText(
     "引き継ぎの後にその書き込みが破棄されたことを示します。",
 )
 _LEFT_BEHIND: Final = BilingualText(
-    "They were approved around the operation. That usually means that the old system still took "
-    "payments after its last copy to the new one. Stop its writes, wait for the copy, then switch.",
+    "They were approved around the operation. That usually means that the source still took "
+    "payments after its last copy to the target. Stop its writes, wait for the copy, then switch.",
     "作業の前後に承認された決済です。多くは、最後のコピーの後も移行元が決済を受け付けたことを示します。"
     "書き込みを止め、コピーの完了を待ってから切り替えてください。",
 )
@@ -56,12 +56,15 @@ def describe_losses(losses: Sequence[Loss]) -> Iterator[BilingualText]:
 
 def describe_loss(loss: Loss) -> BilingualText:
     """Give a group's size, sum, window and server in one sentence."""
-    noun, en, ja = _HARMS[loss.is_short, loss.is_refund]
-    is_one = loss.payments == 1
-    en = en.format(f"{count_of(loss.payments, noun)} {'is' if is_one else 'are'}", loss.total)
+    whole, partial, ja = _HARMS[loss.is_short, loss.is_refund]
+    en = count_of(loss.payments, whole if loss.is_whole else partial)
+    en += f", {loss.total:,} {'short' if loss.is_short else 'too much'} in total,"
     ja = ja.format(f"{loss.payments:,}", loss.total) + "です"
     if loss.from_s is None or loss.to_s is None:
-        return BilingualText(f"{en}, under ids that were never sent.", f"{ja}（未送信の ID）。")
+        return BilingualText(
+            f"{en} had no answer, or an id that was never sent.",
+            f"{ja}（未応答または未送信の ID）。",
+        )
     when = _describe_window(loss, loss.from_s, loss.to_s)
     verb = "approved" if loss.is_short else "answered"
     server = server_ja = ""
@@ -72,7 +75,7 @@ def describe_loss(loss: Loss) -> BilingualText:
             f"、「{loss.note}」が {loss.with_note:,} 件",
         )
     return BilingualText(
-        f"{en}; {'it was' if is_one else 'they were'} {verb}{server} {when.en}.",
+        f"{en} {'was' if loss.payments == 1 else 'were'} {verb}{server} {when.en}.",
         f"{ja}（応答は{when.ja}{server_ja}）。",
     )
 

@@ -58,8 +58,8 @@ def explain(bookings, logged=(), **more):
 def test_sentence_has_the_window_the_sum_and_the_server(lost, window, cause):
     (loss,) = explain(book(without=lost), fault(0, 2, 6))
     assert describe_loss(loss).en == (
-        f"{len(lost)} payments are lost or short, by {100 * len(lost):,} in total; "
-        f'they were approved by "db-1" {window} (it lasted 4.0 s).'
+        f"{len(lost)} lost payments, {100 * len(lost):,} short in total, "
+        f'were approved by "db-1" {window} (it lasted 4.0 s).'
     )
     assert suggest_cause(loss) is cause
 
