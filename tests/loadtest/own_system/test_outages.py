@@ -156,7 +156,8 @@ def test_outage_that_only_the_repair_ends_fails_only_if_a_failover_is_required(p
     assert missed(late.verdict(10, failover=True)) == {Metric.NEEDED_REPAIR}
     verdict = late.verdict(10)
     assert verdict.ruling is Ruling.PASS
-    assert "Nothing took over" in describe_verdict(verdict).en
+    words = "Nothing took over" if shards == 1 else "For some customers, payments resumed only"
+    assert words in describe_verdict(verdict).en
 
 
 def test_evidence_of_format_7_keeps_its_verdict():
