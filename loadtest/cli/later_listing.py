@@ -13,11 +13,10 @@ from rich.text import Text
 from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import print_json, progress_printer
 from deploy.cli.terminal import plain_console
-from deploy.inputs.tables.summary import count_of
 from deploy.inputs.values import InputError
 from deploy.signals import interrupt_on_signals
 from deploy.state import COMMAND, STATE
-from loadtest.checkers import Harm, Verdict, count_harm
+from loadtest.checkers import Verdict
 from loadtest.cli.output import COLOURS, print_finding_with_problems
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.evidence.bundle import EvidenceError
@@ -25,11 +24,10 @@ from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check, display
 from loadtest.reports.junit import load_junit_xml
+from loadtest.reports.later_listing import conclude
 from loadtest.runs.own_system.handle import OwnSystem
-from loadtest.runs.own_system.later_listing import LaterListing, list_later
+from loadtest.runs.own_system.later_listing import list_later
 from loadtest.verdicts.checks import check_finding
-from loadtest.verdicts.loss_text import describe_losses
-from loadtest.verdicts.text import FOLLOW_UP_HARMS, count_follow_up_harms
 
 LISTINGS = STATE / "listings"
 
@@ -52,7 +50,7 @@ def verify_system(run: Path, path: Path, junit: Path | None, *, as_json: bool) -
         raise Interrupted("interrupted; nothing was changed") from None
     except (EvidenceError, InputError, OSError) as problem:
         raise CannotRunError(str(problem)) from problem
-    conclusion = _conclude(result, may_be_cut=system.ignores_prefix)
+    conclusion = conclude(result)
     if junit:
         checks = [display(check_finding(each)) for each in result.findings]
         xml = load_junit_xml(checks, conclusion, time.monotonic() - began_s, name="verify")
@@ -71,30 +69,3 @@ def verify_system(run: Path, path: Path, junit: Path | None, *, as_json: bool) -
         soft_wrap=True,
     )
     return EXIT_CODES[result.ruling]
-
-
-def _conclude(result: LaterListing, *, may_be_cut: bool) -> str:
-    """State a later listing's result in a few sentences."""
-    system, run, findings = result.system, result.run, result.findings
-    if result.has_found_nothing:
-        return f"{system} has none of the payments of {run}. Is it the wrong system?"
-    if result.ruling is Ruling.INCONCLUSIVE:
-        unknown = next(each for each in findings if each.verdict is Verdict.UNKNOWN)
-        return f"No verdict on {run}: {'; '.join((*unknown.notes, *unknown.problems)[:1])}."
-    if result.ruling is Ruling.PASS:
-        payments = count_of(max(each.looked_at for each in findings), "payment")
-        sentences = [f"{system} has the right charge for each of the {payments} of {run}."]
-    else:
-        counts = [
-            count_of(count_harm(findings, Harm.LOST) or 0, "lost payment"),
-            count_of(count_harm(findings, Harm.DUPLICATE) or 0, "duplicate charge"),
-        ]
-        harms = count_follow_up_harms(findings).items()
-        counts += [f"{count:,} {FOLLOW_UP_HARMS[harm].en}" for harm, count in harms if count]
-        sentences = [f"For {run}, {system} has {', '.join(counts)}."]
-        sentences += (each.en for each in describe_losses(result.losses))
-    if result.wrong_in_run or (result.wrong_in_run == 0 and result.ruling is Ruling.FAIL):
-        sentences.append(f"The run itself found {result.wrong_in_run or 'none'} wrong.")
-    if may_be_cut and any(loss.is_short for loss in result.losses):
-        sentences.append("`charges` ignores its prefix, so check that it reads every page.")
-    return " ".join(sentences)

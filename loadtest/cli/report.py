@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -35,7 +35,8 @@ from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.cutover import compare_systems
-from loadtest.reports.model import DrillReport
+from loadtest.reports.later_listing import read_row
+from loadtest.reports.model import DrillReport, ListingRow
 from loadtest.runs.own_system import later_listing
 from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult
 
@@ -100,16 +101,19 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
     """Write an HTML and a JSON report from the evidence of drills or of one load test.
 
     EVIDENCE is a path, a name in the state directory's `evidence`, or `latest`. Runs of one drill
-    are grouped. Two systems of your own are shown side by side, the old one first.
+    are grouped. Two systems of your own are shown side by side, the old one first. The folders
+    of `verify --system` add a row each.
 
     Exit status 0: written; 2: the evidence cannot be read.
     """
     reports: list[DrillReport] = []
+    listings: list[ListingRow] = []
     for name in folders:
         try:
             folder = _folder(name, needs_drill=len(folders) > 1)
             if later_listing.is_later_listing(folder):
-                raise CannotRunError(f"{folder} is a later listing; its result is {VERDICT}")
+                listings.append(read_row(folder))
+                continue
             if is_load_test(folder):
                 if len(folders) > 1:
                     raise CannotRunError(f"{folder} is a load test, which needs its own report")
@@ -119,9 +123,12 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
             reports.append(build(record.read(folder), bundle.altered(folder)))
         except EvidenceError as problem:
             raise CannotRunError(f"cannot be read: {problem}") from problem
+    if not reports:
+        raise CannotRunError("a report shows later listings beside drills; name a drill too")
     columns = tuple(dict.fromkeys(each.system for each in reports)) if by_topology else ()
     is_own = any(each.own_system for each in reports)
-    page.write(compare_systems(reports) if is_own else compare(reports, columns), out)
+    comparison = compare_systems(reports) if is_own else compare(reports, columns)
+    page.write(replace(comparison, listings=tuple(listings)), out)
     content = f"1 drill ({reports[0].folder})" if len(reports) == 1 else f"{len(reports)} drills"
     _announce(out, content, as_json)
 

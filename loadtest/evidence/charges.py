@@ -97,6 +97,14 @@ class Checkpoint(msgspec.Struct, frozen=True):
     commands: int
     until_ms: float
 
+    repeated: dict[str, str] = {}
+    """As in `Listing`, which includes them."""
+
+    def judges(self, balance: Balance) -> bool:
+        """Whether a payment had ended. An authorisation may be captured while the list is read."""
+        has_ended = balance.told_ms is not None and balance.told_ms <= self.until_ms
+        return has_ended and balance.kind is not Kind.AUTHORISATION
+
     @property
     def file_name(self) -> str:
         """The name of its bookings in the evidence."""
@@ -129,6 +137,9 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     """The unanswered attempts, if the list has only references. Their charges cannot be found."""
 
     checkpoints: tuple[Checkpoint, ...] = ()
+
+    strangers: int = 0
+    """The listed rows of other runs, or with unknown references."""
 
 
 NOT_LISTED: Final = Listing(problem="the charges were not listed")
@@ -164,6 +175,20 @@ class Balance:
 
     checkpoint: int | None = None
     """The position of the checkpoint that `booked` is from; None for the last list."""
+
+    right_through: int = 0
+    """The number of the last checkpoint before that which showed it right, from 1."""
+
+    earlier: Balance | None = None
+    """Its balance at the first checkpoint at which it was wrong."""
+
+    @property
+    def faults(self) -> Iterator[Balance]:
+        """Its first wrong balance, and the last one if that is wrong the other way."""
+        if self.earlier:
+            yield self.earlier
+        if self.excess and not (self.earlier and self.earlier.excess * self.excess > 0):
+            yield self
 
     @property
     def excess(self) -> int:
@@ -237,10 +262,7 @@ class _Told(NamedTuple):
 
 
 def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
-    """Yield a balance for every id that a terminal sent or the system listed.
-
-    It is from the first checkpoint at which it was wrong, and otherwise from the last list.
-    """
+    """Yield a balance for every id that a terminal sent or the system listed."""
     scratch = history.scratch
     lists = (charges.bookings, *charges.earlier)
     for calls, listed in zip(
@@ -260,7 +282,7 @@ def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
             repeated = charges.listing.repeated.get(call.id, "")
             references = filter(None, (*call.references, *later.get(call.id, ()), repeated))
             last = _to_balance(call, amounts.pop(call.id, []), tuple(dict.fromkeys(references)))
-            yield _find_earlier_fault(call, charges.listing.checkpoints, earlier) or last
+            yield _add_checkpoints(last, call, charges.listing.checkpoints, earlier)
         for id_, booked in amounts.items():
             yield Balance(id_, "never sent", 0, booked)
 
@@ -272,16 +294,23 @@ def _group_amounts(bookings: Iterable[Booking]) -> dict[str, list[int]]:
     return amounts
 
 
-def _find_earlier_fault(
-    call: _Told, checkpoints: Sequence[Checkpoint], lists: Sequence[dict[str, list[int]]]
-) -> Balance | None:
-    """Return a payment's balance at the first checkpoint at which it had ended, and was wrong."""
+def _add_checkpoints(
+    last: Balance,
+    call: _Told,
+    checkpoints: Sequence[Checkpoint],
+    lists: Sequence[dict[str, list[int]]],
+) -> Balance:
+    """Return a payment's last balance with what the checkpoints showed."""
     for place, (checkpoint, amounts) in enumerate(zip(checkpoints, lists, strict=True)):
-        if call.told_ms is not None and call.told_ms <= checkpoint.until_ms:
-            balance = _to_balance(call, amounts.get(call.id, []), call.references)
-            if balance.excess:
-                return replace(balance, checkpoint=place)
-    return None
+        repeated = checkpoint.repeated.get(call.id, "")
+        references = tuple(dict.fromkeys(filter(None, (*call.references, repeated))))
+        then = _to_balance(call, amounts.get(call.id, []), references)
+        if checkpoint.judges(then) and then.excess and not last.earlier:
+            then = replace(then, checkpoint=place, right_through=last.right_through)
+            last = replace(last, earlier=then, right_through=place + 1)
+        elif not then.excess and (then.booked or checkpoint.judges(then)):
+            last = replace(last, right_through=place + 1)
+    return last
 
 
 def _to_balance(call: _Told, booked: list[int], references: tuple[str, ...]) -> Balance:
@@ -356,8 +385,9 @@ def find_wrong(
     for balance in list_balances(history, charges):
         if balance.kind in kinds:
             looked_at += balance.due != 0 or not is_short
-            if balance.excess < 0 if is_short else balance.excess > 0:
-                problems.add(str(balance))
+            for fault in balance.faults:
+                if (fault.excess < 0) == is_short:
+                    problems.add(str(fault))
     return Found(looked_at, problems.first, problems.count)
 
 

@@ -1,7 +1,7 @@
 """Explains the wrong charges of a user's own system: when, how much, and by which server.
 
 Each wrong payment belongs to one of the drill's commands. That is the nearest in time, among those
-which ran between the last list of charges that could not blame it and the first that does.
+which ran between the last list of charges that showed it right and the first that blames it.
 """
 
 from __future__ import annotations
@@ -62,6 +62,7 @@ class Loss:
     payments: int
     total: int
     is_whole: bool
+    is_approved: bool
     from_s: float | None
     to_s: float | None
     command: str = ""
@@ -88,15 +89,14 @@ def list_wrong(
     """Yield each wrong payment, in no particular order; none if the charges are unknown."""
     if charges is None or charges.listing.problem:
         return
-    bounds = [0, *(each.commands for each in charges.listing.checkpoints), len(commands)]
-    for balance in list_balances(history, charges):
-        if balance.excess:
-            place = len(bounds) - 2 if balance.checkpoint is None else balance.checkpoint
-            distances = {
-                number: _distance_ms(commands[number], balance.told_ms)
-                for number in range(bounds[place], bounds[place + 1])
-            }
-            yield WrongPayment(balance, min(distances, key=distances.__getitem__, default=None))
+    bounds = [0, *(each.commands for each in charges.listing.checkpoints)]
+    for fault in (fault for each in list_balances(history, charges) for fault in each.faults):
+        end = len(commands) if fault.checkpoint is None else bounds[fault.checkpoint + 1]
+        distances = {
+            number: _distance_ms(commands[number], fault.told_ms)
+            for number in range(min(bounds[fault.right_through], max(0, end - 1)), end)
+        }
+        yield WrongPayment(fault, min(distances, key=distances.__getitem__, default=None))
 
 
 def _distance_ms(command: CommandSpan, at_ms: float | None) -> float:
@@ -108,6 +108,7 @@ class _Tally:
     payments: int = 0
     total: int = 0
     is_whole: bool = True
+    is_approved: bool = True
     from_ms: float = math.inf
     to_ms: float = -math.inf
     notes: Counter[str] = field(default_factory=Counter)
@@ -116,6 +117,7 @@ class _Tally:
         self.payments += 1
         self.total += abs(balance.excess)
         self.is_whole &= _name_problem(balance) in ("lost", "duplicate")
+        self.is_approved &= balance.told == "approved"
         if balance.told_ms is not None:
             self.from_ms = min(self.from_ms, balance.told_ms)
             self.to_ms = max(self.to_ms, balance.told_ms)
@@ -126,7 +128,7 @@ class _Tally:
 def explain(
     wrong: Iterable[WrongPayment], commands: Sequence[CommandSpan], began_ms: float
 ) -> tuple[Loss, ...]:
-    """Group wrong payments by their command and harm, the largest group first."""
+    """Group wrong payments by their command and harm, in the order of the commands."""
     tallies: dict[tuple[int | None, bool, bool], _Tally] = {}
     for balance, number in wrong:
         key = number, balance.excess < 0, balance.kind is Kind.REFUND
@@ -142,6 +144,7 @@ def explain(
             payments=tally.payments,
             total=tally.total,
             is_whole=tally.is_whole,
+            is_approved=tally.is_approved,
             from_s=_count_seconds(command.from_ms, tally.from_ms),
             to_s=_count_seconds(command.from_ms, tally.to_ms),
             command=command.name,
@@ -152,7 +155,7 @@ def explain(
             with_note=with_note if is_shared else 0,
         )
         losses.append(loss)
-    losses.sort(key=lambda e: (-e.payments, e.command_number or 0, e.is_refund, not e.is_short))
+    losses.sort(key=lambda e: (e.command_number or 0, e.is_refund, not e.is_short))
     return tuple(losses)
 
 

@@ -266,6 +266,17 @@ class UpgradeSummary:
 
 
 @dataclass(frozen=True, slots=True)
+class ListingRow:
+    """The result of `kessai verify RUN --system FILE`. `altered` is as in `DrillReport`."""
+
+    folder: str
+    started_at: str
+    ruling: Ruling
+    conclusion: str
+    altered: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Comparison:
     """A table of drills by topology: one column for an overview, two for before and after.
 
@@ -275,6 +286,7 @@ class Comparison:
     columns: tuple[str, ...]
     lines: tuple[ComparisonRow, ...]
     renewal: UpgradeSummary | None = None
+    listings: tuple[ListingRow, ...] = ()
 
     @property
     def is_cutover(self) -> bool:

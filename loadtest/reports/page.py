@@ -36,7 +36,9 @@ _SHOWN: Final = 10
 def html(comparison: Comparison) -> str:
     """Render the HTML report: an overview if there are several drills, then each drill."""
     counts = Counter(report.ruling for report in comparison.reports)
-    judged = counts if comparison.renewal is None else _new_system_verdicts(comparison)
+    listed = Counter(each.ruling for each in comparison.listings)
+    counts += listed
+    judged = counts if comparison.renewal is None else _new_system_verdicts(comparison) + listed
     return (
         environment()
         .get_template("page.html")
@@ -44,6 +46,7 @@ def html(comparison: Comparison) -> str:
             comparison=comparison,
             reports=comparison.reports,
             passed=counts[Ruling.PASS],
+            judged=counts.total(),
             worst=worst(judged),
             systems=_first_report_per_topology(comparison),
         )

@@ -15,8 +15,8 @@ _TOLD: Final = 2
 _IN_FLIGHT_S: Final = 0.2
 
 _HARMS: Final = {  # by `is_short` and `is_refund`
-    (True, False): ("lost payment", "undercharged payment", "決済 {} 件が計 {:,} 不足"),
-    (True, True): ("lost refund", "underpaid refund", "返品 {} 件が計 {:,} 不足"),
+    (True, False): ("lost payment", "lost or undercharged payment", "決済 {} 件が計 {:,} 不足"),
+    (True, True): ("lost refund", "lost or underpaid refund", "返品 {} 件が計 {:,} 不足"),
     (False, False): ("duplicate charge", "overcharged payment", "決済 {} 件が計 {:,} 過大"),
     (False, True): ("duplicate refund", "overpaid refund", "返品 {} 件が計 {:,} 過大"),
 }
@@ -49,9 +49,12 @@ _REPEATED: Final = BilingualText(
 
 def describe_losses(losses: Sequence[Loss]) -> Iterator[BilingualText]:
     """Yield a sentence for each of the largest groups, and one that counts the rest."""
-    yield from map(describe_loss, losses[:_TOLD])
-    if rest := sum(loss.payments for loss in losses[_TOLD:]):
-        yield BilingualText(f"The report has {rest:,} more.", f"ほかに {rest:,} 件あります。")
+    largest = sorted(losses, key=lambda loss: -loss.payments)[:_TOLD]
+    yield from (describe_loss(loss) for loss in losses if loss in largest)
+    if rest := sum(loss.payments for loss in losses if loss not in largest):
+        yield BilingualText(
+            f"There {'is' if rest == 1 else 'are'} {rest:,} more.", f"ほかに {rest:,} 件あります。"
+        )
 
 
 def describe_loss(loss: Loss) -> BilingualText:
@@ -66,7 +69,7 @@ def describe_loss(loss: Loss) -> BilingualText:
             f"{ja}（未応答または未送信の ID）。",
         )
     when = _describe_window(loss, loss.from_s, loss.to_s)
-    verb = "approved" if loss.is_short else "answered"
+    verb = "approved" if loss.is_approved else "answered"
     server = server_ja = ""
     if loss.note:
         share = "" if loss.with_note == loss.payments else f" ({loss.with_note:,} of them)"

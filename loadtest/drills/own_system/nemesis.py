@@ -18,7 +18,7 @@ from deploy.clusters.clock import Clock
 from loadtest.drills.faults import Fault
 from loadtest.drills.own_system.commands import UserCommands, describe_status
 from loadtest.drills.own_system.health import TIMES, Check
-from loadtest.drills.own_system.operations import Operations
+from loadtest.drills.own_system.operations import Operations, describe_done_already
 from loadtest.drills.own_system.shell import Guardian
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, Observed, Stopped
 from loadtest.runs.own_system.handle import OwnSystem
@@ -98,7 +98,9 @@ class CommandNemesis:
         if commands.active and not self._commands.create_check(commands.active).settles(
             succeeds=False, within_s=_READY_WITHIN_S
         ):
-            raise DrillFailed(f"`active` of {name} succeeds before `inject`; it must fail then")
+            if not commands.repair:
+                raise DrillFailed(describe_done_already(name))
+            raise DrillFailed(f"`active` of {name} succeeds before the fault; it must fail then")
 
     def inject(self, fault: Fault) -> None:
         """Break a healthy system, and wait until `inject` has exited. Raises `DrillFailed`."""

@@ -40,7 +40,7 @@ class Operations:
         commands, within_s = self._commands, self._commands.recover_s
         active = commands.create_check(texts.active) if texts.active else None
         if active and not active.settles(succeeds=False, within_s=0):
-            raise DrillFailed(f"`active` of {name} succeeds already, so {name} was not started")
+            raise DrillFailed(describe_done_already(name))
         self._log.add(Injected(number, OPERATION, (name,), lasts=False))
         self.unfinished = f"{name} continues in the background; check that it succeeds"
         guardian = commands.shell.operate(texts.inject, within_s=within_s)
@@ -74,8 +74,13 @@ class Operations:
         running.guardian.repair()
         self._log.add(Operated(running.number, running.name, has_succeeded=status == 0))
         if status == 0:
-            self.unfinished = f"{running.name} has run, but its result was not checked"
+            self.unfinished = f"`inject` of {running.name} exited with 0; check the system by hand"
             return ""
         failure = self._commands.describe_failure("inject", running.name, status)
         self.unfinished = f"{failure}, so {running.name} may be half done"
         return self.unfinished
+
+
+def describe_done_already(name: str) -> str:
+    """Say why an operation is not started whose `active` succeeds."""
+    return f"`active` of {name} succeeds already; undo {name} first, or correct `active`"

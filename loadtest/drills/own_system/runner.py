@@ -23,14 +23,15 @@ from loadtest.drills.steps.base import Step
 from loadtest.evidence.charges import Checkpoint, SystemFile
 from loadtest.evidence.events import EventLog, OperationsPlanned, SituationsPlanned, Stopped
 from loadtest.evidence.losses import list_commands
-from loadtest.evidence.operations import list_states
+from loadtest.evidence.operations import State, list_states
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.plots import PLOTS
 from loadtest.load.own_system.environment import open_log
 from loadtest.load.own_system.offer import list_methods, list_situations
 from loadtest.load.plan import LoadPlan, Progress, new_tag
+from loadtest.runs.own_system.checkpoint import save_checkpoint
 from loadtest.runs.own_system.handle import OwnSystem, close_log, log_path
-from loadtest.runs.own_system.listing import save_charges, save_checkpoint, skip_charges
+from loadtest.runs.own_system.listing import save_charges, skip_charges
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.seal import write_json
 from loadtest.runs.watch import DrillFailed
@@ -105,9 +106,13 @@ class SystemDrillRunner(DrillRunner):
     def describe_remaining_fault(self) -> str:
         """Say what is known about the fault of an interrupted run; "" if it had none."""
         if states := list_states(self._log.events):
-            said = [f"{name}: {state.replace('-', ' ')}" for name, state in states]
-            said += filter(None, [self._nemesis.operations.unfinished, self._describe_fault()])
-            return "; ".join(said)
+            done, left = (
+                ", ".join(name for name, state in states if state is wanted)
+                for wanted in (State.DONE, State.NOT_STARTED)
+            )
+            said = done and f"done: {done}", self._nemesis.operations.unfinished
+            rest = left and f"not started: {left}", self._describe_fault()
+            return "; ".join(filter(None, (*said, *rest, "no charge was judged")))
         if not (text := self._describe_fault()) and not self.is_healthy and self._nemesis.has_begun:
             return "`repair` has run, but neither health nor charges were checked"
         return text
@@ -165,7 +170,9 @@ class SystemDrillRunner(DrillRunner):
         due_ms = ended_ms + 1000 * (system.patience_s + _JUDGED_AFTER_S)
         self._load.hold(max(0.0, due_ms - self._clock.now_ms()) / 1000)
         try:
-            self._checkpoints.append(save_checkpoint(system, self.folder, self._tag, earlier))
+            checked = self._checkpoints[-1].commands if self._checkpoints else 0
+            checkpoint = save_checkpoint(system, self.folder, self._tag, self._log, checked)
+            self._checkpoints.append(checkpoint)
         except (InputError, HistoryError) as problem:  # no reason to leave out a rollback
             self._log.add(Stopped(f"the charges before {name} are unknown: {problem}"))
 
@@ -203,6 +210,9 @@ class SystemDrillRunner(DrillRunner):
             period_s = self._load_began_s, time.time()
             plots = [fetch_plot(settings, query, *period_s) for query in list_queries(settings)]
             write_json(self.folder / PLOTS, plots)
+            for plot in plots:
+                if not plot.lines:
+                    self._log.note(f"warning: the report cannot draw {plot.query}", plot.remark)
         self.is_healthy = self._nemesis.await_rest()
         if name := self._nemesis.unrepaired:
             skip_charges(self.folder, f"{name} was not repaired", self._log, repair_failed=True)

@@ -30,7 +30,7 @@ def fetch_plot(settings: PrometheusSettings, query: str, since_s: float, until_s
         found = PrometheusClient(settings.url).query_range(
             query, math.ceil(since_s), math.floor(until_s), step_s
         )
-        lines = [line for line in map(_to_line, found) if line.points]
+        lines = [line for each in found if (line := _to_line(each, found)).points]
     except (NoData, ValueError) as problem:
         return Plot(query, remark=str(problem))
     lines.sort(key=lambda line: -max(value for _, value in line.points))
@@ -40,7 +40,12 @@ def fetch_plot(settings: PrometheusSettings, query: str, since_s: float, until_s
     return Plot(query, tuple(lines[:_MAX_LINES]), remark)
 
 
-def _to_line(series: Series) -> PlotLine:
-    labels = (f"{name}={value}" for name, value in series.metric.items() if name != "__name__")
+def _to_line(series: Series, found: list[Series]) -> PlotLine:
+    """Convert a series, and keep only the labels that tell it from the others."""
+    labels = (
+        f"{name}={value}"
+        for name, value in series.metric.items()
+        if any(other.metric.get(name) != value for other in found)
+    )
     points = ((at_s, float(value)) for at_s, value in series.values)
     return PlotLine(", ".join(labels), tuple(each for each in points if math.isfinite(each[1])))

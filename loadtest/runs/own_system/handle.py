@@ -45,8 +45,10 @@ class OwnSystem:
     lists_references: bool = False
     """Whether `charges` has listed the system's own ids in place of Kessai's."""
 
+    usual_strangers: int = 0
+    """How many `strangers` a list had before the payments that are to be checked."""
+
     _latest_list: probe.Answer | None = None
-    _rows_before_load: int = 0
     _trial_references: dict[str, str] = field(default_factory=dict)
     _trial_prefix: str = ""
     _trial_due: dict[str, int] = field(default_factory=dict)
@@ -113,12 +115,12 @@ class OwnSystem:
                 "no variable that pay has set; to be given each id, write look_up instead"
             )
         if latest := self._latest_list:
-            self._rows_before_load = latest.ignored + latest.by_reference
+            self.usual_strangers = latest.ignored + latest.by_reference
 
     @property
-    def lists_new_strangers(self) -> bool:
-        """Whether the latest list has more rows that Kessai cannot place than before the load."""
-        return self._latest_list is not None and self._latest_list.ignored > self._rows_before_load
+    def strangers(self) -> int:
+        """How many rows of the latest list belong to no payment that was asked for."""
+        return self._latest_list.ignored if self._latest_list else 0
 
     def has_lost_trial(self) -> bool:
         """Whether the trial's charges, which were once listed rightly, are wrong now."""

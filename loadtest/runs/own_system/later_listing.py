@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from deploy.inputs.values import InputError
-from loadtest.checkers import Finding, Harm, Verdict, combine_verdicts, count_harm, run_checkers
+from loadtest.checkers import Finding, Verdict, combine_verdicts, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.request import JST
@@ -59,7 +59,7 @@ class _SealedFindings(msgspec.Struct):
 class LaterListing:
     """The content of its `verdict.json`.
 
-    `wrong_in_run` counts the lost and duplicate payments of the run's own verdict, if it has them.
+    `wrong_in_run` counts the wrong payments of the run's own verdict, if it has them.
     """
 
     ruling: Ruling
@@ -86,7 +86,7 @@ def list_later(
         raise InputError(f"{system.file.path} needs a method charges or look_up")
     history = _scan(run)
     started = datetime.datetime.now(JST)
-    folder = create_evidence_folder(parent, started, "listing")
+    folder = create_evidence_folder(parent, started, f"listing-of-{run.name}")
     try:
         say(f"listing the charges of {run.name} in {system.file.name}, until two lists agree")
         write_json(folder / _SOURCE, _Source(str(run), bundle.digest(run / bundle.MANIFEST)))
@@ -149,6 +149,8 @@ def _read_listing(run: Path) -> Listing:
     """Return how an intact run on an own system was listed. Raises `EvidenceError`."""
     if is_later_listing(run):
         raise EvidenceError(f"{run} is a later listing; name the run that sent the payments")
+    if run.is_dir() and not (run / bundle.MANIFEST).exists():
+        raise EvidenceError(f"{run} is still running, or was interrupted before its verdict")
     if altered := bundle.altered(run):
         name, how = next(iter(altered.items()))
         raise EvidenceError(f"{run}: {name} is {how} since the run; see `kessai verify {run.name}`")
@@ -181,7 +183,7 @@ def _evaluate(folder: Path, run: Path, history: History) -> LaterListing:
     ruling = _RULINGS.get(combine_verdicts(findings), Ruling.INCONCLUSIVE)
     began_ms = min((mark.at_ms for mark in history.marks), default=0.0)
     in_run = bundle.read_json(run / VERDICT, _SealedFindings).findings
-    counts = [count_harm(in_run, harm) for harm in (Harm.LOST, Harm.DUPLICATE)]
+    was_checked = combine_verdicts(in_run) is not Verdict.UNKNOWN
     is_wrong = ruling is Ruling.FAIL
     return LaterListing(
         ruling=ruling,
@@ -192,5 +194,5 @@ def _evaluate(folder: Path, run: Path, history: History) -> LaterListing:
         losses=losses.explain_run(history, evidence.charges, _events(run), began_ms)
         if is_wrong
         else (),
-        wrong_in_run=None if None in counts else sum(filter(None, counts)),
+        wrong_in_run=sum(each.affected for each in in_run) if was_checked else None,
     )

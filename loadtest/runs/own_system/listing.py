@@ -55,6 +55,8 @@ from loadtest.load.own_system.provoker import LOST
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.seal import write_json
 
+TRIAL_LOST: Final = "the trial payment from before the drill has lost its right charge"
+
 _MAX_FAILURES: Final = 3
 
 _REPEATS_PER_FAULT: Final = 20
@@ -85,9 +87,14 @@ def save_charges(
     since_ms = max(repairs_ms, default=now_ms())
     log.note("listing the charges until two lists agree")
     try:
-        reader = _Reader(system, history_file.scan(folder), tag[:PREFIX_LENGTH], folder / CHARGES)
+        reader = ChargeReader(
+            system, history_file.scan(folder), tag[:PREFIX_LENGTH], folder / CHARGES
+        )
+        for checkpoint in checkpoints:
+            reader.repeated |= checkpoint.repeated
         reader.read_until_settled()
-        repeated = reader.repeat_across_faults(log) if repeats else {}
+        if repeats:
+            reader.repeat_across_faults(log, checkpoints[-1].commands if checkpoints else 0)
     except (InputError, history_file.HistoryError) as problem:
         (folder / CHARGES).unlink(missing_ok=True)
         skip_charges(folder, str(problem), log)
@@ -98,37 +105,24 @@ def save_charges(
         lists=reader.lists,
         after_s=after_s,
         since=since,
-        repeated=repeated,
+        repeated=reader.repeated,
         kinds=reader.kinds,
         unseen=reader.count_unseen(),
         checkpoints=tuple(checkpoints),
+        strangers=system.strangers,
     )
     write_json(folder / LISTING, listing)
     log.note(f"listed {listing.bookings:,} bookings")
     has_commands = any(isinstance(event, Injected) for event in log.events)
     if repeats and has_commands and not reader.is_wrong and system.has_lost_trial():
-        log.add(CheckFailed("the trial payment from before the drill has lost its right charge"))
-
-
-def save_checkpoint(system: OwnSystem, folder: Path, tag: str, commands: int) -> Checkpoint:
-    """Write one list under load, after so many `commands`. Raises `InputError` and `OSError`.
-
-    It cannot wait until lists agree, so it judges only payments that ended `patience_s` earlier.
-    """
-    checkpoint = Checkpoint(commands, round(now_ms() - 1000 * system.patience_s, 3))
-    out = folder / checkpoint.file_name
-    try:
-        _Reader(system, history_file.scan(folder), tag[:PREFIX_LENGTH], out).read()
-    except BaseException:
-        out.unlink(missing_ok=True)
-        raise
-    return checkpoint
+        log.add(CheckFailed(TRIAL_LOST))
 
 
 def list_again(system: OwnSystem, history: History, earlier: Listing, folder: Path) -> Listing:
     """Do steps 1 to 3 for an earlier run, without sending anything. Raises `InputError`."""
     prefix = payment_id(history.intents[0].key)[:PREFIX_LENGTH]
-    reader = _Reader(system, history, prefix, folder / CHARGES, earlier)
+    system.usual_strangers = 0 if earlier.unseen else earlier.strangers
+    reader = ChargeReader(system, history, prefix, folder / CHARGES, earlier)
     reader.read_until_settled()
     return Listing(
         bookings=reader.digest[0],
@@ -136,8 +130,8 @@ def list_again(system: OwnSystem, history: History, earlier: Listing, folder: Pa
         since="run",
         repeated=earlier.repeated,
         kinds=reader.kinds,
-        # Without a list from before the run, only the run itself can tell that none is hidden.
-        unseen=reader.count_unseen() if earlier.unseen or earlier.problem else 0,
+        unseen=reader.count_unseen(),
+        strangers=system.strangers,
     )
 
 
@@ -147,10 +141,11 @@ def skip_charges(folder: Path, problem: str, log: EventLog, *, repair_failed: bo
     log.note("the charges are unknown", problem)
 
 
-class _Reader:
+class ChargeReader:
     """Reads lists into the file `out`. Its methods raise `InputError`.
 
-    `earlier` is the run's own listing, if the run is over. No trial is sent then.
+    `earlier` is the run's own listing, if the run is over. No trial is sent then. `repeated` has
+    the reference of each repeat, by its id.
     """
 
     def __init__(
@@ -170,7 +165,7 @@ class _Reader:
         self.lists = 0
         self.read_at_ms = self._changed_at_ms = now_ms()
         self._is_repeat_unanswered = self.is_wrong = False
-        self._repeated = earlier.repeated if earlier else {}
+        self.repeated = dict(earlier.repeated) if earlier else {}
         self._waits_left_s = 0.0
 
     def read_until_settled(self) -> None:
@@ -181,37 +176,39 @@ class _Reader:
             if self._read_again() and self._is_final():
                 return
 
-    def repeat_across_faults(self, log: EventLog) -> dict[str, str]:
-        """Do step 4, and return the reference of each repeat by its id."""
+    def repeat_across_faults(self, log: EventLog, checked: int) -> None:
+        """Do step 4 for the commands after the first `checked`."""
         faults_ms = [event.at_ms for event in log.events if isinstance(event, Injected)]
-        if not self._system.file.sends_again or not (payments := self._choose_repeats(faults_ms)):
-            return {}
-        log.note(f"sending {len(payments)} payments from before the fault again")
-        first = self._out.read_bytes(), self.digest, self.read_at_ms
+        if not (payments := self.choose_repeats(faults_ms[checked:])):
+            return
+        log.note(f"sending {len(payments)} earlier payments again")
+        first = self._out.read_bytes(), self.digest, self.read_at_ms, dict(self.repeated)
         is_first_wrong = self.is_wrong
         try:
-            return self._send_and_read(payments)
+            self.send_again(payments)
+            self._read_after_repeats()
         except InputError as problem:
             if not is_first_wrong:
                 raise
             log.note("keeping the first list, which already breaks the rule", str(problem))
-            content, self.digest, self.read_at_ms = first
+            content, self.digest, self.read_at_ms, self.repeated = first
             self._out.write_bytes(content)
-            return {}
 
-    def _send_and_read(self, payments: list[Payment]) -> dict[str, str]:
+    def send_again(self, payments: list[Payment]) -> None:
+        """Send each payment once more."""
         replies = self._system.send_again(payments)
         self._is_repeat_unanswered = Outcome.UNKNOWN in {each.outcome for each in replies.values()}
-        self._repeated = {
+        self.repeated |= {
             id_: reply.reference if reply.outcome is Outcome.APPROVED else ""
             for id_, reply in replies.items()
         }
+
+    def _read_after_repeats(self) -> None:
         self._changed_at_ms = now_ms()
         self._waits_left_s = math.inf
         # If an approved repeat has changed nothing by now, there is nothing to wait for.
         if self._is_repeat_unanswered or not (self._read_again() and self._read_again()):
             self.read_until_settled()
-        return self._repeated
 
     @property
     def kinds(self) -> tuple[Kind, ...]:
@@ -221,7 +218,8 @@ class _Reader:
 
     def count_unseen(self) -> int:
         """Count the attempts whose charges a list of references cannot show."""
-        if not (self._system.lists_references and self._system.lists_new_strangers):
+        system = self._system
+        if not (system.lists_references and system.strangers > system.usual_strangers):
             return 0
         exchanges = (last.exchange for _, last in self._history.calls() if last and last.exchange)
         return self._is_repeat_unanswered + sum(exchange.unanswered for exchange in exchanges)
@@ -230,7 +228,7 @@ class _Reader:
         """Yield each reference with its payment's id, if the system may list references."""
         if self._may_send and not self._system.lists_references:  # the trial has shown it
             return
-        yield from ((reference, id_) for id_, reference in self._repeated.items() if reference)
+        yield from ((reference, id_) for id_, reference in self.repeated.items() if reference)
         # A later pair wins, and a capture may have its authorisation's reference.
         for is_authorisation in (True, False):
             for intent, last in self._history.calls():
@@ -241,15 +239,16 @@ class _Reader:
                     )
                     yield from ((reference, id_) for reference in last.exchange.references)
 
-    def _list_balances(self) -> Iterator[Balance]:
+    def list_balances(self) -> Iterator[Balance]:
+        """Compare the latest list with the history."""
         bookings = self._history.scratch.store(read_bookings(self._out), Booking)
         return list_balances(self._history, Charges(Listing(), bookings))
 
-    def _choose_repeats(self, faults_ms: list[float]) -> list[Payment]:
+    def choose_repeats(self, faults_ms: list[float]) -> list[Payment]:
         """Return the last sales that were approved before each fault, and are rightly charged."""
-        if not faults_ms:
+        if not (faults_ms and self._system.file.sends_again):
             return []
-        wrong = {balance.id for balance in self._list_balances() if balance.excess}
+        wrong = {balance.id for balance in self.list_balances() if balance.excess}
         approved = [
             (last.heard_ms, intent.request)
             for intent, last in self._history.customer_calls()
@@ -268,7 +267,7 @@ class _Reader:
         """Whether a list that has agreed with the previous one also passes steps 2 and 3."""
         self.is_wrong = False
         missing: dict[str, int] = {}
-        for balance in self._list_balances():
+        for balance in self.list_balances():
             self.is_wrong |= balance.excess != 0
             if balance.excess < 0:
                 missing[balance.id] = sum(balance.booked)

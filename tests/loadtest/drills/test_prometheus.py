@@ -32,6 +32,7 @@ from loadtest.runs.watch import DrillFailed, StepCheckFailed
 from tests.deploy.monitoring import tools
 from tests.loadtest.drills.test_steps import StepHarness
 from tests.loadtest.fake_cluster import FakeCluster
+from tests.loadtest.own_system.shop import Shop
 from tests.ports import free_addresses, free_port
 from tests.waiting import LIMIT_S, until
 
@@ -59,6 +60,7 @@ def load_drill(tmp_path, text):
         (f'{SERVER}method = [{FIRES}, {CLEARS[:-1]}, labels.node = "typo" }}]', "earlier"),
         (f'{SERVER}method = ["heal"]\nprometheus.abort = [{{ query = "up" }}]', "expected a bound"),
         (f'{SERVER}method = ["heal"]\nprometheus.abort = {{ query = "up", above = nan }}', "above"),
+        (f'{SERVER}method = ["heal"]\nprometheus.plot = ["up"]', "plot needs --system"),
         ('method = ["heal"]\nprometheus.url = "127.0.0.1:9090"', "url: expected"),
         ('method = ["heal"]\nprometheus.url = "http://me:secret@127.0.0.1"', "credentials"),
     ],
@@ -284,3 +286,21 @@ def test_query_guard_fails_on_a_breach_and_is_inconclusive_without_prometheus(mo
     guard = QueryGuard(monitored.with_abort("heat", above=10), cluster, log)
     with pytest.raises(NoData, match="unreachable"), guard.armed():
         monitored.stop_server()
+
+
+@pytest.mark.soak
+def test_report_of_an_own_system_draws_its_series_and_a_bad_query_is_refused(monitored, tmp_path):
+    (tmp_path / "shop").mkdir()
+    shop = Shop(tmp_path / "shop")
+    table = f'{shop.drill.read_text()}prometheus.url = "{monitored.settings.url}"\n'
+    shop.drill.write_text(f'{table}prometheus.plot = ["heat{{"]')
+    refused = shop.run(*shop.drill_arguments)
+    assert (refused.returncode, (shop.folder / "book").exists()) == (3, False)
+    monitored.heat.set(4.25)
+    abort = 'prometheus.abort = [{ query = "heat", above = 5 }]'
+    shop.drill.write_text(f"{table}prometheus.plot = ['absent{{a=\"<b>\"}}']\n{abort}")
+    done = shop.run(*shop.drill_arguments)
+    assert (done.returncode, "cannot draw absent" in done.stdout) == (0, True), done.stdout
+    shop.run("report", "latest", "--out", tmp_path / "page.html")
+    page = (tmp_path / "page.html").read_text()
+    assert (">4.25</text>" in page, "&lt;b&gt;" in page, "(no data)" in page) == (True, True, True)

@@ -6,8 +6,10 @@ import sys
 import textwrap
 from collections import Counter
 
+import msgspec
 import psutil
 
+from kessai_client.records import Exchange
 from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, gathered
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
@@ -194,3 +196,10 @@ def reversed_lines(number, request, result):
 
 def history_of(results, amounts=None):
     return gathered(history_lines(results, amounts))
+
+
+def approved(number, kind=Type.SALE, original=None, at_ms=1.0, **exchange):
+    original_key = {} if original is None else {"original_key": sale(original).key}
+    request = msgspec.structs.replace(sale(number), type=kind, **original_key)
+    intent, result = call_lines(f"{request.terminal}/{number}", request, Result.OK, at_ms)
+    return [intent, msgspec.structs.replace(result, exchange=Exchange(**exchange))]

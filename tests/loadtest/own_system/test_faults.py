@@ -135,7 +135,7 @@ def test_active_confirms_a_fault_that_leaves_the_system_healthy(shop, output):
 
 def test_active_that_always_succeeds_is_refused_before_the_load(shop, output, monkeypatch):
     monkeypatch.setattr(nemesis, "_READY_WITHIN_S", 0)
-    with pytest.raises(DrillFailed, match="`active` of down succeeds before `inject`"):
+    with pytest.raises(DrillFailed, match="`active` of down succeeds before the fault"):
         Harness(shop, output, active="true").nemesis.require_ready("down")
 
 

@@ -11,11 +11,22 @@ from xml.etree import ElementTree
 import pytest
 from click.testing import CliRunner
 
+from loadtest.checkers import run_checkers
 from loadtest.cli import later_listing
-from loadtest.cli.report import verify
+from loadtest.cli.report import report, verify
+from loadtest.client import history_file
+from loadtest.client.history import Header, Mark, gathered
+from loadtest.client.request import Type
 from loadtest.evidence import bundle
+from loadtest.evidence.bundle import Manifest
+from loadtest.evidence.charges import Charges, Listing
+from loadtest.evidence.ledger import Evidence
 from loadtest.runs.own_system import handle
-from tests.loadtest.own_system.shop import Shop
+from loadtest.runs.seal import versions, write_json
+from tests.loadtest.own_system.results import affected
+from tests.loadtest.own_system.shop import Shop, approved, id_of
+from tests.loadtest.own_system.simulated import system_file
+from tests.loadtest.verdicts.archives import unpack
 from tests.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.soak(ci=True)
@@ -132,3 +143,72 @@ def test_interrupted_listing_leaves_nothing(loaded, shop):
 def test_run_is_found_by_its_name_or_as_the_latest(loaded):
     for name in (loaded.evidence.name, "latest"):
         assert loaded.run("verify", name, "--system", loaded.path).returncode == 0
+
+
+START = [Header("run", 1, 0.0), Mark("load began", 0.0)]
+
+
+def write_history(folder, lines):
+    with history_file.Recorder(folder / "history-load.ndjson") as recorder:
+        for line in lines:
+            recorder.write(line)
+
+
+@pytest.fixture
+def list_later(shop, monkeypatch):
+    """Seal a run with its own bookings, and verify it against a system that lists `rows`."""
+    monkeypatch.setattr(handle, "_PATIENCE_S", 0)
+    monkeypatch.setattr(later_listing, "LISTINGS", shop.state)
+
+    def list_later(lines, bookings, rows, kinds=("sale",)):
+        run, listing = shop.folder / "run", Listing(bookings=len(bookings), lists=2, kinds=kinds)
+        write_history(run, lines)
+        findings = run_checkers(
+            Evidence(gathered(lines), (), (), charges=Charges(listing, bookings))
+        )
+        write_json(run / "system.json", system_file())
+        write_json(run / "listing.json", listing)
+        write_json(run / "verdict.json", {"findings": findings})
+        bundle.seal(run, Manifest("load", "", "", 0, versions()))
+        path = shop.write(f"def charges(self, prefix): return {rows!r}")
+        result = CliRunner().invoke(verify, [str(run), "--system", str(path), "--json"])
+        return json.loads(result.stdout)
+
+    return list_later
+
+
+def test_late_booking_under_an_unknown_reference_does_not_pass(list_later):
+    """The unanswered first attempt was booked after the run. In a run, that is INCONCLUSIVE."""
+    lines = [*START, *approved(0, references=("ch_1",), unanswered=1, resent=1)]
+    result = list_later(lines, [(id_of(0), 100)], [("ch_1", 100), ("ch_2", 100)])
+    assert result["ruling"] != "pass", result["reason"]
+
+
+def test_refund_that_the_run_had_lost_is_not_blamed_on_the_migration(list_later):
+    lines = [*START, *approved(0), *approved(1, Type.REFUND, original=0)]
+    rows = [(id_of(0), 100)]
+    result = list_later(lines, rows, rows, kinds=("refund", "sale"))
+    assert result["ruling"] == "fail"
+    assert "found none wrong" not in result["reason"]
+
+
+@pytest.mark.parametrize(
+    ("name", "wrong"), [("own-pass", 0), ("own-duplicates", 1), ("own-lost", 1), ("own-load", 1)]
+)
+def test_run_of_0_5_0_is_listed_again_and_reported_with_its_listing(
+    shop, monkeypatch, tmp_path, name, wrong
+):
+    monkeypatch.setattr(handle, "_PATIENCE_S", 0)
+    monkeypatch.setattr(later_listing, "LISTINGS", shop.state)
+    unpack("7", tmp_path / "old")
+    run = tmp_path / "old" / name
+    rows = list(bundle.read_bookings(run / "charges.ndjson"))
+    path = shop.write(f"def charges(self, prefix): return {rows!r}")
+    result = CliRunner().invoke(verify, [str(run), "--system", str(path), "--json"])
+    document, sealed = json.loads(result.stdout), json.loads((run / "verdict.json").read_text())
+    assert (result.exit_code, affected(document)) == (wrong, affected(sealed))
+    page = tmp_path / "page.html"
+    folders = [tmp_path / "old" / "own-pass", document["evidence"], "--out", page]
+    assert CliRunner().invoke(report, list(map(str, folders))).exit_code == 0
+    assert f"{2 - wrong} of 2 passed" in page.read_text()
+    assert f'class="verdict {document["ruling"]}"' in page.read_text()

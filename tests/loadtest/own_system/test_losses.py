@@ -9,11 +9,12 @@ import pytest
 
 from kessai_client.records import Exchange
 from loadtest.client.history import Result, ResultRecord, gathered
+from loadtest.client.request import Type
 from loadtest.evidence import events, losses
 from loadtest.evidence.charges import Charges, Checkpoint, Listing
 from loadtest.verdicts import loss_text
 from loadtest.verdicts.loss_text import describe_loss, describe_losses, suggest_cause
-from tests.loadtest.own_system.shop import history_lines, id_of
+from tests.loadtest.own_system.shop import approved, history_lines, history_of, id_of
 from tests.loadtest.own_system.simulated import Simulated
 
 SALES = 1_000  # one is approved every 10 ms
@@ -75,12 +76,12 @@ def test_each_fault_and_harm_has_its_own_window():
     found = explain(bookings, fault(0, 1, 2) + fault(1, 7, 8))
     assert [(e.command, e.is_short, e.payments) for e in found] == [
         ("fault-0", True, 30),
-        ("fault-1", True, 20),
         ("fault-0", False, 1),
+        ("fault-1", True, 20),
         ("fault-1", False, 1),
     ]
-    assert "never sent" in describe_loss(found[2]).en
-    assert list(describe_losses(found))[-1].en == "The report has 2 more."
+    assert "never sent" in describe_loss(found[1]).en
+    assert list(describe_losses(found))[-1].en == "There are 2 more."
 
 
 def test_checkpoint_judges_only_the_payments_that_had_ended():
@@ -131,3 +132,35 @@ def test_outage_of_an_operation_must_end_before_the_next_one(until_s, is_over):
     assert there.downtime_ms == pytest.approx(1000 * min(until_s, 19.5), abs=1000)
     assert back.downtime_ms < 1000
     assert there.affected > 10 * back.affected
+
+
+def count_by_command(last, earlier, until_ms):
+    charges = Charges(Listing(checkpoints=(Checkpoint(1, until_ms),)), last, [earlier])
+    found = losses.explain_run(history(), charges, fault(0, 0, 1) + fault(1, 14, 15), 0.0)
+    return {(loss.command, loss.is_short): loss.payments for loss in found}
+
+
+def test_payments_that_were_missing_before_the_rollback_are_not_its_loss():
+    """Old connections lose payments for 4 s after the first command, 9 s before the second."""
+    rows = book(without=range(100, 500))
+    assert count_by_command(rows, rows, until_ms=3000) == {("fault-0", True): 400}
+
+
+def test_rollback_that_doubles_what_the_cutover_left_behind_has_duplicates():
+    counts = count_by_command(book(twice=range(50)), book(without=range(50)), until_ms=3000)
+    assert counts == {("fault-0", True): 50, ("fault-1", False): 50}
+
+
+def test_reversed_sale_is_not_called_approved():
+    """A migration has kept the reversal's row, and dropped that of the sale."""
+    charges = Charges(Listing(), [(id_of(0), -100)])
+    (loss,) = losses.explain_run(history_of([Result.REVERSED]), charges, (), 0.0)
+    assert "was approved" not in describe_loss(loss).en
+
+
+def test_capture_during_a_checkpoint_is_no_charge_of_its_authorisation():
+    """They share a reference, and the capture was sent after the history had been read."""
+    lines = [*approved(0, Type.AUTHORISE), *approved(1, Type.CAPTURE, original=0, at_ms=20_000)]
+    listing = Listing(checkpoints=(Checkpoint(1, until_ms=9000),))
+    charges = Charges(listing, [(id_of(1), 100)], [[(id_of(0), 100)]])
+    assert losses.explain_run(gathered(lines), charges, fault(0, 1, 2), 0.0) == ()

@@ -72,7 +72,7 @@ def test_clean_cutover_and_rollback_pass(shop):
 
 @pytest.mark.soak(ci=True)
 def test_rollback_does_not_hide_what_the_cutover_left_behind(shop):
-    done, run = rehearse(shop, "touch alone; sleep 1; touch moved; rm alone")
+    done, run = rehearse(shop, "touch alone; sleep 1; mv alone moved")
     old, new = (set((shop.folder / name).read_text().split()[::2]) for name in ("old", "new"))
     with open(f"{run['evidence']}/wrong-payments.csv", encoding="utf-8-sig") as file:
         rows = list(csv.DictReader(file))
@@ -121,7 +121,7 @@ def test_interrupted_drill_lets_its_operation_finish_and_starts_no_other(shop, n
     until((shop.folder / "moved").exists)
     assert not (shop.folder / "rolled-back").exists()
     if number == signal.SIGTERM:
-        assert (process.returncode, "rollback: not started" in rest) == (130, True), rest
+        assert (process.returncode, "not started: rollback" in rest) == (130, True), rest
 
 
 @pytest.fixture
@@ -203,3 +203,62 @@ def test_drill_fails_if_its_fault_drops_every_earlier_payment(shop):
     )
     done = shop.run(*shop.drill_arguments)
     assert (done.returncode, "trial payment from before" in done.stdout + done.stderr) == (1, True)
+
+
+OPERATIONS = """
+faults = {
+    "cutover": Commands("touch moved", healthy="true", active="test -e moved"),
+    "rollback": Commands("rm moved", healthy="true"),
+}
+"""
+
+
+def rehearse_with(shop, members):
+    shop.write(OPERATIONS + members)
+    shop.drill.write_text(DRILL)
+    done = shop.run(*shop.drill_arguments, "--json")
+    (run,) = json.loads(done.stdout)["runs"]
+    return run["ruling"], done.stderr.splitlines()[-1]
+
+
+@pytest.mark.soak
+def test_sound_system_that_lists_its_newest_page_first_passes_a_rehearsal(shop):
+    """A payment that arrives between two pages shifts the offsets, so a row is listed twice."""
+    members = """
+def charges(self, prefix):
+    offset = 0
+    while page := read_book()[::-1][offset : offset + 100]:
+        yield from page
+        offset += 100
+        time.sleep(0.2)
+"""
+    ruling, conclusion = rehearse_with(shop, members)
+    assert set(shop.bookings().values()) == {1}
+    assert ruling == "pass", conclusion
+
+
+@pytest.mark.soak
+def test_rollback_does_not_hide_that_the_cutover_dropped_the_earlier_payments(shop):
+    """The new system lacks what was booked before the load. The cutover alone fails for that."""
+    members = """
+def charges(self, prefix):
+    return read_book()[1:] if os.path.exists("moved") else read_book()
+"""
+    ruling, conclusion = rehearse_with(shop, members)
+    assert ruling == "fail", conclusion
+
+
+@pytest.mark.soak(ci=True)
+def test_rollback_does_not_hide_that_the_cutover_dropped_the_idempotency_keys(shop):
+    """The new system charges every repeat again. The cutover alone fails for that."""
+    members = """
+pay_once = pay
+
+def pay(self, payment):
+    if payment.is_repeat and os.path.exists("moved"):
+        book(payment.id, payment.amount)
+        return Outcome.APPROVED
+    return self.pay_once(payment)
+"""
+    ruling, conclusion = rehearse_with(shop, members)
+    assert ruling == "fail", conclusion

@@ -82,9 +82,9 @@ def test_own_drill_provokes_situations_across_its_fault_and_names_lost_refunds(s
             shop.path.read_text()
             + "\n    faults = {'down': Commands('touch down', 'rm down', 'test ! -e down')}"
         )
-        listed = bank.charges
+        listed = bank.charges  # only the trial, which comes first, keeps its refunds
         bank.charges = lambda prefix: [
-            row for row in listed(prefix) if row[1] > 0 or len(listed(prefix)) < 20
+            row for row in listed(prefix) if row[1] > 0 or bank.rows[0][0].startswith(prefix)
         ]
         done = shop.run(*shop.drill_arguments, "--json")
     (result,) = json.loads(done.stdout)["runs"]
