@@ -97,7 +97,8 @@ def list_charges(requests: int) -> Iterator[Booking]:
     """Yield what a user's own system would list for the run, with the same two faults."""
     for number in chain(range(LOST), range(LOST + 1, requests), [DUPLICATED]):
         request = build_request(number)
-        yield payment_id(request.key), request.amount_minor
+        sign = -1 if request.type is Type.REFUND else 1
+        yield payment_id(request.key), sign * request.amount_minor
 
 
 def export_lines(node: str, requests: int) -> Iterator[str]:

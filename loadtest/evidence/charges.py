@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import enum
 import string
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import Final, Literal, NamedTuple
 
@@ -155,6 +155,14 @@ class Charges:
     earlier: Sequence[Sequence[Booking]] = ()
     """The bookings at each of the listing's checkpoints."""
 
+    _compared: list[tuple[History, Compared]] = field(default_factory=list, compare=False)
+
+    def compare(self, history: History) -> Compared:
+        """Apply the first rule to every payment. Several checkers ask, so the result is kept."""
+        if not (self._compared and self._compared[0][0] is history):
+            self._compared[:] = [(history, _compare(history, self))]
+        return self._compared[0][1]
+
 
 @dataclass(frozen=True, slots=True)
 class Balance:
@@ -222,6 +230,14 @@ class Balance:
     def __str__(self) -> str:
         kind = "" if self.kind is Kind.SALE else f"{self.kind} "
         return f"{self.id}: {kind}{self.describe_result()}"
+
+
+class Compared(NamedTuple):
+    """The number of `payments` of each kind, of those with an amount `due`, and the wrong ones."""
+
+    payments: Counter[Kind]
+    due: Counter[Kind]
+    faults: Sequence[Balance]
 
 
 def payment_id(key: str) -> str:
@@ -368,6 +384,19 @@ def _list_calls(history: History) -> Iterator[_Told]:
         )
 
 
+def _compare(history: History, charges: Charges) -> Compared:
+    payments: Counter[Kind] = Counter()
+    due: Counter[Kind] = Counter()
+
+    def list_faults() -> Iterator[Balance]:
+        for balance in list_balances(history, charges):
+            payments[balance.kind] += 1
+            due[balance.kind] += balance.due != 0
+            yield from balance.faults
+
+    return Compared(payments, due, history.scratch.store(list_faults(), Balance))
+
+
 class Found(NamedTuple):
     """How many payments a rule was applied to, the first that break it, and their number."""
 
@@ -381,13 +410,11 @@ def find_wrong(
 ) -> Found:
     """Find the payments of some kinds for which too little was booked, or else too much."""
     problems = _FirstProblems()
-    looked_at = 0
-    for balance in list_balances(history, charges):
-        if balance.kind in kinds:
-            looked_at += balance.due != 0 or not is_short
-            for fault in balance.faults:
-                if (fault.excess < 0) == is_short:
-                    problems.add(str(fault))
+    compared = charges.compare(history)
+    for fault in compared.faults:
+        if fault.kind in kinds and (fault.excess < 0) == is_short:
+            problems.add(str(fault))
+    looked_at = sum((compared.due if is_short else compared.payments)[kind] for kind in kinds)
     return Found(looked_at, problems.first, problems.count)
 
 

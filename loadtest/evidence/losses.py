@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from deploy.inputs.spreadsheet import as_text
 from loadtest.client.history import History
-from loadtest.evidence.charges import Balance, Charges, Kind, list_balances
+from loadtest.evidence.charges import Balance, Charges, Kind
 from loadtest.evidence.events import OPERATION, AnyEvent, Healed, Injected, Operated
 
 WRONG_PAYMENTS: Final = "wrong-payments.csv"
@@ -90,7 +90,7 @@ def list_wrong(
     if charges is None or charges.listing.problem:
         return
     bounds = [0, *(each.commands for each in charges.listing.checkpoints)]
-    for fault in (fault for each in list_balances(history, charges) for fault in each.faults):
+    for fault in charges.compare(history).faults:
         end = len(commands) if fault.checkpoint is None else bounds[fault.checkpoint + 1]
         distances = {
             number: _distance_ms(commands[number], fault.told_ms)

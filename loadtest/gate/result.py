@@ -119,7 +119,9 @@ def _evaluate_history(
     """Compute the result from a folder's history and its other files."""
     figures = rules.measure(history)
     verify = criteria.verify and not (criteria.interrupted or criteria.unfinished)
-    findings, ledger_checks = _check_ledgers(folder, history, rules) if verify else ((), [])
+    findings, ledger_checks, losses = (
+        _check_ledgers(folder, history, rules, figures.began_ms) if verify else ((), [], ())
+    )
     acquirers = bundle.list_acquirers(folder)
     usage = summarise_usage(history, figures.began_ms, figures.stopped_ms)
     target = bundle.read_target(folder)
@@ -166,7 +168,7 @@ def _evaluate_history(
         unfinished=criteria.unfinished,
         listing=target.listing,
         impact=measured.impact,
-        losses=_explain_losses(folder, history, findings, figures) if measured.impact else (),
+        losses=losses,
         cluster=cluster,
         latency_breakdown=break_down_run(folder, history, figures.began_ms),
         reason=_explain(checks, limit, usage) if is_inconclusive else "",
@@ -175,15 +177,6 @@ def _evaluate_history(
         measured_checks=tuple(checks),
         latency_ranges=measured.ranges or {},
     )
-
-
-def _explain_losses(
-    folder: Path, history: History, findings: Sequence[Finding], figures: Figures
-) -> tuple[Loss, ...]:
-    """Explain the wrong payments of a user's own system, if the checkers have found any."""
-    if combine_verdicts(findings) is not Verdict.FAIL:
-        return ()
-    return explain_run(history, bundle.scan(folder, history).charges, (), figures.began_ms)
 
 
 def _check_health(cluster: ClusterHealth | None) -> MeasuredCheck:
@@ -206,13 +199,16 @@ def _explain(checks: Sequence[MeasuredCheck], limit: Limit | None, usage: Usage 
 
 
 def _check_ledgers(
-    folder: Path, history: History, rules: Rules
-) -> tuple[tuple[Finding, ...], list[MeasuredCheck]]:
-    """Run the ledger consistency checkers; return their findings and a check for each."""
+    folder: Path, history: History, rules: Rules, began_ms: float
+) -> tuple[tuple[Finding, ...], list[MeasuredCheck], tuple[Loss, ...]]:
+    """Run the checkers; return their findings, a check for each, and an own system's losses."""
+    losses: tuple[Loss, ...] = ()
     gaps = [each.why for each in _read_events(folder) if isinstance(each, Stopped)]
     try:
         evidence = replace(bundle.scan(folder, history), before_format_3=rules.has_early_checkers)
         findings = run_checkers(evidence)
+        if rules.judges_customers and combine_verdicts(findings) is Verdict.FAIL:
+            losses = explain_run(history, evidence.charges, (), began_ms)
     except EvidenceError as problem:
         findings, gaps = (), gaps or [str(problem)]
     if rules.is_read_from_disk:  # what is sealed must not depend on the size of the partitions
@@ -220,7 +216,7 @@ def _check_ledgers(
     checks = list(map(check_finding, findings))
     if gaps:
         checks.append(without_result(Metric.EVIDENCE, "; ".join(gaps)))
-    return findings, checks
+    return findings, checks, losses
 
 
 def _read_events(folder: Path) -> tuple[events.AnyEvent, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from deploy.inputs.tables.summary import count_of
-from loadtest.checkers import Harm, Verdict
+from loadtest.checkers import Harm, Verdict, harm_of
 from loadtest.evidence import bundle
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.model import ListingRow
@@ -31,7 +31,8 @@ def conclude(result: LaterListing) -> str:
     if result.ruling is Ruling.INCONCLUSIVE:
         unknown = next(each for each in findings if each.verdict is Verdict.UNKNOWN)
         return f"No verdict on {run}: {(*unknown.notes, *unknown.problems)[0]}."
-    payments = count_of(max(each.looked_at for each in findings), "payment")
+    of_all = (e for e in findings if harm_of(e.checker) in (Harm.DUPLICATE, Harm.DUPLICATE_REFUND))
+    payments = count_of(sum(each.looked_at for each in of_all), "payment")
     sentences = [f"{system} has the right charge for each of the {payments} of {run}."]
     if result.ruling is Ruling.FAIL:
         wrong = sum(each.affected for each in findings)
