@@ -20,7 +20,6 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.inputs import files, schema
 from deploy.inputs.problems import Problems
-from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError, did_you_mean
 from deploy.local.open import Kind
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS
@@ -33,6 +32,7 @@ from loadtest.drills.control.load_control import DEFAULT_MIN_RATE, HEADROOM
 from loadtest.drills.control.operators import BACK
 from loadtest.drills.definition import aliases
 from loadtest.drills.definition.keys import check_choice, check_non_negative, correct_misspelt_keys
+from loadtest.drills.definition.mix import include_mix
 from loadtest.drills.definition.step_list import UNREADABLE_STEP, StepKinds, read_steps
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.old_drill_files import migrate
@@ -49,7 +49,6 @@ from loadtest.drills.steps.service import Services
 from loadtest.drills.steps.support import explain_unsupported
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
 from loadtest.load.mix import Mix
-from loadtest.load.mix_file import parse_mix, read_mix
 from node.settings import Limits as NodeLimits
 from node.settings import Rebuild, Timings
 
@@ -68,7 +67,6 @@ NETNS_RATE: Final = 150.0
 
 _MODES: Final = ("in sync", "degraded", "batches", "one site")
 _NON_NEGATIVE: Final = ("for_s", "within_s", "delay_ms", "longest_ms", "in_sync", "standby_in_sync")
-_MIX_KEYS: Final = ("mix", "map")
 _DISPENSABLE: Final = ("thresholds", "load", "overrides", "about", "on", "longest_s", "settled")
 """The keys whose defaults can stand in for an invalid value while the other checks run."""
 
@@ -274,11 +272,7 @@ def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda te
         raw = files.read_toml(path)
         with files.naming(path):
             problems = Problems()
-            try:
-                include_mix(raw.get("load"), path.parent, warn)
-            except ValueError as problem:
-                problems.add(problem)
-                raw["load"] = {key: raw["load"][key] for key in raw["load"] if key not in _MIX_KEYS}
+            include_mix(raw.get("load"), path.parent, warn, problems)
             drill = parse_readable(raw | {"name": path.stem}, problems, has_cluster=True)
             drill = msgspec.structs.replace(
                 drill,
@@ -305,23 +299,6 @@ def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda te
     except InputError as problem:
         raise DrillError(str(problem)) from problem
     return drill
-
-
-def include_mix(table: object, folder: Path, warn: Callable[[str], None]) -> None:
-    """Replace the file name or the table in `load.mix` with the traffic mix that it holds.
-
-    `load.map` has the mapping rules for that file, and is removed.
-    """
-    if isinstance(table, dict) and isinstance(table.get("mix"), dict):
-        table["mix"] = msgspec.to_builtins(parse_mix(table["mix"], "load.mix"))
-    elif isinstance(table, dict) and "mix" in table:
-        name = schema.convert(table["mix"], str, "load.mix")
-        rules = schema.convert(table.pop("map", []), list[str], "load.map")
-        with files.naming("load.map"):
-            mapping = read_mapping(rules, folder)
-        table["mix"] = msgspec.to_builtins(
-            read_mix(files.resolve(name, folder), warn, mapping=mapping)
-        )
 
 
 def from_plain(raw: dict[str, Any], *, has_cluster: bool = True) -> Drill:

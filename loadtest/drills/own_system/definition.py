@@ -19,9 +19,9 @@ from loadtest.drills.definition.drill import (
     ShortForm,
     Thresholds,
     check_values,
-    include_mix,
     parse_readable,
 )
+from loadtest.drills.definition.mix import include_mix
 from loadtest.drills.definition.step_list import UNREADABLE_STEP
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.command import Command
@@ -77,7 +77,7 @@ def load(
         with files.naming(path):
             raw = dict(migrate(raw))
             problems = Problems()
-            include_mix(raw.get("load"), path.parent, warn)
+            include_mix(raw.get("load"), path.parent, warn, problems)
             drill = parse_readable(raw | {"name": path.stem}, problems, has_cluster=False)
             _check_steps(drill.steps, faults, operations, problems)
             _check_keys(raw, problems)

@@ -9,7 +9,6 @@ from loadtest.drills.verdict.rows import Row, RowMaker
 from loadtest.evidence.operations import OperationResult, State
 from loadtest.verdicts.checks import Metric
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_exercised, describe_outage
-from loadtest.verdicts.text import LABELS
 
 
 def customer_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
@@ -23,7 +22,7 @@ def customer_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
         if key in rows.checks
     }
     if impact.exceeds(figures.longest_gap_ms) or (impact.affected and len(statuses) > 1):
-        names = LABELS[Metric.OUTAGE], "一部の顧客の停止時間"
+        names = "outage for some customers", "一部の顧客の停止時間"
         yield rows.make(Metric.OUTAGE, *names, describe_outage(impact))
     if check := rows.checks.get((Metric.NEEDED_REPAIR, "")):
         value = "not before the repair" if check.value else "before the repair"

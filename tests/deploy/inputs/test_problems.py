@@ -118,7 +118,7 @@ def errors_of(tmp_path, text):
         (ASSUMPTIONS, ["'nod'", "topology.odd", "colour", "year, not", "node.per_year", "link"]),
         (
             DRILL_FOR_A_SYSTEM,
-            ["load.mix", "hael", "p99", "kill", "pause", "copies_min", "load.hedge", "load.rate"],
+            ["absent.csv", "hael", "p99", "kill", "pause", "copies_min", "load.hedge", "load.rate"],
         ),
     ],
     ids=[

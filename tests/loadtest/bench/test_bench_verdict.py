@@ -15,8 +15,9 @@ def run(tmp_path, monkeypatch):
 
 
 @pytest.mark.soak(ci=True)
-def test_benchmark_measures_every_step_and_finds_the_planted_faults(run):
-    result = run("--requests 2000 --rounds 1 --verify")
+@pytest.mark.parametrize("option", ["--verify", "--own-system"])
+def test_benchmark_measures_every_step_and_finds_the_planted_faults(run, option):
+    result = run(f"--requests 2000 --rounds 1 {option}")
     assert result.exit_code == 0, result.output
     steps = [line.split()[2] for line in result.stdout.splitlines() if "MiB" in line]
     assert steps == ["collection", "verdict", "report"]

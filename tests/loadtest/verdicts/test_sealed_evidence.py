@@ -11,6 +11,7 @@ import pytest
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.gate.result import is_load_test, recheck
+from loadtest.runs.own_system import later_listing
 from loadtest.verdicts.text import LABELS
 from tests.loadtest.verdicts.archives import unpack
 
@@ -36,6 +37,11 @@ RULINGS = {
     "7/own-duplicates": "fail",
     "7/own-lost": "fail",
     "7/own-load": "fail",
+    "8/own-retries": "fail",
+    "8/own-outage": "fail",
+    "8/own-rehearsal": "fail",
+    "8/own-load": "pass",
+    "8/own-listing": "fail",
 }
 
 
@@ -48,6 +54,8 @@ def corpus(tmp_path_factory):
 
 
 def check(folder):
+    if later_listing.is_later_listing(folder):
+        return later_listing.recheck(folder)
     return recheck(folder) if is_load_test(folder) else verify(folder)
 
 
