@@ -8,8 +8,8 @@ from psycopg import sql
 
 from deploy.local.postgres import programs
 from loadtest.examples import servers
-from loadtest.examples.postgres.new import TABLE
 from loadtest.examples.postgres.server import Server, run_as_postgres
+from loadtest.examples.postgres.statements import TABLE
 
 PASSWORD = servers.STATE / "password"
 ROUTE = servers.STATE / "service.dsn"

@@ -4,7 +4,8 @@
 while the old primary still has the payments that it is about to discard, and the drill passes.
 With old.py, Kessai waits until the primary has rejoined, and the same drill fails.
 
-Run both with `./ctl demo weak`.
+Run both with `./ctl demo weak`. Half a minute after a weak pass, `kessai verify latest --system
+weak.py` finds the loss.
 """
 
 from collections.abc import Mapping
@@ -15,7 +16,10 @@ from loadtest.examples.http.old import Old
 
 
 class Weak(Old):
-    """Differs from `Old` only in the `healthy` command of the partition."""
+    """Has another `healthy` command for the partition."""
+
+    # Otherwise Kessai would send some payments again, and find this server's duplicates instead.
+    on_unknown = "give up"  # type: ignore[assignment]  # mypy has narrowed it to "retry"
 
     faults: ClassVar[Mapping[str, Commands]] = {
         **Old.faults,

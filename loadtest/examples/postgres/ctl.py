@@ -18,7 +18,7 @@ from deploy.local.postgres import programs
 from loadtest.examples import servers
 from loadtest.examples.control import SYSTEMS, Counts, Demo, Example, command_line, system_argument
 from loadtest.examples.postgres.member import Member
-from loadtest.examples.postgres.new import TABLE
+from loadtest.examples.postgres.statements import TABLE
 
 DEMOS = {"failover": Demo("failover.toml")}
 IS_SYNCHRONOUS = {"old": False, "new": True}

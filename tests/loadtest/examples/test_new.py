@@ -21,11 +21,12 @@ def test_copy_runs_from_any_directory_and_imports_its_own_files(example, tmp_pat
     ctl, command = shlex.split(output.splitlines()[-1])
     assert command in subprocess.check_output([ctl, "--help"], text=True)
 
-    script = "import ctl, old, sys; print(old.Old.__base__.__module__, *sys.modules)"
+    bad, good = ("hasty", "careful") if example == "cutover" else ("old", "new")
+    script = f"import ctl, {bad}, sys; print({bad}.{bad.title()}.__base__.__module__, *sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", script], cwd=folder, text=True).split()
-    assert modules[0] == "new"
+    assert modules[0] == good
     assert f"loadtest.examples.{example}" not in modules
-    for name in ("old.py", "new.py"):
+    for name in (f"{bad}.py", f"{good}.py"):
         assert len((folder / name).read_text().splitlines()) < 50
 
 
