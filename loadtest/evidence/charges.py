@@ -51,6 +51,7 @@ KINDS: Final[dict[int, Kind]] = {
     Type.AUTHORISE: Kind.AUTHORISATION,
     Type.CAPTURE: Kind.CAPTURE,
 }
+FOLLOW_UPS: Final = frozenset({Type.REFUND, Type.CAPTURE})
 CHARGING: Final = frozenset(Kind) - {Kind.REFUND}
 
 METHODS: Final[dict[int, str]] = {

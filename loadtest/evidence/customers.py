@@ -109,7 +109,7 @@ class Conditions:
 
     def find_last_end_ms(self, default: float) -> float:
         """Return when the last repair or planned operation ended."""
-        ends_ms = (to_ms for _, to_ms in (*self.repairs, *self.commands) if to_ms < math.inf)
+        ends_ms = (to_ms for _, to_ms in self.commands if to_ms < math.inf)
         return max(ends_ms, default=default)
 
 

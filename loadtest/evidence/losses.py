@@ -77,7 +77,9 @@ def list_commands(events: Sequence[AnyEvent]) -> list[CommandSpan]:
     """Return the faults and planned operations of a drill, in order."""
     ends_ms = {event.id: event.at_ms for event in events if isinstance(event, Healed | Operated)}
     return [
-        CommandSpan(e.targets[0], e.at_ms, ends_ms.get(e.id, math.inf), e.fault == OPERATION)
+        CommandSpan(
+            ", ".join(e.targets), e.at_ms, ends_ms.get(e.id, math.inf), e.fault == OPERATION
+        )
         for e in events
         if isinstance(e, Injected)
     ]

@@ -252,7 +252,6 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
     impact = evidence.verdict.impact
     harms = count_follow_up_harms(evidence.verdict.findings)
     ending = gap_ended(figures, evidence.events) if figures else DowntimeEnd.ITSELF
-    is_partial = impact and figures and impact.exceeds(figures.longest_gap_ms)
     return Outcome(
         gap_ms=figures.longest_gap_ms if figures else None,
         lost=count_harm(evidence.verdict.findings, Harm.LOST),
@@ -263,7 +262,7 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
         operator_steps=summary.operator_steps,
         gap_ended=DowntimeEnd.REPAIR if impact and summary.needed_repair else ending,
         affected=impact.affected if impact else None,
-        outage_ms=impact.outage_ms if impact and is_partial else None,
+        outage_ms=evidence.verdict.partial_outage_ms,
         wrong_follow_ups=sum(filter(None, harms.values())) if harms else None,
     )
 

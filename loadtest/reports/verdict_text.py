@@ -39,9 +39,7 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
         *_describe_customers(verdict),
     ]
     if verdict.course.needed_repair:
-        impact, figures = verdict.impact, verdict.figures
-        is_partial = impact and figures and impact.exceeds(figures.longest_gap_ms)
-        remarks.append(word("some_needed_repair" if is_partial else "needed_repair"))
+        remarks.append(word("some_needed_repair" if verdict.partial_outage_ms else "needed_repair"))
     return paragraph([text, *remarks, filled("charges_are", describe_listing(verdict.listing))])
 
 
@@ -110,9 +108,7 @@ def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualTex
     if verdict.is_only_provoked:
         return word("no_wrong_charge")
     gap_ms = verdict.figures.longest_gap_ms if verdict.figures else 0.0
-    if verdict.impact and verdict.impact.exceeds(gap_ms):
-        gap_ms = verdict.impact.outage_ms
-    gap = f"{gap_ms / 1000:.2f}"
+    gap = f"{(verdict.partial_outage_ms or gap_ms) / 1000:.2f}"
     if verdict.figures and verdict.figures.downtime_ongoing:  # it passes only without a threshold
         return BilingualText(
             f"Payments stopped for at least {gap} s and did not resume; no threshold limits that.",

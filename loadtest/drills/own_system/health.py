@@ -47,6 +47,13 @@ class Check:
 
         return self._repeat(succeeds, times, 0.0, go_on)
 
+    def recovers(self, within_s: float) -> bool:
+        """Wait under load until the command succeeds again.
+
+        One that flickers cannot hold now, so one success is enough. It runs again after the load.
+        """
+        return self.settles(succeeds=True, within_s=within_s, times=1 if self.flicker_s else TIMES)
+
     def watch(self, *, succeeds: bool, stop: threading.Event) -> bool:
         """Do what `settles` does until `stop` is set. A failure must also outlast any flicker."""
 

@@ -234,9 +234,7 @@ class CommandNemesis:
             self._recovering = None
             self.unrepaired = name
             raise DrillFailed(f"{_STILL_ACTIVE}: `active` of {name} still succeeds; {_BY_HAND}")
-        # A check that flickers under load cannot hold now. `await_rest` runs it again afterwards.
-        times = 1 if healthy.flicker_s else TIMES
-        self._has_recovered = healthy.settles(succeeds=True, within_s=self._recover_s, times=times)
+        self._has_recovered = healthy.recovers(self._recover_s)
         self._recovering = None
         if not self._has_recovered:
             raise StepCheckFailed(self._describe_no_recovery(name))

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from loadtest.client.system import Commands
 from loadtest.drills.own_system.commands import UserCommands
-from loadtest.drills.own_system.health import TIMES, Check
+from loadtest.drills.own_system.health import Check
 from loadtest.drills.own_system.shell import Guardian
 from loadtest.evidence.events import OPERATION, EventLog, Injected, Observed, Operated
 from loadtest.runs.watch import DrillFailed, StepCheckFailed
@@ -51,9 +51,7 @@ class Operations:
         if active and not active.settles(succeeds=True, within_s=within_s):
             self._log.add(Observed(OPERATION, name, False))
             raise DrillFailed(f"`active` of {name} kept failing; correct it or `inject`")
-        # A check that flickers under load cannot hold now. It runs again after the load.
-        times = 1 if healthy.flicker_s else TIMES
-        if not healthy.settles(succeeds=True, within_s=within_s, times=times):
+        if not healthy.recovers(within_s):
             commands.show_output()
             raise StepCheckFailed(
                 f"not healthy {within_s:g} s after {name} (recover_s), which has no `repair`"

@@ -63,6 +63,13 @@ class DrillVerdict:
     operations: tuple[OperationResult, ...] = ()
 
     @property
+    def partial_outage_ms(self) -> float | None:
+        """The outage of some customers, if that was clearly longer than the downtime."""
+        if self.impact and self.figures and self.impact.exceeds(self.figures.longest_gap_ms):
+            return self.impact.outage_ms
+        return None
+
+    @property
     def is_only_provoked(self) -> bool:
         """Whether the drill was `retries`, whose result is its situations."""
         return bool(self.situations) and self.impact is None

@@ -11,9 +11,9 @@ import random
 from dataclasses import replace
 from typing import Final
 
-from loadtest.client.request import Request, Type
+from loadtest.client.request import Request
 from loadtest.client.system import Outcome, Payment
-from loadtest.evidence.charges import SystemFile
+from loadtest.evidence.charges import FOLLOW_UPS, SystemFile
 from loadtest.evidence.situations import AT_ONCE, NO_RETRY_ANSWERED, OVERLAPPING_RETRIES, Situation
 from loadtest.load.own_system.attempt import Attempt
 from loadtest.load.own_system.threads import NO_REPLY, CallResult, Gate
@@ -45,7 +45,7 @@ class Provoker:
         payment: Payment,
     ) -> CallResult:
         """Call `method` as the situation requires."""
-        is_follow_up = request.type in (Type.REFUND, Type.CAPTURE)
+        is_follow_up = request.type in FOLLOW_UPS
         match situation:
             case Situation.LOST_REPLY:
                 return await self._lose_reply(attempt, method, payment)

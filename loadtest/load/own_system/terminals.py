@@ -17,7 +17,7 @@ from kessai_client.wire import AttemptResult
 from loadtest.client.history import Result
 from loadtest.client.request import Request, Type
 from loadtest.client.system import Outcome, Payment
-from loadtest.evidence.charges import METHODS, payment_id, terminal_number
+from loadtest.evidence.charges import FOLLOW_UPS, METHODS, payment_id, terminal_number
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
 from loadtest.evidence.situations import situation_of
 from loadtest.load.own_system.attempt import Attempt
@@ -38,7 +38,6 @@ _NOT_SENT: Final = "NOT_SENT"
 _NEVER_SENT: Final = AttemptResult(
     Refused(), Result.REFUSED, code=_NOT_SENT, detail="no connection before the deadline"
 )
-_FOLLOW_UPS: Final = frozenset({Type.REFUND, Type.CAPTURE})
 
 
 class SystemConnections:
@@ -132,7 +131,7 @@ class SystemConnections:
             code = DECLINED_BY_SYSTEM if result.outcome is Outcome.DECLINED else UNANSWERED_REPEAT
             return replace(_APPROVED, code=code, detail=result.cause)
         if result.outcome is Outcome.DECLINED:
-            is_provoked_follow_up = request.type in _FOLLOW_UPS and situation_of(request)
+            is_provoked_follow_up = request.type in FOLLOW_UPS and situation_of(request)
             return _DECLINED_AS_EXPECTED if is_provoked_follow_up else _DECLINED
         cause = result.cause or "returned by the file"
         if self._is_endless(request) or (unanswered <= self._file.retries and result is not LOST):
@@ -157,7 +156,7 @@ def _is_deliberate_repeat(call: RecordedCall) -> bool:
 
 def _to_payment(call: RecordedCall) -> Payment:
     request = call.request
-    is_follow_up = request.type in _FOLLOW_UPS
+    is_follow_up = request.type in FOLLOW_UPS
     return Payment(
         payment_id(request.original_key if request.type == Type.REVERSAL else request.key),
         request.amount_minor,

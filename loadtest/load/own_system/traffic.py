@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
+from loadtest.evidence.charges import FOLLOW_UPS
 from loadtest.evidence.situations import (
     ABOUT_CAPTURES,
     ABOUT_REFUNDS,
@@ -57,7 +58,7 @@ class SystemTraffic(TrafficGenerator):
         self._originals: dict[int, deque[tuple[float, Request, str]]] = {
             FOLLOWS[Type(share.type)]: deque(maxlen=_REMEMBERED)
             for share in mix.payments
-            if share.type in (Type.REFUND, Type.CAPTURE)
+            if share.type in FOLLOW_UPS
         }
         self._settle_s = min(MAX_FOLLOW_UP_WAIT_S, plan.file.settle_s)
         self._later: list[tuple[float, int, Iterator[Action]]] = []  # a heap

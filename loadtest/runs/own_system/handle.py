@@ -124,7 +124,7 @@ class OwnSystem:
 
     def has_lost_trial(self) -> bool:
         """Whether the trial's charges, which were once listed rightly, are wrong now."""
-        expected = {id_: amount for id_, amount in self._trial_due.items() if amount}
+        expected = _drop_zeros(self._trial_due)
         try:
             return bool(expected) and self._await_charges(self._trial_prefix, expected) != expected
         except InputError:
@@ -147,7 +147,7 @@ class OwnSystem:
         answer = probe.run(job, _START_S + 3 * (1 + len(methods)) * self.file.timeout_s)
         self._trial_references = answer.references
         self._trial_prefix, self._trial_due = prefix, answer.due
-        return prefix, {id_: amount for id_, amount in answer.due.items() if amount}
+        return prefix, _drop_zeros(answer.due)
 
     def _await_charges(self, prefix: str, expected: Mapping[str, int]) -> dict[str, int]:
         """List until the charges are as expected or patience runs out, and return the last."""
@@ -170,7 +170,7 @@ class OwnSystem:
             self.write_charges(prefix, Path(out.name), requests, references, ids)
             for id_, amount in read_bookings(Path(out.name)):
                 net[id_] += amount
-        return {id_: amount for id_, amount in net.items() if amount}
+        return _drop_zeros(net)
 
     def send_again(self, payments: Sequence[Payment]) -> dict[str, Reply]:
         """Send each payment once more, and return the reply to each one that was sent, by id.
@@ -212,6 +212,10 @@ class OwnSystem:
         self.ignores_prefix |= answer.ignored > 0
         self.lists_references |= answer.by_reference > 0
         self._latest_list = answer
+
+
+def _drop_zeros(net: Mapping[str, int]) -> dict[str, int]:
+    return {id_: amount for id_, amount in net.items() if amount}
 
 
 def _describe(net: Mapping[str, int]) -> str:

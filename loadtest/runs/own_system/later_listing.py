@@ -37,9 +37,10 @@ from loadtest.runs.seal import (
     versions,
     write_json,
 )
+from loadtest.verdicts.checks import check_finding
+from loadtest.verdicts.decide import rule
 
 _SOURCE: Final = "listed-run.json"
-_RULINGS: Final = {Verdict.PASS: Ruling.PASS, Verdict.FAIL: Ruling.FAIL}
 
 
 class _Source(msgspec.Struct, frozen=True):
@@ -180,7 +181,7 @@ def _evaluate(folder: Path, run: Path, history: History) -> LaterListing:
     if target.system is None or target.listing is None:
         raise EvidenceError(f"{folder / SYSTEM} is missing")
     findings = run_checkers(evidence)
-    ruling = _RULINGS.get(combine_verdicts(findings), Ruling.INCONCLUSIVE)
+    ruling = rule(list(map(check_finding, findings)))
     began_ms = min((mark.at_ms for mark in history.marks), default=0.0)
     in_run = bundle.read_json(run / VERDICT, _SealedFindings).findings
     was_checked = combine_verdicts(in_run) is not Verdict.UNKNOWN
