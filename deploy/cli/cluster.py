@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import click
@@ -33,6 +34,7 @@ from deploy.clusters.node_client import leader_of
 from deploy.hosts.cluster import SshCluster
 from deploy.local import started
 from deploy.local.edits import check_start, confirm_copies_min
+from deploy.local.etcd import find_etcdutl
 from deploy.local.etcd_startup import EtcdDegraded
 from deploy.local.folder import Folder
 from deploy.local.migrations import move_legacy_folder
@@ -259,6 +261,11 @@ def _start_cluster(cluster: ProcessCluster | SshCluster, consent: Consent) -> No
         cluster.start()
     if consent.new_ledger and former_id and cluster.recorded_id() != former_id:
         record_action(cluster.topology, "ledger-abandoned", f"cluster id {former_id}")
+    if len(cluster.topology.sites) > 1 and cluster.topology.etcd and not cluster.topology.postgres:
+        try:  # now, because no mirror may be reachable in a disaster
+            find_etcdutl(partial(click.echo, err=True))
+        except ClusterError as problem:
+            click.echo(f"Warning: `site switch --last-site` needs etcdutl: {problem}", err=True)
 
 
 def _up_on_hosts(topology: Topology, consent: Consent, as_json: bool) -> None:

@@ -96,7 +96,9 @@ def build(
             files.update(
                 _source_files_below(servers_from / name, _HOME / "servers" / Path(name).name)
             )
-    files[_HOME / "bin/etcd"] = etcd_binary or etcd.find(report=report)
+    files[_HOME / "bin/etcd"] = server = etcd_binary or etcd.find(report=report)
+    if server.with_name("etcdutl").exists():  # for `site switch --last-site`
+        files[_HOME / "bin/etcdutl"] = server.with_name("etcdutl")
     version = f"{metadata.version('kessai')}+py{python}.{_content_digest(files)}"
     if _version_of(target) != version:
         cached = libraries(python, report)

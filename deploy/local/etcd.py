@@ -192,6 +192,13 @@ def admin_tool(name: str) -> Tool:
     )
 
 
+def find_etcdutl(report: Callable[[str], None]) -> Path:
+    """Find etcdutl, also beside `KESSAI_ETCD` and in the Debian package. Raises `ToolMissing`."""
+    tool = admin_tool("etcdutl")
+    beside = (_SERVER.override() or Path("/usr/lib/kessai/bin/etcd")).with_name("etcdutl")
+    return tool.override() or (beside if beside.exists() else tool.find(report=report))
+
+
 def command(
     etcd: Path, topology: Topology, member: EtcdMember, data: Path, *, join: bool = False
 ) -> list[str]:

@@ -222,7 +222,7 @@ class ScriptedOperator:
             return site == to or self.is_off(site)
 
         self._log.add(OperatorCommand(f"kessai site switch --to {to} --last-site"))
-        etcdutl = etcd.admin_tool("etcdutl").find()
+        etcdutl = etcd.find_etcdutl(self._note)
         LastSiteTakeover(
             self._cluster, to, OPERATOR_NAME, confirmed, etcdutl, self._keep, self._note
         ).run()
