@@ -16,6 +16,7 @@ import msgspec
 
 from coordinator.cluster_id import ClusterIdFile
 from coordinator.configuration import Configuration, ConfigurationError, ReplicaId
+from coordinator.election.transactions import state_from_outcome
 from coordinator.etcd.client import EtcdClient
 from coordinator.keyvalue import (
     EtcdRequestError,
@@ -83,12 +84,11 @@ async def read_configuration(etcd_client: KeyValueStore, cluster: str) -> Config
 
     Raises `InitialiseError` if it is invalid, or `EtcdRequestError` if etcd is unavailable.
     """
-    key = Keys(cluster).configuration
-    pair = (await etcd_client.transact((), (Get(key),))).found.get(key)
-    try:
-        return Configuration.from_json(pair.value) if pair is not None else None
-    except ConfigurationError as problem:
-        raise InitialiseError(f"{key} in etcd: {problem}") from problem
+    keys = Keys(cluster)
+    seen = state_from_outcome(keys, await etcd_client.transact((), (Get(keys.configuration),)))
+    if seen.configuration_revision and seen.configuration is None:
+        raise InitialiseError(f"{keys.configuration} is invalid or outdated: see `kessai status`")
+    return seen.configuration
 
 
 async def initialise(

@@ -44,12 +44,13 @@ class Compacted(EtcdRequestError):
 
 
 class KeyValue(msgspec.Struct, frozen=True):
-    """An etcd key with its value, last modified revision and lease (0 for none)."""
+    """An etcd key with its value, revisions and lease (0 for none)."""
 
     key: str
     value: bytes
     mod_revision: int
     lease: int = 0
+    create_revision: int = 0
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -65,6 +66,7 @@ class Changed(msgspec.Struct, frozen=True):
     key: str
     value: bytes | None
     mod_revision: int
+    create_revision: int = 0
 
 
 class Unchanged(msgspec.Struct, frozen=True):

@@ -183,6 +183,10 @@ class LastSiteRecord(Record, frozen=True):
     """The end of the log that the site kept."""
     rejoined: frozenset[str] = frozenset()
     """The other site's nodes that have rejoined. What they hold from then on is not lost."""
+    listed: frozenset[str] = frozenset()
+    """The other site's nodes whose discarded disks have been read into `loss_file`."""
+    loss_file: str = ""
+    """The name of the newest list of lost payments. Release 0.5.0 wrote neither field."""
 
 
 class LeftOutRecord(Record, frozen=True):

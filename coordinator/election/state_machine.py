@@ -72,7 +72,9 @@ class ConfigurationChanges:
             return
         revision = seen.configuration_revision
         made = revision > request.revision and seen.configuration == request.configuration
-        if succeeded:
+        if seen.configuration is None:  # the write may have changed an outdated one (X7)
+            self._finish(GuardFailed(request.change), out)
+        elif succeeded:
             self._finish(GuardPassed(request.change, seen.revision), out)
         elif made and (request.switches or seen.epoch == request.epoch):
             # A switchover deletes the leader key, so the epoch cannot confirm it. The target
@@ -345,6 +347,8 @@ class Election:
                 self._changes.on_response(change, answer.succeeded, seen, self._now_ms, out)
             case ReadBack(ChangeConfiguration() as change):
                 self._changes.on_response(change, False, seen, self._now_ms, out)
+        if seen.configuration is None and seen.epoch in self._wins:
+            self._abandon_win(seen.epoch, "etcd has no valid configuration", out)  # X7
         self._on_confirmed(seen.epoch, out)  # every response is a linearizable read
 
     def _on_failure(self, failed: Unknown | NotDone, out: Output) -> None:

@@ -14,10 +14,12 @@ from coordinator.election.messages import (
     ElectionEvent,
     Resign,
 )
+from coordinator.etcd.superseded import is_copied
 from coordinator.keyvalue import (
     Changed,
     Delete,
     Get,
+    KeyValue,
     Listing,
     Operation,
     Outcome,
@@ -147,7 +149,7 @@ def state_from_outcome(keys: Keys, outcome: Outcome) -> EtcdState:
         epoch=leader.mod_revision if leader else 0,
         leader=_parse_leader(leader.value, leader.mod_revision) if leader else None,
         configuration_revision=configuration.mod_revision if configuration else 0,
-        configuration=_parse_configuration(configuration.value) if configuration else None,
+        configuration=_parse_configuration(configuration, outcome.revision),
     )
 
 
@@ -164,8 +166,8 @@ def input_from_change(keys: Keys, change: Changed) -> LeaderChanged | Configurat
             return LeaderChanged(change.mod_revision, 0, None)
         epoch = change.mod_revision
         return LeaderChanged(epoch, epoch, _parse_leader(change.value, epoch))
-    if change.key == keys.configuration and change.value is not None:
-        configuration = _parse_configuration(change.value)
+    if change.key == keys.configuration:
+        configuration = _parse_configuration(change, change.mod_revision)
         if configuration is not None:
             return ConfigurationSeen(configuration, change.mod_revision)
     return None
@@ -177,9 +179,15 @@ def _parse_leader(value: bytes, epoch: int) -> LeaderRecord | None:
     return record and msgspec.structs.replace(record, epoch=epoch)
 
 
-def _parse_configuration(value: bytes) -> Configuration | None:
-    """Parse the cluster configuration stored in etcd; None if it is invalid."""
+def _parse_configuration(pair: KeyValue | Changed | None, revision: int) -> Configuration | None:
+    """Parse the configuration of an etcd at `revision`; None if absent, invalid or outdated.
+
+    One that was copied from an earlier etcd may call an evicted replica in sync (X7). Only an
+    operator deletes and recreates the key, so a former leader's write does not make it valid.
+    """
+    if pair is None or pair.value is None or is_copied(pair.create_revision, revision):
+        return None
     try:
-        return Configuration.from_json(value)
+        return Configuration.from_json(pair.value)
     except ConfigurationError:
         return None

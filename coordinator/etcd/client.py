@@ -127,6 +127,8 @@ class EtcdClient:
 
     def note_revision(self, revision: int) -> None:
         """Record that the cluster's etcd has reached `revision`, so as to avoid an earlier etcd."""
+        if self._highest_revision and is_superseded(self._highest_revision, revision):
+            self._selector.record_failure(self._selector.in_use)
         self._highest_revision = max(self._highest_revision, revision)
 
     async def find_superseded(self, within_s: float) -> tuple[str, ...]:
@@ -362,6 +364,7 @@ def _decode_pair(pair: Any, namespace: str) -> KeyValue:
         value=bytes(pair.value),
         mod_revision=int(pair.mod_revision),
         lease=int(pair.lease),
+        create_revision=int(pair.create_revision),
     )
 
 

@@ -171,6 +171,7 @@ class WatchStream(Stream):
                 key=event.kv.key.decode(errors="replace").removeprefix(self._namespace),
                 value=None if event.type else bytes(event.kv.value),
                 mod_revision=int(event.kv.mod_revision),
+                create_revision=int(event.kv.create_revision),
             )
             for event in response.events
             if event.kv.mod_revision >= self._start

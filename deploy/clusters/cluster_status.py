@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -81,13 +82,15 @@ def with_etcd(
     topology: Topology,
     request: Callable[[KeyValueStore], Awaitable[_Result]],
     role: Role = Role.OPERATOR,
+    reached: int = 0,
 ) -> _Result:
-    """Runs `request` on a temporary etcd connection and returns its result."""
+    """Run `request` on a temporary connection to an etcd that has `reached` about that revision."""
 
     async def connect_and_request() -> _Result:
         """Connects to etcd, runs the caller's request, and closes the connection."""
         asyncio.get_running_loop().set_exception_handler(ignore_late_completion)
         etcd = etcd_client.connect(topology, role)
+        etcd.note_revision(reached)
         try:
             await etcd.find_superseded(_COMPARE_MEMBERS_S)
             return await request(etcd)
@@ -134,7 +137,7 @@ async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
         cutover=values.get(keys.cutover, b""),
         last_site=LastSiteRecord.from_json(values.get(keys.last_site, b"")),
         left_out=left_out.members if left_out else frozenset(),
-        awaits_configuration=is_superseded(seen.configuration_revision, outcome.revision),
+        awaits_configuration=seen.configuration is None and is_superseded(0, outcome.revision),
     )
 
 
@@ -154,6 +157,11 @@ def record_event(
 
 
 Statuses = Mapping[str, NodeStatus | None]
+
+
+def highest_epoch(statuses: Statuses) -> int:
+    """Return the highest epoch that a node has promised, which is a revision of its etcd."""
+    return max((node.epoch for node in statuses.values() if node), default=0)
 
 
 def strip_disk_ids(text: str) -> str:
@@ -212,6 +220,16 @@ class ClusterStatus:
     def left_out(self) -> frozenset[str]:
         """The etcd members that have not rejoined since the last site took over (X7)."""
         return self.records.left_out if self.records else frozenset()
+
+    @property
+    def unfinished_takeover(self) -> str:
+        """The site that has replaced etcd, but not yet the configuration (X7); otherwise empty."""
+        if self.records is None or not self.records.awaits_configuration:
+            return ""
+        places = {member.place for member in self.topology.etcd if self.etcd.get(member.name)}
+        if len(places) == 1 and places <= {site.name for site in self.topology.sites}:
+            return places.pop()  # a restore from a backup has members in several places
+        return self.records.last_site.site if self.records.last_site else ""
 
     def awaits_loss_listing(self, node: str) -> bool:
         """Whether a node may hold payments that the last site lost, and has not listed yet (X7)."""
@@ -341,10 +359,9 @@ def fetch_status(
     endpoints = {node.name: Endpoint(node.peers, tls) for node in topology.nodes}
     if tls and topology.etcd:
         tls.client_context()  # or each thread would build its own
+    request = partial(read_records_and_events, cluster=topology.cluster)
     with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
-        records_future = pool.submit(
-            with_etcd, topology, lambda etcd: read_records_and_events(etcd, topology.cluster), role
-        )
+        records_future = pool.submit(with_etcd, topology, request, role)
         healthy = {
             member.name: pool.submit(etcd_health.diagnose, member.client, tls, timeout_s)
             for member in topology.etcd
@@ -356,6 +373,10 @@ def fetch_status(
             refusals = diagnose_handshakes(topology, tls, timeout_s)
         try:
             found, events = records_future.result()
+            epoch = highest_epoch(statuses)
+            if found.configuration and is_superseded(found.revision, epoch):
+                found = None  # an earlier etcd has answered before the current one (X7)
+                found, events = with_etcd(topology, request, role, epoch)
         except EtcdRequestError as caught:
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}

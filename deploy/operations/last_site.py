@@ -21,7 +21,6 @@ from coordinator.configuration import (
     is_takeover_quorum,
     majority,
 )
-from coordinator.keyvalue import KeyValueStore
 from coordinator.runtime.clocks import new_event_stamp
 from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError
@@ -92,9 +91,12 @@ def check_alone(status: ClusterStatus, to: str) -> list[NodeStatus]:
         and (status.statuses.get(node.name) or node.name in status.refusals)
     ]
     if outside:
+        advice = "Restore etcd's quorum, which loses nothing, or else"
+        if status.records is not None:
+            advice = "A takeover has replaced etcd, and must be finished. First run"
         raise SwitchRefused(
-            f"site {to} is not the last site while these answer: {', '.join(outside)}. Restore "
-            f"etcd's quorum, which loses nothing, or else `kessai stop {' '.join(outside)}`"
+            f"site {to} is not the last site while these answer: {', '.join(outside)}. "
+            f"{advice} `kessai stop {' '.join(outside)}`"
         )
     nodes = [each for each in status.statuses.values() if each and each.role != "halted"]
     copies_min = max((each.copies_min for each in nodes), default=0) or topology.copies_min
@@ -219,42 +221,24 @@ class LastSiteTakeover:
             return {name for name, stopped in zip(names, results, strict=True) if stopped}
 
     def _take_over(self, nodes: Sequence[NodeStatus], member: EtcdMember) -> int:
-        """Make the site active in an etcd of its own, and return the end of the log that it keeps.
-
-        The nodes are stopped for as long as that etcd has a configuration from before.
-        """
-        cluster, topology = self.cluster, self.cluster.topology
+        """Make the site active in an etcd of its own, and return the end of its log."""
+        topology = self.cluster.topology
         endpoints = {each.node: topology.control_endpoints[each.node] for each in nodes}
-        names = list(endpoints)
-
-        def takeover(store: KeyValueStore) -> SoleTakeover:
-            """Prepare the protocol's steps for one connection to etcd."""
-            return SoleTakeover(
-                etcd=store,
-                fence=partial(fence_nodes, endpoints),
-                cluster=topology.cluster,
-                to=self.to,
-                nodes=endpoints.keys(),
-                known=known_configurations(nodes, [site.name for site in topology.sites]),
-                by=self.by,
-                stamp=new_event_stamp,
-            )
-
-        self.report(f"restarting {', '.join(names)}, and {member.name} as the only member of etcd")
-        try:
-            cluster.stop(names)
-            last_site_etcd.restart_alone(cluster, member, self.etcdutl, self.work)
-            with_etcd(topology, lambda store: takeover(store).block_elections())
-            left_out = [each.name for each in topology.etcd if each != member]
-            last_site_etcd.record_left_out(topology, left_out)
-        except BaseException:
-            # The next attempt needs the nodes, which must not find this etcd meanwhile.
-            with suppress(ClusterError):
-                cluster.stop([member.name])
-                cluster.start(names, wait_s=0)
-            raise
-        cluster.start(names)
-        return with_etcd(topology, lambda store: takeover(store).run()).index
+        self.report(f"restarting {member.name} as the only member of etcd")
+        last_site_etcd.restart_alone(self.cluster, member, self.etcdutl, self.work)
+        left_out = [each.name for each in topology.etcd if each != member]
+        last_site_etcd.record_left_out(topology, left_out)
+        takeover = partial(
+            SoleTakeover,
+            fence=partial(fence_nodes, endpoints),
+            cluster=topology.cluster,
+            to=self.to,
+            nodes=nodes,
+            sites=[site.name for site in topology.sites],
+            by=self.by,
+            stamp=new_event_stamp,
+        )
+        return with_etcd(topology, lambda etcd: takeover(etcd).run()).index
 
 
 def _others(topology: Topology, member: EtcdMember) -> list[str]:

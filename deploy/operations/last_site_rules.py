@@ -8,16 +8,17 @@ And the other site cannot list that loss until it returns, so etcd keeps where t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from itertools import chain
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from coordinator import site_switch
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused
-from coordinator.keyvalue import Delete, EtcdRequestError, KeyValueStore, Put, Unchanged
+from coordinator.keyvalue import Delete, EtcdRequestError, Get, KeyValueStore, Put, Unchanged
 from coordinator.records import Keys, LastSiteRecord
 from coordinator.runtime.clocks import EventStamp
 from deploy.clusters.cluster_status import read_records
@@ -25,8 +26,6 @@ from deploy.clusters.node_status import NodeStatus
 from deploy.operations.forced_promotion import Fence
 from deploy.operations.promotion_rules import ConcurrentChange, Survivors, choose_survivors
 from kessai_wire.control_pb2 import FenceReply
-
-_Result = TypeVar("_Result")
 
 _TAKEOVER_TIMEOUT_S: Final = 30.0
 _RETRY_DELAY_S: Final = 0.2
@@ -87,43 +86,30 @@ def choose_newest_logs(
 class SoleTakeover:
     """Makes site `to` active in `etcd`, which must be the copy that only this site uses.
 
-    `fence` reaches the nodes of that site, and each of `nodes` must answer it: the operator has
-    agreed to lose only what they all lack. `known` is what they remembered before etcd was copied.
+    `nodes` are the statuses of that site's nodes from before etcd was copied. Each of them must
+    answer `fence`: the operator has agreed to lose only what they all lack.
     """
 
     etcd: KeyValueStore
     fence: Fence
     cluster: str
     to: str
-    nodes: Set[str]
-    known: Collection[KnownConfiguration]
+    nodes: Collection[NodeStatus]
+    sites: Collection[str]
     by: str
     stamp: Callable[[], EventStamp]
 
-    async def block_elections(self) -> None:
-        """Withdraw the configuration. Call it before the nodes start. Raises `SwitchRefused`.
-
-        If the copy still calls this site active, a node would otherwise be elected. It would commit
-        entries, and so hide where this site's log and the other's have parted.
-        """
-        await self._retry(self._withdraw_configuration)
-
     async def run(self) -> Survivors:
-        """Take over, and return the replicas that continue. Raises `SwitchRefused`."""
+        """Take over, and return the replicas that continue. Raises `SwitchRefused`.
 
-        async def attempt() -> Survivors:
-            """Start from the withdrawal, because a failed attempt may have committed after all."""
-            return await self._activate(await self._withdraw_configuration())
-
-        return await self._retry(attempt)
-
-    async def _retry(self, attempt: Callable[[], Awaitable[_Result]]) -> _Result:
-        """Repeat `attempt` for a while, because etcd and the nodes have only just started."""
+        It tries for a while, because the nodes must first find the new etcd.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _TAKEOVER_TIMEOUT_S
         while True:
             try:
-                return await attempt()
+                # Each attempt withdraws again, because a failed one may have committed after all.
+                return await self._activate(await self._withdraw_configuration())
             except (ConcurrentChange, EtcdRequestError) as problem:
                 if loop.time() > deadline:
                     raise SwitchRefused(
@@ -132,16 +118,17 @@ class SoleTakeover:
             await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _withdraw_configuration(self) -> LastSiteRecord:
-        """Move the configuration to the key `last-site`, so that nobody can be elected.
+        """Move the configuration to the key `last-site`, so that its own key can be created anew.
 
         The copy of etcd may be behind the nodes, so the newest configuration of all is kept.
         """
         keys = Keys(self.cluster)
         records = await read_records(self.etcd, self.cluster)
         earlier = records.last_site
-        known = list(self.known)
-        if records.configuration is not None:
-            known.append(KnownConfiguration(records.configuration, records.revision))
+        known = known_configurations(self.nodes, self.sites)
+        # `records` lacks the copied configuration, which is only good as a starting point.
+        for pair in (await self.etcd.transact((), (Get(keys.configuration),))).found.values():
+            known.append(KnownConfiguration(Configuration.from_json(pair.value), pair.mod_revision))
         if earlier is not None:
             stored = Configuration.from_json(earlier.configuration.encode())
             known.append(KnownConfiguration(stored, earlier.revision))
@@ -161,6 +148,7 @@ class SoleTakeover:
                 discarded=record.discarded | earlier.discarded,
                 commit_index=earlier.commit_index,
                 last_index=earlier.last_index,
+                loss_file=earlier.loss_file,
             )
         outcome = await self.etcd.transact(
             (Unchanged(keys.configuration, records.revision),),
@@ -176,7 +164,7 @@ class SoleTakeover:
             self.etcd, self.cluster, self.to, by=self.by, stamp=self.stamp()
         )
         replies = {node: each for node, each in (await self.fence(epoch)).items() if each.promised}
-        if missing := sorted(self.nodes - replies.keys()):
+        if missing := sorted({node.node for node in self.nodes} - replies.keys()):
             raise ConcurrentChange(f"{', '.join(missing)} did not confirm the new epoch")
         before = Configuration.from_json(record.configuration.encode())
         chosen = choose_newest_logs(replies, before.given_up)
@@ -184,9 +172,11 @@ class SoleTakeover:
         in_sync[self.to] = chosen.survivors
         given_up = before.given_up | _parse_replicas(record.discarded)
         after = replace(before, active_site=self.to, in_sync=in_sync, given_up=given_up)
-        if record.commit_index is None or chosen.commit_index < record.commit_index:
-            record = replace(record, commit_index=chosen.commit_index)
-        record = replace(record, last_index=chosen.index)
+        # A node of release 0.5.0 accepts the copied configuration, and may have committed since.
+        shared = min(chosen.commit_index, max(node.commit_index for node in self.nodes))
+        if record.commit_index is not None:
+            shared = min(shared, record.commit_index)
+        record = replace(record, commit_index=shared, last_index=chosen.index)
         await self.etcd.put(Keys(self.cluster).last_site, record.to_json())
         why = (
             f"{self.by} makes site {self.to} serve alone, from index {chosen.index}; "
@@ -222,8 +212,8 @@ def lost_lines(
     """Yield each transaction that only the discarded replicas have, once.
 
     All lines are a node's transactions after `record.commit_index`: `kept` from the last site, and
-    `discarded` from each discarded replica. The one that has applied the most must come first,
-    because the others list some of its records only as possible.
+    `discarded` from each discarded replica. A record replaces another replica's line that lists the
+    same request only as possible.
     """
     decode = msgspec.json.Decoder(_Line).decode
     survived = {
@@ -232,12 +222,17 @@ def lost_lines(
         if line.kind == "record" and line.index <= record.last_index
     }
     listed: set[str] = set()
-    for lines in discarded:
-        for text in lines:
-            line = decode(text)
-            if line.key not in listed and (line.key, line.index) not in survived:
-                listed.add(line.key)
-                yield text
+    possible: dict[str, str] = {}
+    for text in chain.from_iterable(discarded):
+        line = decode(text)
+        if line.key in listed or (line.key, line.index) in survived:
+            continue
+        if line.kind == "possible":
+            possible.setdefault(line.key, text)
+        else:
+            listed.add(line.key)
+            yield text
+    yield from (text for key, text in possible.items() if key not in listed)
 
 
 def _parse_replicas(written: Iterable[str]) -> frozenset[ReplicaId]:

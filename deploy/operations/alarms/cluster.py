@@ -140,15 +140,19 @@ def _lost_data_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         members = set(map(str, configuration.members))
         if has_all and all(each.disk_id and each.replica not in members for each in nodes):
             yield Alarm("ledger-missing", f"no node has one of the in-sync disks: {restore}")
-    elif cluster.records.revision:
-        return  # the configuration exists, but this release cannot read it
-    elif takeover := cluster.records.last_site:
+    elif site := cluster.unfinished_takeover:
         yield Alarm(
             "configuration-missing",
-            f"etcd has no configuration, because the takeover by site {takeover.site} is "
-            f"unfinished: run `kessai site switch --to {takeover.site} --last-site` again",
+            f"etcd has no configuration, because the takeover by site {site} is "
+            f"unfinished: run `kessai site switch --to {site} --last-site` again",
             specific_runbook=LAST_SITE_RUNBOOK,
         )
+    elif cluster.records.revision:
+        text = (
+            "etcd's configuration is unreadable, or was copied from an earlier etcd: finish the "
+            "`kessai site switch --last-site` or the restore of etcd that made the copy"
+        )
+        yield Alarm("configuration-missing", text)
     elif holders := ", ".join(each.node for each in nodes if each.cluster_id):
         yield Alarm(
             "configuration-missing",
@@ -402,6 +406,11 @@ def _etcd_member_alarms(cluster: ClusterStatus, *, has_link_fault: bool = False)
             left_out,
             specific_runbook=LAST_SITE_RUNBOOK,
         )
+    elif cluster.records and (takeover := cluster.records.last_site):
+        text = f"not every node has rejoined since site {takeover.site} took over"
+        text += ", so lost payments may be unlisted: run `kessai site rejoin`"
+        other = next(site.name for site in cluster.topology.sites if site.name != takeover.site)
+        yield Alarm("replica-discarded", text, other, specific_runbook=LAST_SITE_RUNBOOK)
     members = [name for name in cluster.etcd if name not in cluster.left_out]
     failed = [name for name in members if not (cluster.etcd[name] or name in cluster.etcd_alarms)]
     spare = len(members) - len(failed) - majority(len(members))

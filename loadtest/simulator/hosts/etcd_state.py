@@ -76,8 +76,9 @@ class Keyspace:
         for operation in chosen:
             match operation:
                 case Put(key, value, lease):
-                    self._pairs[key] = KeyValue(key, value, revision, lease)
-                    changes.append(Changed(key, value, revision))
+                    created = self._pairs[key].create_revision if key in self._pairs else revision
+                    self._pairs[key] = KeyValue(key, value, revision, lease, created)
+                    changes.append(Changed(key, value, revision, created))
                 case Delete(key):
                     if self._pairs.pop(key, None) is not None:
                         changes.append(Changed(key, None, revision))

@@ -34,7 +34,7 @@ def endpoints(tmp_path_factory):
 
 @pytest.fixture
 def small_jump(monkeypatch):
-    monkeypatch.setattr(superseded, "REVISION_JUMP", JUMP)
+    monkeypatch.setattr(superseded, "MAX_LAG", JUMP // 2)
 
 
 @pytest.mark.soak(ci=True)
@@ -51,6 +51,13 @@ async def test_client_has_no_etcd_rather_than_an_earlier_one(endpoints, small_ju
         client.note_revision(JUMP)
         with pytest.raises(Unavailable, match=endpoints[0]):
             await client.list("/")
+
+
+async def test_client_leaves_an_earlier_etcd_once_it_learns_of_a_later_epoch(endpoints, small_jump):
+    async with aclosing(Client(endpoints, DEADLINE_MS)) as client:
+        assert (await client.list("/")).revision < JUMP
+        client.note_revision(JUMP)
+        assert (await client.list("/")).revision > JUMP
 
 
 async def test_member_that_only_lags_is_still_used(endpoints):

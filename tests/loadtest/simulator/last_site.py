@@ -16,11 +16,7 @@ from coordinator.keyvalue import Unavailable
 from coordinator.monitor.settings import Mode, Switching
 from deploy.clusters.cluster_status import read_records
 from deploy.clusters.node_client import node_status
-from deploy.operations.last_site_rules import (
-    SoleTakeover,
-    known_configurations,
-    lost_lines,
-)
+from deploy.operations.last_site_rules import SoleTakeover, lost_lines
 from loadtest.simulator.events import EventKind, Observation, Step
 from loadtest.simulator.hosts.etcd_client import SimEtcdClient
 from loadtest.simulator.hosts.etcd_server import SimEtcd
@@ -176,30 +172,31 @@ class LastSiteSimulation(World):
                 self.nodes[name].start()
         self.advance(300)
 
-    def take_over(self) -> None:
-        """Do what `kessai site switch --last-site` does, and wait until the site serves."""
+    def take_over(self, interrupted_ms: float = 0) -> None:
+        """Do what `kessai site switch --last-site` does, and wait until the site serves.
+
+        With `interrupted_ms`, only replace etcd, and leave the site alone for that long.
+        """
         nodes = SITES[self.last]
         statuses = [node_status(self.nodes[name].running.engine.status()) for name in nodes]
         self._old_disks = {(name, self.nodes[name].disk.disk_id) for name in SITES[self.lost]}
-        for name in nodes:
-            self.nodes[name].crash()
-        self._start_copy()
+        if len(self.etcds) == 1:
+            self._start_copy()
         operator = self.operator
         takeover = SoleTakeover(
             etcd=self._operator_client(),
             fence=partial(operator._fence, self.last, True),
             cluster=CLUSTER,
             to=self.last,
-            nodes=frozenset(nodes),
-            known=known_configurations(statuses, SITES),
+            nodes=statuses,
+            sites=SITES,
             by=BY,
             stamp=operator._next_event_stamp,
         )
         self.advance(0, 1_500)
-        self._as_operator(takeover.block_elections)
-        for name in nodes:
-            self.nodes[name].start()
-        self.advance(0, 1_500)
+        if interrupted_ms:
+            self.advance(interrupted_ms)
+            return
         self._as_operator(takeover.run)
         self.wait_until(lambda: self._why_not_alone(self.last))
 
@@ -240,7 +237,6 @@ class LastSiteSimulation(World):
         self.wait_until(lambda: self._why_not_alone(self.last))
         records = self._as_operator(partial(read_records, self._operator_client(), CLUSTER))
         record = records.last_site
-        lost.sort(key=lambda node: node.running.replica.state.applied, reverse=True)
         kept, *discarded = (
             self._as_operator(partial(self._list, name, record.commit_index))
             for name in (self.leader(), *(node.name for node in lost))

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 
 import pytest
 
+from coordinator.election import transactions
 from coordinator.etcd import superseded
 from loadtest.checkers import Verdict, run_checkers
 from loadtest.checkers.double_effect import reissued_references
 from loadtest.simulator.checks import final_checks
 from loadtest.simulator.hosts.operators import keys_of
 from loadtest.simulator.invariants import Violation
-from tests.loadtest.simulator.last_site import LastSiteSimulation, Past, Reach
+from tests.loadtest.simulator.last_site import SITES, LastSiteSimulation, Past, Reach
 
 RETURNS = [
     (Reach.ALL, True),
@@ -37,6 +38,8 @@ def check_seed(seed: int) -> None:
     past, reach, with_witness = CASES[seed % len(CASES)]
     with closing(LastSiteSimulation(seed, past)) as simulation:
         simulation.lose_site_and_witness()
+        if seed % 3:
+            simulation.take_over(interrupted_ms=4_000)
         simulation.take_over()
         simulation.bring_back(reach, with_witness=with_witness)
         listed = simulation.rejoin()
@@ -72,6 +75,21 @@ def test_X7_returning_site_never_commits_and_every_lost_payment_is_listed(seed):
 @pytest.mark.parametrize("seed", range(200))
 def test_X7_returning_site_never_commits_in_200_seeds(seed):
     check_seed(seed)
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("has_rule", [True, False])
+def test_X7_replaced_site_does_not_serve_from_the_copied_configuration(has_rule, monkeypatch):
+    """Its leader still runs, and evicts the other site as soon as it has an etcd again."""
+    if not has_rule:
+        monkeypatch.setattr(transactions, "is_copied", lambda *revisions: False)
+    with closing(LastSiteSimulation(4, Past.REPLACED_UNAWARE)) as simulation:
+        simulation.lose_site_and_witness()
+        states = [simulation.nodes[name].running.replica.state for name in SITES["a"]]
+        before = max(state.commit for state in states)
+        with nullcontext() if has_rule else pytest.raises(Violation):
+            simulation.take_over(interrupted_ms=8_000)
+        assert max(state.commit for state in states) == before
 
 
 def rivals_after_return(reach: Reach, seed: int = 1) -> set[str]:
