@@ -38,6 +38,7 @@ class MemberInfo(NamedTuple):
 
     id: int
     started: bool
+    is_learner: bool = False
 
 
 class EtcdAdmin:
@@ -70,7 +71,7 @@ class EtcdAdmin:
         """List the etcd members by peer address. A `stale` read needs no quorum."""
         request = rpc.MemberListRequest(linearizable=not stale)
         return {
-            url.partition("//")[2]: MemberInfo(each.ID, bool(each.name))
+            url.partition("//")[2]: MemberInfo(each.ID, bool(each.name), each.isLearner)
             for each in self._call(rpc.ClusterStub, "MemberList", request).members
             for url in each.peerURLs
         }
@@ -79,18 +80,39 @@ class EtcdAdmin:
         """Find the etcd member with this peer address, if any. A `stale` read needs no quorum."""
         return self.members(stale=stale).get(peers)
 
-    def add_member(self, peers: str) -> None:
-        """Add a voting member. etcd refuses unless all members have been connected for 5 s."""
+    def add_member(self, peers: str, *, as_learner: bool = False) -> None:
+        """Add a member. etcd refuses unless all members have been connected for 5 s."""
         if self.member(peers) is None:
             url = f"{'https' if self._tls else 'http'}://{peers}"
-            request = rpc.MemberAddRequest(peerURLs=[url])
+            request = rpc.MemberAddRequest(peerURLs=[url], isLearner=as_learner)
             self._call(rpc.ClusterStub, "MemberAdd", request, done="already exist")
+
+    def promote_member(self, peers: str) -> None:
+        """Give a learner its vote. etcd refuses until it has caught up."""
+        member = self.member(peers)
+        if member is None or not member.started:
+            raise Unavailable("it has not connected to etcd")
+        if member.is_learner:
+            self._call(rpc.ClusterStub, "MemberPromote", rpc.MemberPromoteRequest(ID=member.id))
 
     def remove_member(self, peers: str) -> None:
         """Remove a member. etcd refuses if the others would have no quorum."""
         if member := self.member(peers):
             request = rpc.MemberRemoveRequest(ID=member.id)
             self._call(rpc.ClusterStub, "MemberRemove", request, done="not found")
+
+    def disarm_alarms(self) -> None:
+        """Clear all alarms. If etcd was full, first free the responding member's unused space."""
+        alarms = self._call(rpc.MaintenanceStub, "Alarm", rpc.AlarmRequest()).alarms
+        # etcd refuses a compaction while it has the alarm CORRUPT, so that one goes first.
+        for alarm in sorted(alarms, key=lambda alarm: alarm.alarm == rpc.NOSPACE):
+            if alarm.alarm == rpc.NOSPACE:  # or the next write would raise it again
+                compact = rpc.CompactionRequest(revision=self.revision(), physical=True)
+                self._call(rpc.KVStub, "Compact", compact, done="compacted")
+                self._call(rpc.MaintenanceStub, "Defragment", rpc.DefragmentRequest())
+            action = rpc.AlarmRequest.DEACTIVATE
+            request = rpc.AlarmRequest(action=action, memberID=alarm.memberID, alarm=alarm.alarm)
+            self._call(rpc.MaintenanceStub, "Alarm", request)
 
     def auth_enabled(self) -> bool:
         """Whether etcd checks permissions."""

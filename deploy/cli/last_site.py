@@ -27,7 +27,7 @@ def take_over(
     """Make the last site serve alone, and print the result."""
     report = progress_printer(as_json)
     cluster = started_cluster(topology, (), as_json)
-    etcdutl = etcd.admin_tool("etcdutl").find(report=report)
+    etcdutl = etcd.find_etcdutl(report)
     work = cluster_of(topology).root
     done = LastSiteTakeover(cluster, to, operator(), confirmed, etcdutl, work, report).run()
     leader = done.leader
@@ -82,12 +82,17 @@ def rejoin(topology: Topology, as_json: bool) -> None:
         cluster = started_cluster(topology, (), as_json)
         keep = cluster_of(topology).root / "given-up"
         work = SiteRejoin(cluster, operator(), keep, progress_printer(as_json))
-        changed = work.run()
+        try:
+            changed = work.run()
+        finally:
+            if work.loss:
+                work.report(f"lost: {work.loss}")
     result = {
         "changed": changed,
         "reinitialised": work.reinitialised,
-        "lost": work.lost.words() if work.lost else None,
+        "lost": work.loss if changed and work.loss else None,
         "lost_file": str(work.lost.path) if work.lost else None,
+        "unlisted": work.unlisted,
         "pending": work.pending,
     }
     if work.pending:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -46,8 +47,8 @@ class LossReport:
     """A summary of the settlements after `after_index` that a forced promotion discards.
 
     `amounts_minor` totals the approved ones by currency, and `path` lists all as JSON Lines.
-    `possible` counts requests at the end of the log whose commit status is unknown; they are in the
-    file but in no total.
+    `possible` counts requests at the end of the log whose outcome is unknown, and
+    `max_amounts_minor` includes them.
     """
 
     after_index: int
@@ -57,20 +58,18 @@ class LossReport:
     amounts_minor: dict[str, int] = field(default_factory=dict)
     path: Path | None = None
     sha256: str = ""
+    max_amounts_minor: dict[str, int] = field(default_factory=dict)
 
     def words(self) -> str:
         """Summarise the payments lost by a forced failover in one line."""
-        sums = ", ".join(f"{name} {total:,}" for name, total in sorted(self.amounts_minor.items()))
-        uncertain = (
-            f", and {self.possible} more requests that may have been settled"
-            if self.possible
-            else ""
-        )
-        return (
-            f"{self.count} settlements above index {self.after_index}, {self.approved} of them "
-            f"approved ({sums or 'no amount'}){uncertain}; keys in {self.path} "
-            f"(SHA-256 {self.sha256})"
-        )
+        amounts = sorted(self.max_amounts_minor.items())
+        sums = ", ".join(f"{name} {total:,}" for name, total in amounts) or "no amount"
+        loss = f"{self.count} settlements above index {self.after_index}, {self.approved} of them "
+        loss += f"approved ({sums})"
+        if self.possible:
+            loss = f"up to {self.approved + self.possible} approved settlements (up to {sums}), "
+            loss += f"{self.possible} of them with an unknown outcome"
+        return f"{loss}; keys in {self.path} (SHA-256 {self.sha256})"
 
 
 def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
@@ -79,7 +78,8 @@ def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
     Raises `OSError` or any error from `lines`, in which case `path` is not created.
     """
     count = approved = possible = 0
-    amounts: dict[str, int] = {}
+    amounts: Counter[str] = Counter()
+    max_amounts: Counter[str] = Counter()
     digest = hashlib.sha256()
     path.parent.mkdir(parents=True, exist_ok=True)
     with open_atomically(path) as file:
@@ -88,15 +88,19 @@ def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
             data = line.encode() + b"\n"
             file.write(data)
             digest.update(data)
+            currency = str(record.get("currency") or SETTLEMENT_CURRENCY)
+            amount_minor = int(record.get("amount_minor", 0))
             if record.get("kind") == "possible":
                 possible += 1
+                max_amounts[currency] += amount_minor
                 continue
             count += 1
             if record.get("outcome") == Outcome.APPROVED:
                 approved += 1
-                currency = str(record.get("currency") or SETTLEMENT_CURRENCY)
-                amounts[currency] = amounts.get(currency, 0) + int(record.get("amount_minor", 0))
-    return LossReport(after_index, count, approved, possible, amounts, path, digest.hexdigest())
+                amounts[currency] += amount_minor
+    max_amounts.update(amounts)
+    report = LossReport(after_index, count, approved, possible, dict(amounts), path)
+    return replace(report, sha256=digest.hexdigest(), max_amounts_minor=dict(max_amounts))
 
 
 _MAX_ATTEMPTS: Final = 3

@@ -7,12 +7,13 @@ import tempfile
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coordinator.etcd.admin import EtcdAdmin, MemberInfo
-from coordinator.etcd.superseded import REVISION_JUMP
-from coordinator.keyvalue import Delete, EtcdRequestError, Put, Unavailable
+from coordinator.etcd.admin import EtcdAdmin
+from coordinator.etcd.superseded import REVISION_JUMP, is_superseded
+from coordinator.keyvalue import Delete, EtcdRequestError, Put
 from coordinator.records import Keys, LeftOutRecord
 from coordinator.runtime.atomic_files import write_atomically
 from coordinator.runtime.installation import doc_path
@@ -23,9 +24,9 @@ from deploy.clusters.interface import Cluster
 from deploy.environment import child_environment
 from deploy.topology import EtcdMember, Topology
 
-_MEMBER_TIMEOUT_S: Final = 60.0
+_MEMBER_TIMEOUT_S: Final = 30.0
 _STATUS_TIMEOUT_S: Final = 1.0
-_POLL_S: Final = 0.1
+_POLL_S: Final = 0.25
 
 
 def restart_alone(cluster: Cluster, member: EtcdMember, etcdutl: Path, work: Path) -> None:
@@ -35,21 +36,27 @@ def restart_alone(cluster: Cluster, member: EtcdMember, etcdutl: Path, work: Pat
     request. A copy stays in the folder `work` until the member runs again, so that an interrupted
     call can be repeated. Raises `ClusterError`.
     """
+    topology = cluster.topology
     copy = work / f"etcd-{member.name}.db"
     cluster.stop([member.name])
     try:
         work.mkdir(parents=True, exist_ok=True)
-        if database := cluster.read_etcd_database(member.name):
+        database = cluster.read_etcd_database(member.name)
+        # A member that was started after an interruption may have created an empty file.
+        if Keys(topology.cluster).prefix.encode() in database:
             write_atomically(copy, database)
         elif not copy.exists():
             runbook = doc_path("operations/etcd-restored.md")
             raise ClusterError(f"etcd member {member.name} has no data: see {runbook}")
         with tempfile.TemporaryDirectory(dir=work) as scratch:
             restored = Path(scratch) / member.name
-            _restore(etcdutl, copy, restored, _restore_options(cluster.topology, member))
+            _restore(etcdutl, copy, restored, _restore_options(topology, member))
             cluster.replace_disk(member.name)
             cluster.put_data(member.name, restored)
-        _start(cluster, member)
+        cluster.start([member.name])
+        # The copy keeps the alarms of all earlier members, and each of them blocks writes.
+        admin = EtcdAdmin([member.client], topology.credentials(), _MEMBER_TIMEOUT_S)
+        _repeat(cluster, admin.disarm_alarms, f"see `kessai logs {member.name}`")
         copy.unlink()
     except OSError as problem:
         raise ClusterError(f"cannot copy the data of {member.name}: {problem}") from problem
@@ -100,77 +107,72 @@ def record_left_out(topology: Topology, members: Collection[str]) -> None:
 
 def missing_members(topology: Topology) -> list[EtcdMember]:
     """List the members that a takeover has left out of etcd; none if etcd does not answer."""
-    listed = _list_replaced_etcd(topology)
-    return [each for each in topology.etcd if listed and each.peers not in listed]
+    for member in topology.etcd:
+        with suppress(EtcdRequestError, CertificateError):
+            admin = EtcdAdmin([member.client], topology.credentials(), _STATUS_TIMEOUT_S)
+            if is_superseded(0, admin.revision()) and (missing := _without_vote(topology, admin)):
+                return missing
+    return []
 
 
-def rejoin_members(cluster: Cluster, report: Callable[[str], None]) -> dict[str, str]:
-    """Add the missing members to etcd with empty data. Return why some could not, by name.
+def _without_vote(topology: Topology, admin: EtcdAdmin) -> list[EtcdMember]:
+    """List the topology's members that are not voters of this etcd. Raises `EtcdRequestError`."""
+    voters = {peers for peers, info in admin.members(stale=True).items() if not info.is_learner}
+    return [member for member in topology.etcd if member.peers not in voters]
 
-    Raises `ClusterError` or `EtcdRequestError` if a member that was added does not start.
+
+def rejoin_members(
+    cluster: Cluster, left_out: Collection[str], report: Callable[[str], None]
+) -> dict[str, str]:
+    """Add the members that were `left_out` to etcd, empty. Return why some could not, by name.
+
+    Each joins as a learner, so etcd needs it for a quorum only once it has caught up. Raises
+    `ClusterError` or `EtcdRequestError`.
     """
-    topology = cluster.topology
-    listed = _list_replaced_etcd(topology)
-    started = {peers for peers, info in listed.items() if info.started}
-    outside = [each for each in topology.etcd if listed and each.peers not in started]
+    topology, tls = cluster.topology, cluster.topology.credentials()
+    admin = EtcdAdmin([each.client for each in topology.etcd if each.name not in left_out], tls)
+    _remove_learners(admin)
+    outside = [member for member in _without_vote(topology, admin) if member.name in left_out]
     problems = {}
     # All of them first: while one runs, it could be mistaken for the cluster's etcd.
     for member in outside:
         try:
             retire(cluster, member)
         except ClusterError as problem:
-            if etcd_health.diagnose(member.client, topology.credentials()).responds:
+            if etcd_health.diagnose(member.client, tls).responds:
                 raise ClusterError(
                     f"{member.name} runs, and must be stopped: {problem}"
                 ) from problem
             problems[member.name] = str(problem)
-    inside = [each.client for each in topology.etcd if each.peers in started]
-    admin = EtcdAdmin(inside, topology.credentials())
-    # etcd may have no quorum without a member that an interrupted call has added.
-    for member in sorted(outside, key=lambda each: each.peers not in listed):
+    for member in outside:
         if member.name in problems:
             continue
-        if member.peers not in listed:
-            _add(cluster, admin, member)
-        _start(cluster, member)
-        report(f"etcd member {member.name} has rejoined")
+        advice = f"check its link and `kessai logs {member.name}`"
+        try:
+            _repeat(cluster, partial(admin.add_member, member.peers, as_learner=True), advice)
+            cluster.start([member.name])
+            _repeat(cluster, partial(admin.promote_member, member.peers), advice)
+            report(f"etcd member {member.name} has rejoined")
+        except ClusterError as problem:
+            problems[member.name] = str(problem)
+            _remove_learners(admin)
     return problems
 
 
-def _list_replaced_etcd(topology: Topology) -> dict[str, MemberInfo]:
-    """List the members of the newest etcd that answers, if that has replaced an earlier one."""
-    revisions: dict[EtcdAdmin, int] = {}
-    for member in topology.etcd:
-        with suppress(EtcdRequestError, CertificateError):
-            admin = EtcdAdmin([member.client], topology.credentials(), _STATUS_TIMEOUT_S)
-            revisions[admin] = admin.revision()
-    newest = max(revisions, key=revisions.__getitem__, default=None)
-    if newest is None or revisions[newest] < REVISION_JUMP:
-        return {}
-    return newest.members(stale=True)
+def _remove_learners(admin: EtcdAdmin) -> None:
+    """Remove what a failed attempt has left, because etcd allows only one learner."""
+    for peers, info in admin.members().items():
+        if info.is_learner:
+            admin.remove_member(peers)
 
 
-def _add(cluster: Cluster, admin: EtcdAdmin, member: EtcdMember) -> None:
-    """Add a member to etcd, which refuses until its members have been connected for 5 s."""
+def _repeat(cluster: Cluster, request: Callable[[], None], advice: str) -> None:
+    """Repeat a request that etcd refuses while a member starts. Raises `ClusterError`."""
     deadline_ms = cluster.now_ms() + _MEMBER_TIMEOUT_S * 1000
     while True:
         try:
-            admin.add_member(member.peers)
-            return
-        except Unavailable:
+            return request()
+        except EtcdRequestError as problem:
             if cluster.now_ms() > deadline_ms:
-                raise
-        cluster.sleep(5 * _POLL_S)
-
-
-def _start(cluster: Cluster, member: EtcdMember) -> None:
-    """Start a member, and wait until it is healthy. Raises `ClusterError`."""
-    cluster.start([member.name])
-    tls = cluster.topology.credentials()
-    if not cluster.wait(
-        lambda: etcd_health.healthy(member.client, tls), _MEMBER_TIMEOUT_S, _POLL_S
-    ):
-        raise ClusterError(
-            f"etcd member {member.name} is not healthy after {_MEMBER_TIMEOUT_S:.0f} s: "
-            f"see `kessai logs {member.name}`, and run the command again"
-        )
+                raise ClusterError(f"{problem}: {advice}, and run the command again") from problem
+        cluster.sleep(_POLL_S)

@@ -10,20 +10,22 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from coordinator.keyvalue import Delete, EtcdRequestError, Operation, Put
+from coordinator.keyvalue import Delete, Put
 from coordinator.records import Keys, LastSiteRecord
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import read, record_event, with_etcd
+from deploy.clusters.cluster_status import record_event, with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, NodeStatus, leader_of
 from deploy.operations import forced_promotion, last_site_etcd
 from deploy.operations.forced_promotion import LossReport
 from deploy.operations.last_site_rules import lost_lines
 from deploy.operations.new_disk import reinitialise
+from deploy.topology import Site
 
 _LEADER_TIMEOUT_S: Final = 20.0
 _HALT_TIMEOUT_S: Final = 20.0
 _POLL_S: Final = 0.2
+_LOSS_EVENT: Final = "lost when the last site took over: "
 
 
 @dataclass
@@ -42,68 +44,62 @@ class SiteRejoin:
     reinitialised: list[str] = field(default_factory=list)
     """The nodes whose data was listed in `lost`, and then archived."""
     lost: LossReport | None = None
+    unlisted: list[str] = field(default_factory=list)
+    """The nodes whose earlier disks are not in `lost`."""
+    loss: str = ""
+    """The most that was lost, or that this is unknown. It is set even if `run` fails."""
 
     def run(self) -> bool:
         """Rejoin etcd's members, and then the nodes. Return False if there was nothing to do.
 
-        Raises `ClusterError` or `EtcdRequestError`.
+        Each key in etcd is deleted only after its work is done, because `kessai status` asks for
+        this command while one exists. Raises `ClusterError` or `EtcdRequestError`.
         """
-        topology = self.cluster.topology
-        was_incomplete = bool(last_site_etcd.missing_members(topology))
-        if was_incomplete:
-            self._require_finished_takeover()
-        left_out = last_site_etcd.rejoin_members(self.cluster, self.report)
+        topology, status = self.cluster.topology, self.cluster.view()
+        records = status.records
+        self.loss = "unknown, until the other site's disks have been listed"
+        if records is None:
+            raise ClusterError(f"etcd is unavailable ({status.etcd_problem}): see `kessai status`")
+        if records.awaits_configuration:  # more members would keep it from being repeated
+            raise ClusterError(
+                "the last site's takeover is unfinished, so nothing can rejoin yet: run "
+                f"`kessai site switch --to {status.unfinished_takeover or 'SITE'} --last-site`"
+            )
+        if records.last_site is None:
+            stated = [event.why for event in status.events if event.why.startswith(_LOSS_EVENT)]
+            self.loss = stated[-1].removeprefix(_LOSS_EVENT) if stated else ""
+            if not records.left_out:
+                return False
+        left_out = last_site_etcd.rejoin_members(self.cluster, records.left_out, self.report)
         self.pending |= left_out
-        records = read(topology)
-        if not (was_incomplete or records.left_out or records.last_site):
-            return False
+        self._start([each.name for each in topology.coordinators])
         last_site_etcd.record_left_out(topology, left_out)
         if records.last_site is not None:
             self._rejoin_nodes(records.last_site)
-        self._start([each.name for each in topology.coordinators])
         return True
-
-    def _require_finished_takeover(self) -> None:
-        """Raise `ClusterError` if the takeover has replaced etcd, but written no configuration.
-
-        More members would keep it from being repeated. And the copied configuration may call an
-        evicted site in sync, so that a failover to it would lose payments without listing them.
-        """
-        try:
-            records = read(self.cluster.topology)
-        except EtcdRequestError:
-            return  # an interrupted rejoin has added a member, and so has passed this check
-        if records.awaits_configuration:
-            raise ClusterError(
-                "the last site's takeover is unfinished, so nothing can rejoin yet: run "
-                "`kessai site switch --last-site` for that site again"
-            )
 
     def _rejoin_nodes(self, record: LastSiteRecord) -> None:
         """List what the other site's discarded replicas hold, and only then archive their data."""
         cluster, topology = self.cluster, self.cluster.topology
         self._await_leader()
-        done = record.rejoined.union(topology.at(record.site))
-        names = [node.name for node in topology.nodes if node.name not in done]
+        site = next(site for site in topology.sites if site.name != record.site)
+        names = [node.name for node in site.nodes if node.name not in record.rejoined]
         self._start(names)
-        started = [name for name in names if name not in self.pending]
-        discarded = self._await_halts(record, started)
-        if discarded:
-            self.lost = self._list_loss(record, discarded)
-            sources = ", ".join(each.node for each in discarded)
-            why = f"site {record.site} took over without {self.lost.words()}; listed by {sources}"
-            record_event(topology, self.by, record.site, "given-up", why)
-            self.report(f"lost, according to {sources}: {self.lost.words()}")
-        for status in discarded:
-            reinitialise(cluster, status.node)
-            self.reinitialised.append(status.node)
-            self.report(f"{status.node} has an empty disk, and its old data is archived")
-        key = Keys(topology.cluster).last_site
-        change: Operation = Delete(key)
-        if not self.pending.keys().isdisjoint(names):
-            rejoined = record.rejoined.union(name for name in names if name not in self.pending)
-            change = Put(key, replace(record, rejoined=rejoined).to_json())
-        with_etcd(topology, lambda etcd: etcd.transact((), (change,)))
+        discarded = self._await_halts(record, [name for name in names if name not in self.pending])
+        record = self._list_loss(record, site, discarded)
+        record_event(topology, self.by, record.site, "given-up", _LOSS_EVENT + self.loss)
+        self._store(record)
+        for name in discarded:
+            reinitialise(cluster, name)
+            self.reinitialised.append(name)
+            self.report(f"{name} has an empty disk, and its old data is archived")
+        rejoined = record.rejoined.union(name for name in names if name not in self.pending)
+        self._store(None if rejoined.issuperset(names) else replace(record, rejoined=rejoined))
+
+    def _store(self, record: LastSiteRecord | None) -> None:
+        key = Keys(self.cluster.topology.cluster).last_site
+        change = Put(key, record.to_json()) if record else Delete(key)
+        with_etcd(self.cluster.topology, lambda etcd: etcd.transact((), (change,)))
 
     def _start(self, names: Sequence[str]) -> None:
         """Start each of these processes that can be started."""
@@ -121,14 +117,14 @@ class SiteRejoin:
             raise ClusterError("no leader serves, so no node can rejoin: see `kessai status`")
         return leader
 
-    def _await_halts(self, record: LastSiteRecord, names: Sequence[str]) -> list[NodeStatus]:
+    def _await_halts(self, record: LastSiteRecord, names: Sequence[str]) -> list[str]:
         """Wait until each node has halted or follows the leader, and return the discarded ones.
 
         Only a replica that has halted is sure to settle nothing after it has been listed. One whose
         disk the last site did not know of halts only when its log conflicts with the leader's.
         """
         unsettled = set(names)
-        discarded: dict[str, NodeStatus] = {}
+        discarded: list[str] = []
 
         def have_all_settled() -> bool:
             """Poll the nodes once."""
@@ -143,18 +139,21 @@ class SiteRejoin:
                 elif status.role == "halted":
                     unsettled.remove(name)
                     if status.damaged or status.disk_full:
-                        self.pending[name] = f"its data cannot be listed: {status.reason}"
+                        self.pending[name] = (
+                            f"its data cannot be listed: {status.reason}. To give up on it, run "
+                            f"`kessai new-disk {name} --force`"
+                        )
                     else:
-                        discarded[name] = status
+                        discarded.append(name)
             return not unsettled
 
         self.cluster.wait(have_all_settled, _HALT_TIMEOUT_S, _POLL_S)
         for name in sorted(unsettled):
             self.pending[name] = "it has neither halted nor caught up: see `kessai status`"
-        return sorted(discarded.values(), key=lambda each: each.applied_index, reverse=True)
+        return sorted(discarded)
 
-    def _list_loss(self, record: LastSiteRecord, discarded: Sequence[NodeStatus]) -> LossReport:
-        """Write the payments that only the `discarded` replicas have to a new file."""
+    def _list_loss(self, record: LastSiteRecord, site: Site, nodes: list[str]) -> LastSiteRecord:
+        """Add the payments of these discarded `nodes` to the list, and return the new record."""
         after_index = record.commit_index or 0
         endpoints = self.cluster.topology.control_endpoints
 
@@ -163,14 +162,34 @@ class SiteRejoin:
             with Control(endpoints[node]) as control:
                 yield from control.since(after_index, forced_promotion.REPORT_TIMEOUT_S)
 
-        kept = transactions(self._await_leader().node)
-        lines = lost_lines(record, kept, (transactions(each.node) for each in discarded))
-        began = time.strftime("%Y%m%d-%H%M%S")
-        path = self.keep / f"{discarded[0].site}-to-{record.site}-{began}.jsonl"
-        try:
-            return forced_promotion.write(after_index, lines, path)
-        except OSError as problem:
-            raise ClusterError(f"cannot write {path}: {problem.strerror}") from problem
+        path = self.keep / record.loss_file
+        has_earlier = path.is_file()  # an earlier run may have been on another machine
+        listed = record.listed if has_earlier else frozenset()
+        sources = [_read_lines(path)] if has_earlier else []
+        if new := [node for node in nodes if node not in listed]:
+            sources += map(transactions, new)
+            path = (
+                self.keep / f"{site.name}-to-{record.site}-{time.strftime('%Y%m%d-%H%M%S')}.jsonl"
+            )
+        self.unlisted = [node.name for node in site.nodes if node.name not in listed.union(new)]
+        self.loss = f"unknown: no earlier disk of site {site.name} has been listed here"
+        if sources:
+            lines = lost_lines(record, transactions(self._await_leader().node), sources)
+            try:
+                self.lost = forced_promotion.write(after_index, lines, path)
+            except OSError as problem:
+                raise ClusterError(f"cannot write {path}: {problem.strerror}") from problem
+            self.loss = self.lost.words()
+            if names := ", ".join(self.unlisted):
+                self.loss = f"unknown for the disks of {names}; on the others, {self.loss}"
+        if record.loss_file and not has_earlier:
+            self.loss += f"; an earlier run wrote {record.loss_file}, which is not in {self.keep}"
+        return replace(record, listed=listed.union(new), loss_file=path.name) if new else record
+
+
+def _read_lines(path: Path) -> Iterator[str]:
+    with path.open(encoding="utf-8") as file:
+        yield from map(str.rstrip, file)
 
 
 def _has_rejoined(node: NodeStatus, leader: NodeStatus, record: LastSiteRecord) -> bool:

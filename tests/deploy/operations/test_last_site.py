@@ -8,7 +8,10 @@ from dataclasses import replace
 import pytest
 
 from coordinator.configuration import ReplicaId, SwitchRefused
-from coordinator.records import LastSiteRecord
+from coordinator.election.transactions import input_from_change, state_from_listing
+from coordinator.etcd.superseded import REVISION_JUMP
+from coordinator.keyvalue import Changed, KeyValue, Listing
+from coordinator.records import Keys, LastSiteRecord
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health
@@ -186,19 +189,20 @@ def test_nothing_is_stopped_without_both_answers_or_after_a_change_while_asking(
     assert cluster.running == set(TOPOLOGY.programs)
 
 
-def test_interrupted_takeover_restarts_the_nodes_without_their_etcd(take_over, monkeypatch):
+def test_interrupted_takeover_leaves_the_nodes_running(take_over, monkeypatch):
     def interrupt(cluster, member, *rest):
-        assert cluster.running.isdisjoint(["b1", "b2", "b3"])
         raise KeyboardInterrupt
 
     monkeypatch.setattr(last_site_etcd, "restart_alone", interrupt)
     cluster = RecordingCluster(cluster_status(SITE_B), cluster_status(SITE_B))
     with pytest.raises(KeyboardInterrupt):
         take_over(cluster)
-    assert cluster.running == {"b1", "b2", "b3", "ca", "cb", "cw"}
+    assert cluster.running == {"b1", "b2", "b3", "e2", "ca", "cb", "cw"}
 
 
-@pytest.mark.parametrize(("database", "named"), [(b"", "etcd-restored"), (b"x" * 99, "etcdutl")])
+@pytest.mark.parametrize(
+    ("database", "named"), [(b"", "etcd-restored"), (b"/kessai/renewed/", "etcdutl")]
+)
 def test_missing_or_damaged_etcd_data_is_reported_before_it_is_replaced(tmp_path, database, named):
     cluster = RecordingCluster()  # it has no `replace_disk`
     cluster.read_etcd_database = lambda member: database
@@ -229,3 +233,17 @@ def test_loss_list_has_each_payment_once_and_none_that_the_last_site_kept():
     follower = lines(both=41) + lines("possible", lost=43, unanswered=44)
     expected = lines(retried=42, lost=43) + lines("possible", unanswered=44)
     assert list(lost_lines(record, kept, [leader, follower])) == expected
+    assert list(lost_lines(record, kept, [follower, leader])) == expected
+
+
+@pytest.mark.parametrize(
+    ("created", "is_used"),
+    [(7, False), (REVISION_JUMP + 7, True)],
+    ids=["before the takeover", "after it, and decades ago"],
+)
+def test_X7_configuration_counts_only_if_it_was_created_in_this_etcd(created, is_used):
+    keys, now = Keys("c"), REVISION_JUMP + 10**11
+    value = known_configurations([node("b1")], "ab")[0].configuration.to_json()
+    pair = KeyValue(keys.configuration, value, now, create_revision=created)
+    assert bool(state_from_listing(keys, Listing(now, (pair,))).configuration) == is_used
+    assert bool(input_from_change(keys, Changed(pair.key, value, now, created))) == is_used
