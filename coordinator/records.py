@@ -140,6 +140,8 @@ class NodeRecord(Record, frozen=True):
     log_format: int = 1
     restored: tuple[str, int] | msgspec.UnsetType = msgspec.UNSET
     """The cluster id and index of a disk that was restored, and unused when the node started."""
+    is_waiting: bool = False
+    """Whether the node does not campaign until it has heard from the other site (X8)."""
 
 
 class EventRecord(Record, frozen=True, omit_defaults=True):

@@ -180,7 +180,13 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `batch_every_ms`, see `Peer`.
     """
 
-    OMIT_IF_DEFAULT: ClassVar = ("listen", "external_etcd", "rebuild", "acquirers")
+    OMIT_IF_DEFAULT: ClassVar = (
+        "listen",
+        "external_etcd",
+        "rebuild",
+        "acquirers",
+        "wait_for_other_site",
+    )
 
     cluster: str
     node: str
@@ -205,6 +211,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     external_etcd: ExternalEtcd | None = None
     rebuild: Rebuild = Rebuild()
     acquirers: tuple[Acquirer, ...] = ()
+    wait_for_other_site: bool = False  # X8
 
     def addresses_to_bind(self, address: str) -> tuple[str, ...]:
         """Return the local addresses to bind in order to serve the advertised `address`."""

@@ -12,6 +12,7 @@ import msgspec
 
 from coordinator.configuration import ReplicaId
 from coordinator.election import transactions
+from coordinator.election.cold_start import ends_wait
 from coordinator.election.lease import LeaseKeeper
 from coordinator.election.messages import ElectionEvent, ElectionRequest
 from coordinator.election.state_machine import Election, Input, LeaseGranted, LeaseLost, Ticked
@@ -45,16 +46,16 @@ class Publisher:
     ) -> None:
         self._etcd = etcd
         self._key = key
-        self._record = record
+        self.record = record
         self._deny = deny
         self._lease = 0
         self._changed = asyncio.Event()
 
-    def update(self, last_index: int, health: str) -> None:
-        """Update the last log index and the health that this node publishes in etcd."""
-        record = msgspec.structs.replace(self._record, last_index=last_index, health=health)
-        if record != self._record:
-            self._record = record
+    def update(self, **fields: object) -> None:
+        """Change fields of the record that this node publishes in etcd."""
+        record = msgspec.structs.replace(self.record, **fields)
+        if record != self.record:
+            self.record = record
             self._changed.set()
 
     def bind(self, lease: int) -> None:
@@ -75,7 +76,7 @@ class Publisher:
             if not lease:
                 continue
             try:
-                await self._etcd.put(self._key, self._record.to_json(), lease)
+                await self._etcd.put(self._key, self.record.to_json(), lease)
             except LeaseGone:
                 self._deny(lease)  # bind() follows
             except EtcdRequestError:
@@ -214,7 +215,7 @@ class Session:
 
     def publish(self, last_index: int, health: str) -> None:
         """Update this node's log index and health in etcd. Each change costs an etcd write."""
-        self._publisher.update(last_index, health)
+        self._publisher.update(last_index=last_index, health=health)
 
     def record(
         self, kind: str, why: str, epoch: int, index: int, facts: Mapping[str, int | str] = NO_FACTS
@@ -277,7 +278,8 @@ class Session:
     def _on_lease_granted(self, lease: int) -> None:
         """Publish the node's record under the new etcd lease, and notify the election."""
         self._publisher.bind(lease)
-        self._step(LeaseGranted(lease))
+        if not self._publisher.record.is_waiting:  # a campaign needs the lease (X8)
+            self._step(LeaseGranted(lease))
 
     def _on_lease_lost(self, lease: int) -> None:
         """Pause publishing the node's record, and notify the election of the lost lease."""
@@ -294,12 +296,16 @@ class Session:
             self.nodes = {}
             for pair in news.pairs:
                 self._update_node_record(pair.key, pair.value)
+                self._end_wait_if_allowed(pair.key, pair.value, is_new=False)
+            if self._publisher.record.is_waiting:  # ask again, now that an answer would be new
+                self._publisher.republish()
             if self._node not in self.nodes:
                 self._check_record_later()
             self._step(transactions.state_from_listing(self._keys, news))
             return
         for change in news:
             self._update_node_record(change.key, change.value)
+            self._end_wait_if_allowed(change.key, change.value or b"", is_new=True)
             if change.value is None and change.key == self._keys.node(self._node):
                 self._check_record_later()
             clock = (
@@ -312,6 +318,13 @@ class Session:
             input = transactions.input_from_change(self._keys, change)
             if input is not None:
                 self._step(input)
+
+    def _end_wait_if_allowed(self, key: str, value: bytes, *, is_new: bool) -> None:
+        """Let a waiting node campaign if this value shows that it has missed no takeover (X8)."""
+        me = self._publisher.record
+        if me.is_waiting and ends_wait(self._keys, me, key, value, is_new=is_new):
+            self._publisher.update(is_waiting=False)
+            self._step(LeaseGranted(self._lease.lease))
 
     def _check_record_later(self) -> None:
         """Write this node's missing record again, unless a new lease brings it back first.
@@ -332,6 +345,8 @@ class Session:
             record = NodeRecord.from_json(value) if value is not None else None
             if record is not None:
                 self.nodes[record.node] = record
+                if record.is_waiting and not self._publisher.record.is_waiting:
+                    self._publisher.republish()  # the answer that it waits for (X8)
             else:
                 self.nodes.pop(key.removeprefix(self._keys.nodes), None)
 

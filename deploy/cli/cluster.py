@@ -261,7 +261,7 @@ def _start_cluster(cluster: ProcessCluster | SshCluster, consent: Consent) -> No
         cluster.start()
     if consent.new_ledger and former_id and cluster.recorded_id() != former_id:
         record_action(cluster.topology, "ledger-abandoned", f"cluster id {former_id}")
-    if len(cluster.topology.sites) > 1 and cluster.topology.etcd and not cluster.topology.postgres:
+    if cluster.topology.allows_last_site:
         try:  # now, because no mirror may be reachable in a disaster
             find_etcdutl(partial(click.echo, err=True))
         except ClusterError as problem:

@@ -1,4 +1,4 @@
-"""`kessai site switch --last-site` and `kessai site rejoin`."""
+"""`kessai site switch --last-site`, `kessai site rejoin` and `kessai site resume`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from contextlib import contextmanager
 import click
 
 from coordinator.configuration import SwitchRefused
+from coordinator.election.cold_start import RESUME_EVENT
 from coordinator.keyvalue import Unavailable
 from deploy.cli.actions import operator
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.processes import started_cluster
-from deploy.clusters.cluster_status import fetch_status
+from deploy.clusters.cluster_status import fetch_status, record_event
 from deploy.local import etcd
 from deploy.operations.last_site import RUNBOOK, LastSiteTakeover, describe_lost_quorum
 from deploy.operations.site_rejoin import SiteRejoin
@@ -33,10 +34,7 @@ def take_over(
     leader = done.leader
     report(f"{leader.node} leads in site {to}, epoch {leader.epoch}")
     if done.not_stopped:
-        report(
-            f"{', '.join(done.not_stopped)} could not be stopped, and will start with their hosts: "
-            f"keep site {done.lost_site} off until it can reach site {to}"
-        )
+        report(f"{', '.join(done.not_stopped)} could not be stopped, and start with their hosts")
     report(
         f"when site {done.lost_site} or the witness is back, run `kessai site rejoin`, which also "
         f"lists the lost payments ({RUNBOOK})"
@@ -67,6 +65,32 @@ def explaining_lost_quorum(topology: Topology, to: str) -> Iterator[None]:
         if explanation := describe_lost_quorum(fetch_status(topology), to):
             raise SwitchRefused(explanation) from problem
         raise
+
+
+@click.command()
+@topology_option
+@click.option("--confirm", metavar="SITE", help="For scripts: this site has not taken over.")
+@json_option
+def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
+    """Let a restarted site serve although it has not heard from the other.
+
+    A site waits only with wait_for_other_site. First make sure that nobody has run --last-site
+    for the other site, or both will approve payments.
+    """
+    with cli_errors():
+        site = fetch_status(topology).waiting_site
+        if not site:
+            print_result(as_json, {"changed": False}, "no site waits: see `kessai status`")
+            return
+        other = next(each.name for each in topology.sites if each.name != site)
+        question = (
+            f"If anyone has run --last-site for site {other}, both sites will approve payments. "
+            f"If you are sure that nobody has, type its name ({other})"
+        )
+        if (confirm or click.prompt(question, err=as_json)).strip() != other:
+            raise SwitchRefused(f"not confirmed that site {other} has not taken over")
+        record_event(topology, operator(), site, RESUME_EVENT, f"site {other} has not taken over")
+    print_result(as_json, {"changed": True}, f"site {site} no longer waits: see `kessai status`")
 
 
 @click.command()

@@ -231,6 +231,14 @@ class ClusterStatus:
             return places.pop()  # a restore from a backup has members in several places
         return self.records.last_site.site if self.records.last_site else ""
 
+    @property
+    def waiting_site(self) -> str:
+        """The site that has restarted, and waits to hear from the other (X8); otherwise empty."""
+        nodes = self.records.nodes if self.records and not self.leader else ()
+        running = [node for node in nodes if self.statuses.get(node.node)]
+        sites = {node.site for node in running}
+        return sites.pop() if len(sites) == 1 and all(node.is_waiting for node in running) else ""
+
     def awaits_loss_listing(self, node: str) -> bool:
         """Whether a node may hold payments that the last site lost, and has not listed yet (X7)."""
         record = self.records.last_site if self.records else None

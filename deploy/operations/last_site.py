@@ -33,6 +33,7 @@ from deploy.operations.last_site_rules import KnownConfiguration, SoleTakeover, 
 from deploy.operations.promotion_rules import reference_warning
 from deploy.operations.site_switch import WAIT_S, await_leader_in, check_site
 from deploy.topology import EtcdMember, Topology
+from deploy.topology.installed import decode_installed
 
 RUNBOOK: Final = doc_path("operations/last-site.md")
 
@@ -138,6 +139,18 @@ def describe_risk(
         yield warning
 
 
+def describe_fencing(status: ClusterStatus, to: str, other: str) -> str:
+    """Say when the other site could approve payments too, by the settings that the nodes have."""
+    installed = [decode_installed(each) for each in status.installed.values()]
+    risk = f"Kessai cannot fence site {other}: if it still runs, both sites approve payments"
+    if installed and all(each and each.wait_for_other_site for each in installed):
+        return f"{risk}. `wait_for_other_site` is on, so it approves none after a restart"
+    return (
+        f"{risk}. `wait_for_other_site` is OFF, so they also do if it starts together with the "
+        f"witness while it cannot reach site {to}: keep it off until it can"
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class LastSiteTakeover:
     """An interactive takeover by site `to`, for the operator `by`.
@@ -161,10 +174,12 @@ class LastSiteTakeover:
         """
         topology, to = self.cluster.topology, self.to
         sites = [site.name for site in topology.sites]
-        previewed = check_alone(self.cluster.view(), to)
+        preview = self.cluster.view()
+        previewed = check_alone(preview, to)
         other = next(site for site in sites if site != to)
         for line in describe_risk(previewed, known_configurations(previewed, sites), to, other):
             self.report(line)
+        self.report(describe_fencing(preview, to, other))
         self._confirm(other)
         # The operator may have taken minutes to answer.
         status = self.cluster.view()
@@ -191,12 +206,7 @@ class LastSiteTakeover:
         question = "Payments may be lost permanently. Type the name of the site that takes over"
         if not self.confirmed(question, self.to):
             raise SwitchRefused("not confirmed: nothing was changed")
-        self.report(
-            f"Kessai cannot fence site {other}. If it still runs, or starts together with the "
-            f"witness while it cannot reach site {self.to}, both sites approve payments"
-        )
-        question = f"Is site {other} switched off, and kept off until it can reach site {self.to}?"
-        if not self.confirmed(f"{question} Type its name", other):
+        if not self.confirmed(f"Is site {other} switched off? Type its name", other):
             raise SwitchRefused(f"not confirmed that site {other} is off: nothing was changed")
 
     def _stop_others(self, member: EtcdMember) -> set[str]:

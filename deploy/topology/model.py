@@ -175,6 +175,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "without_acquirer",
         "retention",
         "firewall",
+        "wait_for_other_site",
     )
 
     cluster: Name
@@ -199,6 +200,12 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     without_acquirer: tuple[AcquiredService, ...] = ()
     retention: Retention | None = None
     firewall: Firewall | None = None
+    wait_for_other_site: bool = False
+
+    @property
+    def allows_last_site(self) -> bool:
+        """Whether `kessai site switch --last-site` applies to this kind of cluster."""
+        return len(self.sites) > 1 and bool(self.etcd) and not self.postgres
 
     @property
     def real_acquirers(self) -> tuple[str, ...]:
@@ -382,6 +389,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             postgres=self._postgres_settings(),
             rebuild=self.rebuild if self.rebuild.automatic else Rebuild(),
             acquirers=tuple(each.link_settings(site.name) for each in self.acquirers),
+            wait_for_other_site=self.wait_for_other_site and self.allows_last_site,
         )
 
     def _postgres_settings(self) -> PostgresSettings | msgspec.UnsetType:

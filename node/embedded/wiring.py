@@ -185,6 +185,7 @@ class Wiring:
             health=READY,
             log_format=newest_format(),
             restored=recovered.restored,
+            is_waiting=settings.wait_for_other_site,
         )
         return Session(
             environment.etcd,

@@ -11,9 +11,14 @@ from contextlib import suppress
 from enum import StrEnum
 from functools import partial
 
+from msgspec.structs import replace
+
+from coordinator.election.cold_start import RESUME_EVENT
 from coordinator.etcd import superseded
+from coordinator.event_log import write_event
 from coordinator.keyvalue import Unavailable
 from coordinator.monitor.settings import Mode, Switching
+from coordinator.records import EventRecord
 from deploy.clusters.cluster_status import read_records
 from deploy.clusters.node_client import node_status
 from deploy.operations.last_site_rules import SoleTakeover, lost_lines
@@ -108,7 +113,8 @@ class LastSiteSimulation(World):
     `rivals` has each old replica of the lost site that has committed since the takeover began.
     """
 
-    def __init__(self, seed: int, past: Past) -> None:
+    def __init__(self, seed: int, past: Past, *, waits: bool = False) -> None:
+        self.waits = waits
         self.etcds: list[SimEtcd] = []
         setup = Setup(SITES, copies_min=2, switching=Switching(mode=Mode.AUTOMATIC), terminals=3)
         super().__init__(seed, setup, (self._watch_rivals,))
@@ -127,6 +133,9 @@ class LastSiteSimulation(World):
         if not self.etcds:
             self.etcds.append(self.etcd)
         return self.etcds[0]
+
+    def settings(self, node):
+        return replace(super().settings(node), wait_for_other_site=self.waits)
 
     def etcd_client(self, host, loop):
         return ChoosingClient(self, host, loop)
@@ -223,6 +232,11 @@ class LastSiteSimulation(World):
             node.crash()
             node.start()
         self.advance(3_000)
+
+    def resume(self, site: str) -> None:
+        """Do what `kessai site resume` does."""
+        event = EventRecord(0, BY, site, RESUME_EVENT, 0, 0, "")
+        self._as_operator(partial(write_event, self._operator_client(), CLUSTER, event))
 
     def rejoin(self) -> list[dict]:
         """Do what `kessai site rejoin` does, and return the list of lost payments."""

@@ -22,21 +22,19 @@ RETURNS = [
     (Reach.ALL, False),
     (Reach.NODES, False),
     (Reach.NOTHING, False),
+    (Reach.NOTHING, True),
 ]
 """What the returning site reaches, and whether the witness returns too."""
 
-CASES = [
-    (past, reach, with_witness)
-    for reach, with_witness in RETURNS
-    for past in Past
-    # Only the runbook protects a site that served alone, has the witness and misses the new etcd.
-    if not (past.loses_payments and with_witness and reach is Reach.NODES)
-]
+CASES = [(past, reach, with_witness) for reach, with_witness in RETURNS for past in Past]
 
 
 def check_seed(seed: int) -> None:
     past, reach, with_witness = CASES[seed % len(CASES)]
-    with closing(LastSiteSimulation(seed, past)) as simulation:
+    # Only waiting stops a site that has the witness, and that nothing of the last site refuses.
+    is_unchecked = reach is Reach.NOTHING or (reach is Reach.NODES and past.loses_payments)
+    waits = (with_witness and is_unchecked) or seed % 4 == 3
+    with closing(LastSiteSimulation(seed, past, waits=waits)) as simulation:
         simulation.lose_site_and_witness()
         if seed % 3:
             simulation.take_over(interrupted_ms=4_000)
@@ -66,7 +64,7 @@ def check_seed(seed: int) -> None:
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize("seed", [0, 4])
+@pytest.mark.parametrize("seed", [0, 4, 32])
 def test_X7_returning_site_never_commits_and_every_lost_payment_is_listed(seed):
     check_seed(seed)
 
@@ -112,5 +110,36 @@ def test_X7_returning_site_commits_if_clients_accept_the_earlier_etcd(monkeypatc
 
 @pytest.mark.soak(ci=True)
 def test_X7_site_that_returns_with_the_witness_and_reaches_nothing_commits():
-    """This is what the operator's fencing must prevent: to that site, the standby is just down."""
+    """Unless it waits (X8), as in seed 32 above: to that site, the standby is just down."""
     assert rivals_after_return(Reach.NOTHING)
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("heard", ["b1", "a3", "the operator"])
+def test_X8_restarted_site_serves_once_it_has_heard_from(heard):
+    with closing(LastSiteSimulation(1, Past.IN_SYNC, waits=True)) as simulation:
+        nodes = simulation.nodes
+
+        def why_not_serving():
+            running = [node.running for node in nodes.values() if node.running]
+            return "" if any(each.replica.serving for each in running) else "nobody serves"
+
+        for name in sorted(nodes.keys() - {heard} | {"b1"}):
+            nodes[name].crash()
+        for name in ("a1", "a2"):
+            nodes[name].start()
+        simulation.advance(6_000)
+        assert bool(why_not_serving()) == (heard != "a3")
+        if heard == "a3":  # it never stopped, and the others no longer depend on it
+            nodes["a3"].crash()
+        elif heard == "b1":
+            nodes["b1"].start()
+        else:
+            simulation.resume("a")
+        simulation.wait_until(why_not_serving)
+        for name in SITES["b"] + SITES["a"]:  # what it has heard does not outlast a restart
+            nodes[name].crash()
+        for name in SITES["a"]:
+            nodes[name].start()
+        simulation.advance(6_000)
+        assert why_not_serving()
