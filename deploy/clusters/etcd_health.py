@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -17,18 +18,23 @@ from deploy.topology import EtcdMember
 
 NOSPACE: Final = "NOSPACE"
 
+_OWN_ID: Final = re.compile(r'\netcd_server_id\{server_id="(\w+)"')
+_ACTIVE_PEER: Final = re.compile(r'\netcd_network_active_peers\{.*Remote="(\w+)"\} [1-9]')
+
 
 @dataclass(frozen=True, slots=True)
 class Health:
     """The result of a health check. `problem` is etcd's reason, or the connection error.
 
     `responds` means that the member's process is running, even if it has lost the other members.
-    It has then reported its `version`.
+    It has then reported its `version`, its `id`, and the ids of its connected `peers`.
     """
 
     problem: str = ""
     responds: bool = False
     version: str = ""
+    id: str = ""
+    peers: frozenset[str] = frozenset()
 
     @property
     def ok(self) -> bool:
@@ -62,8 +68,17 @@ def diagnose(client: str, tls: Credentials | None = None, timeout_s: float = 1.0
         reply = _exchange(connection, "GET", "/version")
         if "etcdserver" not in reply:
             return Health(reply.get("reason") or "unhealthy")
+        # Only the metrics show a cut between two followers: both pass the health check.
+        try:
+            connection.request("GET", "/metrics")
+            metrics = connection.getresponse().read().decode(errors="replace")
+        except (OSError, http.client.HTTPException):
+            metrics = ""
+            connection.close()  # the next request reopens it
         problem = _problem_in(_exchange(connection, "GET", "/health"))
-    return Health(problem, responds=True, version=str(reply["etcdserver"]))
+    own_id = found[1] if (found := _OWN_ID.search(metrics)) else ""
+    peers = frozenset(_ACTIVE_PEER.findall(metrics))
+    return Health(problem, responds=True, version=str(reply["etcdserver"]), id=own_id, peers=peers)
 
 
 def healthy(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> bool:

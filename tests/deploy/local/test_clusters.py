@@ -107,6 +107,17 @@ def test_killing_a_site_ends_only_its_processes_and_start_restarts_them(
 
 
 @pytest.mark.soak(ci=True)
+def test_etcd_member_reports_only_its_connected_peers(cluster: ProcessCluster) -> None:
+    first, *others = cluster.topology.etcd_endpoints
+    second, third = (etcd_health.diagnose(client, timeout_s=30).id for client in others)
+    until(lambda: etcd_health.diagnose(first).peers == {second, third})
+    cluster.kill(["e3"])
+    until(lambda: etcd_health.diagnose(first).peers == {second})
+    cluster.start(["e3"])
+    await_etcd_healthy(cluster)
+
+
+@pytest.mark.soak(ci=True)
 def test_paused_processes_stop_responding_until_resumed(cluster: ProcessCluster) -> None:
     cluster.pause(["b1", "e1", "e2"])
     assert cluster.statuses(timeout_s=0.3)["b1"] is None
