@@ -25,7 +25,8 @@ _TEXT_UP_TO_0_3_0: Final = {
 class Failover(msgspec.Struct, frozen=True):
     """An unplanned change of the active site, or of the leader within a site.
 
-    `cause` is empty if the event has none, and `detail` is the event's text.
+    `cause` is empty if the event has none, and `detail` is the event's text. `failed_back` means
+    that the previous site is active again.
     """
 
     kind: Literal["site", "leader"]
@@ -34,6 +35,7 @@ class Failover(msgspec.Struct, frozen=True):
     at_ms: int
     cause: str
     detail: str
+    failed_back: bool = False
 
 
 def recent_failovers(cluster: ClusterStatus) -> list[Failover]:
@@ -44,6 +46,8 @@ def recent_failovers(cluster: ClusterStatus) -> list[Failover]:
     recent = [each for each in _failovers(cluster) if abs(cluster.at_ms - each.at_ms) <= RECENT_MS]
     latest = {each.kind: each for each in recent}
     site = unrecovered_failover(cluster) or latest.get("site")
+    if site and site.previous == cluster.active_site:
+        site = msgspec.structs.replace(site, failed_back=True)
     return [each for each in (site, latest.get("leader")) if each]
 
 

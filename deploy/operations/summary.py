@@ -74,10 +74,14 @@ def describe_failover(failover: Failover, now_ms: int) -> BilingualText:
     age = _format_age(now_ms - failover.at_ms)
     cause = _CAUSES.get(failover.cause, same(failover.cause))
     kind_ja = "サイト" if failover.kind == "site" else "リーダー"
+    since = same("")
+    if failover.failed_back:
+        since = BilingualText(f"; since failed back to {failover.previous}", "（切り戻し済み）")
     return BilingualText(
         f"{failover.kind} failover {age.en} ago, from {failover.previous} ({cause.en}) "
-        f"to {failover.to}",
-        f"{age.ja}前に{kind_ja}障害切替：{failover.previous}（{cause.ja}）から {failover.to} へ",
+        f"to {failover.to}{since.en}",
+        f"{age.ja}前に{kind_ja}障害切替：{failover.previous}（{cause.ja}）から "
+        f"{failover.to} へ{since.ja}",
     )
 
 

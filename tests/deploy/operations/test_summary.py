@@ -171,6 +171,13 @@ def test_status_console_and_exporter_agree_after_a_site_failover():
     assert sample.value == document["failovers"][0]["at_ms"] / 1000
 
 
+def test_status_and_console_mention_a_failback():
+    cluster = without(events=[event("site-switch", 23, previous="a", to="b")])
+    _, failover, *_ = map(str, view.summary(cluster, ()))
+    assert failover.endswith("to b; since failed back to a")
+    assert console(cluster)["failovers"][0].en == failover
+
+
 def test_payment_state_tells_an_outage_from_refusals_and_from_an_unreachable_leader():
     witness = report("witness", nodes=(NodeObservation("a1", "a", Reach.SERVES, 1),))
     hidden = seen(both() | {"a1": None}, reports=(witness,))
