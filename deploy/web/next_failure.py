@@ -13,16 +13,16 @@ from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.outlook.rules import (
+    Failure,
     Outlook,
     Recovery,
-    assess,
     node_failure,
     possible_failures,
     predict,
     site_failure,
 )
 from deploy.operations.outlook.situation import LINK, Situation, observe
-from deploy.operations.outlook.text import describe_obstacles
+from deploy.operations.outlook.text import explain_prediction
 from deploy.state import STATE
 from deploy.topology import Topology
 
@@ -58,7 +58,7 @@ def forecast_failure_impact(cluster: ClusterStatus) -> Iterator[Row]:
         )
     if standby := situation.standby_site:
         if situation.in_sync(standby):
-            outlook = assess(situation.without([LINK]))
+            outlook = predict(situation, Failure("link", LINK, frozenset([LINK])))
             yield _row(
                 BilingualText("the inter-site link", "サイト間回線"), outlook, "intersite-cut"
             )
@@ -87,7 +87,7 @@ def _row(what: BilingualText, outlook: Outlook, drill: str) -> Row:
 def _stop_row(what: BilingualText, outlook: Outlook) -> Row:
     """Build the row of a failure that stops payments, with the reason."""
     until, tone = _STOPS[outlook.recovery]
-    return what, until, describe_obstacles(outlook), tone
+    return what, until, explain_prediction(outlook), tone
 
 
 def _measured_row(what: BilingualText, drill: str, topology: Topology) -> Row:
@@ -103,7 +103,7 @@ def _etcd_row(outlooks: Sequence[Outlook]) -> Row:
     what, downtime = BilingualText("an etcd member", "etcd 1 台"), BilingualText("0 s", "0 秒")
     if all(outlook.situation.has_etcd for outlook in outlooks):
         return what, downtime, NONE, ""
-    note = BilingualText("leader election becomes impossible", "以後リーダー交代不可")
+    note = BilingualText("no new leader could be elected", "以後リーダー交代不可")
     return what, downtime, note, "amber"
 
 

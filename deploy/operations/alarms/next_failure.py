@@ -16,17 +16,34 @@ from deploy.operations.outlook.rules import (
     predict,
     site_failure,
 )
-from deploy.operations.outlook.situation import Situation, observe, replicas
-from deploy.operations.outlook.text import describe_obstacles
+from deploy.operations.outlook.situation import LINK, Situation, observe, replicas
+from deploy.operations.outlook.text import explain_prediction
 
 
 def next_failure_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield alarms if too few replicas, etcd members or coordinators are left for a failure."""
-    if cluster.leader is None or (situation := observe(cluster)) is None:
+    if (situation := observe(cluster)) is None:
+        return
+    if LINK not in situation.down:  # or a whole site is cut off, which has its own alarms
+        yield from _witness_link_alarms(situation)
+    if cluster.leader is None:
         return
     yield from _replica_alarms(situation.with_healthy_control_plane())
     if situation.standby_site and situation.has_etcd:  # etcd's own alarms say that it has failed
         yield from _automatic_failover_alarms(situation)
+
+
+def _witness_link_alarms(situation: Situation) -> Iterator[Alarm]:
+    """Yield an alarm for each cut link of the witness, which no node measures."""
+    for ends, link in situation.links.items():
+        if link in situation.down:
+            pairs = sorted(
+                "-".join(sorted(pair))
+                for pair, is_up in situation.connections.items()
+                if not is_up and situation.link_between(*pair) == link
+            )
+            text = f"{link} is down in one direction or both: no connection for {', '.join(pairs)}"
+            yield Alarm("link-down", text, "-".join(ends))
 
 
 def _replica_alarms(situation: Situation) -> Iterator[Alarm]:
@@ -79,23 +96,25 @@ def _loss_of_nodes(situation: Situation, site: str) -> Failure:
 
 
 def _automatic_failover_alarms(situation: Situation) -> Iterator[Alarm]:
-    """Yield an alarm if failed coordinators or etcd members prevent an automatic site failover."""
+    """Yield an alarm if failed or cut-off coordinators or etcd members prevent a site failover."""
     active = situation.active_site
     site_loss = site_failure(situation, active)
     outlook = predict(situation, site_loss)
     if predict(situation.with_healthy_control_plane(), site_loss).recovery is not Recovery.FAILOVER:
         return  # it is manual by design, or the standby is at fault
     if Obstacle.NO_ETCD in outlook.obstacles:
-        missing, runbook = situation.etcd_members, "etcd-member-lost"
+        voters, runbook = situation.etcd_members, "etcd-member-lost"
     elif Obstacle.TOO_FEW_VOTES in outlook.obstacles:
-        missing, runbook = situation.coordinators, "coordinator-lost"
+        voters, runbook = situation.coordinators, "coordinator-lost"
     else:
         return
+    missing = (voters & situation.down) - site_loss.parts
+    cut_off = voters & outlook.situation.cut_off_voters
     yield Alarm(
         "no-automatic-failover",
         f"automatic site failover is impossible: without site {active}, "
-        f"{describe_obstacles(outlook).en}",
+        f"{explain_prediction(outlook).en}",
         active,
-        affects=(missing & situation.down) - site_loss.parts,
-        specific_runbook=runbook,
+        affects=missing or cut_off,
+        specific_runbook=runbook if missing else "network-fault",
     )

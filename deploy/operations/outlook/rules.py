@@ -6,7 +6,7 @@ the functions that the nodes and coordinators use.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import permutations
 from typing import Final, Literal, NamedTuple
@@ -50,7 +50,7 @@ class Obstacle(StrEnum):
 
 
 class Failure(NamedTuple):
-    """Something that can fail, and the processes that stop with it, or `LINK`."""
+    """Something that can fail, and the processes that stop with it, or the link."""
 
     kind: Literal["node", "coordinator", "etcd", "site", "witness", "link"]
     name: str
@@ -76,13 +76,15 @@ _SWITCH_OPTIONS: Final = {
 class Outlook:
     """How the cluster in `situation` gets to serve payments.
 
-    `wait_ms` is how long the cooldown still delays an automatic failover.
+    `wait_ms` is how long the cooldown still delays an automatic failover. `before` is the present
+    situation, if this is a prediction.
     """
 
     situation: Situation
     recovery: Recovery
     obstacles: tuple[Obstacle, ...] = ()
     wait_ms: int = 0
+    before: Situation | None = None
 
     @property
     def is_prompt(self) -> bool:
@@ -124,8 +126,9 @@ class Outlook:
         if assess(situation.with_restarted(needed)).needs_operator:
             return ()
         active = situation.nodes(situation.active_site)
-        standby = needed - active - situation.etcd_members - {LINK}
-        for group in (standby, {LINK}, active, situation.etcd_members):
+        links = [{link} for link in situation.links.values()]
+        standby = needed.difference(active, situation.etcd_members, *links)
+        for group in (standby, *links, active, situation.etcd_members):
             if not assess(situation.with_restarted(needed - group)).needs_operator:
                 needed -= group
         return tuple(sorted(needed))
@@ -136,7 +139,7 @@ class Outlook:
         if self.recovery in _RUNBOOKS:
             return _RUNBOOKS[self.recovery]
         repairs = set(self.repairs)
-        if repairs == {LINK}:
+        if repairs and repairs.issubset(self.situation.links.values()):
             return "network-fault"
         if self.situation.is_etcd_failing or (repairs and repairs <= self.situation.etcd_members):
             return "etcd-away"
@@ -145,7 +148,7 @@ class Outlook:
 
 def predict(situation: Situation, failure: Failure) -> Outlook:
     """Say what happens if `failure` occurs now."""
-    return assess(situation.without(failure.parts))
+    return replace(assess(situation.without(failure.parts)), before=situation)
 
 
 def diagnose(cluster: ClusterStatus) -> Outlook | None:
@@ -165,8 +168,8 @@ def possible_failures(situation: Situation) -> list[Failure]:
     found = [site_failure(situation, site) for site in sites]
     for place in topology.places()[len(sites) :]:
         found.append(Failure("witness", place, frozenset(topology.at(place))))
-    if len(sites) > 1:
-        found.append(Failure("link", "-".join(sites), frozenset([LINK])))
+    for ends, link in situation.links.items():
+        found.append(Failure("link", "-".join(ends), frozenset([link])))
     found += [node_failure(node.name) for node in topology.nodes]
     found += [Failure("etcd", each.name, frozenset([each.name])) for each in topology.etcd]
     for coordinator in topology.coordinators:
@@ -200,6 +203,8 @@ def find_new_risks(situation: Situation) -> dict[Failure, Outlook]:
 def assess(situation: Situation) -> Outlook:
     """Decide how a cluster gets to serve payments from `situation`, if nothing else changes."""
     active = situation.active_site
+    if _is_outvoted(situation) and (failover := assess_failover(situation)).is_prompt:
+        return failover  # the vote is quicker than an eviction
     if _has_write_quorum(situation):
         return Outlook(situation, Recovery.IN_PLACE)
     if _can_lead(situation) and _has_enough_copies(situation, active):
@@ -223,12 +228,23 @@ def assess_failover(situation: Situation) -> Outlook:
 
 def list_voters(situation: Situation) -> list[str]:
     """List the coordinators that can vote for a failover, for which they must reach the standby."""
-    return [
-        coordinator.name
-        for coordinator in situation.topology.coordinators
-        if coordinator.name not in situation.down
-        and not (LINK in situation.down and coordinator.place == situation.active_site)
-    ]
+    standby = situation.standby_site
+    voters = []
+    for name in situation.coordinators - situation.down:
+        reached = replicas(situation.reached_by(name, situation.in_sync(standby)))
+        reaches_standby = is_takeover_quorum(situation.configuration, standby, reached)
+        if reaches_standby and not situation.is_cut_off_from_etcd(name):
+            voters.append(name)
+    return voters
+
+
+def _is_outvoted(situation: Situation) -> bool:
+    """Whether enough coordinators reach the standby, and no node of the active site."""
+    if not situation.standby_site:
+        return False
+    active = situation.nodes(situation.active_site)
+    votes = [name for name in list_voters(situation) if not situation.reached_by(name, active)]
+    return len(votes) >= votes_needed(situation.configuration)
 
 
 def _reachable_sites(situation: Situation, site: str) -> list[str]:
@@ -254,14 +270,15 @@ def _has_write_quorum(situation: Situation) -> bool:
 def _can_lead(situation: Situation) -> bool:
     """Whether the active site has or can elect a leader that is able to evict replicas."""
     active = situation.active_site
-    has_leader = situation.leader in situation.in_sync(active) - situation.without_etcd
+    leader = situation.leader
+    has_leader = leader in situation.in_sync(active) and not situation.is_cut_off_from_etcd(leader)
     return situation.has_etcd and (has_leader or _can_elect(situation, active))
 
 
 def _can_elect(situation: Situation, site: str) -> bool:
     """Whether a site has a takeover quorum, and in it a candidate that reaches etcd (T4)."""
     members = situation.in_sync(site)
-    has_candidate = bool(members - situation.without_etcd)
+    has_candidate = not all(map(situation.is_cut_off_from_etcd, members))
     return has_candidate and is_takeover_quorum(situation.configuration, site, replicas(members))
 
 

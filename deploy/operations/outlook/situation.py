@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace
-from itertools import permutations
+from functools import cached_property
+from itertools import combinations, permutations
 from typing import Final
 
 import msgspec
 
 from coordinator.configuration import Configuration, ReplicaId, majority
 from coordinator.monitor.failover_policy import cooldown_left_ms
+from coordinator.monitor.monitor import FOLLOWER_PROBE_MS
+from coordinator.records import Reach, ReportRecord
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.coordinator_reports import fresh
@@ -28,7 +31,7 @@ def replicas(nodes: Iterable[str]) -> frozenset[ReplicaId]:
     return frozenset(ReplicaId(node, _CURRENT_DISK) for node in nodes)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Situation:
     """A cluster's membership, and what is wrong with it. Without the optional fields, nothing."""
 
@@ -38,7 +41,9 @@ class Situation:
     leader: str
     """The node that holds the leadership, even if it cannot serve; empty if none does."""
     down: frozenset[str] = frozenset()
-    """The nodes, etcd members and coordinators that do not work, and `LINK` if that is down."""
+    """The nodes, etcd members, coordinators and `links` that do not work."""
+    connections: Mapping[frozenset[str], bool] = field(default_factory=dict)
+    """Whether two processes reach each other, for the pairs that measure it."""
     still_answering: frozenset[str] = frozenset()
     """The nodes in `down` whose process answers, such as halted ones."""
     without_etcd: frozenset[str] = frozenset()
@@ -84,32 +89,81 @@ class Situation:
         """The names of all coordinators."""
         return frozenset(coordinator.name for coordinator in self.topology.coordinators)
 
+    @cached_property
+    def links(self) -> dict[tuple[str, str], str]:
+        """The name of the link between each two places, such as `LINK` or "the link b-witness"."""
+        sites = {site.name for site in self.topology.sites}
+        return {
+            ends: LINK if sites.issuperset(ends) else f"{LINK} {'-'.join(ends)}"
+            for ends in combinations(self.topology.places(), 2)
+        }
+
+    @cached_property
+    def _places(self) -> dict[str, str]:
+        return {name: place for place in self.topology.places() for name in self.topology.at(place)}
+
+    def link_between(self, one: str, other: str) -> str:
+        """Name the link between two processes; empty if they are in one place."""
+        here, there = self._places[one], self._places[other]
+        return self.links.get((here, there)) or self.links.get((there, here), "")
+
+    def reached_by(self, process: str, others: Set[str]) -> frozenset[str]:
+        """Return those of `others` that work, and that `process` can talk to.
+
+        A measurement counts for more than the link's state, since a firewall may cut only one pair.
+        """
+        return frozenset(
+            other
+            for other in others - self.down
+            if self.connections.get(
+                frozenset([process, other]), self.link_between(process, other) not in self.down
+            )
+        )
+
+    @property
+    def cut_off_voters(self) -> frozenset[str]:
+        """The working etcd members and coordinators that fail to reach a working process."""
+        cut = [pair for pair, is_up in self.connections.items() if not (is_up or pair & self.down)]
+        return frozenset[str]().union(*cut) & (self.etcd_members | self.coordinators)
+
+    @cached_property
+    def _etcd_quorum(self) -> frozenset[str]:
+        members = self.etcd_members
+        return frozenset(
+            member
+            for member in members - self.down
+            if len(self.reached_by(member, members)) >= majority(len(members))
+        )
+
+    def is_cut_off_from_etcd(self, process: str) -> bool:
+        """Whether etcd has a quorum that a node or coordinator does not reach."""
+        if self._etcd_quorum and not self.reached_by(process, self._etcd_quorum):
+            return True
+        return process in self.without_etcd
+
     @property
     def has_etcd_majority(self) -> bool:
-        """Whether some etcd member reaches a majority. An external etcd is assumed to.
-
-        A member at the witness reaches both sites, even while the link between them is down.
-        """
-        running = [member for member in self.topology.etcd if member.name not in self.down]
-        sites = {site.name for site in self.topology.sites}
-        reached = len(running)
-        if LINK in self.down and all(member.place in sites for member in running):
-            reached = max(sum(member.place == site for member in running) for site in sites)
-        return reached >= majority(len(self.topology.etcd))
+        """Whether some etcd member reaches a majority. An external etcd is assumed to."""
+        return bool(self._etcd_quorum) or not self.etcd_members
 
     @property
     def has_etcd(self) -> bool:
         """Whether etcd accepts writes, which every election, eviction and failover needs."""
         return self.has_etcd_majority and not self.is_etcd_failing
 
-    def without(self, parts: Iterable[str]) -> Situation:
-        """Return the situation just after these processes, or `LINK`, have failed."""
-        failed = frozenset(parts)
-        return replace(self, down=self.down | failed, still_answering=self.still_answering - failed)
+    def without(self, parts: Set[str]) -> Situation:
+        """Return the situation just after these processes or links have failed."""
+        return replace(
+            self.with_restarted(parts),  # which forgets what was measured across those links
+            down=self.down.union(parts),
+            still_answering=self.still_answering - parts,
+        )
 
     def with_restarted(self, parts: Set[str]) -> Situation:
-        """Return the situation just after these processes, or `LINK`, have come back."""
-        return replace(self, down=self.down - parts)
+        """Return the situation just after these processes or links have come back."""
+        measured = self.connections.items()
+        kept = {pair: is_up for pair, is_up in measured if self.link_between(*pair) not in parts}
+        return replace(self, down=self.down - parts, connections=kept)
 
     def with_recovered(self, parts: Set[str]) -> Situation:
         """Return the situation once these parts are back, and the nodes among them are in sync."""
@@ -123,7 +177,7 @@ class Situation:
 
     def with_healthy_control_plane(self) -> Situation:
         """Return the situation with working etcd and coordinators, and no pause or cooldown."""
-        down = self.down - self.etcd_members - self.coordinators
+        down = self.down & {LINK, *(node.name for node in self.topology.nodes)}
         return Situation(self.topology, self.configuration, self.leader, down)
 
     def as_designed(self) -> Situation:
@@ -140,17 +194,20 @@ def observe(cluster: ClusterStatus) -> Situation | None:
     newest = max(leaders, key=lambda node: node.epoch, default=None)
     leader = cluster.leader or newest
     down = frozenset(_find_failed_parts(cluster, configuration))
+    topology = _without_removed_etcd_members(cluster)
     situation = Situation(
-        _without_removed_etcd_members(cluster),
+        topology,
         configuration,
         leader.node if leader and leader.site == configuration.active_site else "",
         down=down,
+        connections=dict(_measure_connections(cluster, topology, down)),
         still_answering=down & {*cluster.refusals, *(node.node for node in responding)},
         without_etcd=nodes_without_etcd(cluster),
         is_paused=cluster.pause is not None,
         is_assumed=_is_all_silent(cluster),
         cooldowns_ms=_read_cooldowns_ms(cluster),
     )
+    situation = replace(situation, down=down | _find_cut_witness_links(situation))
     if cluster.etcd_alarms or (cluster.records is None and situation.has_etcd_majority):
         return replace(situation, is_etcd_failing=True)
     return situation
@@ -232,10 +289,8 @@ def _find_failed_parts(cluster: ClusterStatus, configuration: Configuration) -> 
         if not (is_healthy or is_waiting or member.name in cluster.etcd_alarms):
             yield member.name
     if cluster.records is not None and not cluster.etcd_alarms:  # they report through etcd
-        reporting = {report.place for report in fresh(cluster)}
-        for coordinator in cluster.topology.coordinators:
-            if coordinator.place not in reporting:
-                yield coordinator.name
+        reporting = _read_reports(cluster)
+        yield from {each.name for each in cluster.topology.coordinators} - reporting.keys()
     if _is_link_down([node for node in cluster.statuses.values() if node]):
         yield LINK
 
@@ -269,11 +324,47 @@ def _is_link_down(responding: list[NodeStatus]) -> bool:
     return False
 
 
+def _measure_connections(
+    cluster: ClusterStatus, topology: Topology, down: Set[str]
+) -> Iterator[tuple[frozenset[str], bool]]:
+    """Yield whether etcd's members reach each other, and the coordinators each working node."""
+    checks = cluster.etcd_checks
+    members = [each.name for each in topology.etcd if each.name in checks and checks[each.name].id]
+    for one, other in combinations(members, 2):
+        is_up = checks[one].id in checks[other].peers or checks[other].id in checks[one].peers
+        # etcd is slow to notice dropped packets, so it does not overrule the nodes.
+        if not (is_up and LINK in down):
+            yield frozenset([one, other]), is_up
+    # A node that reports no links has only just started, and may not have been probed since.
+    starting = {name for name, node in cluster.statuses.items() if node and not node.links}
+    settled = {node.name for node in topology.nodes} - down - starting
+    one_probe_ms = FOLLOWER_PROBE_MS + 2 * topology.switching.probe_deadline_ms
+    for coordinator, report in _read_reports(cluster).items():
+        for seen in report.nodes:
+            if seen.node in settled and (
+                seen.reach is not Reach.SILENT or seen.for_ms > one_probe_ms
+            ):
+                yield frozenset([coordinator, seen.node]), seen.reach is not Reach.SILENT
+
+
+def _find_cut_witness_links(situation: Situation) -> set[str]:
+    """Name the witness's links that part two etcd members, or a coordinator from a whole site."""
+    works: dict[tuple[str, bool], bool] = {}
+    for pair, is_up in situation.connections.items():
+        traffic = (situation.link_between(*pair), pair <= situation.etcd_members)
+        works[traffic] = works.get(traffic, False) or is_up
+    return {link for (link, _), is_up in works.items() if not is_up} - {"", LINK}
+
+
+def _read_reports(cluster: ClusterStatus) -> dict[str, ReportRecord]:
+    """Return the fresh reports by the names of their coordinators."""
+    names = {coordinator.place: coordinator.name for coordinator in cluster.topology.coordinators}
+    return {names[report.place]: report for report in fresh(cluster) if report.place in names}
+
+
 def _read_cooldowns_ms(cluster: ClusterStatus) -> dict[str, int]:
     """Return how long each coordinator still withholds its vote after the last failover."""
-    names = {coordinator.place: coordinator.name for coordinator in cluster.topology.coordinators}
     return {
-        names[report.place]: max(0, cooldown_left_ms(report) - max(0, cluster.at_ms - report.at_ms))
-        for report in fresh(cluster)
-        if report.place in names
+        name: max(0, cooldown_left_ms(report) - max(0, cluster.at_ms - report.at_ms))
+        for name, report in _read_reports(cluster).items()
     }

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Iterator
 
 from coordinator.monitor.failover_policy import votes_needed
-from deploy.bilingual import BilingualText
+from deploy.bilingual import BilingualText, same
 from deploy.operations.outlook.rules import (
     Failure,
     Obstacle,
@@ -57,7 +57,7 @@ def describe_cause(outlook: Outlook) -> BilingualText:
             f"{state.en}, and the coordinators should fail over within seconds",
             f"{state.ja}。数秒で自動的に切り替わる見込みです",
         )
-    obstacles = describe_obstacles(outlook)
+    obstacles = _describe_obstacles(outlook)
     return BilingualText(
         f"{state.en}, and nothing has failed over because {obstacles.en}",
         f"{state.ja}。切り替わらない理由：{obstacles.ja}",
@@ -86,12 +86,12 @@ def describe_remedy(outlook: Outlook) -> BilingualText:
             "wait; if the outage lasts, follow the alarms", "待機します。停止が続く場合は警報を確認"
         )
     parts = _name_repairs(outlook)
+    shortcut = _describe_smaller_repair(outlook)
     if not outlook.command:
         return BilingualText(
-            f"only a repair restores payments: bring back {parts.en}",
-            f"再開には修理が必要です。{parts.ja} を復旧します",
+            f"only a repair restores payments: bring back {parts.en}{shortcut.en}",
+            f"再開には修理が必要です。{parts.ja} を復旧します{shortcut.ja}",
         )
-    shortcut = _describe_smaller_repair(situation)
     return BilingualText(
         f"bring back {parts.en} to lose nothing{shortcut.en}; if that cannot be done, "
         f"`{outlook.command}` restores payments, but may lose recent ones",
@@ -100,27 +100,38 @@ def describe_remedy(outlook: Outlook) -> BilingualText:
     )
 
 
-def _describe_smaller_repair(situation: Situation) -> BilingualText:
-    """Name the etcd members of which one would allow a recovery without a loss, if there are any.
+def _describe_smaller_repair(outlook: Outlook) -> BilingualText:
+    """Name the etcd members and links of which one would allow a recovery without a loss, if any.
 
     An operator who thinks that a whole site must return would choose the lossy command too soon.
     """
+    situation = outlook.situation
     enough = [
-        member
-        for member in sorted(situation.etcd_members & situation.down)
-        if not assess(situation.with_restarted({member})).recovery.is_worse_than(
+        _name_part(part)
+        for part in sorted(situation.down & {*situation.etcd_members, *situation.links.values()})
+        if not assess(situation.with_restarted({part})).recovery.is_worse_than(
             Recovery.MANUAL_FAILOVER
         )
     ]
-    if not enough:
-        return BilingualText("", "")
+    if not enough or situation.has_etcd or len(outlook.repairs) == 1:
+        return same("")
+    english, japanese = zip(*enough, strict=True)
     return BilingualText(
-        f" ({' or '.join(enough)} alone restores etcd; `kessai status` then gives the next step)",
-        f"（{' か '.join(enough)} だけでも etcd は復旧し、`kessai status` が次の手順を示します）",
+        f" ({' or '.join(english)} alone restores etcd; `kessai status` then gives the next step)",
+        f"（{' か '.join(japanese)} だけでも etcd は復旧し、`kessai status` が次の手順を示します）",
     )
 
 
-def describe_obstacles(outlook: Outlook) -> BilingualText:
+def explain_prediction(outlook: Outlook) -> BilingualText:
+    """Say why a failure would stop payments."""
+    if Obstacle.NO_ETCD in outlook.obstacles:  # the standby's state then makes no difference
+        return _describe_obstacle(outlook, Obstacle.NO_ETCD)
+    if outlook.command:
+        return _describe_obstacles(outlook)
+    return BilingualText("too few nodes would be left", "残るノードが不足する見込み")
+
+
+def _describe_obstacles(outlook: Outlook) -> BilingualText:
     """Say what stands in the way of an automatic site failover."""
     texts = (_describe_obstacle(outlook, obstacle) for obstacle in outlook.obstacles)
     return _join(texts, " and ")
@@ -133,6 +144,8 @@ def _describe_obstacle(outlook: Outlook, obstacle: Obstacle) -> BilingualText:
     match obstacle:
         case Obstacle.NO_ETCD if situation.is_etcd_failing:
             return BilingualText("etcd is unavailable", "etcd が利用不可")
+        case Obstacle.NO_ETCD if outlook.before and outlook.before.has_etcd:
+            return BilingualText("etcd would lose its quorum", "etcd が定足数を失う見込み")
         case Obstacle.NO_ETCD:
             return BilingualText("etcd has no quorum", "etcd が定足数不足")
         case Obstacle.NO_STANDBY:
@@ -175,12 +188,7 @@ def _describe_effect(outlook: Outlook) -> BilingualText:
         )
     else:
         until = BilingualText("until a repair", "復旧まで")
-    if Obstacle.NO_ETCD in outlook.obstacles:  # the standby's state then makes no difference
-        why = _describe_obstacle(outlook, Obstacle.NO_ETCD)
-    elif outlook.command:
-        why = describe_obstacles(outlook)
-    else:
-        why = BilingualText("too few nodes are left", "残るノードが不足")
+    why = explain_prediction(outlook)
     return BilingualText(f"{until.en} ({why.en})", f"{until.ja}（{why.ja}）")
 
 
@@ -191,17 +199,15 @@ def _name_failure(failure: Failure) -> BilingualText:
             return BilingualText(f"site {failure.name}", f"サイト {failure.name}")
         case "witness":
             return BilingualText("the witness", "第三拠点")
-        case "link":
-            return _name_part(LINK)
         case _:
-            return _name_part(failure.name)
+            return _name_part(*failure.parts)
 
 
 def _name_part(part: str) -> BilingualText:
-    """Name a process or the link."""
+    """Name a process or a link."""
     if part == LINK:
         return BilingualText("the inter-site link", "サイト間回線")
-    return BilingualText(part, part)
+    return BilingualText(part, part.replace(LINK, "回線"))
 
 
 def _name_repairs(outlook: Outlook) -> BilingualText:

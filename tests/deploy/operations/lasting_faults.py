@@ -111,7 +111,9 @@ class MeteredCluster(SimulatedCluster):
         self.world.timeline.after(PROBE_INTERVAL_MS, self._ping)
         for (source, peer), meter in self._meters.items():
             ways = ((source, peer), (peer, source))
-            if not network.cut.isdisjoint(ways):
+            if not self.world.nodes[source].up:  # it will start with new meters
+                self._meters[source, peer] = LinkMeter(now + PROBE_INTERVAL_MS)
+            elif not network.cut.isdisjoint(ways):
                 meter.mark_disconnected()
             elif not self.world.nodes[peer].up:
                 meter.mark_disconnected()
@@ -151,7 +153,9 @@ class MeteredCluster(SimulatedCluster):
             return Health("Connection refused")
         if self.is_paused(name):
             return Health("timed out")
-        return Health("" if is_healthy else "RAFT NO LEADER", responds=True)
+        awake = self._etcd_up - self._etcd_paused - {name}
+        peers = frozenset(peer for peer in awake if self._can_communicate(name, peer))
+        return Health("" if is_healthy else "RAFT NO LEADER", responds=True, id=name, peers=peers)
 
 
 def observe_simulated(topology, fault):

@@ -13,6 +13,7 @@ from deploy.clusters.etcd_health import Health
 from deploy.monitoring.exporter import AlarmCollector
 from deploy.operations.alarms import alarms
 from deploy.operations.alarms.causes import group_alarms
+from deploy.operations.redundancy import lost_redundancy
 from deploy.web.charts import TrafficHistory
 from deploy.web.console import page
 from deploy.web.observer import ConsoleSnapshot
@@ -108,6 +109,92 @@ def test_status_console_and_exporter_warn_of_a_site_loss_alike(
 def test_coordinator_whose_vote_is_not_needed_is_no_risk(cluster):
     assert [alarm.kind for alarm in alarms(cluster)] == ["coordinator-down"]
     assert not list(view.risks(cluster))
+
+
+def witness_misses(names, for_ms=9000):
+    """A settled cluster whose witness coordinator has not reached these nodes for so long."""
+    cluster = linked({}, lambda *link: False)
+    nodes = tuple(
+        NodeObservation(name, name[0], Reach.SILENT if name in names else Reach.ANSWERS, for_ms)
+        for name in cluster.statuses
+    )
+    reports = (report("a"), report("b"), report("witness", nodes=nodes))
+    cluster = replace(cluster, records=replace(cluster.records, reports=reports))
+    return with_etcd_cut(cluster.with_etcd_health(without("").etcd_checks))
+
+
+def with_etcd_cut(cluster, *cut):
+    checks = {
+        name: replace(check, id=name, peers={"e1", "e2", "e3"} - set(cut if name in cut else ()))
+        for name, check in cluster.etcd_checks.items()
+        if check.responds
+    }
+    return cluster.with_etcd_health(cluster.etcd_checks | checks)
+
+
+NO_FAILOVER = "no-automatic-failover a"
+
+
+@pytest.mark.parametrize(
+    ("cluster", "site_losses", "raised", "paged"),
+    [
+        (
+            witness_misses("b1 b2 b3"),
+            "manual-failover in-place",
+            ["link-down b-witness", NO_FAILOVER],
+            "cw",
+        ),
+        (witness_misses("b1 b2"), "manual-failover in-place", [NO_FAILOVER], "cw"),
+        (witness_misses("b1"), "failover in-place", [], ""),
+        (witness_misses("b1 b2 b3", for_ms=3500), "failover in-place", [], ""),  # one probe
+        (replace(witness_misses("b1 b2 b3"), statuses=both()), "failover in-place", [], ""),  # new
+        (witness_misses("a1 a2 a3"), "failover in-place", ["link-down a-witness"], ""),
+        (with_etcd_cut(without("")), "failover in-place", [], ""),
+        (
+            with_etcd_cut(without(""), "e2", "e3"),
+            "repair in-place",
+            ["link-down b-witness", NO_FAILOVER],
+            "e2 e3",
+        ),
+        (
+            with_etcd_cut(without(""), "e1", "e3"),
+            "failover repair",
+            ["link-down a-witness"],
+            "e1 e3",
+        ),
+    ],
+)
+def test_prediction_and_alarms_follow_what_the_witness_reaches(cluster, site_losses, raised, paged):
+    sites = document(cluster)["next_failures"][:2]
+    assert [site["recovery"] for site in sites] == site_losses.split()
+    assert [f"{alarm.kind} {alarm.about}" for alarm in alarms(cluster)] == raised
+    assert all(alarm.runbook == "network-fault" for alarm in alarms(cluster))
+    assert [name for name, is_lost in lost_redundancy(cluster).items() if is_lost] == paged.split()
+
+
+def test_etcd_without_metrics_is_assumed_to_share_the_coordinators_link():
+    for missed, recovery in (("b1 b2 b3", "repair"), ("", "failover")):
+        cluster = replace(witness_misses(missed), etcd_checks={})
+        assert document(cluster)["next_failures"][0]["recovery"] == recovery
+
+
+def test_link_between_the_sites_is_down_for_etcd_before_etcd_notices():
+    cluster = with_etcd_cut(linked(DOWN, crosses).with_etcd_health(without("").etcd_checks))
+    (witness,) = (each for each in document(cluster)["next_failures"] if each["name"] == "witness")
+    assert "no-etcd" in witness["obstacles"]
+
+
+def test_remedy_names_the_link_whose_repair_restores_etcd():
+    outage = with_etcd_cut(replace(without(SITE_A), records=None), "e2", "e3")
+    assert "e1 or the link b-witness alone" in document(outage)["outage"]["remedy"]
+
+
+@pytest.mark.parametrize(("down", "has_quorum"), [("e3 cw", True), ("e2 e3", False)])
+def test_lost_quorum_is_a_prediction_only_while_etcd_has_one(down, has_quorum):
+    cluster = without(down)
+    for text in (str([*view.risks(cluster), *alarms(cluster)]), str(console(cluster)["next"])):
+        assert ("etcd would lose its quorum" in text) == has_quorum
+        assert ("etcd has no quorum" in text) != has_quorum
 
 
 def test_last_site_with_an_etcd_of_its_own_can_elect_a_leader():

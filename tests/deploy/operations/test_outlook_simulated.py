@@ -28,7 +28,14 @@ MANUAL = replace(AUTOMATIC, switching=Switching(Mode.MANUAL))
 ONE_SITE = find("one-site-3node")
 
 LINK = "a-b"
-SETTLE_S = 7
+WITNESS_LINKS = ["a-witness", "b-witness"]
+PARTIAL_CUTS = [
+    cut
+    for site in "ab"
+    for cut in (f"{site}>witness", f"witness>{site}", f"{site}-cw", f"{site}-e3")
+]
+"""One direction of a link to the witness, or only its coordinator or its etcd member."""
+SETTLE_S = 9
 """By then, `status` has noticed a silent coordinator or link."""
 RESUME_S = 15
 """The bound of rule L2."""
@@ -40,14 +47,29 @@ class Trial(MeteredCluster):
     """A simulated cluster with the failures and the operator's actions that `status` names."""
 
     def fail(self, name):
-        if name == LINK:
-            self.set_network([Cut("site:a", "site:b"), Cut("site:b", "site:a")])
+        if cuts := self._cuts_of(name):
+            self.set_network([*self._impairments, *cuts])
         else:
             self.kill(set(processes(self.topology, name)) & set(self.running()))
 
+    def _cuts_of(self, name):
+        """The cuts of `x-y`, which has both directions, or of `x>y`."""
+        places = self.topology.places()
+        ends = [f"site:{end}" if end in places else end for end in re.split("[->]", name)]
+        return [Cut(*ends)] if ">" in name else [Cut(*way) for way in permutations(ends, 2)]
+
     def bring_back(self, names):
-        if "the inter-site link" in names:
-            self.set_network([])
+        for name in names:
+            link = LINK if name == "the inter-site link" else name.removeprefix("the link ")
+            if "-" in link:
+                hosts = {host for place in link.split("-") for host in self.topology.at(place)}
+                self.set_network(
+                    [
+                        cut
+                        for cut in self._impairments
+                        if not {*self._hosts_at(cut.src), *self._hosts_at(cut.dst)} <= hosts
+                    ]
+                )
         if stopped := [name for name in names if name in self.topology.programs]:
             self.start(stopped, wait_s=0)
 
@@ -86,7 +108,8 @@ def processes(topology, name):
 
 def pairs(topology):
     """Every ordered pair of failures, unless the first leaves nothing for the second."""
-    names = [*topology.programs, *topology.places(), *([LINK] if len(topology.sites) > 1 else [])]
+    links = [LINK, *WITNESS_LINKS] if len(topology.sites) > 1 else []
+    names = [*topology.programs, *topology.places(), *links]
     only_site = topology.active_site if len(topology.sites) == 1 else None
     return [
         (first, second)
@@ -119,7 +142,7 @@ def apply_remedy(cluster):
     elif command and command[2] == "--allow-data-loss":
         cluster.world.operator.promote(command[1])
     else:  # `--last-site` rebuilds etcd, and has its own tests; its line also names a repair
-        parts = re.search(r"bring back (.*?)(?: to lose nothing|$)", remedy)[1]
+        parts = re.search(r"bring back (.*?)(?: to lose nothing| \(|$)", remedy)[1]
         cluster.bring_back(parts.split(", "))
     assert cluster.approves_within(RESUME_S), remedy
 
@@ -141,7 +164,7 @@ def check_pair(topology, first, second):
     with after(topology, first) as cluster:
         assert cluster.approves_within(5), "one failure alone stopped payments"
         active = cluster.view().active_site
-        predicted = cluster.prediction(second)
+        predicted = cluster.prediction("-".join(sorted(second.split(">"))))
         cluster.fail(second)
         if cluster.approves_within(RESUME_S):
             cluster.sleep(3)
@@ -180,6 +203,7 @@ def test_prediction_is_the_outcome_and_the_remedy_restores_payments(first, secon
         (LINK, "a", "forced-failover"),
         ("witness", "a", "last-site"),
         ("witness", LINK, "repair"),
+        ("b-e3", "a", "repair"),
     ],
 )
 def test_each_other_kind_of_recovery_is_predicted(first, second, recovery):
@@ -190,6 +214,31 @@ def test_each_other_kind_of_recovery_is_predicted(first, second, recovery):
 @pytest.mark.parametrize(("first", "second"), pairs(AUTOMATIC))
 def test_every_ordered_pair_of_failures(first, second):
     assert check_pair(AUTOMATIC, first, second)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("cut", PARTIAL_CUTS)
+@pytest.mark.parametrize("second", ["a", "b", LINK, "a1"])
+def test_failure_after_a_partial_cut_of_the_witness(cut, second):
+    assert check_pair(AUTOMATIC, cut, second)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", ["a", "b", LINK])
+@pytest.mark.parametrize("cut", [cut for cut in PARTIAL_CUTS if ">" in cut])
+def test_one_way_cut_of_the_witness_after_a_failure(first, cut):
+    assert check_pair(AUTOMATIC, first, cut)
+
+
+@pytest.mark.soak
+def test_restarted_site_is_not_taken_for_a_cut_link():
+    with after(AUTOMATIC, "b") as cluster:
+        cluster.bring_back(AUTOMATIC.at("b"))
+        for _ in range(40):
+            cluster.sleep(0.25)
+            raised = cluster.status_json()["alarm_details"]
+            assert "b-witness" not in [alarm["subject"] for alarm in raised]
+        assert not raised
 
 
 @pytest.mark.soak

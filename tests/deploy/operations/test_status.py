@@ -269,7 +269,7 @@ def test_silent_coordinators_and_failover_proposals_raise_alarms() -> None:
 def test_unreachable_etcd_members_raise_alarms() -> None:
     assert alarms(seen(both(), etcd=(True, False, True))) == [
         "etcd member down: e2; another failure loses quorum and disables failover",
-        "automatic site failover is impossible: without site a, etcd has no quorum",
+        "automatic site failover is impossible: without site a, etcd would lose its quorum",
     ]
     sight = replace(
         seen(both(), etcd=(False, False, True)), records=None, etcd_problem="no member answers"
