@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from coordinator.configuration import majority
@@ -63,7 +64,7 @@ def _missing_replicas(situation: Situation) -> Iterator[str]:
 
 
 def _missing_voters(situation: Situation) -> Iterator[str]:
-    """Yield the failed etcd members and coordinators that the loss of a site would need.
+    """Yield the failed or cut-off etcd members and coordinators that a site's loss would need.
 
     Each kind is judged with all else healthy, or a failure of the other kind could hide it.
     """
@@ -73,6 +74,10 @@ def _missing_voters(situation: Situation) -> Iterator[str]:
         for failure in find_new_risks(designed.without(missing)):
             if failure.kind == "site":
                 yield from missing - failure.parts
+    partitioned = replace(designed, connections=situation.connections)
+    for failure, outlook in find_new_risks(partitioned).items():
+        if failure.kind == "site":
+            yield from outlook.situation.cut_off_voters
 
 
 def _missing_servers(
