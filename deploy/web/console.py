@@ -357,6 +357,7 @@ _EVENTS: Final = {
     "handover": ("", "計画交代"),
     "switch": ("", "サイト切替"),
     "switch-asked": ("", "サイト切替の要求"),
+    "site-resumed": ("amber", "サイトの待機を解除"),
     "site-switch": ("amber", "サイト切替"),
     "promotion-with-loss": ("bad", "データ損失を伴う昇格"),
     "acquirer": ("", "接続先"),

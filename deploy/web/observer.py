@@ -13,7 +13,7 @@ from coordinator.etcd.client import EtcdClient as Etcd
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls.connections import CertificateError
 from deploy.clusters import etcd_health
-from deploy.clusters.cluster_status import ClusterStatus, read_records_and_events
+from deploy.clusters.cluster_status import ClusterStatus, highest_epoch, read_records_and_events
 from deploy.clusters.database import poll_members
 from deploy.clusters.etcd_client import connect
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, StatusPoll, leader_of
@@ -127,6 +127,8 @@ class ClusterPoller:
     async def _read(self, etcd: Etcd) -> ConsoleSnapshot:
         """Reads cluster state and events from etcd, and returns the updated console data."""
         name = self._topology.cluster
+        if self.snapshot.cluster.records and self.snapshot.cluster.records.configuration:
+            etcd.note_revision(highest_epoch(self.snapshot.cluster.statuses))  # X7
         try:
             records, events = await read_records_and_events(etcd, name)
         except EtcdRequestError as problem:

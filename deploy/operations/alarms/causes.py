@@ -102,10 +102,10 @@ def group_alarms(cluster: ClusterStatus) -> list[AlarmGroup]:
 def explain_outage(cluster: ClusterStatus) -> Outlook | None:
     """Diagnose an outage, unless an alarm such as `ledger-missing` has a better remedy.
 
-    A lossless failover is quicker than any of those remedies.
+    A lossless failover is quicker than any of those remedies, and none of them helps a last site.
     """
     outlook = diagnose(cluster)
-    if outlook is None or outlook.is_lossless_failover:
+    if outlook is None or outlook.is_lossless_failover or outlook.recovery is Recovery.LAST_SITE:
         return outlook
     return None if any(alarm.kind in _NO_ELECTION for alarm in alarms(cluster)) else outlook
 

@@ -47,6 +47,8 @@ class Obstacle(StrEnum):
     PAUSED = "paused"
     TOO_FEW_VOTES = "too-few-votes"
     COOLDOWN = "cooldown"
+    UNFINISHED_TAKEOVER = "unfinished-takeover"
+    SITE_WAITS = "site-waits"
 
 
 class Failure(NamedTuple):
@@ -104,6 +106,8 @@ class Outlook:
     @property
     def command(self) -> str:
         """The command that restores payments without a repair; empty if there is none."""
+        if Obstacle.SITE_WAITS in self.obstacles:
+            return "kessai site resume"
         if self.recovery not in _SWITCH_OPTIONS:
             return ""
         to = _find_last_site(self.situation) or self.situation.standby_site
@@ -118,6 +122,8 @@ class Outlook:
         if not self.recovery.is_worse_than(Recovery.MANUAL_FAILOVER):
             return ()
         situation = self.situation
+        if situation.taking_over:
+            return ()
         if not situation.has_etcd:  # nobody knows which coordinators run, so count on none
             situation = situation.without(situation.coordinators)
         needed = situation.down - situation.coordinators
@@ -158,6 +164,12 @@ def diagnose(cluster: ClusterStatus) -> Outlook | None:
     """
     if cluster.leader or hidden_leaders(cluster) or (situation := observe(cluster)) is None:
         return None
+    if situation.taking_over:
+        return Outlook(situation, Recovery.LAST_SITE, (Obstacle.UNFINISHED_TAKEOVER,))
+    if cluster.records and cluster.records.awaits_configuration:
+        return None  # the nodes' configuration promises nothing in this etcd
+    if cluster.waiting_site:
+        return Outlook(situation, Recovery.LAST_SITE, (Obstacle.SITE_WAITS,))
     return assess(situation)
 
 
@@ -299,11 +311,13 @@ def _find_last_site(situation: Situation) -> str:
 
     That is usually the standby. The active site is stuck too if it could not evict the standby.
     """
-    if not situation.standby_site or situation.has_etcd_majority:
-        return ""
+    if situation.taking_over or not situation.standby_site or situation.has_etcd_majority:
+        return situation.taking_over
     running_etcd = situation.etcd_members - situation.down
     for site, other in permutations((situation.active_site, situation.standby_site)):
-        has_all_etcd = bool(running_etcd) and running_etcd <= set(situation.topology.at(site))
+        # The site's own member need not answer. One that has restarted without a quorum cannot.
+        own_etcd = situation.etcd_members.intersection(situation.topology.at(site))
+        has_all_etcd = bool(own_etcd) and running_etcd <= own_etcd
         # The command refuses while any node there answers, because that site is then not off.
         is_other_off = situation.nodes(other) <= situation.down - situation.still_answering
         if has_all_etcd and is_other_off and _can_serve_alone(situation, site):

@@ -52,7 +52,9 @@ class Situation:
     """Whether etcd refuses requests although enough members run, as it does when it is full."""
     is_paused: bool = False
     is_assumed: bool = False
-    """Whether `configuration` is only the topology's, because neither etcd nor a node responds."""
+    """Whether `configuration` is only the topology's, because neither etcd nor a node has one."""
+    taking_over: str = ""
+    """The site whose takeover as the last site is unfinished."""
     cooldowns_ms: Mapping[str, int] = field(default_factory=dict)
     """For how long each coordinator still withholds its vote after the last failover."""
 
@@ -204,7 +206,8 @@ def observe(cluster: ClusterStatus) -> Situation | None:
         still_answering=down & {*cluster.refusals, *(node.node for node in responding)},
         without_etcd=nodes_without_etcd(cluster),
         is_paused=cluster.pause is not None,
-        is_assumed=_is_all_silent(cluster),
+        is_assumed=_is_membership_unknown(cluster),
+        taking_over=cluster.unfinished_takeover,
         cooldowns_ms=_read_cooldowns_ms(cluster),
     )
     situation = replace(situation, down=down | _find_cut_witness_links(situation))
@@ -245,16 +248,17 @@ def _read_configuration(cluster: ClusterStatus) -> Configuration | None:
         return _configure(cluster, stored.active_site, members, stored.copies_min)
     if node := cluster.leader or newest:
         return _configure(cluster, node.active_site, node.counted, node.copies_min)
-    if _is_all_silent(cluster):
+    if _is_membership_unknown(cluster):
         topology = cluster.topology
         members = [str(replica) for replica in replicas(node.name for node in topology.nodes)]
         return _configure(cluster, topology.active_site, members, topology.copies_min)
     return None
 
 
-def _is_all_silent(cluster: ClusterStatus) -> bool:
-    """Whether neither etcd nor any node responds."""
-    return cluster.records is None and not any(cluster.statuses.values())
+def _is_membership_unknown(cluster: ClusterStatus) -> bool:
+    """Whether neither etcd nor any node can tell. A node forgets it when it restarts."""
+    has_etcd = cluster.records is not None and not cluster.unfinished_takeover
+    return not has_etcd and not any(node and node.in_sync for node in cluster.statuses.values())
 
 
 def _configure(

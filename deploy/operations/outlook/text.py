@@ -39,6 +39,8 @@ def describe_risks(situation: Situation) -> Iterator[BilingualText]:
 def describe_cause(outlook: Outlook) -> BilingualText:
     """Say during an outage why the cluster has not recovered."""
     site = outlook.situation.active_site
+    if {Obstacle.UNFINISHED_TAKEOVER, Obstacle.SITE_WAITS}.intersection(outlook.obstacles):
+        return _describe_obstacles(outlook)
     if outlook.recovery is Recovery.IN_PLACE:
         return BilingualText(
             f"site {site} has enough nodes in sync, and should resume within seconds",
@@ -67,6 +69,17 @@ def describe_cause(outlook: Outlook) -> BilingualText:
 def describe_remedy(outlook: Outlook) -> BilingualText:
     """Say during an outage what restores payments."""
     situation = outlook.situation
+    if situation.taking_over:
+        return BilingualText(
+            f"run `{outlook.command}` again", f"`{outlook.command}` を再実行します"
+        )
+    if Obstacle.SITE_WAITS in outlook.obstacles:
+        return BilingualText(
+            "bring back a node of the other site, or the link to it; if you are sure that it has "
+            f"not taken over, run `{outlook.command}`",
+            "他方のサイトのノードか回線を復旧します。単独で再開していないことが確実なら、"
+            f"`{outlook.command}` を実行します",
+        )
     if outlook.is_lossless_failover:
         return BilingualText(
             f"site {situation.standby_site} is in sync: `{outlook.command}` restores payments, "
@@ -165,6 +178,16 @@ def _describe_obstacle(outlook: Outlook, obstacle: Obstacle) -> BilingualText:
             return BilingualText(
                 f"{needed} coordinators must agree, with {votes or 'none'} left to vote",
                 f"監視役 {needed} 台の合意が必要で、残りは {votes} 台",
+            )
+        case Obstacle.UNFINISHED_TAKEOVER:
+            return BilingualText(
+                f"the takeover by site {situation.taking_over} is unfinished",
+                f"サイト {situation.taking_over} の単独での再開が未完了",
+            )
+        case Obstacle.SITE_WAITS:
+            return BilingualText(
+                "the only site that runs has restarted, and waits in case the other has taken over",
+                "再起動したサイトが、単独で再開した可能性のある他方のサイトの応答を待機中",
             )
         case Obstacle.COOLDOWN:
             wait_s = math.ceil(outlook.wait_ms / 1000)

@@ -2,13 +2,15 @@
 
 from dataclasses import replace
 from itertools import combinations
+from unittest.mock import Mock
 
 import pytest
 from msgspec import structs
 
+from coordinator.etcd.superseded import REVISION_JUMP
 from coordinator.records import LastSiteRecord
 from deploy.cli import view
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.etcd_health import Health
 from deploy.operations import new_disk
 from deploy.operations.alarms import alarms
@@ -95,3 +97,36 @@ def test_unfinished_takeover_is_repeated_and_etcd_is_not_restored():
     assert (first.kind, first.runbook) == ("configuration-missing", "last-site")
     assert "--to a --last-site" in first.sentence
     assert check_alone(cluster, "a")
+
+
+@pytest.mark.parametrize("healthy", ["e2", "e1 e2 e3"], ids=["takeover", "restored backup"])
+def test_copied_configuration_promises_no_lossless_switch(healthy):
+    cluster = without(SITE_A)
+    assert "loses none" in document(cluster)["outage"]["remedy"]
+    cluster = with_records(cluster, configuration=None, revision=3, awaits_configuration=True)
+    shown = document(replace(cluster, etcd={name: name in healthy for name in cluster.etcd}))
+    assert shown["alarm_details"][0]["code"] == "configuration-missing"
+    if healthy == "e2":
+        assert shown["outage"]["command"] == "kessai site switch --to b --last-site"
+        assert shown["outage"]["obstacles"] == ["unfinished-takeover"]
+    else:
+        assert shown["outage"] is None
+
+
+def test_status_asks_for_the_rejoin_until_the_loss_is_listed():
+    cluster = with_records(after_takeover(), left_out=frozenset())
+    assert "kessai site rejoin" in str(document(cluster)["alarms"])
+    assert "site rejoin" not in str(document(with_records(cluster, last_site=None))["alarms"])
+
+
+def test_status_reads_etcd_again_if_the_nodes_know_a_later_one(monkeypatch):
+    earlier, current = without("").records, after_takeover().records
+    poll = Mock(ask=lambda timeout_s: {"a1": replace(status("a1"), epoch=REVISION_JUMP)})
+    monkeypatch.setattr(cluster_status, "StatusPoll", lambda endpoints: poll)
+    monkeypatch.setattr(cluster_status.etcd_health, "diagnose", lambda *arguments: Health())
+    monkeypatch.setattr(
+        cluster_status,
+        "with_etcd",
+        lambda topology, request, role, reached=0: (current if reached else earlier, ()),
+    )
+    assert cluster_status.fetch_status(without("").topology).records == current
