@@ -151,6 +151,7 @@ def rejoin_members(
         try:
             _repeat(cluster, partial(admin.add_member, member.peers, as_learner=True), advice)
             cluster.start([member.name])
+            _repeat(cluster, EtcdAdmin([member.client], tls).revision, advice)  # until it answers
             _repeat(cluster, partial(admin.promote_member, member.peers), advice)
             report(f"etcd member {member.name} has rejoined")
         except ClusterError as problem:
@@ -166,12 +167,13 @@ def _remove_learners(admin: EtcdAdmin) -> None:
             admin.remove_member(peers)
 
 
-def _repeat(cluster: Cluster, request: Callable[[], None], advice: str) -> None:
+def _repeat(cluster: Cluster, request: Callable[[], object], advice: str) -> None:
     """Repeat a request that etcd refuses while a member starts. Raises `ClusterError`."""
     deadline_ms = cluster.now_ms() + _MEMBER_TIMEOUT_S * 1000
     while True:
         try:
-            return request()
+            request()
+            return
         except EtcdRequestError as problem:
             if cluster.now_ms() > deadline_ms:
                 raise ClusterError(f"{problem}: {advice}, and run the command again") from problem
