@@ -81,7 +81,7 @@ class HealthMonitor:
         self._node = identity.replica.node
         threshold_ms = timings.slow_node_ms
         self._detector = SlowNodeDetector(self._node, identity.site, identity.peers, threshold_ms)
-        self._sites = SlowSiteDetector(
+        self.sites = SlowSiteDetector(
             self._node,
             {self._node: identity.site, **identity.peers},
             max(timings.slow_site_ms, threshold_ms) if timings.slow_site_ms else 0,
@@ -121,24 +121,20 @@ class HealthMonitor:
             return
         link.receive(report, now)
         if link.report is report:  # otherwise a later one has overtaken it
-            self._sites.receive(peer, report.storage, now)
+            self.sites.receive(peer, report.storage, now)
         if report.wants_probe and self._probe is None and now - self._probed_at > PROBE_VALID_MS:
             self._probe = self._loop.create_task(self._run_cpu_probe())
-
-    def accept_site(self, site: str) -> None:
-        """Let an operator's switchover to `site` stand, even if its disks are slow (H4)."""
-        self._sites.accept(site)
 
     def add_to(self, status: NodeStatus) -> None:
         """Add this node's diagnoses of itself and of the sites to its status."""
         if diagnosis := self._detector.diagnosis:
             status.slow_cause = diagnosis.cause
             status.slow_detail = str(diagnosis)
-        found = self._sites.diagnosis
-        if found and self._sites.is_measured(found.site) and not self._is_halted:
+        found = self.sites.diagnosis
+        if found and self.sites.is_measured(found.site) and not self._is_halted:
             status.slow_site = found.site
             status.slow_site_detail = str(found)
-            status.slow_site_failed = self._sites.has_failed
+            status.slow_site_failed = self.sites.has_failed
 
     @property
     def _is_halted(self) -> bool:
@@ -174,7 +170,7 @@ class HealthMonitor:
 
     def _compare_sites(self, now: float) -> None:
         """Sample the fsync time and compare the sites. The leader logs a changed diagnosis."""
-        sites = self._sites
+        sites = self.sites
         if syncs := self._store.syncs - self._syncs:
             before_s, self._sync_s = self._sync_s, self._store.fsync_seconds
             self._syncs += syncs
@@ -196,13 +192,13 @@ class HealthMonitor:
 
     def _assess(self, now: float) -> HealthAssessed:
         """Combine the diagnoses of the nodes and of the sites."""
-        found = self._sites.evidence
+        found = self.sites.evidence
         is_own_site = found is not None and found.site == self._state.identity.site
         return replace(
             self._detector.assess(now),
             site_reason=str(found) if is_own_site else "",
-            has_site_failed=is_own_site and self._sites.has_failed,
-            failed=self._sites.find_failed_nodes(),
+            has_site_failed=is_own_site and self.sites.has_failed,
+            failed=self.sites.find_failed_nodes(),
         )
 
     def _take_sample(self, now: float) -> Sample:
@@ -256,8 +252,8 @@ class HealthMonitor:
         is_due = not is_standby or self._reports_to_all or self._samples % STANDBY_EVERY == 0
         spare_cpu = self._spare_cpu if now - self._probed_at <= PROBE_VALID_MS else 0.0
         leader, is_diagnosed = self._driver.replica.leader, self._detector.diagnosis is not None
-        to_all = self._reports_to_all or self._sites.is_comparing
-        storage = StorageReport(is_halted=True) if self._is_halted else self._sites.report()
+        to_all = self._reports_to_all or self.sites.is_comparing
+        storage = StorageReport(is_halted=True) if self._is_halted else self.sites.report()
         for peer, link in self._detector.links.items():
             is_wanted = link.same_site or to_all or (is_diagnosed and peer == leader)
             if is_wanted and (is_due or peer == self._detector.probe_peer):

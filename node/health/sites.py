@@ -26,7 +26,7 @@ SILENT_MS: Final = 5_000.0
 """A node counts as running until its reports have been missing for this long."""
 
 _WORSE: Final = 2
-"""A site that an operator has accepted fails once its fsyncs take this many times as long."""
+"""A disk that only drifts across the limit has not worsened: its time must grow by this factor."""
 
 _UNKNOWN: Final = StorageReport()
 
@@ -49,15 +49,10 @@ class SlowSite(msgspec.Struct, frozen=True):
 class SlowSiteDetector:
     """One node's comparison of the two sites.
 
-    At most one site is not healthy, and its state is in `diagnosis` and `has_failed`:
-
-        healthy -> slow:    its fsyncs stay above the limit, and the other site's are much faster.
-        slow -> failed:     it is the active site, and no operator has accepted it as it is now.
-        failed -> slow:     an operator switches over to it, and so accepts it.
-        either -> healthy:  it is fast again.
-
-    A slow site only raises an alarm. A failed one is left, and then kept out of sync. Leadership
-    never moves back by itself, so a site can be readmitted at once without a risk of flapping.
+    A slow site only raises an alarm. It has *failed*, and is left and kept out of sync, while at
+    least half of its disks have *worsened*: they became slow while the site was active, and take
+    twice their `usual_ms`. Each node decides that for its own disk, and inherits no verdict.
+    Disks of a constant speed therefore never fail, whatever restarts or moves.
 
     `evidence` shows that a site is slow now. `diagnosis` is the latest evidence, which remains
     while there is none, such as when the other site is down.
@@ -67,7 +62,10 @@ class SlowSiteDetector:
         """`sites` maps the names of all nodes to their sites. A `limit_ms` of 0 finds nothing."""
         self.evidence: SlowSite | None = None
         self.diagnosis: SlowSite | None = None
-        self.has_failed = False
+        self.usual_ms = math.inf
+        """The best fsync time that this process has kept up since its site last became active."""
+        self._has_worsened = False
+        self._is_active = False
         self._node = node
         self._sites = sites
         self._site_names = sorted(set(sites.values()))
@@ -75,21 +73,28 @@ class SlowSiteDetector:
         self._limit_ms = limit_ms
         self._syncs = Window(_INTERVALS, _INTERVAL_MS, median_low)
         self._slow_syncs = Window(_INTERVALS, _INTERVAL_MS, median_low)
+        # Three intervals, so that neither one lucky fsync nor a takeover's writes set `usual_ms`.
+        self._active_syncs = Window(3, _INTERVAL_MS / 2, median_low)
         self._received: dict[str, tuple[StorageReport, float]] = {}
         self._running: dict[str, StorageReport] = {}  # empty unless the sites are being compared
         self._compared_since = 0.0
-        self._slow_nodes: set[str] = set()  # at any time during the diagnosis
-        self._accepted_ms = 0  # the fsync time at an operator's switchover to the slow site
 
     @property
     def is_comparing(self) -> bool:
         """Whether a disk is slow somewhere. Only then must reports travel between the sites."""
         return bool(self._running)
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether at least half of the slow site's running nodes have a disk that has worsened."""
+        reports = self._reports_of(self.diagnosis.site).values() if self.diagnosis else ()
+        return 0 < len(reports) <= 2 * sum(report.has_worsened for report in reports)
+
     def record_sync(self, sync_ms: float, allowance_ms: float, now: float) -> None:
         """Record an fsync time, of which this node's own work may explain `allowance_ms`."""
         if self._is_enabled:
             self._syncs.add(sync_ms, now)
+            self._active_syncs.add(sync_ms, now)
             self._slow_syncs.add(sync_ms if sync_ms >= self._limit_ms + allowance_ms else 0.0, now)
 
     def receive(self, peer: str, report: StorageReport, now: float) -> None:
@@ -104,26 +109,17 @@ class SlowSiteDetector:
             slow_sync_ms=int(self._slow_syncs.sustained),
             peak_sync_ms=None if peak_ms is None else math.ceil(peak_ms),
             slow_site=self.diagnosis.site if self.diagnosis else "",
-            has_site_failed=self.has_failed,
-            accepted_sync_ms=self._accepted_ms,
+            has_worsened=self._has_worsened,
         )
-
-    def accept(self, site: str) -> None:
-        """Record an operator's switchover to `site`, which must stand even if that site is slow."""
-        if self.diagnosis is not None and self.diagnosis.site == site:
-            self._accepted_ms = math.ceil(self.diagnosis.sync_ms)
 
     def update(self, active_site: str, now: float) -> None:
         """Compare the sites, and update the diagnosis."""
+        self._judge_own_disk(is_active=active_site == self._sites[self._node])
         self._collect_reports(now)
         self.evidence = self._find_evidence() if self.is_comparing else None
         if self.diagnosis is not None and self._peak_ms(self.diagnosis.site) < self._limit_ms:
             self.diagnosis = None
-            self.has_failed = False
-            self._accepted_ms = 0
-            self._slow_nodes.clear()
-        if self.evidence is not None:
-            self._record_evidence(self.evidence, active_site)
+        self.diagnosis = self.evidence or self.diagnosis
 
     def is_measured(self, site: str) -> bool:
         """Whether any node of `site` currently reports its fsync time."""
@@ -138,21 +134,22 @@ class SlowSiteDetector:
         return frozenset(
             node
             for node, report in self._reports_of(found.site).items()
-            if node in self._slow_nodes and report.peak_sync_ms is not None
+            if (report.peak_sync_ms or 0) >= self._limit_ms
         )
 
-    def _record_evidence(self, evidence: SlowSite, active_site: str) -> None:
-        """Make `evidence` the diagnosis, and decide whether its site counts as failed."""
-        # Only the leader is told of a switchover, and a node that starts later has seen neither
-        # that nor a failover. Both therefore spread with the reports.
-        reports = [each for each in self._running.values() if each.slow_site == evidence.site]
-        self._accepted_ms = max((each.accepted_sync_ms for each in reports), default=0)
-        if evidence.site == active_site:
-            self.has_failed = evidence.sync_ms >= _WORSE * self._accepted_ms
-        else:
-            self.has_failed = any(each.has_site_failed for each in reports)
-        self.diagnosis = evidence
-        self._slow_nodes.update(node for node, each in self._running.items() if each.slow_sync_ms)
+    def _judge_own_disk(self, *, is_active: bool) -> None:
+        """Decide whether this disk has worsened. In the standby site it can only recover."""
+        if is_active and not self._is_active:
+            self._active_syncs.clear()
+            self.usual_ms = math.inf
+        self._is_active = is_active
+        if is_active and self._active_syncs.sustained:  # the window is full
+            self.usual_ms = min(self.usual_ms, self._active_syncs.peak or math.inf)
+        worse_ms = max(self._limit_ms, _WORSE * self.usual_ms)
+        if (self._syncs.peak or 0) < worse_ms:
+            self._has_worsened = False
+        elif is_active and self._slow_syncs.sustained >= worse_ms:
+            self._has_worsened = True
 
     def _collect_reports(self, now: float) -> None:
         """Gather the report of each running node, if any of them gives a reason to compare."""

@@ -159,16 +159,18 @@ class StorageReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node's fsync times and its diagnosis of the sites, for `node.health.sites` (H4).
 
     `slow_sync_ms` is the least recent time if all were over the limit, and otherwise 0.
-    `peak_sync_ms` is the greatest, or None if unknown. `accepted_sync_ms` is the fsync time of
-    `slow_site` when an operator switched over to it, or 0. A halted node reports only `is_halted`.
+    `peak_sync_ms` is the greatest, or None if unknown. A halted node reports only `is_halted`.
+    Only releases up to 0.5.0 read `has_site_failed` and `accepted_sync_ms`. The defaults tell 0.5.0
+    that any time is accepted, so that it fails no site for its usual speed during an upgrade.
     """
 
     slow_sync_ms: Count = 0
     peak_sync_ms: Count | None = None
     slow_site: str = ""
     has_site_failed: bool = False
-    accepted_sync_ms: Count = 0
+    accepted_sync_ms: Count = 60_000
     is_halted: bool = False
+    has_worsened: bool = False
 
 
 class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):

@@ -18,5 +18,5 @@ def slow_site_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     role = "active" if site == status.active_site else "standby"
     message = f"the disks of {role} site {site} are slow: {status.slow_site_detail}"
     if status.slow_site_failed and site != status.active_site:
-        message += "; it counts as failed until they are fast again"
+        message += "; it counts as failed until they recover"
     yield Alarm("slow-site", message, site)

@@ -172,7 +172,63 @@ def test_H4_switchover_to_a_slow_standby_stands_until_it_gets_worse():
         assert (run.leader_changes, run.leader.mode) == (1, "in sync")
         slow_down(run, "b", 150)
         run.assert_masked_within(17)
-        assert run.leader.site == "a"
+        assert (run.leader.site, run.leader.mode) == ("a", "degraded")
+        slow_down(run, "b", 50)
+        assert run.cluster.wait(lambda: run.leader.mode == "in sync", 15, 1)
+
+
+@soak
+@pytest.mark.parametrize("is_idle", [False, True])
+@pytest.mark.parametrize("fsync_ms", [1, 50, 200])
+def test_H4_standby_of_any_steady_speed_stays_in_sync_through_every_move(fsync_ms, is_idle):
+    # Under load, an Ack can wait for four fsyncs. The next test keeps the default timeout.
+    timings = {"eviction_ms": 1000} if fsync_ms == 200 and not is_idle else {}
+    with running(TWO_SITES, 3, **timings) as run:
+        cluster = run.cluster
+
+        def is_in_sync_under(site):
+            leader = run.leader
+            return leader and (leader.site, len(leader.in_sync_nodes)) == (site, 6)
+
+        def assert_settles_in(site, seconds):
+            assert cluster.wait(lambda: is_in_sync_under(site), 20, 0.5)
+            assert not cluster.wait(lambda: not is_in_sync_under(site), seconds, 0.5)
+
+        if is_idle:
+            for terminal in run.world.terminals:
+                terminal.stop()
+            cluster.sleep(1)
+        slow_down(run, "b", fsync_ms)
+        assert_settles_in("a", 10)
+        cluster.kill(cluster.topology.at("a"))
+        assert cluster.wait(lambda: run.leader, 20, 0.5)
+        cluster.start(cluster.topology.at("a"))
+        # An unwanted failover could come only after the coordinators' cooldown.
+        assert_settles_in("b", 45)
+        for site, seconds in (("a", 10), ("b", 45)):
+            assert cluster.switch_site(run.leader.node, site).started
+            assert_settles_in(site, seconds)
+
+
+@soak
+def test_standby_that_misses_the_eviction_timeout_under_load_is_back_when_the_load_ends():
+    with running(TWO_SITES, 3) as run:
+        cluster = run.cluster
+        slow_down(run, "b", 200)
+        cluster.kill(cluster.topology.at("a"))
+        assert cluster.wait(lambda: run.leader, 20, 0.5)
+        cluster.start(cluster.topology.at("a"))
+        cluster.sleep(45)
+        assert (run.leader.site, run.leader.mode) == ("b", "in sync")
+        for site, seconds in (("a", 10), ("b", 45)):
+            before = run.leader
+            has_started = cluster.switch_site(before.node, site).started
+            cluster.sleep(seconds)
+            assert run.leader.site == (site if has_started else before.site)
+            assert not run.leader.slow_site_failed
+        for terminal in run.world.terminals:
+            terminal.stop()
+        assert cluster.wait(lambda: len(run.leader.in_sync_nodes) == 6, 40, 1)
 
 
 @soak

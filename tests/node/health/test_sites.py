@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 
 import msgspec
 import pytest
@@ -18,11 +19,11 @@ STEP_MS = 250
 class Sites:
     """Six detectors. An fsync time of None is a node that is down, and 0 one that is idle."""
 
-    def __init__(self, limit_ms=40):
+    def __init__(self, limit_ms=40, a=FAST, b=FAST):
         self.nodes = {name: SlowSiteDetector(name, SITES, limit_ms) for name in SITES}
         self.active = "a"
         self.now = 0
-        self.run(7, FAST, FAST)
+        self.run(7, a, b)
 
     def run(self, seconds, a, b, allowance_ms=0):
         """Run with these fsync times, and return every site that a node has found to be slow."""
@@ -46,9 +47,8 @@ class Sites:
         self.nodes.update({name: SlowSiteDetector(name, SITES, 40) for name in names})
 
     def switch_over_to_a(self):
-        self.nodes["b1"].accept("a")
         self.active = "a"
-        self.run(1, SLOW, FAST)
+        self.run(4, SLOW, FAST)
 
     @property
     def verdicts(self):
@@ -65,6 +65,7 @@ def failed_over():
     sites = Sites()
     sites.run(8, SLOW, FAST)
     sites.active = "b"
+    sites.run(1, SLOW, FAST)
     return sites
 
 
@@ -117,12 +118,28 @@ def test_H4_site_that_becomes_slow_as_the_standby_has_not_failed():
     assert (sites.run(8, SLOW, FAST), sites.failed) == ({"a"}, [])
 
 
-@pytest.mark.parametrize("restarted", [["a1", "a2", "a3"], ["b1", "b2", "b3"]])
-def test_H4_site_stays_failed_through_restarts(failed_over, restarted):
+@pytest.mark.parametrize(
+    ("restarted", "failed"), [("b1 b2 b3", "a1 a2 a3"), ("a1", "a1 a2 a3"), ("a1 a2", "")]
+)
+def test_H4_site_stays_failed_until_most_of_its_own_nodes_restart(failed_over, restarted, failed):
     failed_over.run(20, DOWN, FAST)
-    failed_over.restart(*restarted)
-    failed_over.run(2, SLOW, FAST)
-    assert failed_over.failed == ["a1", "a2", "a3"]
+    failed_over.restart(*restarted.split())
+    failed_over.run(8, SLOW, FAST)
+    assert failed_over.failed == failed.split()
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("usual_ms", [30, 50, 200])
+def test_H4_disks_of_their_usual_speed_never_fail(usual_ms):
+    """Anything else may happen: moves, restarts, outages, idle times and a slow other site."""
+    rng = random.Random(usual_ms)
+    sites = Sites(a=(usual_ms,) * 3)
+    for _ in range(100):
+        sites.active = rng.choice("aab")
+        sites.restart(*rng.sample(sorted(SITES), rng.choice([0, 0, 0, 1, 3, 6])))
+        a = (rng.choice([None, 0, usual_ms, 1.9 * usual_ms]),) * 3
+        sites.run(rng.choice([0.25, 3, 8]), a, rng.choice([FAST, FAST, SLOW, DOWN]))
+        assert not any(n.has_failed and n.diagnosis.site == "a" for n in sites.nodes.values())
 
 
 def test_failed_site_is_kept_out_only_while_the_other_is_not_slow_too(failed_over):
@@ -157,43 +174,49 @@ def switched_over():
 
 
 @pytest.mark.parametrize(("sync_ms", "has_failed"), [(100, False), (199, False), (200, True)])
-def test_H4_accepted_site_fails_only_if_it_gets_twice_as_slow(switched_over, sync_ms, has_failed):
+def test_H4_site_that_was_slow_when_it_became_active_fails_at_twice_that(
+    switched_over, sync_ms, has_failed
+):
     switched_over.run(10, (sync_ms,) * 3, FAST)
     assert switched_over.verdicts == {has_failed}
 
 
-@pytest.mark.parametrize("restarted", [["a1", "a2", "a3"], ["b1", "b2", "b3"]])
-def test_accepted_site_stays_accepted_through_restarts(switched_over, restarted):
-    switched_over.restart(*restarted)
-    switched_over.run(15, SLOW, FAST)
-    assert switched_over.verdicts == {False}
+@pytest.mark.parametrize(("sync_ms", "has_failed"), [(199, False), (200, True)])
+def test_H4_failed_site_need_not_become_faster_than_usual(switched_over, sync_ms, has_failed):
+    switched_over.run(8, (300,) * 3, FAST)
+    switched_over.active = "b"
+    switched_over.run(8, (sync_ms,) * 3, FAST)
+    assert switched_over.verdicts == {has_failed}
 
 
-def test_acceptance_ends_when_the_site_is_fast_again(switched_over):
+def test_repair_lowers_the_usual_time(switched_over):
     switched_over.run(8, FAST, FAST)
     switched_over.run(8, SLOW, FAST)
     assert switched_over.verdicts == {True}
 
 
-def test_switchover_to_a_failed_site_accepts_it(failed_over):
+def test_switchover_to_a_failed_site_stands(failed_over):
     failed_over.switch_over_to_a()
     assert failed_over.verdicts == {False}
 
 
-def test_switchover_away_from_a_slow_site_does_not_accept_it():
+@pytest.mark.parametrize(("fast_s", "has_failed"), [(0, False), (0.5, False), (1.5, True)])
+def test_usual_time_is_not_taken_from_the_standby_or_from_a_few_writes(fast_s, has_failed):
     sites = Sites()
-    sites.run(8, SLOW, FAST)
-    sites.nodes["a1"].accept("b")
-    sites.run(1, SLOW, FAST)
-    assert sites.verdicts == {True}
-
-
-def test_slow_standby_fails_if_a_failover_makes_it_active():
-    sites = Sites()
-    sites.run(8, FAST, SLOW)
     sites.active = "b"
-    sites.run(1, FAST, SLOW)
-    assert sites.verdicts == {True}
+    sites.run(fast_s, FAST, FAST)
+    sites.run(20, (0, 0, 0), (0, 0, 0))
+    sites.run(10, FAST, SLOW)
+    assert sites.verdicts == {has_failed}
+
+
+def test_verdict_of_an_earlier_release_is_not_adopted():
+    sites = Sites(a=SLOW)
+    earlier = msgspec.convert([100, 100, "a", True, 0, False], StorageReport)
+    for peer in ("a1", "a2", "a3"):
+        sites.nodes["b1"].receive(peer, earlier, sites.now)
+    sites.nodes["b1"].update("b", sites.now)
+    assert (sites.nodes["b1"].diagnosis.site, sites.failed) == ("a", [])
 
 
 def test_report_of_an_earlier_release_has_no_fsync_times():
