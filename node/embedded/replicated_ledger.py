@@ -298,10 +298,7 @@ class ReplicatedLedger:
 
     async def switch_site(self, site: str) -> MoveReply:
         """Start a planned switchover that makes `site` the active site (H2)."""
-        reply = await self._operations.start_transfer(core.SwitchRequested(site))
-        if reply.started:
-            self.health.accept_site(site)
-        return reply
+        return await self._operations.start_transfer(core.SwitchRequested(site))
 
     async def set_copies_min(self, copies_min: int) -> str:
         """Start raising or lowering `copies_min` (E7). Return the reason for a refusal, or ""."""

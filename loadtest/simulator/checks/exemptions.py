@@ -185,13 +185,15 @@ class ExemptionJudge:
         return world.timeline.now - self._waiting_since >= _SLOW_MEMBER_MS
 
     def _must_leave_active_site(self, cluster: sufficiency.ClusterState) -> bool:
-        """Whether H4 applies: the active site has slow disks, and the set can replace it."""
+        """Whether H4 applies: the active site has become slow, and the set can replace it."""
         world = self._world
-        running = [name for name in world.setup.sites[cluster.active_site] if world.nodes[name].up]
+        nodes = [world.nodes[name] for name in world.setup.sites[cluster.active_site]]
+        running = {node.name: node.running for node in nodes if node.running}
         slow = [
             name
-            for name in running
-            if world.nodes[name].disk.slow_ms >= world.setup.timings.slow_site_ms
+            for name, process in running.items()
+            if world.nodes[name].disk.slow_ms
+            >= max(world.setup.timings.slow_site_ms, 2 * process.engine.health.sites.usual_ms)
             and not self._is_faulty(name)
         ]
         fast = self.healthy - {name for name, node in world.nodes.items() if node.disk.slow_ms}

@@ -44,6 +44,9 @@ _SLOW_SITE_SHARE: Final = 0.1
 _SLOW_SITE_SYNC_MS: Final = (100.0, 400.0)
 """In some rounds, each fsync in the active site takes longer by one of these times."""
 
+_USUAL_SPEED_MS: Final = 5_000.0
+"""Before that, the healed disks are measured for this long: only a site that worsens fails (H4)."""
+
 _SLOW_LEADER_SHARE: Final = 0.1
 _SLOW_LEADER_SYNC_MS: Final = 400.0
 """In some rounds, the only fault is that each of the leader's fsyncs takes this much longer."""
@@ -175,7 +178,7 @@ class LastingFaults:
         self._set_paused(False)
         with self._healed(cluster.outside_active_site) as judge:
             self._heal([host.name for host in world.processes])
-            world.run(judge.in_flight_until_ms)
+            world.run(judge.in_flight_until_ms + _USUAL_SPEED_MS)
             if not sufficiency.can_replace_site(judge.read_cluster(), judge.healthy):
                 return self._run_round(payments)
             sync_ms = self._rng.choice(_SLOW_SITE_SYNC_MS)
