@@ -8,10 +8,6 @@ slow disk. If both have, the active site's own member leads.
 The place is chosen once for each Raft term. Moves become rarer while they do not last, since a
 member that keeps losing the leadership should not keep getting it back.
 
-A term that began with an operator's move is left alone, unless its leader has a slow disk. etcd
-does not say how a term began, but an election needs a timeout without heartbeats, and a move does
-not. So a new term is a move if a quorum confirmed the old leader too recently for an election.
-
 A move needs no `Status` call, which some versions reserve for `root`: every response names its
 member and the term, and only the leader accepts `MoveLeader`. With authentication, current versions
 reserve that call too, so the operator's commands make the move (deploy/operations/etcd_leader.py).
@@ -21,8 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 import grpc.aio
@@ -39,10 +34,6 @@ LONGEST_PAUSE_S: Final = 600.0
 
 DISTANT_S: Final = 0.015
 """A member is passed over if its round trip is this much longer than the shortest."""
-
-WATCH_INTERVAL_S: Final = 0.1
-SHORTEST_ELECTION_S: Final = 0.4
-"""etcd's election timeout less one heartbeat interval, as set in deploy/local/etcd.py."""
 
 _SAMPLES: Final = 5
 
@@ -65,8 +56,7 @@ class LeaderPlacement:
     """Moves the leader of Kessai's own etcd. Never use it on an etcd that the user operates.
 
     `endpoints` starts with the local member, and `key` is any that this process may read.
-    `record` gets the kind and the description of an event. `kept_term` is the latest Raft term that
-    began with someone else's move, or 0.
+    `record` gets the kind and the description of an event.
     """
 
     def __init__(
@@ -77,7 +67,6 @@ class LeaderPlacement:
         tls: ClientCredentials | None,
         record: Callable[[str, str], None],
     ) -> None:
-        self.kept_term = 0
         self._members = {endpoint: Member(endpoint, tls) for endpoint in endpoints}
         self._local = endpoints[0]
         self._key = key.encode()
@@ -85,9 +74,6 @@ class LeaderPlacement:
         self._record = record
         self._decided_for: tuple[int, tuple[str, ...], frozenset[str]] | None = None
         self._last_failure = ""
-        self._term = 0
-        self._term_confirmed_at_s = -math.inf
-        self._term_lock = asyncio.Lock()  # so that no move is judged half-way, or our own at all
 
     async def run(
         self,
@@ -108,14 +94,6 @@ class LeaderPlacement:
         finally:
             await self.close()
 
-    async def watch(self, is_responsible: Callable[[], bool]) -> None:
-        """Notice the moves of an operator while `is_responsible`, until cancelled."""
-        while True:
-            await asyncio.sleep(WATCH_INTERVAL_S)
-            if is_responsible():
-                with suppress(grpc.aio.AioRpcError):
-                    await self._observe_term()
-
     async def close(self) -> None:
         """Close the channels to all members."""
         await asyncio.gather(*(member.channel.close() for member in self._members.values()))
@@ -132,9 +110,8 @@ class LeaderPlacement:
         if not wanted or not self._members.keys() >= set(wanted):
             return False
         try:
-            term = await self._observe_term()
-            is_kept = term == self.kept_term
-            if self._decided_for == (term, wanted, slow) or (is_kept and not slow):
+            term = (await self._read(self._local, needs_quorum=True)).raft_term
+            if self._decided_for == (term, wanted, slow):
                 return False
             fit = self._avoid_slow(wanted, slow)
             await asyncio.gather(*(self._read(each, needs_quorum=True) for each in fit))
@@ -144,10 +121,7 @@ class LeaderPlacement:
         if list_wanted() != wanted:
             return False
         try:
-            async with self._term_lock:
-                self._term_confirmed_at_s = -math.inf
-                has_moved = await self._move_to(target, only_from=slow if is_kept else None)
-            if has_moved:
+            if await self._move_to(target):
                 term += 1
                 self._record("etcd-leader-moved", f"to the member at {target.endpoint}")
         except grpc.aio.AioRpcError as problem:
@@ -167,22 +141,6 @@ class LeaderPlacement:
         """Return the wanted members with a fast disk, or else the local one if its disk is fast."""
         fast = [each for each in wanted if each not in slow]
         return fast or (wanted if self._local in slow else [self._local])
-
-    async def _observe_term(self) -> int:
-        """Return the current Raft term, and keep it if it began with a move."""
-        clock = asyncio.get_running_loop().time
-        async with self._term_lock:
-            began_s = clock()
-            term: int = (await self._read(self._local, needs_quorum=True)).raft_term
-            is_move = (
-                term > self._term and clock() - self._term_confirmed_at_s < SHORTEST_ELECTION_S
-            )
-            self._term, self._term_confirmed_at_s = term, began_s
-            if is_move:
-                # A leader that is shutting down also hands over, after closing its client port.
-                await asyncio.gather(*(self._measure(each) for each in self._members))
-                self.kept_term = term
-        return term
 
     async def _advise_operator(self, target: Candidate) -> str:
         """Say how to make a member the leader; empty if it reports that it leads."""
@@ -211,16 +169,11 @@ class LeaderPlacement:
         reply = await member.kv.Range(request, timeout=self._deadline_s, metadata=member.metadata)
         return reply.header
 
-    async def _move_to(self, target: Candidate, *, only_from: Collection[str] | None) -> bool:
-        """Ask the members in turn to hand over to `target`; return whether the leader has changed.
-
-        With `only_from`, a leader at any other endpoint is not asked, and stays.
-        """
+    async def _move_to(self, target: Candidate) -> bool:
+        """Ask each member to hand over to `target`; return whether the leader has changed."""
         request = rpc.MoveLeaderRequest(targetID=target.member_id)
         refusals = []
         for endpoint in dict.fromkeys((target.endpoint, *self._members)):
-            if only_from is not None and endpoint not in only_from:
-                continue
             member = self._members[endpoint]
             member.renew()
             try:
@@ -231,6 +184,4 @@ class LeaderPlacement:
                 refusals.append(problem)
             else:
                 return endpoint != target.endpoint
-        if only_from is None:
-            raise refusals[-1]
-        return False
+        raise refusals[-1]

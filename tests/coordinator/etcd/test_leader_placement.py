@@ -76,34 +76,27 @@ async def move_by_hand(etcd, target):
 
 
 @pytest_asyncio.fixture
-async def at_witness(etcd, placement, monkeypatch):
-    """Place the leader on the last member. However slow the test, a new term follows at once."""
-    monkeypatch.setattr(leader_placement, "SHORTEST_ELECTION_S", 600)
+async def at_witness(etcd, placement):
+    """Place the leader on the last member."""
     wanted = always((etcd.endpoints[2],))
     await placement.place(wanted)
     await until_async(lambda: etcd.leader() == 2)
     etcd.wait_until_healthy()
     assert not await placement.place(wanted)
-    assert not placement.kept_term
     return wanted
 
 
 @pytest.mark.soak(ci=True)
 @pytest.mark.asyncio
-@pytest.mark.parametrize("target", [0, 1])
-async def test_operators_move_stands_until_that_disk_is_slow(etcd, placement, at_witness, target):
-    await move_by_hand(etcd, target)
-    assert not await placement.place(at_witness)
-    await placement.place(at_witness, frozenset({etcd.endpoints[1 - target]}))
-    assert etcd.leader() == target
-    await placement.place(at_witness, frozenset({etcd.endpoints[target]}))
+async def test_leader_returns_after_a_move_by_hand(etcd, placement, at_witness):
+    await move_by_hand(etcd, 0)
+    assert await placement.place(at_witness)
     await until_async(lambda: etcd.leader() == 2)
 
 
 @pytest.mark.soak(ci=True)
 @pytest.mark.asyncio
-async def test_new_term_after_a_silence_is_an_election(etcd, placement, at_witness, monkeypatch):
-    monkeypatch.setattr(leader_placement, "SHORTEST_ELECTION_S", 0.4)
+async def test_leader_returns_after_an_election(etcd, placement, at_witness):
     etcd.kill(2)
     await until_async(lambda: etcd_health.leader(etcd.members))
     etcd.heal()
@@ -203,7 +196,7 @@ def test_coordinators_return_the_leader_to_the_witness_also_after_a_switch(tmp_p
         until(lambda: cluster.etcd_leader() in ("e1", "e2"))
         cluster.start(["e3"])
         until(lambda: cluster.etcd_leader() == "e3")
-        cluster.stop(["e3"])  # it hands over, as if an operator had moved the leader
+        cluster.stop(["e3"])  # it hands over without an election
         cluster.start(["e3"])
         until(lambda: cluster.etcd_leader() == "e3")
 

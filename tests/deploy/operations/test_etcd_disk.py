@@ -3,12 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from coordinator.etcd.admin import EtcdAdmin
 from coordinator.etcd.disk_watch import DiskWatch
 from coordinator.keyvalue import Put
 from coordinator.records import Keys
-from coordinator.runtime.clocks import wall_ms
-from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords, read, with_etcd
+from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords, with_etcd
 from deploy.clusters.etcd_health import Health
 from deploy.local.processes import ProcessCluster
 from deploy.operations import etcd_auth
@@ -18,7 +16,6 @@ from deploy.tls import certificates
 from deploy.topology import find
 from tests.deploy import small
 from tests.deploy.operations.test_status import report
-from tests.etcd_cluster import post
 from tests.waiting import until
 
 
@@ -41,7 +38,7 @@ def write_report(topology, place, **facts):
 
 
 @pytest.mark.soak
-def test_coordinator_moves_the_leader_off_a_slow_disk_and_keeps_an_operators_move(tmp_path):
+def test_coordinator_moves_the_leader_off_a_slow_disk_and_back(tmp_path):
     with ProcessCluster(small.two_sites(), tmp_path, owned=True) as cluster:
         cluster.start()
         topology = cluster.topology
@@ -52,22 +49,6 @@ def test_coordinator_moves_the_leader_off_a_slow_disk_and_keeps_an_operators_mov
         assert [alarm.about for alarm in etcd_disk_alarms(cluster.view())] == ["e3"]
         cluster.start(["cw"])
         until(lambda: cluster.etcd_leader() == "e3")
-
-        def is_move_kept():
-            """Move the leader by hand, again if a busy machine made that look like an election."""
-            standby, witness = (member.client for member in topology.etcd[1:])
-            status = post(standby, "maintenance/status")
-            if cluster.etcd_leader() == "e3":
-                # The coordinator does not watch for moves until its own has ended.
-                later_ms = wall_ms() + 1000
-                until(lambda: cluster.view().report_of("a").at_ms > later_ms)
-                target = status["header"]["member_id"]
-                post(witness, "maintenance/transfer-leadership", targetID=target)
-                return False
-            return int(status["raftTerm"]) in {r.etcd_kept_term for r in read(topology).reports}
-
-        until(is_move_kept)
-        assert cluster.etcd_leader() == "e2"
 
 
 @pytest.mark.soak
@@ -88,8 +69,4 @@ def test_operators_command_follows_the_reports_when_etcd_checks_permissions(tmp_
         write_report(topology, "witness", etcd_slow_sync_ms=300)
         until(lambda: place() == "e2")
         write_report(topology, "witness")
-        term = EtcdAdmin([topology.etcd[1].client], topology.credentials(), 5).leader_term()
-        write_report(topology, "a", etcd_kept_term=term)
-        assert place() == "e2"
-        write_report(topology, "a")
         until(lambda: place() == "e3")
