@@ -261,7 +261,7 @@ class ReportRecord(View, frozen=True):
     `etcd` is the member in use. `at_ms` is its wall clock, which the failover policy ignores.
     `switching` has its settings of that name, and `nearest_etcd` is the member in its location.
     Releases up to 0.3.0 report neither. `etcd_slow_sync_ms` is that member's fsync time if its disk
-    is slow. `etcd_kept_term` is the latest term of etcd that began with an operator's move.
+    is slow. `etcd_kept_term` is unused, but is a released key of `status --json`.
     """
 
     place: str

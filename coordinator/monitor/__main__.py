@@ -55,13 +55,9 @@ def _start_etcd_upkeep(
     key, deadline_ms = Keys(settings.cluster).configuration, settings.etcd_deadline_ms
     placement = LeaderPlacement(settings.etcd, key, deadline_ms, tls, monitor.record_event)
     disk = DiskWatch(settings.etcd[0], tls)
-    monitor.describe_etcd = lambda: {
-        "etcd_slow_sync_ms": disk.slow_sync_ms,
-        "etcd_kept_term": placement.kept_term,
-    }
+    monitor.describe_etcd = lambda: {"etcd_slow_sync_ms": disk.slow_sync_ms}
     placing = placement.run(monitor.wanted_etcd_leaders, lambda: monitor.slow_etcd_members)
-    watching = placement.watch(monitor.is_in_active_site)
-    return [asyncio.create_task(each) for each in (disk.run(), watching, placing)]
+    return [asyncio.create_task(each) for each in (disk.run(), placing)]
 
 
 async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:

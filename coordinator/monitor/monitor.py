@@ -124,10 +124,6 @@ class Monitor:
             tasks.create_task(self._poll_clock())
             tasks.create_task(self._detect_vanished_site())
 
-    def is_in_active_site(self) -> bool:
-        """Whether this coordinator is the one that places etcd's leader."""
-        return self._settings.place == self._health.active_site
-
     def wanted_etcd_leaders(self) -> tuple[str, ...]:
         """Return the etcd members that should lead, the witness's before the standby's.
 
@@ -136,7 +132,7 @@ class Monitor:
         standby in sync there is no failover to speed up, and that site may be unfit to lead.
         """
         settings = self._settings
-        if not self.is_in_active_site() or self._leader_missing.is_set():
+        if settings.place != self._health.active_site or self._leader_missing.is_set():
             return ()
         configuration = self._configuration
         sites = {node.site for node in settings.nodes}

@@ -36,11 +36,7 @@ def place_etcd_leader(topology: Topology, report: Callable[[str], None]) -> None
         wanted = [each.client for place in places for each in topology.etcd if each.place == place]
         slow_places = {each.place for each in records.reports if each.etcd_slow_sync_ms}
         slow = frozenset(each.client for each in topology.etcd if each.place in slow_places)
-        active = (each for each in records.reports if each.place == configuration.active_site)
-        kept_term = next((each.etcd_kept_term for each in active), 0)
-        asyncio.run(
-            _place(topology, configuration.active_site, tuple(wanted), slow, kept_term, report)
-        )
+        asyncio.run(_place(topology, configuration.active_site, tuple(wanted), slow, report))
 
 
 async def _place(
@@ -48,7 +44,6 @@ async def _place(
     active_site: str,
     wanted: tuple[str, ...],
     slow: frozenset[str],
-    kept_term: int,
     report: Callable[[str], None],
 ) -> None:
     """Make one attempt to give the leadership to a wanted member."""
@@ -60,7 +55,6 @@ async def _place(
         topology.credentials(),
         lambda kind, why: report(f"{kind}: {why}"),
     )
-    placement.kept_term = kept_term
     try:
         await placement.place(lambda: wanted, slow)
     finally:
