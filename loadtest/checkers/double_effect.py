@@ -214,13 +214,11 @@ def _compare_with_log(
     from the first that holds its result.
     """
     first: dict[str, _Logged] = {}
-    # A reversal from before the horizon is refused while its payment is still pending, and stores
-    # nothing. Its retry is executed once that payment has a record (A2).
-    late_reversals: set[tuple[str, int]] = set()
+    old_reversals: dict[str, list[int]] = {}  # the indexes of each one's attempts
     for logged_at, command in logged:
         index, known = first.setdefault(command.key, (logged_at, command))
         if command.type == Type.REVERSAL and ledger.horizon.covers(command.original_key):
-            late_reversals.add((command.key, logged_at))
+            old_reversals.setdefault(command.key, []).append(logged_at)
         if not _has_content(command, known.fingerprint):
             yield f"{command.key} is logged with two contents, at {index} and {logged_at}"
     by_key = {record.key: record for record in records}
@@ -243,7 +241,7 @@ def _compare_with_log(
         # If the entry that made a payment pending was pruned, this one is a retry.
         elif record.index != index and not (
             (key in resolved and (is_pruned or index < record.index))
-            or (key, record.index) in late_reversals
+            or _has_awaited_original(ledger, record, old_reversals.get(key, []))
         ):
             yield f"{key} is recorded at {record.index}, but first logged at {index}"
         elif record.type != command.type or not _has_content(command, record.fingerprint):
@@ -252,6 +250,21 @@ def _compare_with_log(
         is_logged = key in first or (is_pruned and key in resolved)
         if record.index > ledger.meta.prune_index and not is_logged and record.type:
             yield f"{key} has a record at {record.index}, but was never logged"
+
+
+def _has_awaited_original(ledger: Ledger, reversal: Record, attempts: list[int]) -> bool:
+    """Whether a reversal took effect at its first attempt after its payment was recorded.
+
+    Until then, a reversal from before the horizon is refused, and stores nothing (A2).
+    """
+    if reversal.index not in attempts[1:]:
+        return False
+    # The payment is in another partition. This case is rare enough for a scan.
+    original = next((each for each in ledger.records if each.key == reversal.original_key), None)
+    if original is None:  # only a reversal that moved no money outlasts its payment (A4)
+        return not (reversal.outcome == APPROVED and reversal.amount_minor)
+    refused_at = attempts[attempts.index(reversal.index) - 1]
+    return original.type != _TOMBSTONE and refused_at <= original.index <= reversal.index
 
 
 def _has_content(command: Command, fingerprint: str) -> bool:

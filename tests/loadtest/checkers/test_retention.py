@@ -159,23 +159,32 @@ def test_charge_without_a_record_is_reported_unless_it_may_be_archived(runs, off
 
 
 @pytest.mark.parametrize(
-    ("type_", "date", "is_reported"),
+    ("date", "sale", "reversal", "is_reported"),
     [
-        (Type.REVERSAL, OLD_DATE, False),
-        (Type.REVERSAL, 20300101, True),
-        (Type.VOID, OLD_DATE, True),
+        pytest.param(OLD_DATE, {"index": 15}, {}, False, id="sale was pending"),
+        pytest.param(OLD_DATE, {"index": 10}, {}, False, id="sale in the first attempt's entry"),
+        pytest.param(OLD_DATE, {"index": 20}, {}, False, id="sale in the retry's entry"),
+        pytest.param(OLD_DATE, {"index": 25}, {"index": 30}, False, id="refused twice"),
+        pytest.param(OLD_DATE, None, {"amount_minor": 0}, False, id="declined sale was deleted"),
+        pytest.param(OLD_DATE, {"index": 9}, {}, True, id="sale was already recorded"),
+        pytest.param(OLD_DATE, {"index": 21}, {}, True, id="sale was still pending"),
+        pytest.param(OLD_DATE, {"index": 15}, {"index": 30}, True, id="a retry was skipped"),
+        pytest.param(OLD_DATE, {"index": 15}, {"index": 19}, True, id="at no attempt"),
+        pytest.param(OLD_DATE, {"index": 20, "type": 0}, {}, True, id="tombstone"),
+        pytest.param(OLD_DATE, None, {}, True, id="no sale"),
+        pytest.param(OLD_DATE, {"index": 15}, {"type": Type.VOID}, True, id="void"),
+        pytest.param(20300101, {"index": 15}, {}, True, id="recent"),
     ],
 )
-def test_only_a_reversal_from_before_the_horizon_may_take_effect_at_its_retry(
-    runs, type_, date, is_reported
+def test_only_an_old_reversal_of_a_pending_payment_may_take_effect_at_its_retry(
+    runs, date, sale, reversal, is_reported
 ):
-    """Its first attempt is refused if the payment is still pending (A2)."""
+    """The reversal is logged at 10, 20 and 30, and by default recorded at 20 (A2)."""
     ledger = runs["archive"].ledgers[0]
-    first, retry = ledger.meta.index + 1, ledger.meta.index + 2
-    fields = {"key": f"T1.{date}.000002.0400", "original_key": f"T1.{date}.000001.0200"}
-    record = edit(ledger.records[0], **fields, type=type_, index=retry)
+    original = edit(ledger.records[0], key=f"T1.{date}.000001.0200", type=Type.SALE)
+    record = edit(original, key=f"T1.{date}.000002.0400", original_key=original.key, index=20)
+    record = edit(edit(record, type=Type.REVERSAL, outcome=APPROVED, amount_minor=5), **reversal)
+    ledger = replace(ledger, records=(edit(original, **sale), record) if sale else (record,))
     command = Command(**{name: getattr(record, name) for name in Command.__struct_fields__})
-    logged = [(first, command), (retry, command)]
-    assert (
-        bool(list(double_effect._compare_with_log(ledger, [record], logged, set()))) == is_reported
-    )
+    logged = [(index, command) for index in (10, 20, 30)]
+    assert any(double_effect._compare_with_log(ledger, [record], logged, set())) == is_reported
