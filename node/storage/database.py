@@ -24,6 +24,7 @@ from node.storage.hard_state import CLOSED, DOUBTED, HighWater, Mark
 from node.storage.ledger_tables import Changes, Flushed, WriteRows, last_rowid
 from node.storage.rounds import MAX_DEFERRAL_FACTOR
 from node.storage.schema import APPLICATION_ID, check_header, connect, read_meta
+from node.storage.snapshot_files import SnapshotFiles
 from node.storage.transaction_plan import TransactionPlan
 from node.storage.views import OpenViews
 from node.storage.wal import WriteAheadLog, frame_counts
@@ -73,6 +74,7 @@ class Database:
         """For each snapshot that is being made, what was flushed since its last view."""
         self.free_pages: FreePages | None = None
         """None if the file system has no holes, or no checksums protect the freelist."""
+        self.snapshot_files = SnapshotFiles(folder)
         self.download_crcs: dict[Path, int] = {}
         """The CRC that the downloaded snapshot had when it was verified."""
         with as_store_refused(self.file, "cannot be read"):
@@ -200,8 +202,7 @@ class Database:
         self.rows.load_horizon()
         self._note_ledger_frames()
         self._record_commit(started, file.stat().st_size // 4096)
-        with contextlib.suppress(OSError):
-            file.unlink()
+        self.snapshot_files.delete(file)
 
     def checkpoint(self, *, is_idle: bool) -> None:
         """Run a SQLite checkpoint if the write-ahead log is long or contains ledger changes.

@@ -182,20 +182,6 @@ def release(file: IO[bytes]) -> None:
             os.fsync(file)
 
 
-def prepare_download(disk: Path, index: int, chain: bytes) -> Path:
-    """Return the download path for a snapshot offer, and delete other partial downloads.
-
-    Raises `OSError`.
-    """
-    folder = disk / FOLDER
-    folder.mkdir(exist_ok=True)
-    mine = folder / f"{index}-{chain.hex()}.part"
-    for file in folder.glob("*.part"):
-        if file != mine:
-            file.unlink(missing_ok=True)
-    return mine
-
-
 def list_stale_downloads(disk: Path, applied: int) -> list[Path]:
     """List the downloads that are of no use to a ledger at index `applied`."""
     return [
@@ -217,7 +203,7 @@ def delete_leftovers(disk: Path, applied: int | None = None) -> None:
 
 
 def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], None]) -> int:
-    """Verify a downloaded snapshot and return its CRC, or delete it and raise `SnapshotDamaged`.
+    """Verify a downloaded snapshot and return its CRC, or raise `SnapshotDamaged`.
 
     Checks its size, pages, cluster id, index, epoch, chain hash, row checksums and tallies.
     `check_open` raises when the store is being closed.
@@ -241,7 +227,6 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
         finally:
             connection.close()
     except (apsw.Error, StoreDamaged, ValueError) as problem:
-        file.unlink(missing_ok=True)
         raise SnapshotDamaged(f"{file}: {problem}") from problem
     except OSError as problem:
         raise SnapshotDamaged(f"{file}: cannot be read: {problem.strerror}") from problem

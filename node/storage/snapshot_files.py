@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 import weakref
 from contextlib import suppress
 from pathlib import Path
@@ -30,9 +31,18 @@ class SnapshotFiles:
             errors.delete_quietly(path)
 
     def delete(self, path: Path) -> None:
-        """Delete a file, if it exists, in steps that do not stall the log's syncs."""
+        """Remove a file's name at once, if it exists, and free it in steps on another thread."""
         with suppress(OSError):
-            snapshot.release(self.open_and_unlink(path))
+            file = self.open_and_unlink(path)
+            threading.Thread(target=snapshot.release, args=(file,), daemon=True).start()
+
+    def prepare_download(self, index: int, chain: bytes) -> Path:
+        """Return the download path for an offer, and delete other downloads. Raises `OSError`."""
+        self._folder.mkdir(exist_ok=True)
+        mine = self._folder / f"{index}-{chain.hex()}.part"
+        for file in set(self._folder.glob("*.part")) - {mine}:
+            self.delete(file)
+        return mine
 
     def measure(self) -> int:
         """Return the disk space that the files take."""

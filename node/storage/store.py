@@ -41,7 +41,6 @@ from node.storage.scrub import (
 )
 from node.storage.snapshot import ReadView, SnapshotFile
 from node.storage.snapshot_copy import SnapshotCopier
-from node.storage.snapshot_files import SnapshotFiles
 from node.storage.space import Space, measure
 from node.storage.unflushed_rows import merge
 from node.storage.views import FlushHold, OpenViews, ViewKind
@@ -82,7 +81,7 @@ class Store(Storage):
         database.before_install = self._readers.drain
         self._scanners: list[Scanner] = []
         self._space = Space()
-        self._snapshot_files = SnapshotFiles(database.file.parent)
+        self._snapshot_files = database.snapshot_files
         self._returning: Future[None] | None = None
         self._jobs: set[Future[Any]] = set()  # `close` waits for those that are running
 
@@ -299,11 +298,15 @@ class Store(Storage):
         """Return the download path for a snapshot, and delete the snapshots that it outdates."""
         if (made := self._finished_snapshot) and made.index < index:
             self._discard_snapshot()
-        return snapshot.prepare_download(self._file.parent, index, chain)
+        return self._snapshot_files.prepare_download(index, chain)
 
     def check_snapshot(self, path: Path, offer: Offer) -> None:
         """Verify a downloaded snapshot against its offer, and check that it can be installed."""
-        crc = snapshot.check(path, offer, self._bound, self._check_open)
+        try:
+            crc = snapshot.check(path, offer, self._bound, self._check_open)
+        except errors.SnapshotDamaged:
+            self._snapshot_files.delete(path)
+            raise
         needed = snapshot.INSTALL_FACTOR * path.stat().st_size
         if self._database.free_pages is None and self._horizon_row():
             # With retention, every page of the old ledger is then overwritten in one transaction.

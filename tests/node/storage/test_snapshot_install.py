@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import threading
 import time
 from concurrent.futures import Future
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 
 from node.replication.interface import Install, Write
 from node.replication.messages import Offer
-from node.storage import AuditReport, IndexPassed, SnapshotFile, Store
+from node.storage import AuditReport, IndexPassed, SnapshotFile, Store, snapshot
+from node.storage.errors import SnapshotDamaged
 from tests.node.storage.conftest import ENTRIES
 from tests.node.storage.parts import (
     RecordingListener,
@@ -158,3 +161,25 @@ def test_store_restored_from_a_snapshot_can_serve_one_to_another_store(
     other.install(*fetched(other, handed_on, number=6))
     listener.until(lambda e: e.number == 6)
     assert_same_ledger(other, expected)
+
+
+@pytest.mark.parametrize("fate", ["installed", "superseded", "damaged"])
+def test_download_is_freed_in_steps_on_a_thread_of_its_own(tmp_path, donor, monkeypatch, fate):
+    store, _, _ = settled_and_flushed(tmp_path, 1)
+    install, part = fetched(store, donor[0], number=2, promised=8)
+    released = SimpleQueue()
+    monkeypatch.setattr(snapshot, "release", lambda f: released.put((f, threading.get_ident())))
+    if fate == "installed":
+        store.install(install, part)
+    elif fate == "superseded":
+        store.snapshot_part(ENTRIES + 1, bytes(32))
+    else:
+        part.write_bytes(b"rotten")
+        with pytest.raises(SnapshotDamaged):
+            store.check_snapshot(part, install.offer)
+    file, thread = released.get(timeout=20)
+    with file:
+        assert (file.name, part.exists()) == (str(part), False)
+        assert thread not in (threading.get_ident(), store._thread.ident)
+        store.measure_space()
+        assert store.space.snapshot_bytes
