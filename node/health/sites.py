@@ -64,6 +64,7 @@ class SlowSiteDetector:
         self.diagnosis: SlowSite | None = None
         self.usual_ms = math.inf
         """The best fsync time that this process has kept up since its site last became active."""
+        self._standby_ms = 0.0
         self._has_worsened = False
         self._is_active = False
         self._node = node
@@ -142,9 +143,13 @@ class SlowSiteDetector:
         if is_active and not self._is_active:
             self._active_syncs.clear()
             self.usual_ms = math.inf
+            self._standby_ms = self._syncs.sustained
         self._is_active = is_active
         if is_active and self._active_syncs.sustained:  # the window is full
-            self.usual_ms = min(self.usual_ms, self._active_syncs.peak or math.inf)
+            recent_ms = self._active_syncs.peak or math.inf
+            if RATIO * recent_ms > self._standby_ms:  # a quiet spell, and not a repair
+                recent_ms = max(recent_ms, self._standby_ms)
+            self.usual_ms = min(self.usual_ms, recent_ms)
         worse_ms = max(self._limit_ms, _WORSE * self.usual_ms)
         if (self._syncs.peak or 0) < worse_ms:
             self._has_worsened = False

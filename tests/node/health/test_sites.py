@@ -223,3 +223,12 @@ def test_report_of_an_earlier_release_has_no_fsync_times():
     report = HealthReport(1, 1, 0, 0, storage=StorageReport(100, 100))
     earlier = msgspec.msgpack.encode(msgspec.to_builtins(report)[:-1])
     assert msgspec.msgpack.decode(earlier, type=HealthReport).storage == StorageReport()
+
+
+@pytest.mark.parametrize(("spell_ms", "has_failed"), [(22, False), (1, True)])
+def test_standbys_time_stays_usual_after_a_quiet_spell_but_not_after_a_repair(spell_ms, has_failed):
+    sites = Sites(b=(50, 50, 50))
+    sites.active = "b"
+    sites.run(5, FAST, (spell_ms,) * 3)
+    sites.run(20, FAST, (50, 50, 50))
+    assert sites.verdicts == {has_failed}
