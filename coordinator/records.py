@@ -188,7 +188,10 @@ class LastSiteRecord(Record, frozen=True):
     listed: frozenset[str] = frozenset()
     """The other site's nodes whose discarded disks have been read into `loss_file`."""
     loss_file: str = ""
-    """The name of the newest list of lost payments. Release 0.5.0 wrote neither field."""
+    """The name of the newest list of lost payments."""
+    absent: frozenset[str] = frozenset()
+    """The site's own nodes that took no part, if their disks may have held more than the others."""
+    is_rejoining: bool = False
 
 
 class LeftOutRecord(Record, frozen=True):

@@ -12,7 +12,7 @@ import msgspec
 
 from coordinator.configuration import ReplicaId
 from coordinator.election import transactions
-from coordinator.election.cold_start import ends_wait
+from coordinator.election.cold_start import ColdStart
 from coordinator.election.lease import LeaseKeeper
 from coordinator.election.messages import ElectionEvent, ElectionRequest
 from coordinator.election.state_machine import Election, Input, LeaseGranted, LeaseLost, Ticked
@@ -117,8 +117,10 @@ class Session:
         clock_ms: Callable[[], int],
         on_clock: Callable[[str, int], None],
         on_change: Callable[[Listing | tuple[Changed, ...]], None],
+        other_site_size: int,
     ) -> None:
         self._keys = Keys(cluster)
+        self._cold_start = ColdStart(self._keys, me, other_site_size)
         self._node = me.node
         self._etcd = etcd
         self._loop = asyncio.get_running_loop()
@@ -322,7 +324,7 @@ class Session:
     def _end_wait_if_allowed(self, key: str, value: bytes, *, is_new: bool) -> None:
         """Let a waiting node campaign if this value shows that it has missed no takeover (X8)."""
         me = self._publisher.record
-        if me.is_waiting and ends_wait(self._keys, me, key, value, is_new=is_new):
+        if me.is_waiting and self._cold_start.ends_wait(key, value, is_new=is_new):
             self._publisher.update(is_waiting=False)
             self._step(LeaseGranted(self._lease.lease))
 

@@ -198,6 +198,7 @@ class Wiring:
             clock_ms=environment.clock_ms,
             on_clock=self._stamps.observe_peer_clock,
             on_change=environment.on_etcd_change,
+            other_site_size=sum(peer.site != settings.site for peer in settings.others),
         )
 
     def _build_driver(self) -> Driver:

@@ -113,6 +113,7 @@ def new_session(
         clock_ms=wall_ms,
         on_clock=lambda source, wall_ms: None,
         on_change=lambda change: None,
+        other_site_size=0,
     )
 
 

@@ -115,7 +115,7 @@ def test_X7_site_that_returns_with_the_witness_and_reaches_nothing_commits():
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize("heard", ["b1", "a3", "the operator"])
+@pytest.mark.parametrize("heard", ["site b", "a3", "the operator"])
 def test_X8_restarted_site_serves_once_it_has_heard_from(heard):
     with closing(LastSiteSimulation(1, Past.IN_SYNC, waits=True)) as simulation:
         nodes = simulation.nodes
@@ -124,7 +124,7 @@ def test_X8_restarted_site_serves_once_it_has_heard_from(heard):
             running = [node.running for node in nodes.values() if node.running]
             return "" if any(each.replica.serving for each in running) else "nobody serves"
 
-        for name in sorted(nodes.keys() - {heard} | {"b1"}):
+        for name in sorted(nodes.keys() - {heard}):
             nodes[name].crash()
         for name in ("a1", "a2"):
             nodes[name].start()
@@ -132,8 +132,9 @@ def test_X8_restarted_site_serves_once_it_has_heard_from(heard):
         assert bool(why_not_serving()) == (heard != "a3")
         if heard == "a3":  # it never stopped, and the others no longer depend on it
             nodes["a3"].crash()
-        elif heard == "b1":
+        elif heard == "site b":
             nodes["b1"].start()
+            nodes["b2"].start()
         else:
             simulation.resume("a")
         simulation.wait_until(why_not_serving)
