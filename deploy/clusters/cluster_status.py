@@ -224,20 +224,23 @@ class ClusterStatus:
     @property
     def unfinished_takeover(self) -> str:
         """The site that has replaced etcd, but not yet the configuration (X7); otherwise empty."""
-        if self.records is None or not self.records.awaits_configuration:
+        records = self.records
+        if not (records and records.awaits_configuration and self.topology.allows_last_site):
             return ""
-        places = {member.place for member in self.topology.etcd if self.etcd.get(member.name)}
+        # Only the copy is healthy without a peer. A restored backup has all its members.
+        alone = {name for name, check in self.etcd_checks.items() if check.ok and not check.peers}
+        places = {member.place for member in self.topology.etcd if member.name in alone}
         if len(places) == 1 and places <= {site.name for site in self.topology.sites}:
-            return places.pop()  # a restore from a backup has members in several places
-        return self.records.last_site.site if self.records.last_site else ""
+            return places.pop()
+        return records.last_site.site if records.last_site else ""
 
     @property
     def waiting_site(self) -> str:
         """The site that has restarted, and waits to hear from the other (X8); otherwise empty."""
         nodes = self.records.nodes if self.records and not self.leader else ()
         running = [node for node in nodes if self.statuses.get(node.node)]
-        sites = {node.site for node in running}
-        return sites.pop() if len(sites) == 1 and all(node.is_waiting for node in running) else ""
+        running = [node for node in running if node.site == self.active_site] or running
+        return running[0].site if running and all(node.is_waiting for node in running) else ""
 
     def awaits_loss_listing(self, node: str) -> bool:
         """Whether a node may hold payments that the last site lost, and has not listed yet (X7)."""

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from coordinator import site_switch
-from coordinator.configuration import Configuration, ReplicaId, SwitchRefused
+from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, is_takeover_quorum
 from coordinator.keyvalue import Delete, EtcdRequestError, Get, KeyValueStore, Put, Unchanged
 from coordinator.records import Keys, LastSiteRecord
 from coordinator.runtime.clocks import EventStamp
@@ -149,6 +149,7 @@ class SoleTakeover:
                 commit_index=earlier.commit_index,
                 last_index=earlier.last_index,
                 loss_file=earlier.loss_file,
+                absent=earlier.absent,
             )
         outcome = await self.etcd.transact(
             (Unchanged(keys.configuration, records.revision),),
@@ -177,6 +178,10 @@ class SoleTakeover:
         if record.commit_index is not None:
             shared = min(shared, record.commit_index)
         record = replace(record, commit_index=shared, last_index=chosen.index)
+        present = {ReplicaId(node, reply.disk_id) for node, reply in replies.items()}
+        if not is_takeover_quorum(before, self.to, present):
+            absent = {replica.node for replica in before.in_sync[self.to] - present}
+            record = replace(record, absent=record.absent | absent)
         await self.etcd.put(Keys(self.cluster).last_site, record.to_json())
         why = (
             f"{self.by} makes site {self.to} serve alone, from index {chosen.index}; "

@@ -10,10 +10,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from coordinator.etcd.superseded import is_superseded
 from coordinator.keyvalue import Delete, Put
 from coordinator.records import Keys, LastSiteRecord
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import record_event, with_etcd
+from deploy.clusters.cluster_status import highest_epoch, record_event, with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, NodeStatus, leader_of
 from deploy.operations import forced_promotion, last_site_etcd
@@ -44,8 +45,8 @@ class SiteRejoin:
     reinitialised: list[str] = field(default_factory=list)
     """The nodes whose data was listed in `lost`, and then archived."""
     lost: LossReport | None = None
-    unlisted: list[str] = field(default_factory=list)
-    """The nodes whose earlier disks are not in `lost`."""
+    unlisted: list[str] | None = None
+    """The nodes whose earlier disks are not in `lost`; None if this run made no list."""
     loss: str = ""
     """The most that was lost, or that this is unknown. It is set even if `run` fails."""
 
@@ -57,7 +58,8 @@ class SiteRejoin:
         """
         topology, status = self.cluster.topology, self.cluster.view()
         records = status.records
-        self.loss = "unknown, until the other site's disks have been listed"
+        if is_superseded(0, highest_epoch(status.statuses)):  # or nobody has ever taken over
+            self.loss = "unknown, until the other site's disks have been listed"
         if records is None:
             raise ClusterError(f"etcd is unavailable ({status.etcd_problem}): see `kessai status`")
         if records.awaits_configuration:  # more members would keep it from being repeated
@@ -65,7 +67,11 @@ class SiteRejoin:
                 "the last site's takeover is unfinished, so nothing can rejoin yet: run "
                 f"`kessai site switch --to {status.unfinished_takeover or 'SITE'} --last-site`"
             )
-        if records.last_site is None:
+        record = records.last_site
+        if record is not None:
+            record = replace(record, is_rejoining=True)
+            self._store(record)
+        else:
             stated = [event.why for event in status.events if event.why.startswith(_LOSS_EVENT)]
             self.loss = stated[-1].removeprefix(_LOSS_EVENT) if stated else ""
             if not records.left_out:
@@ -74,8 +80,8 @@ class SiteRejoin:
         self.pending |= left_out
         self._start([each.name for each in topology.coordinators])
         last_site_etcd.record_left_out(topology, left_out)
-        if records.last_site is not None:
-            self._rejoin_nodes(records.last_site)
+        if record is not None:
+            self._rejoin_nodes(record)
         return True
 
     def _rejoin_nodes(self, record: LastSiteRecord) -> None:
@@ -86,7 +92,9 @@ class SiteRejoin:
         names = [node.name for node in site.nodes if node.name not in record.rejoined]
         self._start(names)
         discarded = self._await_halts(record, [name for name in names if name not in self.pending])
-        record = self._list_loss(record, site, discarded)
+        statuses = cluster.statuses()
+        earlier = [name for name in discarded if _has_earlier_disk(statuses[name], record)]
+        record = self._list_loss(record, site, earlier)
         record_event(topology, self.by, record.site, "given-up", _LOSS_EVENT + self.loss)
         self._store(record)
         for name in discarded:
@@ -171,7 +179,9 @@ class SiteRejoin:
             path = (
                 self.keep / f"{site.name}-to-{record.site}-{time.strftime('%Y%m%d-%H%M%S')}.jsonl"
             )
-        self.unlisted = [node.name for node in site.nodes if node.name not in listed.union(new)]
+        self.unlisted = sorted(
+            record.absent.union(node.name for node in site.nodes) - {*listed, *new}
+        )
         self.loss = f"unknown: no earlier disk of site {site.name} has been listed here"
         if sources:
             lines = lost_lines(record, transactions(self._await_leader().node), sources)
@@ -185,6 +195,11 @@ class SiteRejoin:
         if record.loss_file and not has_earlier:
             self.loss += f"; an earlier run wrote {record.loss_file}, which is not in {self.keep}"
         return replace(record, listed=listed.union(new), loss_file=path.name) if new else record
+
+
+def _has_earlier_disk(node: NodeStatus | None, record: LastSiteRecord) -> bool:
+    """Whether a halted node may have the disk that it had at the takeover."""
+    return node is None or node.replica in record.discarded or node.last_index > 0
 
 
 def _read_lines(path: Path) -> Iterator[str]:

@@ -132,7 +132,14 @@ def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterat
 def _lost_data_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if no leader can be elected because etcd or all the nodes have no data."""
     nodes = [each for each in cluster.statuses.values() if each]
-    if cluster.leader is not None or cluster.records is None or not nodes:
+    if site := cluster.unfinished_takeover:  # a leader could only be one of the earlier etcd
+        yield Alarm(
+            "configuration-missing",
+            f"etcd has no configuration, because the takeover by site {site} is unfinished: with "
+            f"the other site and the witness off, run `kessai site switch --to {site} --last-site`",
+            specific_runbook=LAST_SITE_RUNBOOK,
+        )
+    if site or cluster.leader is not None or cluster.records is None or not nodes:
         return
     configuration, has_all = cluster.records.configuration, len(nodes) == len(cluster.statuses)
     restore = "after a loss of all data, `kessai backup restore` recovers the ledger"
@@ -140,19 +147,11 @@ def _lost_data_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         members = set(map(str, configuration.members))
         if has_all and all(each.disk_id and each.replica not in members for each in nodes):
             yield Alarm("ledger-missing", f"no node has one of the in-sync disks: {restore}")
-    elif site := cluster.unfinished_takeover:
-        yield Alarm(
-            "configuration-missing",
-            f"etcd has no configuration, because the takeover by site {site} is "
-            f"unfinished: run `kessai site switch --to {site} --last-site` again",
-            specific_runbook=LAST_SITE_RUNBOOK,
-        )
-    elif cluster.records.revision:
-        text = (
-            "etcd's configuration is unreadable, or was copied from an earlier etcd: finish the "
-            "`kessai site switch --last-site` or the restore of etcd that made the copy"
-        )
+    elif cluster.records.revision and cluster.records.awaits_configuration:
+        text = "etcd's configuration was copied from an earlier etcd: finish restoring etcd"
         yield Alarm("configuration-missing", text)
+    elif cluster.records.revision:
+        return  # the configuration exists, but this release cannot read it
     elif holders := ", ".join(each.node for each in nodes if each.cluster_id):
         yield Alarm(
             "configuration-missing",

@@ -75,9 +75,9 @@ def describe_remedy(outlook: Outlook) -> BilingualText:
         )
     if Obstacle.SITE_WAITS in outlook.obstacles:
         return BilingualText(
-            "bring back a node of the other site, or the link to it; if you are sure that it has "
+            "bring back the other site, or the link to it; if you are sure that it has "
             f"not taken over, run `{outlook.command}`",
-            "他方のサイトのノードか回線を復旧します。単独で再開していないことが確実なら、"
+            "他方のサイトか回線を復旧します。単独で再開していないことが確実なら、"
             f"`{outlook.command}` を実行します",
         )
     if outlook.is_lossless_failover:
@@ -186,7 +186,7 @@ def _describe_obstacle(outlook: Outlook, obstacle: Obstacle) -> BilingualText:
             )
         case Obstacle.SITE_WAITS:
             return BilingualText(
-                "the only site that runs has restarted, and waits in case the other has taken over",
+                "a whole site has restarted, and waits in case the other has taken over",
                 "再起動したサイトが、単独で再開した可能性のある他方のサイトの応答を待機中",
             )
         case Obstacle.COOLDOWN:

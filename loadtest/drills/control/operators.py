@@ -232,6 +232,7 @@ class ScriptedOperator:
         self._log.add(OperatorCommand("kessai site rejoin"))
         work = SiteRejoin(self._cluster, OPERATOR_NAME, self._keep, self._note)
         work.run()
+        self._note(f"lost: {work.loss or 'nothing'}")
         return work.pending
 
     def _power_off(self, site: str) -> None:

@@ -104,7 +104,8 @@ def test_copied_configuration_promises_no_lossless_switch(healthy):
     cluster = without(SITE_A)
     assert "loses none" in document(cluster)["outage"]["remedy"]
     cluster = with_records(cluster, configuration=None, revision=3, awaits_configuration=True)
-    shown = document(replace(cluster, etcd={name: name in healthy for name in cluster.etcd}))
+    checks = {name: Health("" if name in healthy else "refused") for name in cluster.etcd}
+    shown = document(cluster.with_etcd_health(checks))
     assert shown["alarm_details"][0]["code"] == "configuration-missing"
     if healthy == "e2":
         assert shown["outage"]["command"] == "kessai site switch --to b --last-site"

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.soak
 
 CONFIRMED = "--confirm b --confirm-off a"
 TAKE_OVER = f"site switch --to b --last-site {CONFIRMED}"
-TAKEOVER_STEPS, REJOIN_STEPS = 14, 21
+TAKEOVER_STEPS, REJOIN_STEPS = 14, 22
 KILLER = Path(__file__).with_name("killed_command.py")
 
 
