@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, cast
 
 from coordinator.runtime.addresses import split_address
+from coordinator.runtime.clocks import wait_for_event
 from coordinator.tls.connections import Credentials
 from kessai_wire.control_pb2 import LinkStatus
 from node.replication.messages import HealthReport, LinkMessage, PeerMessage
@@ -57,8 +58,15 @@ DOWN_S: Final = 0.1
 """Minimum backoff once the peer is known to be down. The election needs the CPU then."""
 
 STANDBY_PATH_S: Final = 2.0
-"""The longest backoff of the other paths, while a peer has timed out on all of them. When a site
-returns, its first paths then get the CPU, and the others follow one by one."""
+"""The longest backoff of the other paths, while a peer has timed out on all of them. It is also the
+first path's head start when that peer returns."""
+
+DEFERRAL_S: Final = (3.0, 7.0)
+"""The range of the time for which a handshake with such a peer waits, unless a message needs it.
+
+Two sites have 54 connections between them, and replication needs six. A TLS handshake blocks the
+event loop at both ends, so making them all at once would hold up payments.
+"""
 
 REJECTED_S: Final = 0.25
 CONNECT_S: Final = 2.0  # a busy machine needs some time for a TLS handshake
@@ -96,6 +104,8 @@ class PeerLink:
         self._on_rejected = on_rejected
         self._now_s = now_s
         self._log_limiter = LogRateLimiter(now_s)
+        self.needed = asyncio.Event()
+        """Set from when a message is dropped for lack of a connection, until there is one."""
         self.paths = PathSelector(len(addresses))
         self.meters = tuple(LinkMeter(self._now_ms()) for _ in addresses)
         self._connections = tuple(
@@ -120,6 +130,8 @@ class PeerLink:
 
         Messages may be reordered when the path changes.
         """
+        if not self.connected and not isinstance(message, HealthReport):
+            self.needed.set()
         if len(self._connections) > 1:
             self._used = self._connections[self.paths.choose(self._now_ms())]
             self._start_path_checks()
@@ -180,6 +192,7 @@ class PeerLink:
 
     def on_connected(self, number: int) -> None:
         """Record that the peer has accepted the connection over path `number`."""
+        self.needed.clear()
         self.paths.mark_connected(number)
         self.meters[number].mark_connected(self._now_ms())
 
@@ -276,9 +289,13 @@ class Connection(asyncio.Protocol):
         """Keep the connection open, reconnecting with exponential backoff."""
         loop, pause_s = asyncio.get_running_loop(), RETRY_S
         meter = self._link.meters[self._number]
+        is_cut_off = False
         while True:
             self._problem, failure = "", "unreachable"
             try:
+                if is_cut_off:
+                    await self._await_return()
+                    is_cut_off = False
                 await self._open()
                 if self._transport is not None:
                     began_s = loop.time()
@@ -287,11 +304,13 @@ class Connection(asyncio.Protocol):
                         pause_s = 0.0
             except ConnectionRefusedError:
                 failure = "refused"
+                is_cut_off = False
                 if self._link.on_connection_refused():
                     pause_s = max(pause_s, DOWN_S)
             except ssl.SSLError as problem:
                 self._problem = f"{self.address} failed the TLS handshake: {problem}"
             except TimeoutError:
+                is_cut_off = is_cut_off or not self._link.connected
                 if self._number and not self._link.connected:
                     pause_s = random.uniform(RETRY_MAX_S, STANDBY_PATH_S)
             except OSError:
@@ -305,6 +324,17 @@ class Connection(asyncio.Protocol):
                 pause_s = REJECTED_S
             await asyncio.sleep(pause_s)
             pause_s = min(max(RETRY_S, 2 * pause_s), RETRY_MAX_S)
+
+    async def _await_return(self) -> None:
+        """Reach the peer without TLS, and wait until the handshake is due. Raises `OSError`."""
+        async with asyncio.timeout(CONNECT_S):
+            transport, _ = await asyncio.get_running_loop().create_connection(
+                asyncio.Protocol, *split_address(self.address)
+            )
+        transport.close()
+        if self._number:
+            await asyncio.sleep(STANDBY_PATH_S)
+        await wait_for_event(self._link.needed, random.uniform(*DEFERRAL_S))
 
     async def _open(self) -> None:
         """Connect, and wait for the handshake reply or a disconnection. Raises `OSError`."""

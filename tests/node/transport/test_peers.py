@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, get_args
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -41,7 +42,16 @@ from node.transport.handshake import (
     Welcome,
 )
 from node.transport.listener import Listener
-from node.transport.peers import RETRY_MAX_S, WAITING_BYTES, PeerLink, Peers
+from node.transport.peers import (
+    DEFERRAL_S,
+    RETRY_MAX_S,
+    STANDBY_PATH_S,
+    WAITING_BYTES,
+    Connection,
+    PeerLink,
+    Peers,
+)
+from tests.node.acquirers.front_harness import in_virtual_time
 from tests.node.transport.test_frames import messages_of
 from tests.ports import free_port
 from tests.waiting import until_async
@@ -603,3 +613,42 @@ async def test_second_path_to_a_silent_peer_is_retried_later_than_the_first(monk
     await both_paused.wait()
     await link.stop()
     assert pauses_s["127.0.0.1:1"] < RETRY_MAX_S <= pauses_s["127.0.0.2:1"]
+
+
+@pytest.mark.parametrize(
+    ("failure", "message", "back", "early"),
+    [
+        (TimeoutError, Ack(1, 1, 1), {1, 2}, {1}),
+        (TimeoutError, Ack(1, 1, 1), {2}, {2}),
+        (TimeoutError, Mock(HealthReport), {1, 2}, set()),
+        (ConnectionRefusedError, Mock(HealthReport), {1, 2}, {1, 2}),
+    ],
+)
+@in_virtual_time
+async def test_handshakes_after_a_partition_wait_unless_a_message_needs_one(
+    monkeypatch, failure, message, back, early
+):
+    reachable, handshakes = set(), set()
+
+    async def connect(factory, host, port, ssl=None):
+        if port not in reachable:
+            raise failure
+        protocol, transport = factory(), Mock()
+        if isinstance(protocol, Connection):
+            handshakes.add(port)
+            protocol.connection_made(transport)
+            protocol.data_received(PREFACE + ANSWER.encode(Welcome("a2", "disk-a2")))
+        return transport, protocol
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", connect)
+    monkeypatch.setattr("node.transport.peers.random.uniform", min)
+    link = PeerLink("a2", ("127.0.0.1:1", "127.0.0.1:2"), lambda: A1, lambda node: None)
+    link.start()
+    await asyncio.sleep(10)
+    reachable.update(back)
+    link.send(message)
+    await asyncio.sleep(RETRY_MAX_S + STANDBY_PATH_S + 0.1)
+    assert handshakes == early
+    await asyncio.sleep(max(DEFERRAL_S))
+    assert handshakes == back
+    await link.stop()
