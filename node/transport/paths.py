@@ -18,7 +18,10 @@ PING_INTERVAL_MS: Final = 100.0
 """Minimum interval between pings on a path."""
 
 PING_LATE_MS: Final = 40.0
-"""After this long without a reply, the other paths are pinged too."""
+"""Another path is pinged too once a reply takes this much longer than that path's cost.
+
+A busy or distant peer is late on every path, and pinging them all would only make it busier.
+"""
 
 REFUSED_MS: Final = 500.0
 """How long all paths are pinged after a refused connection."""
@@ -172,5 +175,5 @@ class PathSelector:
         ):
             return False
         used = self._paths[self._used]
-        doubtful = not used.connected or used.ping_age_ms(now) > PING_LATE_MS
+        doubtful = not used.connected or used.ping_age_ms(now) > PING_LATE_MS + path.cost(now)
         return path.has_traffic or doubtful or now - self._refused_at < REFUSED_MS

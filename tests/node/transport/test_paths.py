@@ -163,3 +163,11 @@ def test_refused_connection_means_peer_down_once_other_paths_miss_a_ping() -> No
     peer.run_for(PING_INTERVAL_MS + SWITCH_MARGIN_MS + 2 * STEP_MS, sends=False)
     assert peer.now - 3_000 < REFUSED_MS
     assert peer.paths.record_refusal(peer.now)
+
+
+def test_slow_peer_is_rarely_pinged_on_its_other_paths_until_the_used_one_fails() -> None:
+    peer = Peer(80, 80, 80)
+    peer.run_for(10_000)
+    assert peer.asked.count(1) < peer.asked.count(0) / 5
+    peer.takes[:2] = None, None
+    assert peer.run_for(PING_INTERVAL_MS + SWITCH_MARGIN_MS + 2 * 80 + STEP_MS) == [0, 2]
