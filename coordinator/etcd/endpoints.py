@@ -92,12 +92,16 @@ SEARCH_PAUSE_S: Final = (0.5, 1.5)
 """The range of the pause between those searches. It is random, so that the processes of a site do
 not all return at once."""
 
+MAX_HEDGE_FACTOR: Final = 4
+"""While health checks are slow, the current member gets up to this multiple of its usual time."""
+
 
 class MemberSelector(Generic[M]):
     """Chooses the etcd member to use, and fails over when it stops responding.
 
     `check_health` returns or raises `EtcdRequestError` in bounded time. The other
-    members are checked `soon_s` after the current one. Create and use it on one running event loop.
+    members are checked `soon_s` after the current one, or later if checks have just been slow.
+    Create and use it on one running event loop.
     """
 
     def __init__(
@@ -115,6 +119,8 @@ class MemberSelector(Generic[M]):
         self._failing_since = math.inf
         self._next_search_at = -math.inf
         self._failure = ""
+        self._last_check_s = 0.0
+        self._last_check_at = -math.inf
         self._search: asyncio.Task[M] | None = None
         self._checks_enabled = asyncio.Event()
         self.in_use = members[0]
@@ -177,16 +183,18 @@ class MemberSelector(Generic[M]):
         """Health-check the members, the current one first unless it failed, and select one."""
         in_use, suspected = self.in_use, self._suspected
         checks: dict[asyncio.Task[None], M] = {}
+        # By then the connections are lost, so each check that gets through costs a handshake.
+        stagger_s = self._soon_s if self._is_outage_long() else 0.0
 
         def start_checks(members: Iterable[M]) -> None:
             """Start a health check for each of `members`."""
-            checks.update(
-                {asyncio.ensure_future(self._check_health(each)): each for each in members}
-            )
+            for position, member in enumerate(members):
+                check = self._time_check(member, after_s=position * stagger_s)
+                checks[asyncio.ensure_future(check)] = member
 
         try:
             start_checks(each for each in self._members if (each is in_use) is not suspected)
-            found = await _first_healthy(checks, self._soon_s)
+            found = await _first_healthy(checks, self._hedge_delay_s())
             if found is None:
                 self._last_success_at = -math.inf  # new callers wait for the search
                 start_checks(each for each in self._members if (each is in_use) is suspected)
@@ -202,12 +210,35 @@ class MemberSelector(Generic[M]):
         self._select_member(found)
         return found
 
+    async def _time_check(self, member: M, *, after_s: float) -> None:
+        """Health-check a member after a delay, and keep the duration if it passes."""
+        if after_s:
+            await asyncio.sleep(after_s)
+        began_at = self._loop.time()
+        await self._check_health(member)
+        self._last_check_at = self._loop.time()
+        self._last_check_s = self._last_check_at - began_at
+
+    def _hedge_delay_s(self) -> float:
+        """Return how long to wait for the first checks before the other members are checked.
+
+        To a busy process every member is slow. Checking all of them, and moving the streams to
+        whichever answers first, would keep it busy.
+        """
+        if self._loop.time() - self._last_check_at > FRESH_S:
+            return self._soon_s
+        return min(max(self._soon_s, 3 * self._last_check_s), MAX_HEDGE_FACTOR * self._soon_s)
+
+    def _is_outage_long(self) -> bool:
+        """Whether all searches have failed for `LONG_OUTAGE_S`."""
+        return self._loop.time() - self._failing_since >= LONG_OUTAGE_S
+
     def _record_failed_search(self, reason: str) -> None:
         """Keep the reason, and postpone the next search if the outage is long."""
         now = self._loop.time()
         self._failure = reason
         self._failing_since = min(self._failing_since, now)
-        if now - self._failing_since >= LONG_OUTAGE_S:
+        if self._is_outage_long():
             self._next_search_at = now + random.uniform(*SEARCH_PAUSE_S)
 
     def _select_member(self, member: M) -> None:

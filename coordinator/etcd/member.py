@@ -16,7 +16,7 @@ from coordinator.keyvalue import (
     Unavailable,
     UnsupportedVersion,
 )
-from coordinator.tls.connections import ClientCredentials, dial
+from coordinator.tls.connections import ClientCredentials, accepts_connections, dial
 from kessai_wire.keepalive import keepalive_options
 
 _OPTIONS: Final = (
@@ -73,6 +73,12 @@ class Member:
         """
         try:
             async with asyncio.timeout(within_s):
+                # Once asked, gRPC dials until it succeeds. At the end of a partition, every
+                # process would then make a handshake with every address, and use only one.
+                is_idle = self.channel.get_state() is grpc.ChannelConnectivity.IDLE
+                was_lost = is_idle and self.checked
+                if was_lost and not await accepts_connections(self.endpoint, within_s):
+                    return False
                 state = self.channel.get_state(try_to_connect=True)
                 while state is not grpc.ChannelConnectivity.READY:
                     if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:

@@ -7,6 +7,7 @@ handshake. See docs/operations/certificates.md.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import ssl
 import time
@@ -20,6 +21,7 @@ import grpc
 import grpc.aio
 from cryptography import x509
 
+from coordinator.runtime.addresses import split_address
 from coordinator.tls.identity import MERCHANT_ROLES, CertificateError, Identity, Role, read_identity
 from coordinator.tls.peers import VerifiedPeers
 from coordinator.tls.revocations import RevocationList, is_revoked
@@ -314,6 +316,18 @@ class ClientCredentials(Protocol):
 
     def channel(self) -> grpc.ChannelCredentials:
         """Return the gRPC credentials for a TLS channel."""
+
+
+async def accepts_connections(address: str, within_s: float) -> bool:
+    """Whether a TCP connection to `host:port` succeeds within the timeout."""
+    host, port = split_address(address)
+    try:
+        async with asyncio.timeout(within_s):
+            _, writer = await asyncio.open_connection(host, port)
+    except OSError:  # a time-out is one, too
+        return False
+    writer.close()
+    return True
 
 
 def dial(

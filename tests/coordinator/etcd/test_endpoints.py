@@ -13,6 +13,7 @@ from coordinator.etcd import endpoints as etcd_endpoints
 from coordinator.etcd.endpoints import MemberSelector
 from coordinator.keyvalue import Unavailable
 from tests.coordinator.conftest import PATIENCE_S
+from tests.node.acquirers.front_harness import in_virtual_time
 from tests.waiting import until_async
 
 SOON_S = 0.02
@@ -246,3 +247,39 @@ async def test_long_outage_ends_at_the_next_search(cluster, selector, monkeypatc
     await selector.switched
     checks.cancel()
     assert await selector.healthy_member() == "b"
+
+
+@pytest.mark.parametrize(("outage_s", "checked"), [(0, "abcd"), (10, "ab")])
+@in_virtual_time
+async def test_members_are_checked_in_turn_only_after_a_long_outage(outage_s, checked):
+    cluster = Cluster()
+    selector = MemberSelector("abcd", cluster.look, SOON_S)
+    cluster.refuse(*"abcd")
+    await fail_to_find_a_member(selector, 1)
+    await asyncio.sleep(outage_s)
+    cluster.looks.clear()
+    cluster.answer(*"bcd")
+    await selector.healthy_member()
+    assert set(cluster.looks) == set(checked)
+
+
+@pytest.mark.parametrize(
+    ("check_s", "idle_s", "factor"),
+    [(0, 0, 1), (SOON_S, 0, 3), (1, 0, etcd_endpoints.MAX_HEDGE_FACTOR), (1, 10, 1)],
+)
+@in_virtual_time
+async def test_other_members_are_checked_later_only_just_after_a_slow_check(
+    check_s, idle_s, factor
+):
+    takes_s = {"a": check_s, "b": 60}
+    selector = MemberSelector("ab", lambda member: asyncio.sleep(takes_s[member]), SOON_S)
+    await selector.healthy_member()
+    await asyncio.sleep(idle_s)
+    takes_s.update(a=60, b=0)
+    clock = asyncio.get_running_loop().time
+    began_s = clock()
+    selector.set_health_checks(True)
+    checks = asyncio.create_task(selector.run_health_checks())
+    await selector.switched
+    checks.cancel()
+    assert clock() - began_s == pytest.approx(factor * SOON_S)
