@@ -15,8 +15,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from coordinator.monitor.site_health import TIMED_OUT, UNRESPONSIVE, ProbeResult
 from coordinator.records import LEADER_SILENT_KEY, PROBE_HEADER, PROBE_KEY, Reach
-from coordinator.runtime.addresses import split_address
-from coordinator.tls.connections import Credentials, dial
+from coordinator.tls.connections import Credentials, accepts_connections, dial
 from kessai_wire import settlement_pb2
 
 _OPTIONS: Final = (("grpc.enable_retries", 0),)
@@ -84,14 +83,7 @@ class GrpcProbeChannel:
 
     async def accepts_connections(self, within_s: float) -> bool:
         """Whether a TCP connection to the node's port succeeds within the timeout."""
-        host, port = split_address(self._endpoint)
-        try:
-            async with asyncio.timeout(within_s):
-                _, writer = await asyncio.open_connection(host, port)
-        except OSError:  # a time-out is one, too
-            return False
-        writer.close()
-        return True
+        return await accepts_connections(self._endpoint, within_s)
 
     async def reconnect(self) -> None:
         """Replace the gRPC channel to the node, cancelling the probes in flight."""
@@ -153,6 +145,12 @@ _CONNECT_INTERVAL_S: Final = 0.05
 _STUCK: Final = 4
 """Consecutive timeouts before reconnecting. TCP can take many seconds to retry a restored path."""
 
+_ABSENT: Final = 2
+"""Silent checks after which a node is sought with bare TCP connections, one path at a time.
+
+gRPC would keep dialling every path, so a returning site would meet all those handshakes at once.
+"""
+
 _LATE: Final = 4
 """An inquiry is cancelled after this many probe deadlines."""
 
@@ -186,6 +184,9 @@ class Probe:
         self.recent_latency_s = 0.0
         """What the slowest answer of late took."""
         self._last_sent = 0
+        self._silent_checks = 0  # since the last answer
+        self._last_silence = UNREACHABLE
+        self._is_dialling = False
         self._last_responded = 0  # the newest inquiry that brought an answer, over any line
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -214,11 +215,14 @@ class Probe:
         return max(least_s, min(LATENCY_FACTOR * self.recent_latency_s, _LATE * self._least_s))
 
     async def check(self, *, all_paths: bool = False) -> ProbeResult:
-        """Probe the node, in about one deadline at most. Never raises.
+        """Probe the node, in about one deadline at most unless it is absent. Never raises.
 
         With `all_paths`, the other paths are tried at once instead of after a delay.
         """
         self._last_sent += 1
+        if self._silent_checks >= _ABSENT:
+            return await self._seek()
+        self._is_dialling = True
         first = self._in_use
         probes = [self._spawn(self._probe_path(first, self._last_sent))]
         others = [path for path in self._paths if path is not first]
@@ -230,8 +234,26 @@ class Probe:
         for each in asyncio.as_completed(probes):
             result = await each
             if result.reach is not Reach.SILENT:
-                break
+                return result
+        self._silent_checks += 1
+        self._last_silence = result
         return result
+
+    async def _seek(self) -> ProbeResult:
+        """Probe an absent node, over the paths that accept a connection."""
+        if self._is_dialling:
+            self._is_dialling = False
+            for path in self._paths:
+                await path.channel.reconnect()  # a new channel does not dial until it is used
+        best = self._last_silence
+        for path in self._paths:
+            if await path.channel.accepts_connections(self.connect_timeout_s):
+                result = await self._probe_path(path, self._last_sent)
+                if not self._silent_checks:
+                    return result
+                if result.reach is not Reach.SILENT:
+                    best = result
+        return best
 
     async def close(self) -> None:
         """Cancel all probes and close the channels."""
@@ -276,6 +298,7 @@ class Probe:
         result = await path.channel.inquire(PROBE_KEY, self._least_s * _LATE)
         answered = result.reach is not Reach.SILENT
         if answered:
+            self._silent_checks = 0
             took_s = loop.time() - begun_s
             if result.reach is Reach.ANSWERS:
                 # A follower is probed rarely, so one hang would stretch its deadline for a minute,

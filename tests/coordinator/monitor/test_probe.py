@@ -224,6 +224,25 @@ async def ways() -> AsyncIterator[TwoPathProbe]:
         assert made.second.closed
 
 
+@pytest.mark.parametrize("is_first_back", [True, False])
+async def test_absent_node_is_dialled_on_one_path_once_it_accepts_connections(ways, is_first_back):
+    channels = (ways.first, ways.second)
+    for channel in channels:
+        channel.answer = UNREACHABLE
+        channel.there = False
+    assert [await ways.ask() for _ in range(5)] == [UNREACHABLE] * 5
+    assert [(len(channel.asked), channel.renewed) for channel in channels] == [(2, 1)] * 2
+
+    for channel in channels if is_first_back else channels[1:]:
+        channel.answer = SERVES
+        channel.there = True
+    assert await ways.probe.check(all_paths=True) == SERVES
+    assert [len(channel.asked) for channel in channels] == ([3, 2] if is_first_back else [2, 3])
+
+    ways.first.there = ways.second.there = False
+    assert await ways.ask() == SERVES, "a node that has answered needs no new connection"
+
+
 @pytest.mark.parametrize("answer", [SERVES, ELSEWHERE, STALLS])
 @pytest.mark.parametrize("dead", ["first", "second"])
 async def test_unresponsive_network_path_does_not_delay_the_probe(
