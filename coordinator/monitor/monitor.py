@@ -155,6 +155,7 @@ class Monitor:
         probe = Probe(channels, self._switching.probe_deadline_ms, record_late_response)
         self._probes[node] = probe
         loop = asyncio.get_running_loop()
+        has_survived = False  # it answered a probe that was sent while it was in doubt
         try:
             while True:
                 begun_ms, sent_ms = _now_ms(), self._awake.now_ms()
@@ -164,7 +165,9 @@ class Monitor:
                 if is_vital:
                     timers.append(loop.call_later(probe.late_s, self._suspect_fault))
                     timers.append(loop.call_later(probe.unusual_s, self._probe_is_slow.set))
-                result = await probe.check(all_paths=self._is_in_doubt(node))
+                is_in_doubt = self._is_in_doubt(node)
+                result = await probe.check(all_paths=is_in_doubt and not has_survived)
+                has_survived = is_in_doubt and result.reach is not Reach.SILENT
                 for timer in timers:
                     timer.cancel()
                 self._health.record_probe(node.node, result, sent_ms, self._awake.now_ms())
@@ -176,6 +179,7 @@ class Monitor:
                 if not self._health.is_node_serving(node.node):
                     is_active = node.site == self._health.active_site
                     wake = self._leader_missing if is_active else self._fault_suspected
+                    has_survived = has_survived and self._is_in_doubt(node)
                     await _sleep_until(begun_ms + FOLLOWER_PROBE_MS, wake)
         finally:
             await probe.close()

@@ -16,6 +16,7 @@ import pytest
 from coordinator.event_log import read_events
 from coordinator.keyvalue import Delete, Put
 from coordinator.monitor.__main__ import main
+from coordinator.monitor.probe import Probe
 from coordinator.monitor.settings import CoordinatorSettings, Mode, MonitoredNode
 from coordinator.monitor.site_health import SiteHealth
 from coordinator.records import EventRecord, Keys, ReportRecord
@@ -98,6 +99,24 @@ def test_coordinators_leave_an_election_alone_unless_a_follower_fails_too(
     assert bool(set(probed) & set(B)) is probes_standby
     simulation.advance(700)
     assert set(B) <= set(probed), "an election that takes too long is watched closely"
+
+
+@pytest.mark.soak(ci=True)
+def test_node_in_doubt_is_probed_on_all_paths_only_until_it_answers(simulation, monkeypatch):
+    answered, check = [], Probe.check
+
+    async def note(probe, *, all_paths):
+        result = await check(probe, all_paths=all_paths)
+        if all_paths and result.reason == "NOT_LEADER":
+            answered.append(probe)
+        return result
+
+    monkeypatch.setattr(Probe, "check", note)
+    monkeypatch.setattr(Follower, "_campaign", lambda *_: None)
+    simulation.crash_nodes(["a1"])
+    simulation.advance(3_000)
+    assert answered
+    assert len(answered) == len(set(answered))
 
 
 def cut_off_site_a(simulation, others):
