@@ -17,6 +17,7 @@ from coordinator.etcd.client import EtcdClient
 from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import Changed, Listing
 from coordinator.records import Keys
+from coordinator.runtime.addresses import split_address
 from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.structured_log import StructuredLog, print_error
 from coordinator.tls.certificate_changes import log_certificate_changes
@@ -26,7 +27,7 @@ from kessai_wire.control_pb2 import NodeStatus
 from node.api import control, http, messages
 from node.api.access import Access
 from node.api.forwarding import Relay
-from node.api.handshakes import HandshakeMonitor
+from node.api.handshakes import HandshakeQueue
 from node.api.health import Health, payment_health
 from node.api.server import ListenError, build_server, listen
 from node.api.settlement import SettlementService
@@ -79,9 +80,7 @@ class NodeRuntime:
         self._keys = Keys(settings.cluster)
         self._host = HostMonitor(settings, settings_file)
         self._expiry = ExpiryMonitor(tls) if tls else None
-        self._handshakes = HandshakeMonitor(
-            lambda: tls.connections_begun if tls else 0, self.log.write
-        )
+        self._handshakes: HandshakeQueue | None = None
         self._revocations: Revocations | None = None
         self._recorder: EventRecorder | None = None
         self._tasks: list[asyncio.Task[object]] = []
@@ -166,7 +165,8 @@ class NodeRuntime:
     def add_to(self, status: NodeStatus) -> None:
         """Add the details of the host, the handshakes and the certificates to a status."""
         self._host.add_to(status)
-        self._handshakes.add_to(status)
+        if self._handshakes is not None:
+            status.waiting_handshakes = self._handshakes.waiting
         if self._expiry is not None:
             self._expiry.add_to(status)
 
@@ -238,6 +238,7 @@ class NodeRuntime:
         service = SettlementService(
             payments, telemetry.metrics, relay=relay, nodes=nodes, stages=telemetry.stages
         )
+        self._handshakes = HandshakeQueue(_cluster_hosts(settings), self.log.write)
         server = build_server(
             [service.handler()],
             services=[messages.SERVICE],
@@ -274,6 +275,16 @@ class NodeRuntime:
         """Serve the metrics and the health checks over HTTP. Raises `OSError`."""
         address = self._settings.addresses_to_bind(self._settings.metrics)[0]
         http.serve(metrics, status, address, self._tls, disk)
+
+
+def _cluster_hosts(settings: Settings) -> set[str]:
+    """Return the hosts of the nodes and of etcd, which is where coordinators usually run."""
+    nodes: list[Settings | Peer] = [settings, *settings.others]
+    hosts = {path for node in nodes for path in node.paths}
+    for address in (*settings.etcd, *(node.terminals for node in nodes)):
+        with suppress(ValueError):  # gRPC also takes other forms of address
+            hosts.add(split_address(address)[0])
+    return hosts
 
 
 async def _report_overload(

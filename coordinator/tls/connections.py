@@ -76,8 +76,6 @@ class Credentials:
         self._channel: grpc.ChannelCredentials | None = None
         self.identity = read_identity(self._read_chain()[0])
         self.revoked: RevocationList = {}
-        self.connections_begun = 0
-        """How many connections this process's gRPC servers have accepted."""
         self.on_peer: Callable[[Identity], None] = lambda peer: None
         """Called for each peer certificate in use, about once per `CACHE_S`, from any thread."""
 
@@ -124,7 +122,6 @@ class Credentials:
         def configuration_if_changed() -> Any:  # None keeps the current configuration
             """Return a new TLS configuration if the files have changed; otherwise None."""
             nonlocal used
-            self.connections_begun += 1  # gRPC calls this for each new connection
             if (version := self.version) == used:
                 return None
             used = version

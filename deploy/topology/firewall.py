@@ -1,8 +1,6 @@
 """The `[firewall]` table of a topology, and its nftables rules (docs/overload.md#new-connections).
 
-gRPC performs a TLS handshake for every connection that it accepts, on the threads that also serve
-its other connections, and it cannot limit how many are in progress. A fleet that connects at once
-would therefore starve payments, heartbeats and probes. The kernel turns the excess away instead.
+A node paces its handshakes by itself. This optional limit adds a fixed rate, in the kernel.
 """
 
 from __future__ import annotations
@@ -17,8 +15,7 @@ from coordinator.runtime.addresses import LOOPBACK_NETWORKS
 from deploy.topology.values import IpNetwork
 
 BURST_S: Final = 0.1
-"""The connections of this much time may arrive together. Their handshakes delay a node's
-heartbeats, so they must take less time than its peers wait for one."""
+"""The connections of this much time may arrive together."""
 
 
 class Firewall(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

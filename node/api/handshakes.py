@@ -1,90 +1,227 @@
-"""Measures the backlog of TLS handshakes in gRPC (docs/overload.md#new-connections).
+"""Accepts new connections, and lets gRPC have only a few TLS handshakes at a time.
 
-gRPC accepts every connection, and performs its handshake even if the client has left. It does not
-report how many are waiting, so the node asks Linux.
+gRPC has one thread pool in a process. It performs the handshakes, and also carries the etcd lease
+and the connected clients. If gRPC accepted a fleet itself, those would wait behind all of it.
+
+A connection is *silent* until its client sends something, and then *waiting* until there is room
+in the `HandshakeWindow`. A client that gives up before that has cost no cryptography. The newest
+waiting one starts first: its client is the least likely to give up during the handshake, and a
+latecomer need not wait for a whole fleet.
+
+A fleet that gives up and redials every second can use up a small node with accepting alone. The
+ports are then *narrowed*: each turn of the event loop accepts only a few connections, and the
+kernel drops the SYNs beyond a short queue. See docs/overload.md#new-connections.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Final
+import select
+import socket
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple
 
-from kessai_wire.control_pb2 import NodeStatus
-from node.api.port_sockets import Listener, count_unanswered, find_listeners
+from node.api.handshake_window import HandshakeWindow
+from node.api.port_sockets import BACKLOG, has_whole_hello, open_listeners
 
-TICK_S: Final = 0.5
+CHECK_S: Final = 0.005
+"""How often to look for answered handshakes, which gRPC does not report."""
 
-BUSY_CONNECTIONS: Final = 15
-"""Counting takes time for each open connection, so it starts only once this many new ones have
-arrived within a tick. Fewer cannot form a backlog."""
+SILENCE_TIMEOUT_S: Final = 120.0
+"""A silent connection is then closed. gRPC allows a handshake as long."""
 
-PAUSE_PER_COUNT: Final = 50
-"""The next count waits for this many times the CPU time of the last one."""
+UPKEEP_S: Final = 1.0
+"""How often to close silent connections, and to retry a listener that ran out of files."""
+
+IMPATIENT_S: Final = 5.0
+IMPATIENT_CLIENTS: Final = 100
+"""The ports narrow once this many clients have sent a hello and left within `IMPATIENT_S`. The
+count restarts, and the ports widen, when none has done so for `UPKEEP_S`."""
+
+NARROW_BACKLOG: Final = 16
+"""Two turns' worth. In a long queue, every client would have left before it is accepted."""
+
+_SOCKETS_PER_TURN: Final = 128  # a few milliseconds, after which heartbeats get their turn
+_HAS_LEFT: Final = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
+
+HandOver = Callable[[socket.socket, socket.socket], None]
+"""Takes a listener and a connection of it, and makes the server the owner of the latter."""
 
 
-class HandshakeMonitor:
-    """Watches the listening sockets of a gRPC server.
+class _Connection(NamedTuple):
+    """A connection that gRPC does not have yet."""
 
-    `connections_begun` returns a running total.
-    If Linux refuses a count, `log` gets the reason once.
+    listener: socket.socket
+    socket: socket.socket
+    lane: _Lane
+    accepted_at_s: float
+
+
+class _Lane(NamedTuple):
+    """The waiting connections of one kind of client, and their handshakes in progress."""
+
+    waiting: dict[int, _Connection]  # by file descriptor, the oldest first
+    window: HandshakeWindow
+
+
+class HandshakeQueue:
+    """Serves the TLS ports of one gRPC server. Create and use it on one event loop.
+
+    The IP addresses in `cluster_hosts` have a lane of their own, so that terminals cannot keep out
+    probes and relays. It is bounded too, because terminals may share those addresses.
     """
 
-    def __init__(
-        self, connections_begun: Callable[[], int], log: Callable[[str, str], None]
-    ) -> None:
-        self._connections_begun = connections_begun
+    def __init__(self, cluster_hosts: Iterable[str], log: Callable[[str, str], None]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._cluster_hosts = frozenset(cluster_hosts)
         self._log = log
-        self._listeners: set[Listener] = set()
-        self._backlog = 0
-        self._task: asyncio.Task[None] | None = None
-        self._has_logged = False
+        self._last_problem = ""
+        self._listeners: dict[socket.socket, HandOver] = {}
+        # The event loop cannot watch for the end of a connection that has unread data.
+        self._epoll = select.epoll()
+        self._silent: OrderedDict[int, _Connection] = OrderedDict()  # like `_Lane.waiting`
+        self._cluster = _Lane({}, HandshakeWindow())
+        self._others = _Lane({}, HandshakeWindow())
+        self._lanes = (self._cluster, self._others)
+        self._impatient = 0
+        self._last_impatient_at_s = 0.0
+        self._check_timer: asyncio.TimerHandle | None = None
+        self._upkeep_timer: asyncio.TimerHandle | None = None
 
-    @contextmanager
-    def adopting_listeners(self) -> Iterator[None]:
-        """Watch the sockets that start to listen within the block."""
-        before = find_listeners()
-        yield
-        self._listeners |= find_listeners() - before
+    @property
+    def waiting(self) -> int:
+        """How many clients wait for their handshake to start."""
+        return len(self._others.waiting) + len(self._cluster.waiting)
+
+    @property
+    def is_narrow(self) -> bool:
+        """Whether the kernel drops the connections that the event loop has no time for."""
+        return self._impatient >= IMPATIENT_CLIENTS
+
+    def listen(self, address: str, hand_over: HandOver) -> int:
+        """Bind `address` before `start`, and return its port. Raises `OSError` or `ValueError`."""
+        listeners = open_listeners(address)
+        self._listeners.update(dict.fromkeys(listeners, hand_over))
+        return int(listeners[0].getsockname()[1])
 
     def start(self) -> None:
-        """Start watching, on the running event loop."""
-        if self._listeners:
-            self._task = asyncio.create_task(self._run())
+        """Start accepting connections."""
+        self._loop.add_reader(self._epoll.fileno(), self._on_client_events)
+        self._keep_up()
 
     def stop(self) -> None:
-        """Stop watching."""
-        if self._task is not None:
-            self._task.cancel()
+        """Close the ports, and the connections that gRPC does not have. Call it once."""
+        for timer in filter(None, (self._check_timer, self._upkeep_timer)):
+            timer.cancel()
+        for listener in self._listeners:
+            self._loop.remove_reader(listener.fileno())
+            listener.close()
+        for descriptor in (*self._silent, *self._others.waiting, *self._cluster.waiting):
+            self._take(descriptor).socket.close()
+        for lane in self._lanes:
+            lane.window.close()
+        self._loop.remove_reader(self._epoll.fileno())
+        self._epoll.close()
 
-    def add_to(self, status: NodeStatus) -> None:
-        """Fill in the handshake field of `status`."""
-        status.waiting_handshakes = self._backlog
+    def report(self, problem: str) -> None:
+        """Log a problem with new connections, unless it is the same as the last one."""
+        if problem != self._last_problem:
+            self._last_problem = problem
+            self._log("handshakes", problem)
 
-    async def _run(self) -> None:
-        """Count the backlog whenever there may be one."""
-        begun_before = 0
-        while True:
-            begun = self._connections_begun()
-            cpu_s = 0.0
-            if max(self._backlog, begun - begun_before) >= BUSY_CONNECTIONS:
-                # On the event loop, a large fleet's count would delay heartbeats.
-                self._backlog, cpu_s = await asyncio.to_thread(self._count)
-            else:
-                self._backlog = 0
-            begun_before = begun
-            await asyncio.sleep(max(TICK_S, PAUSE_PER_COUNT * cpu_s))
+    def _keep_up(self) -> None:
+        """Watch every listener, and release the connections that are finished or overdue."""
+        self._upkeep_timer = self._loop.call_later(UPKEEP_S, self._keep_up)
+        for listener in self._listeners:
+            self._loop.add_reader(listener.fileno(), self._accept, listener)
+        if self._loop.time() >= self._last_impatient_at_s + UPKEEP_S:
+            self._set_impatient(0)
+        for lane in self._lanes:
+            lane.window.sweep(self._loop.time())
+        while self._silent:
+            descriptor, oldest = next(iter(self._silent.items()))
+            if self._loop.time() < oldest.accepted_at_s + SILENCE_TIMEOUT_S:
+                break
+            self._take(descriptor).socket.close()
 
-    def _count(self) -> tuple[int, float]:
-        """Return the backlog, and the CPU time that counting it took."""
-        before_s = time.thread_time()
-        backlog = 0
-        try:
-            backlog = sum(map(count_unanswered, self._listeners))
-        except OSError as problem:
-            if not self._has_logged:
-                self._has_logged = True
-                self._log("handshakes", f"cannot count new connections: {problem}")
-        return backlog, time.thread_time() - before_s
+    def _set_impatient(self, count: int) -> None:
+        """Set the count of impatient clients, and narrow or widen the ports accordingly."""
+        was_narrow = self.is_narrow
+        self._impatient = count
+        if self.is_narrow != was_narrow:
+            for listener in self._listeners:
+                listener.listen(NARROW_BACKLOG if self.is_narrow else BACKLOG)
+
+    def _accept(self, listener: socket.socket) -> None:
+        """Take new connections from the kernel's queue."""
+        for _ in range(NARROW_BACKLOG // 2 if self.is_narrow else _SOCKETS_PER_TURN):
+            try:
+                accepted, peer = listener.accept()
+                self._epoll.register(accepted, select.EPOLLIN | _HAS_LEFT | select.EPOLLET)
+            except (BlockingIOError, ConnectionError):
+                break
+            except OSError as problem:
+                # The listener stays readable, so the loop would spin. `_keep_up` tries again.
+                self._loop.remove_reader(listener.fileno())
+                self.report(f"cannot accept connections: {problem}")
+                break
+            is_from_cluster = peer[0].removeprefix("::ffff:") in self._cluster_hosts
+            lane = self._cluster if is_from_cluster else self._others
+            connection = _Connection(listener, accepted, lane, self._loop.time())
+            self._silent[accepted.fileno()] = connection
+        self._on_client_events()
+
+    def _on_client_events(self) -> None:
+        """Queue the clients that have spoken, and forget those that have left."""
+        for descriptor, events in self._epoll.poll(0, _SOCKETS_PER_TURN):
+            if events & _HAS_LEFT:
+                self._on_departure(self._take(descriptor))
+            elif connection := self._silent.pop(descriptor, None):
+                connection.lane.waiting[descriptor] = connection
+        self._start_handshakes()
+
+    def _on_departure(self, connection: _Connection) -> None:
+        """Close a connection whose client has left. One without a hello was a health check."""
+        now_s = self._loop.time()
+        with connection.socket:
+            is_early = now_s < connection.accepted_at_s + IMPATIENT_S
+            if is_early and has_whole_hello(connection.socket):
+                self._last_impatient_at_s = now_s
+                self._set_impatient(self._impatient + 1)
+
+    def _check(self, due_s: float) -> None:
+        """Replace the handshakes that gRPC has answered."""
+        self._check_timer = None
+        now_s = self._loop.time()
+        for lane in self._lanes:
+            lane.window.update(now_s, lag_s=now_s - due_s, has_backlog=bool(lane.waiting))
+        self._start_handshakes()
+
+    def _start_handshakes(self) -> None:
+        """Give gRPC as many waiting connections as it has room for."""
+        is_busy = any(lane.waiting or lane.window.has_unanswered for lane in self._lanes)
+        # The timer comes first, so that an unforeseen error loses only one connection.
+        if self._check_timer is None and is_busy:
+            due_s = self._loop.time() + CHECK_S
+            self._check_timer = self._loop.call_at(due_s, self._check, due_s)
+        for lane in self._lanes:
+            for _ in range(min(len(lane.waiting), lane.window.room)):
+                newest = self._take(next(reversed(lane.waiting)))
+                # Without a free file for the window, the client dials again.
+                with newest.socket as accepted, suppress(OSError):
+                    accepted.setblocking(False)
+                    if has_whole_hello(accepted):  # a stalled client must not hold a place
+                        lane.window.add(accepted, self._loop.time())
+                    hand_over = self._listeners[newest.listener]
+                    hand_over(newest.listener, accepted)
+
+    def _take(self, descriptor: int) -> _Connection:
+        """Remove a silent or waiting connection, and return it."""
+        self._epoll.unregister(descriptor)
+        return (
+            self._silent.pop(descriptor, None)
+            or self._cluster.waiting.pop(descriptor, None)
+            or self._others.waiting.pop(descriptor)
+        )

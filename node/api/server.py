@@ -16,8 +16,9 @@ from grpc_reflection.v1alpha import reflection
 
 from kessai_wire.keepalive import keepalive_options
 from node.api.access import Access
-from node.api.handshakes import HandshakeMonitor
+from node.api.handshakes import HandshakeQueue
 from node.api.health import Health
+from node.api.port_sockets import PEER_TIMEOUT_MS
 from node.api.rpc import RpcServer
 from node.api.shedding import AdmissionQueue
 
@@ -58,7 +59,7 @@ _OPTIONS: Final = (
     # Nothing reads these statistics, which gRPC keeps for every connection.
     ("grpc.enable_channelz", 0),
     # Frees the streams of clients whose host has disappeared.
-    *keepalive_options(interval_ms=20_000, timeout_ms=10_000),
+    *keepalive_options(interval_ms=20_000, timeout_ms=PEER_TIMEOUT_MS),
     # Clients may ping a quiet connection once a second; gRPC's default is once in five minutes.
     ("grpc.http2.min_ping_interval_without_data_ms", 500),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -73,7 +74,7 @@ def build_server(
     message_bytes: int,
     access: Access | None = None,
     admission: AdmissionQueue[Any] | None = None,
-    handshakes: HandshakeMonitor | None = None,
+    handshakes: HandshakeQueue | None = None,
 ) -> grpc.aio.Server:
     """Build an unstarted gRPC server with the given handlers, reflection and health checks.
 
@@ -105,7 +106,7 @@ def listen(
         if credentials is not None:
             return server.add_secure_port(address, credentials)
         return server.add_insecure_port(address)
-    except RuntimeError as problem:
+    except (RuntimeError, OSError, ValueError) as problem:
         raise ListenError(
             f"{address}: cannot listen; the port is in use or the address is not local"
         ) from problem

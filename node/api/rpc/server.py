@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
@@ -15,10 +14,11 @@ import grpc.aio
 
 from coordinator.runtime.clocks import wait_for_event
 from node.api.errors import DETAILS_KEY, rejection_for_engine_error, status_details
-from node.api.handshakes import HandshakeMonitor
+from node.api.handshakes import HandshakeQueue
 from node.api.rpc import throttle
 from node.api.rpc.calls import BACKLOG_POLL_S, Handler, Status, StreamingCall, UnaryCall, reject
 from node.api.rpc.completions import CompletionPump, Tag
+from node.api.rpc.external import ExternalPorts
 from node.api.shedding import AdmissionQueue, has_priority
 from node.engine import Overloaded
 
@@ -62,9 +62,9 @@ class RpcServer(grpc.aio.Server):
         options: Sequence[tuple[str, int]],
         admission: AdmissionQueue[Any],
         guard: Callable[[str, Handler], Handler] | None = None,
-        handshakes: HandshakeMonitor | None = None,
+        handshakes: HandshakeQueue | None = None,
     ) -> None:
-        """`guard` wraps the handler of each method, once. `handshakes` watches the TLS ports."""
+        """`guard` wraps the handler of each method, once. `handshakes` serves the TLS ports."""
         self._loop = asyncio.get_running_loop()
         self._admission = admission
         self._guard = guard
@@ -73,7 +73,8 @@ class RpcServer(grpc.aio.Server):
         self._handlers: dict[bytes, Handler] = {}
         self._throttle = throttle.ConnectionThrottle()
         self._pump = CompletionPump(self._admit)
-        self._core = cygrpc.Server((*options, *throttle.OPTIONS), False)
+        self._external = ExternalPorts()
+        self._core = cygrpc.Server((*options, *throttle.OPTIONS, self._external.option), False)
         self._core.register_completion_queue(self._pump.queue)
         self._recheck: asyncio.TimerHandle | None = None
         self._accepted = 0  # since the last group started
@@ -92,8 +93,12 @@ class RpcServer(grpc.aio.Server):
 
     def add_secure_port(self, address: str, server_credentials: grpc.ServerCredentials) -> int:
         """Bind `address` with TLS, and return the port number."""
-        with self._handshakes.adopting_listeners() if self._handshakes else nullcontext():
-            return self._bind_port(address, cast(Any, server_credentials)._credentials)
+        credentials = cast(Any, server_credentials)._credentials
+        if self._handshakes is not None:
+            if hand_over := self._external.add(self._core, credentials):
+                return self._handshakes.listen(address, hand_over)
+            self._handshakes.report(f"cannot queue new connections with grpcio {grpc.__version__}")
+        return self._bind_port(address, credentials)
 
     async def start(self) -> None:
         """Start the gRPC core and begin accepting calls."""

@@ -1,162 +1,304 @@
-"""The count of waiting TLS handshakes, on real sockets."""
+"""The queue of new connections, on real sockets: before a passive server, and before gRPC."""
 
+import asyncio
 import errno
 import socket
-from contextlib import ExitStack
+import struct
+from contextlib import ExitStack, asynccontextmanager, closing
 
+import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from coordinator.runtime.addresses import join_address
 from coordinator.tls.connections import Credentials, Role, dial
 from deploy.tls import certificates
 from deploy.topology import find
-from kessai_wire.control_pb2 import NodeStatus
-from node.api import handshakes
-from node.api.handshakes import HandshakeMonitor
+from kessai_client.wire import SHARED_SERVER_NAME
+from node.api import handshake_window, handshakes, port_sockets
+from node.api.handshake_window import BURST_S, MAX_LAG_S, MAX_UNANSWERED, HandshakeWindow
+from node.api.handshakes import HandshakeQueue
 from node.api.health import Health
-from node.api.port_sockets import count_unanswered
-from node.api.server import build_server, listen
-from node.api.settlement import SettlementService
+from node.api.server import ListenError, build_server, listen
 from node.api.shedding import AdmissionQueue
 from node.settings import Limits
-from tests.node.api.fake_engine import FakeEngine
-from tests.node.api.fake_server import CountingObserver
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until_async
 
+HELLO = b"\x16\x03\x01\x00\x05hello"
+CLUSTER_HOST = "127.0.1.1"
+RESET_ON_CLOSE = (socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
 
 class Port:
-    """A listener whose server does only what the test tells it to, and its clients."""
+    """A queue whose server does only what the test tells it to, and its clients."""
 
-    def __init__(self, stack, host="127.0.0.1", port=None):
+    def __init__(self, stack):
         self._stack = stack
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self.listener = stack.enter_context(socket.socket(family))
-        self.listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self.listener.bind((host, port or free_port()))
-        self.listener.listen(1024)
-        self.bound = (family, *self.listener.getsockname()[:2])
-        self.address = (host.removeprefix("::ffff:"), self.listener.getsockname()[1])
+        self.logged = []
+        self.started = []
+        self.queue = HandshakeQueue([CLUSTER_HOST], lambda *line: self.logged.append(line))
+        # IPv4 clients then have mapped addresses, as behind a wildcard.
+        self.number = self.queue.listen(f"[::ffff:127.0.0.1]:{free_port()}", self._take)
+        self.queue.start()
+        stack.callback(self.queue.stop)
 
-    def dial(self, count, hello=b"hello"):
-        clients = [socket.create_connection(self.address, LIMIT_S) for _ in range(count)]
+    def _take(self, listener, connection):
+        self.started.append(self._stack.enter_context(socket.socket(fileno=connection.detach())))
+
+    def dial(self, count, hello=HELLO, source="127.0.0.1"):
+        address = ("127.0.0.1", self.number)
+        clients = [socket.create_connection(address, LIMIT_S, (source, 0)) for _ in range(count)]
         for client in clients:
             self._stack.enter_context(client).sendall(hello)
         return clients
 
-    def accept(self, count):
-        return [self._stack.enter_context(self.listener.accept()[0]) for _ in range(count)]
+    async def settles_at(self, *, started, waiting):
+        await until_async(lambda: (len(self.started), self.queue.waiting) == (started, waiting))
+        timer = self.queue._check_timer
+        await until_async(lambda: timer is None or self.queue._check_timer is not timer)
+        assert (len(self.started), self.queue.waiting) == (started, waiting)
 
-
-def answer(connections):
-    for connection in connections:
-        connection.sendall(b"answer")
+    async def fill(self):
+        clients = self.dial(MAX_UNANSWERED)
+        await self.settles_at(started=MAX_UNANSWERED, waiting=0)
+        return clients
 
 
 @pytest.fixture
-def stack():
+async def port(monkeypatch):
+    monkeypatch.setattr(handshake_window, "TIMEOUT_S", 10 * LIMIT_S)
+    monkeypatch.setattr(handshake_window, "BURST_S", 10 * LIMIT_S)
+    monkeypatch.setattr(handshakes, "UPKEEP_S", 0.01)
     with ExitStack() as stack:
-        yield stack
+        yield Port(stack)
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "::ffff:127.0.0.1", "::1"])
-def test_connection_waits_until_it_is_answered_whether_accepted_or_not(stack, host):
-    port = Port(stack, host)
-    port.dial(10)
-    accepted = port.accept(10)
-    port.dial(5)
-    assert count_unanswered(port.bound) == 15
-    for connection in accepted[:3]:
-        connection.recv(100)  # gRPC reads a first message long before it has time to answer
-    assert count_unanswered(port.bound) == 15
-    answer(accepted)
-    assert count_unanswered(port.bound) == 5
+async def test_each_answer_admits_the_newest_waiting_connection(port):
+    await port.fill()
+    port.dial(20)
+    await port.settles_at(started=MAX_UNANSWERED, waiting=20)
+    (newest,) = port.dial(1)
+    assert port.started[0].recv(100) == HELLO  # gRPC reads long before it has time to answer
+    await port.settles_at(started=MAX_UNANSWERED, waiting=21)
+    port.started[0].send(b"answer")
+    await port.settles_at(started=MAX_UNANSWERED + 1, waiting=20)
+    assert port.started[-1].getpeername()[1] == newest.getsockname()[1]
 
 
-def test_silent_clients_do_not_count_and_those_that_left_do(stack):
-    port = Port(stack)
-    port.dial(3, hello=b"")
-    for client in port.dial(2):
+async def test_answered_handshakes_are_bounded_until_their_clients_reply(port, monkeypatch):
+    monkeypatch.setattr(handshake_window, "MAX_ANSWERED", MAX_UNANSWERED)
+    clients = await port.fill()
+    for connection in port.started:
+        connection.send(b"answer")
+    port.dial(3)
+    await port.settles_at(started=MAX_UNANSWERED, waiting=3)
+    clients[0].send(b"reply")
+    clients[1].close()
+    await port.settles_at(started=MAX_UNANSWERED + 2, waiting=1)
+
+
+async def test_clients_that_have_left_never_reach_the_server(port):
+    await port.fill()
+    clients = port.dial(4)
+    await port.settles_at(started=MAX_UNANSWERED, waiting=4)
+    clients[0].setsockopt(*RESET_ON_CLOSE)
+    for client in clients:
         client.close()
-    port.accept(5)
-    assert count_unanswered(port.bound) == 2
+    await port.settles_at(started=MAX_UNANSWERED, waiting=0)
 
 
-def test_same_port_at_another_address_is_not_counted(stack):
-    port = Port(stack)
-    neighbour = Port(stack, "127.0.1.1", port=port.address[1])
-    neighbour.dial(5)
-    assert count_unanswered(neighbour.bound) == 5
-    assert count_unanswered(port.bound) == 0
+def backlog_of(queue):
+    (listener,) = queue._listeners
+    info = listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 32)
+    return struct.unpack("28xI", info)[0]  # a listener reports it as tcpi_sacked
+
+
+@pytest.mark.parametrize(
+    ("count", "sent", "impatient_s", "narrows"),
+    [
+        (3, HELLO, LIMIT_S, True),
+        (2, HELLO, LIMIT_S, False),
+        (3, b"", LIMIT_S, False),
+        (3, HELLO, 0, False),
+    ],
+)
+async def test_port_narrows_only_while_many_clients_give_up_early(
+    port, monkeypatch, count, sent, impatient_s, narrows
+):
+    monkeypatch.setattr(handshakes, "UPKEEP_S", 10 * LIMIT_S)
+    monkeypatch.setattr(handshakes, "IMPATIENT_CLIENTS", 3)
+    monkeypatch.setattr(handshakes, "IMPATIENT_S", impatient_s)
+    for client in port.dial(count, sent):
+        client.close()
+    await port.fill()
+    assert (backlog_of(port.queue) == handshakes.NARROW_BACKLOG) == narrows
+    monkeypatch.setattr(handshakes, "UPKEEP_S", 0)
+    port.queue._upkeep_timer.cancel()
+    port.queue._keep_up()
+    assert backlog_of(port.queue) > handshakes.NARROW_BACKLOG
+
+
+async def test_cluster_has_its_own_bounded_lane(port):
+    await port.fill()
+    port.dial(MAX_UNANSWERED + 1, source=CLUSTER_HOST)
+    await port.settles_at(started=2 * MAX_UNANSWERED, waiting=1)
+
+
+@pytest.mark.parametrize(("sent", "passed_on"), [(b"", 0), (HELLO[:2], 20), (HELLO[:-1], 20)])
+async def test_clients_without_a_whole_hello_hold_no_place(port, sent, passed_on):
+    port.dial(20, sent)
+    await port.settles_at(started=passed_on, waiting=0)
+    port.dial(MAX_UNANSWERED)
+    await port.settles_at(started=passed_on + MAX_UNANSWERED, waiting=0)
+
+
+async def test_silent_client_may_speak_later_but_not_for_ever(port, monkeypatch):
+    late, mute = port.dial(2, b"")
+    await until_async(lambda: len(port.queue._silent) == 2)
+    late.send(HELLO)
+    await port.settles_at(started=1, waiting=0)
+    monkeypatch.setattr(handshakes, "SILENCE_TIMEOUT_S", 0)
+    assert await asyncio.to_thread(mute.recv, 1) == b""
+
+
+async def test_handshakes_that_never_end_give_up_their_places(port, monkeypatch):
+    monkeypatch.setattr(handshake_window, "TIMEOUT_S", 0.01)
+    port.dial(20)
+    await port.settles_at(started=20, waiting=0)
+
+
+async def test_all_are_admitted_if_the_kernel_reports_no_counters(port, monkeypatch):
+    monkeypatch.setattr(socket, "TCP_INFO", 9999)
+    port.dial(20)
+    await port.settles_at(started=20, waiting=0)
+
+
+async def test_unforeseen_error_loses_only_one_connection(port, monkeypatch):
+    def fail_once(_):
+        monkeypatch.setattr(handshakes, "has_whole_hello", port_sockets.has_whole_hello)
+        raise RuntimeError
+
+    monkeypatch.setattr(handshakes, "has_whole_hello", fail_once)
+    port.dial(3)
+    await port.settles_at(started=2, waiting=0)
+
+
+async def test_port_recovers_from_a_lack_of_files_and_logs_it_once(port, monkeypatch):
+    refusals = []
+
+    def refuse(_):
+        refusals.append(1)
+        raise OSError(errno.EMFILE, "too many open files")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(socket.socket, "accept", refuse)
+        port.dial(1)
+        await until_async(lambda: len(refusals) > 1)
+    await port.settles_at(started=1, waiting=0)
+    assert [kind for kind, _ in port.logged] == ["handshakes"]
+
+
+async def test_connection_has_the_options_that_grpc_would_set(port):
+    await port.fill()
+    option = port.started[0].getsockopt
+    assert option(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+    assert option(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == port_sockets.PEER_TIMEOUT_MS
+
+
+def test_late_event_loop_slows_only_a_lasting_backlog_and_never_stops_it():
+    def room_at(now_s, lag_s, *, has_backlog=True):
+        for _ in range(MAX_UNANSWERED):
+            window.update(now_s, lag_s=lag_s, has_backlog=has_backlog)
+        return window.room
+
+    window = HandshakeWindow()
+    late_s = 2 * MAX_LAG_S
+    assert room_at(0, late_s) == MAX_UNANSWERED
+    assert room_at(BURST_S, late_s) == 1
+    assert room_at(BURST_S, 0) == MAX_UNANSWERED
+    assert room_at(BURST_S, late_s, has_backlog=False) == MAX_UNANSWERED
+
+
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])
+def test_either_wildcard_serves_ipv4_and_ipv6(wildcard):
+    number = free_port()
+    (listener,) = port_sockets.open_listeners(join_address(wildcard, number))
+    with closing(listener):
+        for host in ("127.0.0.1", "::1"):
+            socket.create_connection((host, number), LIMIT_S).close()
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory):
+def tls(tmp_path_factory):
     root = tmp_path_factory.mktemp("certificates")
     certificates.create(root, find("one-site-3node"))
-    return root
+    return Credentials(certificates.folder_of(root, Role.NODE, "a1"))
 
 
-def grpc_server(folder, address, log=print):
-    tls = Credentials(certificates.folder_of(folder, Role.NODE, "a1"))
-    monitor = HandshakeMonitor(lambda: tls.connections_begun, log)
+@asynccontextmanager
+async def grpc_server(tls, *addresses):
+    """Yield the server's queue, and the kinds of the events that it logs."""
+    logged = []
+    queue = HandshakeQueue([], lambda kind, _: logged.append(kind))
     server = build_server(
-        [SettlementService(FakeEngine(), CountingObserver()).handler()],
+        [],
         services=[],
         health=Health({"": lambda: True}),
         message_bytes=1024,
         admission=AdmissionQueue(Limits()),
-        handshakes=monitor,
+        handshakes=queue,
     )
-    listen(server, address, tls.server())
-    return server, monitor
-
-
-def status_of(monitor):
-    monitor.add_to(status := NodeStatus())
-    return status
-
-
-async def check_health(channel):
-    stub = health_pb2_grpc.HealthStub(channel)
-    await stub.Check(health_pb2.HealthCheckRequest(), timeout=LIMIT_S, wait_for_ready=True)
-
-
-async def test_status_shows_the_backlog_of_a_grpc_server_until_it_ends(folder, stack, monkeypatch):
-    monkeypatch.setattr(handshakes, "BUSY_CONNECTIONS", 1)
-    monkeypatch.setattr(handshakes, "TICK_S", 0.01)
-    address = ("127.0.0.1", free_port())
-    server, monitor = grpc_server(folder, f"127.0.0.1:{address[1]}")
-    await server.start()
     try:
-        for _ in range(20):
-            # The start of a TLS record, which keeps the handshake waiting.
-            stack.enter_context(socket.create_connection(address, LIMIT_S)).sendall(b"\x16\x03")
-        await until_async(lambda: status_of(monitor).waiting_handshakes == 20)
-        stack.close()
-        await until_async(lambda: status_of(monitor).waiting_handshakes == 0)
+        for address in addresses:
+            listen(server, address, tls.server())
+        await server.start()
+        yield queue, logged
     finally:
         await server.stop(0)
+
+
+async def check_health(address, tls):
+    async with dial(address, tls, [("grpc.default_authority", SHARED_SERVER_NAME)]) as channel:
+        stub = health_pb2_grpc.HealthStub(channel)
+        await stub.Check(health_pb2.HealthCheckRequest(), timeout=LIMIT_S, wait_for_ready=True)
+
+
+async def test_installed_grpcio_serves_queued_connections_at_every_address_until_it_stops(tls):
+    number = free_port()
+    addresses = [f"127.0.0.1:{number}", f"[::1]:{number}"]
+    async with grpc_server(tls, *addresses) as (queue, logged):
+        silent = socket.create_connection(("127.0.0.1", number), LIMIT_S)
+        await until_async(lambda: queue._silent or logged)
+        await asyncio.gather(*(check_health(each, tls) for each in addresses * MAX_UNANSWERED))
+    with silent:
+        assert not logged
+        assert silent.recv(1) == b""
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(address, LIMIT_S)
+        socket.create_connection(("127.0.0.1", number), LIMIT_S)
 
 
-async def test_server_keeps_serving_if_linux_refuses_to_count(folder, monkeypatch):
-    def refuse(*_):
-        refusals.append(1)
-        raise OSError(errno.EPERM, "not permitted")
+async def test_grpc_survives_a_reset_just_before_it_gets_the_connection(tls, monkeypatch):
+    number = free_port()
+    async with grpc_server(tls, f"127.0.0.1:{number}"):
+        client = socket.create_connection(("127.0.0.1", number), LIMIT_S)
+        client.setsockopt(*RESET_ON_CLOSE)
+        monkeypatch.setattr(handshakes, "has_whole_hello", lambda _: client.close())
+        client.send(HELLO)
+        await until_async(lambda: client.fileno() < 0)
+        await check_health(f"127.0.0.1:{number}", tls)
 
-    refusals, logged, target = [], [], f"127.0.0.1:{free_port()}"
-    monkeypatch.setattr(handshakes, "BUSY_CONNECTIONS", 0)
-    monkeypatch.setattr(handshakes, "TICK_S", 0.01)
-    monkeypatch.setattr(handshakes, "count_unanswered", refuse)
-    server, _ = grpc_server(folder, target, lambda *line: logged.append(line))
-    await server.start()
-    try:
-        await until_async(lambda: len(refusals) > 1)
-        tls = Credentials(certificates.folder_of(folder, Role.NODE, "a2"))
-        async with dial(target, tls) as channel:
-            await check_health(channel)
-    finally:
-        await server.stop(0)
-    assert [kind for kind, _ in logged] == ["handshakes"]
+
+async def test_untested_grpcio_accepts_connections_itself(tls, monkeypatch):
+    monkeypatch.setattr(grpc, "__version__", "9.0.0")
+    address = f"127.0.0.1:{free_port()}"
+    async with grpc_server(tls, address) as (_, logged):
+        await check_health(address, tls)
+    assert logged == ["handshakes"]
+
+
+async def test_port_in_use_is_refused(tls):
+    address = f"127.0.0.1:{free_port()}"
+    with pytest.raises(ListenError, match=address):
+        async with grpc_server(tls, address, address):
+            pass
