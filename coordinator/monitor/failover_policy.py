@@ -187,7 +187,7 @@ def failover_delay_ms(report: View, configuration: Configuration, switching: Swi
     if report.awaited:
         return max(STARTUP_GRACE_MS, switching.agree_ms)
     there = [node for node in report.nodes if node.site == configuration.active_site]
-    if any(node.reach is Reach.STALLS for node in there):
+    if any(node.reach is Reach.STALLS and _is_reachable(node) for node in there):
         stalled_ms, hung_ms = max(STALLED_MS, switching.agree_ms), HUNG_FACTOR * switching.agree_ms
         # A leader without followers looks the same while it evicts a partitioned standby.
         if len(configuration.active_set) > 1 and site_silence_ms(report, configuration) >= hung_ms:
@@ -216,5 +216,10 @@ def _reaches_standby(report: View, configuration: Configuration) -> bool:
 
 
 def _is_reachable(node: NodeObservation) -> bool:
-    """Whether the health probe reached the node, even if the node is stalled."""
-    return node.reach is not Reach.SILENT
+    """Whether the health probe reached the node, even if the node is stalled.
+
+    One that has only accepted connections for `STALLED_MS` is hung rather than busy. It must
+    neither delay the failover of its site, nor count as a standby that can take over.
+    """
+    is_hung = node.reason == NO_RESPONSE and node.for_ms >= STALLED_MS
+    return node.reach is not Reach.SILENT and not is_hung

@@ -31,6 +31,10 @@ _TRANSPORT_CODES: Final = frozenset(
 )
 """Status codes that gRPC generates locally when no node responds."""
 
+_CONNECT_TIMEOUTS: Final = ("timed out", "Endpoint closing")
+"""How gRPC says that it gave up connecting, the latter during a TLS handshake. It then fails
+every call at once, as it does after a refusal or a rejected certificate."""
+
 
 class ProbeChannel(Protocol):
     """A coordinator's connection to a node's payment port, real or simulated."""
@@ -38,7 +42,7 @@ class ProbeChannel(Protocol):
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
         """Probe the node with a payment inquiry for `key`, and classify the response.
 
-        The result is SILENT on timeout.
+        The result is SILENT without a response, and `TIMED_OUT` if connecting took too long.
         """
 
     async def accepts_connections(self, within_s: float) -> bool:
@@ -78,7 +82,9 @@ class GrpcProbeChannel:
         try:
             await call(request, timeout=within_s, metadata=(PROBE_HEADER,))
         except grpc.aio.AioRpcError as problem:
-            return classify_failure(problem.code(), _status_details(problem))
+            result = classify_failure(problem.code(), _status_details(problem))
+            gave_up = any(text in (problem.details() or "") for text in _CONNECT_TIMEOUTS)
+            return TIMED_OUT if result == UNREACHABLE and gave_up else result
         return ProbeResult(Reach.SERVES)
 
     async def accepts_connections(self, within_s: float) -> bool:
@@ -268,14 +274,15 @@ class Probe:
         self._spawn(self._inquire(path, number, response))
         await asyncio.wait({response}, timeout=self._deadline_s / 2)
         reachable = False
-        if not response.done():
+        if not response.done() or response.result() == TIMED_OUT:
             reachable, _ = await asyncio.gather(
                 path.channel.accepts_connections(self.connect_timeout_s),
                 asyncio.wait({response}, timeout=self._deadline_s / 2),
             )
         if response.done():
             path.timeouts = 0
-            return response.result()
+            result = response.result()
+            return UNRESPONSIVE if reachable and result.reach is Reach.SILENT else result
         response.cancel()
         path.timeouts += 1
         # If another path responded, this one is not probed until needed, so reconnect now.

@@ -100,6 +100,25 @@ def test_L1_no_failover_to_a_standby_site_that_cannot_elect_a_leader(silent, to)
     assert decision_for(*reports).to == to
 
 
+@pytest.mark.parametrize(
+    ("unresponsive", "for_ms", "to"),
+    [
+        (["a3"], STALLED_MS - 1, ""),
+        (["a3"], STALLED_MS, "b"),
+        (["b2", "b3"], STALLED_MS - 1, "b"),
+        (["b2", "b3"], STALLED_MS, ""),
+    ],
+)
+def test_node_that_has_long_only_accepted_connections_counts_as_lost(unresponsive, for_ms, to):
+    nodes = tuple(
+        replace(node, reach=Reach.STALLS, reason=NO_RESPONSE, for_ms=for_ms)
+        if node.node in unresponsive
+        else node
+        for node in lost("b").nodes
+    )
+    assert decision_for(*(replace(lost(place), nodes=nodes) for place in ("b", "witness"))).to == to
+
+
 def test_failover_is_decided_when_two_coordinators_agree() -> None:
     """If two coordinators report the active site as down, they decide to fail over to the other."""
     decision = decision_for(lost("b", 1400), lost("witness", 1300))

@@ -6,13 +6,14 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 import grpc
 import pytest
 import pytest_asyncio
 
 from coordinator.monitor.probe import LATE_S, UNREACHABLE, GrpcProbeChannel, Probe, classify_failure
-from coordinator.monitor.site_health import ProbeResult
+from coordinator.monitor.site_health import TIMED_OUT, UNRESPONSIVE, ProbeResult
 from coordinator.records import PROBE_KEY, Reach
 from node.api import errors
 from node.engine import (
@@ -28,7 +29,7 @@ from tests.coordinator.relay import Relay
 from tests.node.api.fake_engine import FakeEngine
 from tests.node.api.fake_server import served
 from tests.ports import free_port
-from tests.waiting import until_async
+from tests.waiting import LIMIT_S, until_async
 
 DEADLINE_MS = 400
 
@@ -122,6 +123,34 @@ async def test_health_probe_reports_a_node_silent_when_stopped_and_serving_after
             await until_async(lambda: serves(probe))
         assert (await probe.check()).reach is Reach.SILENT
     await probe.close()
+
+
+ANY_TLS = SimpleNamespace(version=1, channel=grpc.ssl_channel_credentials)
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("tls", [None, ANY_TLS], ids=["plain", "tls"])
+async def test_node_that_answers_no_handshake_stalls_until_its_port_closes(tls) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        channel = GrpcProbeChannel(f"127.0.0.1:{busy.getsockname()[1]}", tls)
+        assert await channel.inquire(PROBE_KEY, LIMIT_S) == TIMED_OUT
+        probe = Probe([channel], LONG_MS, ignore)
+        assert [await probe.check() for _ in range(6)] == [UNRESPONSIVE] * 6
+    assert (await probe.check()).reach is Reach.SILENT
+    await probe.close()
+
+
+@pytest.mark.parametrize("tls", [None, ANY_TLS], ids=["plain", "tls"])
+async def test_proxy_that_hangs_up_for_a_dead_node_is_silent(tls) -> None:
+    async with await asyncio.start_server(lambda _, out: out.close(), "127.0.0.1", 0) as proxy:
+        channel = GrpcProbeChannel(f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}", tls)
+        probe = Probe([channel], LONG_MS, ignore)
+
+        async def is_unreachable() -> bool:
+            return await probe.check() == UNREACHABLE
+
+        await until_async(is_unreachable)
+        await probe.close()
 
 
 async def test_health_probe_reconnects_after_repeated_timeouts(node: str) -> None:
