@@ -6,17 +6,22 @@ other nodes, while the handshake continues.
 
 gRPC redials a failed channel whether or not a call needs it. A channel that has not connected is
 therefore dropped once no attempt has needed it for `UNNEEDED_MS`. Connected ones stay.
+
+gRPC's backoff is short, so that a restarted node is found soon, and a refusal costs its host
+nothing. A port that accepts and closes does pay for each dial. Its channel is dropped at once, and
+attempts fail without a dial for a growing pause.
 """
 
 from __future__ import annotations
 
 import math
+import random
 import threading
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import grpc
 
@@ -31,6 +36,22 @@ CONNECT_WAIT_MS: Final = 1_000.0
 
 UNNEEDED_MS: Final = wire.CONNECT_TIMEOUT_MS
 """Long enough for the last attempt's handshake to end, since the next call may use it."""
+
+FIRST_PAUSE_MS: Final = 100.0
+MAX_PAUSE_MS: Final = 2_000.0
+_PAUSE_GROWTH: Final = 1.25
+"""A pause is then about a quarter of the outage so far, so it adds little to a failover."""
+
+_DROP_DELAY_MS: Final = 50.0
+"""Lets concurrent attempts get their own error, but ends a channel before gRPC redials."""
+
+
+class _Pause(NamedTuple):
+    """The backoff from an address that has hung up, and what its attempts return meanwhile."""
+
+    length_ms: float
+    until_ms: float
+    result: AttemptResult
 
 
 def monotonic_ms() -> float:
@@ -64,7 +85,8 @@ class BasePool:
         self._stopped_addresses: set[str] = set()
         self._kept_addresses: set[str] = set()
         self._wait_until_ms: dict[str, float] = {}  # by address, for channels that are connecting
-        self._needed_at_ms: dict[str, float] = {}  # the last attempt, until a sweep finds it ready
+        self._drop_at_ms: dict[str, float] = {}  # by address, until a sweep finds it ready
+        self._pauses: dict[str, _Pause] = {}
         self._sweep_timer: Any = None
         self._credentials: grpc.ChannelCredentials | None = None
         if tls:
@@ -87,8 +109,31 @@ class BasePool:
         self._discarded_addresses.add(address)
         self._stubs.pop(address, None)
         self._wait_until_ms.pop(address, None)
-        self._needed_at_ms.pop(address, None)
+        self._drop_at_ms.pop(address, None)
         return self._channels.pop(address, None)
+
+    def _on_result(self, address: str, result: AttemptResult) -> None:
+        """Stop the dials that an RPC's result shows to be useless."""
+        if result.is_hang_up and address not in self._kept_addresses:
+            self._pause_dialling(address, result)
+        elif self._pauses:
+            self._pauses.pop(address, None)
+        self._drop_stopped_nodes(address, result)
+
+    def _pause_dialling(self, address: str, result: AttemptResult) -> None:
+        """Begin the next pause for an address that has hung up, and have its channel dropped."""
+        now_ms = monotonic_ms()
+        with self._lock:
+            last = self._pauses.get(address)
+            if last is not None and now_ms < last.until_ms:
+                return  # a concurrent attempt has reported the same dial
+            length_ms = FIRST_PAUSE_MS
+            if last is not None and now_ms < last.until_ms + UNNEEDED_MS:
+                length_ms = min(MAX_PAUSE_MS, _PAUSE_GROWTH * last.length_ms)
+            until_ms = now_ms + length_ms * random.uniform(0.8, 1.2)
+            self._pauses[address] = _Pause(length_ms, until_ms, result)
+            self._drop_at_ms[address] = now_ms + _DROP_DELAY_MS
+        self._sweep()
 
     def _drop_stopped_nodes(self, address: str, result: AttemptResult) -> None:
         """Note a node that refuses connections, and drop its channel once another has answered.
@@ -126,22 +171,26 @@ class BasePool:
         """Return a channel's state, without making it connect."""
         raise NotImplementedError
 
-    def _prepare_send(self, address: str) -> bool:
-        """Note that an attempt needs `address`; return False if it must fail at once."""
+    def _prepare_send(self, address: str) -> AttemptResult | None:
+        """Note that an attempt needs `address`; return its result if it must fail at once."""
         now_ms = monotonic_ms()
         state = self._state(address)
+        pause = self._pauses.get(address)
+        if pause and now_ms < pause.until_ms and state is not grpc.ChannelConnectivity.READY:
+            return pause.result
         # A channel that has connected since the last sweep may be idle again at the next one, with
         # this attempt in flight: a node that stops gracefully finishes its calls.
-        may_be_swept = state is not grpc.ChannelConnectivity.READY or address in self._needed_at_ms
+        may_be_swept = state is not grpc.ChannelConnectivity.READY or address in self._drop_at_ms
         if may_be_swept and address not in self._kept_addresses:
-            self._needed_at_ms[address] = now_ms
+            self._drop_at_ms[address] = now_ms + UNNEEDED_MS
         if state is grpc.ChannelConnectivity.CONNECTING:
-            return now_ms < self._wait_until_ms.setdefault(address, now_ms + CONNECT_WAIT_MS)
-        if state is grpc.ChannelConnectivity.IDLE:  # this attempt starts the connection
+            if now_ms >= self._wait_until_ms.setdefault(address, now_ms + CONNECT_WAIT_MS):
+                return wire.still_connecting(address, was_started=False)
+        elif state is grpc.ChannelConnectivity.IDLE:  # this attempt starts the connection
             self._wait_until_ms[address] = now_ms + CONNECT_WAIT_MS
         else:  # connected, or gRPC itself fails attempts until it is
             self._wait_until_ms.pop(address, None)
-        return True
+        return None
 
     def _next_wait_end_ms(self, in_flight: Mapping[Any, Send]) -> float:
         """Return when to call `_cancel_unconnected`; infinity if no RPC waits for a connection."""
@@ -163,7 +212,7 @@ class BasePool:
 
     def _watch_unconnected(self) -> None:
         """After an attempt, make sure that the channels which it left unconnected are swept."""
-        if self._needed_at_ms and self._sweep_timer is None:
+        if self._drop_at_ms and self._sweep_timer is None:
             self._sweep()
 
     def _sweep(self) -> None:
@@ -173,14 +222,14 @@ class BasePool:
             if self.closed:
                 return
             now_ms = monotonic_ms()
-            for address, needed_at_ms in self._needed_at_ms.copy().items():
+            for address, drop_at_ms in self._drop_at_ms.copy().items():
                 if self._state(address) is grpc.ChannelConnectivity.READY:
-                    del self._needed_at_ms[address]
-                elif now_ms >= needed_at_ms + UNNEEDED_MS:
+                    del self._drop_at_ms[address]
+                elif now_ms >= drop_at_ms:
                     self._discard(address)
-            if self._needed_at_ms:
-                oldest_ms = min(self._needed_at_ms.copy().values())  # attempts take no lock
-                self._sweep_timer = self._schedule_sweep((oldest_ms + UNNEEDED_MS - now_ms) / 1000)
+            if self._drop_at_ms:
+                next_ms = min(self._drop_at_ms.copy().values())  # attempts take no lock
+                self._sweep_timer = self._schedule_sweep((next_ms - now_ms) / 1000)
 
     def _schedule_sweep(self, delay_s: float) -> Any:
         """Call `_sweep` after `delay_s`, and return a timer that has the method `cancel`."""

@@ -132,8 +132,7 @@ class ChannelPool(BasePool):
         send: Send | None = hedged.first
         try:
             while True:
-                if send is not None and not self._prepare_send(send.address):
-                    attempt = wire.still_connecting(send.address, was_started=False)
+                if send is not None and (attempt := self._prepare_send(send.address)):
                     self._drive_reconnect(send.address, attempt)
                     if result := hedged.on_result(send, attempt, call.now_ms()):
                         return result
@@ -184,7 +183,7 @@ class ChannelPool(BasePool):
         except grpc.FutureCancelledError:
             result = wire.still_connecting(address, was_started=True)
             self._drive_reconnect(address, result)
-        self._drop_stopped_nodes(address, result)
+        self._on_result(address, result)
         return result
 
     def close(self) -> None:
@@ -270,8 +269,7 @@ class AsyncChannelPool(BasePool):
         due: Send | None = hedged.first
         try:
             while True:
-                if due is not None and not self._prepare_send(due.address):
-                    attempt = wire.still_connecting(due.address, was_started=False)
+                if due is not None and (attempt := self._prepare_send(due.address)):
                     if result := hedged.on_result(due, attempt, call.now_ms()):
                         return result
                 elif due is not None:
@@ -285,7 +283,7 @@ class AsyncChannelPool(BasePool):
                         due = hedged.next_hedge(call.now_ms())
                     continue
                 attempt = await self._receive(in_flight[rpc].address, rpc)
-                self._drop_stopped_nodes(in_flight[rpc].address, attempt)
+                self._on_result(in_flight[rpc].address, attempt)
                 if result := hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms()):
                     return result
         except ValueError:

@@ -55,6 +55,8 @@ _STATE_DEPENDENT: Final = frozenset({"WRONG_STATE", "EXCEEDS_REMAINING", "AMOUNT
 _REFUSED_STREAM: Final = "RST_STREAM with error code 7"
 # gRPC fails a call with this text only while its channel has no connection, so nothing was sent.
 _NOT_CONNECTED: Final = "failed to connect to all addresses"
+# How gRPC reports a connection that the other side has accepted and then ended.
+_HUNG_UP: Final = ("Socket closed", "Connection reset", "Broken pipe", "End of TCP stream")
 # How newer and older releases of gRPC report a trusted certificate that lacks the expected name.
 _NAME_MISMATCH: Final = ("Hostname Verification Check failed", "is not in peer certificate")
 
@@ -143,6 +145,11 @@ class AttemptResult:
     def is_connection_refused(self) -> bool:
         """Whether the node's host refused to connect, so that a new channel would fail as fast."""
         return self.is_connect_failure and "Connection refused" in self.detail
+
+    @property
+    def is_hang_up(self) -> bool:
+        """Whether the port accepted and then closed, as a proxy without a backend does."""
+        return self.is_connect_failure and any(text in self.detail for text in _HUNG_UP)
 
     @property
     def is_name_mismatch(self) -> bool:

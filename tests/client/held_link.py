@@ -53,10 +53,13 @@ class HeldLink:
         self.released = asyncio.Event()
         self.connections = []
         self.closed_by_client = 0
+        self.hangs_up = False
 
     async def forward(self, reader, writer):
         self.connections.append(writer)
         with closing(writer), suppress(ConnectionError):
+            if self.hangs_up:
+                return
             held = await self._hold(reader)
             if held is None:
                 self.closed_by_client += 1

@@ -151,6 +151,47 @@ async def test_node_that_refuses_is_not_dialled_after_the_last_call(caller, monk
         await until_async(lambda: not caller.pool._channels)
 
 
+@pytest.mark.parametrize("uses_tls", [False, True])
+async def test_port_that_hangs_up_is_dialled_only_on_demand_and_ever_less_often(
+    caller, link, monkeypatch, uses_tls
+):
+    now_ms = base_pool.monotonic_ms()
+    monkeypatch.setattr(base_pool, "monotonic_ms", lambda: now_ms)
+    if uses_tls:
+        caller.pool.tls = "unused"
+        monkeypatch.setattr(wire, "credentials", lambda _: grpc.ssl_channel_credentials())
+    link.hangs_up = True
+    lengths_ms = []
+    for _ in range(16):
+        failure = await caller.attempt(link.address)
+        assert failure.is_hang_up, failure.detail
+        assert not failure.event.outcome_unknown
+        pause = caller.pool._pauses[link.address]
+        lengths_ms.append(pause.length_ms)
+        now_ms = pause.until_ms - 1
+        caller.pool._sweep()
+        assert (await caller.attempt(link.address)).detail == failure.detail
+        assert not caller.pool._channels
+        now_ms = pause.until_ms
+    assert lengths_ms == sorted(lengths_ms)
+    assert (lengths_ms[0], lengths_ms[-1]) == (base_pool.FIRST_PAUSE_MS, base_pool.MAX_PAUSE_MS)
+
+
+async def test_port_that_hung_up_is_used_again_once_it_works(caller, link):
+    link.hangs_up = True
+    assert (await caller.attempt(link.address)).is_connect_failure
+    await until_async(lambda: not caller.pool._channels)
+    link.hangs_up = False
+    link.released.set()
+    assert (await caller.call(link.address)).last.result is Result.READ
+    assert not caller.pool._pauses
+
+
+async def test_port_that_refuses_gets_no_pause(caller):
+    assert (await caller.attempt(*free_addresses(1))).is_connect_failure
+    assert not caller.pool._pauses
+
+
 async def test_sweep_keeps_a_dial_in_use_and_a_connection_that_came_late(
     caller, link, short_wait, monkeypatch
 ):
