@@ -44,9 +44,6 @@ _PAYMENT_INTERVAL_S: Final = 0.25
 _STATUS_INTERVAL_S: Final = 0.5
 _MIN_REDIALS_PER_S: Final = 200
 _REDIALS_PER_ADMISSION: Final = 2
-_CONNECTIONS_PER_CORE: Final = 200
-_IDLE_CORES: Final = 0.15
-_MIN_CONNECTIONS_PER_S: Final = 5
 
 
 class FleetPlan(msgspec.Struct, frozen=True):
@@ -75,16 +72,6 @@ class FleetRound(msgspec.Struct, frozen=True):
     leader_cpu_s: float
     client_cpu_s: float
     second_failover: bool
-
-
-def suggested_connection_rate(cores: float | None) -> int:
-    """Return how many new connections a second a node takes, with their first payments.
-
-    It is the rule of thumb in docs/overload.md#new-connections. None means a whole core or more.
-    """
-    if cores is None or cores >= 1 + _IDLE_CORES:
-        return _CONNECTIONS_PER_CORE
-    return max(_MIN_CONNECTIONS_PER_S, round(_CONNECTIONS_PER_CORE * (cores - _IDLE_CORES)))
 
 
 def measure(cluster: Cluster, plan: FleetPlan) -> FleetRound:

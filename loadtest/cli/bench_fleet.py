@@ -18,13 +18,15 @@ from deploy.inputs.tables.summary import count_of
 from deploy.local.open import Kind
 from deploy.topology import PLAIN, Firewall, Topology
 from loadtest.bench.clusters import cluster_target, enter_namespace
-from loadtest.bench.fleet import FleetPlan, FleetRound, measure, suggested_connection_rate
+from loadtest.bench.fleet import FleetPlan, FleetRound, measure
 from loadtest.bench.light_terminal import DIALLING
 from loadtest.bench.output import format_spread
 from loadtest.cli.machine_check import warn_if_busy
 
 _OTHER_FILES: Final = 256
 _SPARE_S: Final = 60.0
+_CPU_PER_TERMINAL_S: Final = 0.02
+"""For the default timeout: several times what a handshake and a first payment cost a leader."""
 
 _ROWS: Final = (
     ("paid", "terminals that paid", ",.0f"),
@@ -64,14 +66,15 @@ _ROWS: Final = (
     "--connection-rate",
     type=params.Integer(0, 100_000),
     metavar="PER_S",
-    help="New connections that each node's firewall admits; 0 for no limit. "
-    "Default: the topology's, or else 200, and fewer with --node-cpu.",
+    help="Add a firewall that admits this many new connections to each node; 0 for none. "
+    "Default: as in the topology.",
 )
 @click.option("--rounds", type=params.Integer(min=1), default=3, help="Failovers to measure.")
 @click.option(
     "--timeout",
     type=params.Duration(min_open=True),
-    help="How long the terminals may take to pay. Default: a minute more than that rate requires.",
+    help="How long the terminals may take to pay. "
+    "Default: a minute, and more for a larger fleet, a lower rate or less CPU.",
 )
 @json_option
 def bench_fleet(
@@ -97,13 +100,16 @@ def bench_fleet(
             f"{terminals:,} terminals need more open files than the limit of {file_limit:,}; "
             "raise `ulimit -Hn`, or lower --terminals"
         )
+    own_rate = topology.firewall.new_connections_per_s if topology.firewall else 0
     if connection_rate is None:
-        firewall = topology.firewall or Firewall(suggested_connection_rate(node_cpu))
-        connection_rate = firewall.new_connections_per_s
+        connection_rate = own_rate
+    firewall_note = _describe_firewall(connection_rate, own_rate)
     firewall_or_none = Firewall(connection_rate) if connection_rate else None
     topology = msgspec.structs.replace(topology, firewall=firewall_or_none)
     kind = Kind.NETNS if connection_rate else Kind.PROCESSES
-    admission_s = terminals / connection_rate if connection_rate else 0.0
+    admission_s = terminals * _CPU_PER_TERMINAL_S / min(node_cpu or 1.0, 1.0)
+    if connection_rate:
+        admission_s = terminals / connection_rate
     plan = FleetPlan(terminals, DIALLING[client], node_cpu, timeout or admission_s + _SPARE_S)
     log = partial(click.echo, err=True)
     results: list[FleetRound] = []
@@ -128,13 +134,22 @@ def bench_fleet(
             "connection_rate": connection_rate,
             "rounds": results,
         },
-        _conclude(results, plan, connection_rate),
+        f"{_conclude(results, plan, connection_rate)} {firewall_note}",
         f"\n{topology.cluster}, {client} client{limit}, {admitted}: "
         f"median (min to max) of {count_of(rounds, 'round')}",
         *_lines(results),
     )
     has_failed = any(each.paid < terminals or each.second_failover for each in results)
     sys.exit(1 if has_failed else 0)
+
+
+def _describe_firewall(rate: int, own_rate: int) -> str:
+    """Say whether the measured firewall was the topology's. A rate of 0 means none."""
+    if not rate:
+        return "The topology's firewall was removed." if own_rate else "No firewall was added."
+    if rate == own_rate:
+        return f"No firewall was added; the topology's admits {rate:,} connections/s."
+    return f"A firewall of {rate:,} connections/s was added."
 
 
 def _conclude(results: Sequence[FleetRound], plan: FleetPlan, connection_rate: int) -> str:

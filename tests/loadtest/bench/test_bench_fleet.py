@@ -15,22 +15,14 @@ from deploy.state import PROJECT
 from loadtest.bench import clusters
 from loadtest.bench.fleet import FleetPlan
 from loadtest.bench.light_terminal import Dialling, LightTerminal, RedialPacer
-from loadtest.cli.bench_fleet import _conclude, bench_fleet
+from loadtest.cli.bench_fleet import _conclude, _describe_firewall, bench_fleet
 from loadtest.stress.closed_loop import requests
 from tests.waiting import until_async
 
 
 def run(tmp_path, monkeypatch, options):
     monkeypatch.setattr(clusters, "STATE", tmp_path)
-    arguments = [
-        "-t",
-        "one-site-3node",
-        "--rounds",
-        "1",
-        "--connection-rate",
-        "0",
-        *options.split(),
-    ]
+    arguments = ["-t", "one-site-3node", "--rounds", "1", *options.split()]
     result = CliRunner().invoke(bench_fleet, arguments, catch_exceptions=False)
     assert not list((tmp_path / "runs").iterdir())
     return result
@@ -73,6 +65,20 @@ def test_rate_is_not_blamed_for_a_timeout_that_it_cannot_meet(
     assert advice in _conclude([result], plan, rate)
 
 
+@pytest.mark.parametrize(
+    ("rate", "own_rate", "fact"),
+    [
+        (0, 0, "No firewall was added"),
+        (50, 50, "the topology's admits 50"),
+        (50, 0, "50 connections/s was added"),
+        (50, 200, "50 connections/s was added"),
+        (0, 200, "removed"),
+    ],
+)
+def test_result_says_whose_firewall_was_measured(rate, own_rate, fact):
+    assert fact in _describe_firewall(rate, own_rate)
+
+
 def test_topology_without_a_leader_to_kill_is_refused():
     result = CliRunner().invoke(bench_fleet, ["-t", "postgres-3node"])
     assert result.exit_code == 2
@@ -84,10 +90,18 @@ def test_small_fleet_pays_at_the_new_leader(tmp_path, monkeypatch):
     result = run(tmp_path, monkeypatch, "--terminals 20 --json")
     assert result.exit_code == 0, result.output
     (measured,) = json.loads(result.stdout)["rounds"]
+    assert json.loads(result.stdout)["connection_rate"] == 0
     assert measured["paid"] == 20
     assert 0 < measured["half_paid_s"] <= measured["all_paid_s"]
     assert 1 <= measured["handshakes_per_terminal"] <= measured["dials_per_terminal"]
     assert measured["leader_memory_mib"] > 0
+
+
+@pytest.mark.soak
+def test_default_cluster_takes_a_large_fleet_without_a_firewall(tmp_path, monkeypatch):
+    options = "-t renewed-3node --terminals 1500"
+    result = run(tmp_path, monkeypatch, options)
+    assert result.exit_code == 0, result.output
 
 
 def test_refused_terminals_take_turns_only_while_there_are_too_many():
@@ -110,4 +124,5 @@ def test_fleet_that_has_not_paid_in_time_fails(tmp_path, monkeypatch):
     result = run(tmp_path, monkeypatch, "--terminals 300 --node-cpu 0.25 --timeout 0.01")
     assert result.exit_code == 1
     assert result.stdout.startswith("The new leader did not take 300 terminals: not all had paid")
+    assert "No firewall was added" in result.stdout.splitlines()[0]
     assert "not reached in 1 of 1 rounds" in result.stdout
