@@ -14,7 +14,6 @@ from coordinator.election.messages import (
     ElectionEvent,
     Resign,
 )
-from coordinator.etcd.superseded import is_copied
 from coordinator.keyvalue import (
     Changed,
     Delete,
@@ -27,6 +26,7 @@ from coordinator.keyvalue import (
     Unchanged,
 )
 from coordinator.records import Keys, LeaderRecord
+from coordinator.superseded import is_copied
 
 # --- Requests ---------------------------------------------------------------------------------
 

@@ -24,7 +24,6 @@ from coordinator.etcd.credentials import EtcdCredentials
 from coordinator.etcd.endpoints import STALE_LOGIN, MemberSelector, describe_error, to_request_error
 from coordinator.etcd.external import ExternalEtcd
 from coordinator.etcd.member import Member, RenewalStream, WatchStream
-from coordinator.etcd.superseded import is_superseded
 from coordinator.etcd.version import VERSION_MIN, is_supported_version
 from coordinator.keyvalue import (
     Delete,
@@ -41,6 +40,7 @@ from coordinator.keyvalue import (
     Unchanged,
     UnsupportedVersion,
 )
+from coordinator.superseded import is_superseded
 from coordinator.tls.connections import ClientCredentials
 
 HEALTH_KEY: Final = "/kessai"

@@ -16,7 +16,6 @@ import msgspec
 
 from coordinator.configuration import Configuration
 from coordinator.election.transactions import state_from_outcome
-from coordinator.etcd.superseded import is_superseded
 from coordinator.event_log import read_events, write_event
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
 from coordinator.records import (
@@ -29,6 +28,7 @@ from coordinator.records import (
     PauseRecord,
     ReportRecord,
 )
+from coordinator.superseded import is_superseded
 from coordinator.tls.identity import Role
 from deploy.clusters import etcd_client, etcd_health
 from deploy.clusters.database import DatabaseStatus, Members, poll_members

@@ -2,7 +2,7 @@
 
 Nothing here can stop the other site: with the witness, it is a majority of the earlier etcd. The
 command therefore refuses while anything there answers, and has the operator confirm that it is off.
-`coordinator.etcd.superseded` keeps it from serving again once it can reach this site.
+`coordinator.superseded` keeps it from serving again once it can reach this site.
 """
 
 from __future__ import annotations

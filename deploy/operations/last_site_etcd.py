@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Final
 
 from coordinator.etcd.admin import EtcdAdmin
-from coordinator.etcd.superseded import REVISION_JUMP, is_superseded
 from coordinator.keyvalue import Delete, EtcdRequestError, Put
 from coordinator.records import Keys, LeftOutRecord
 from coordinator.runtime.atomic_files import write_atomically
 from coordinator.runtime.installation import doc_path
+from coordinator.superseded import REVISION_JUMP, is_superseded
 from coordinator.tls.identity import CertificateError
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.cluster_status import with_etcd

@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from coordinator.etcd.superseded import is_superseded
 from coordinator.keyvalue import Delete, Put
 from coordinator.records import Keys, LastSiteRecord
+from coordinator.superseded import is_superseded
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import highest_epoch, record_event, with_etcd
 from deploy.clusters.interface import Cluster

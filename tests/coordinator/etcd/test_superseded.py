@@ -6,7 +6,7 @@ from contextlib import aclosing
 
 import pytest
 
-from coordinator.etcd import superseded
+from coordinator import superseded
 from coordinator.etcd.client import EtcdClient
 from coordinator.keyvalue import Unavailable
 from tests.etcd_cluster import EtcdCluster, post

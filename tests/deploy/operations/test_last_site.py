@@ -9,9 +9,9 @@ import pytest
 
 from coordinator.configuration import ReplicaId, SwitchRefused
 from coordinator.election.transactions import input_from_change, state_from_listing
-from coordinator.etcd.superseded import REVISION_JUMP
 from coordinator.keyvalue import Changed, KeyValue, Listing
 from coordinator.records import Keys, LastSiteRecord
+from coordinator.superseded import REVISION_JUMP
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
-from coordinator.etcd.superseded import REVISION_JUMP
 from coordinator.records import LastSiteRecord
+from coordinator.superseded import REVISION_JUMP
 from deploy.cli import view
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.etcd_health import Health

@@ -13,8 +13,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from coordinator import superseded
 from coordinator.election.cold_start import RESUME_EVENT
-from coordinator.etcd import superseded
 from coordinator.event_log import write_event
 from coordinator.keyvalue import Unavailable
 from coordinator.monitor.settings import Mode, Switching

@@ -6,8 +6,8 @@ from contextlib import closing, nullcontext, suppress
 
 import pytest
 
+from coordinator import superseded
 from coordinator.election import transactions
-from coordinator.etcd import superseded
 from loadtest.checkers import Verdict, run_checkers
 from loadtest.checkers.double_effect import reissued_references
 from loadtest.simulator.checks import final_checks
