@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from node.api.handshake_window import HandshakeWindow
-from node.api.port_sockets import BACKLOG, has_whole_hello, open_listeners
+from node.api.port_sockets import BACKLOG, has_whole_hello, open_listeners, renumber
 
 CHECK_S: Final = 0.005
 """How often to look for answered handshakes, which gRPC does not report."""
@@ -159,6 +159,7 @@ class HandshakeQueue:
         for _ in range(NARROW_BACKLOG // 2 if self.is_narrow else _SOCKETS_PER_TURN):
             try:
                 accepted, peer = listener.accept()
+                accepted = renumber(accepted)
                 self._epoll.register(accepted, select.EPOLLIN | _HAS_LEFT | select.EPOLLET)
             except (BlockingIOError, ConnectionError):
                 break

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import socket
 import struct
 from contextlib import suppress
@@ -13,6 +15,7 @@ PEER_TIMEOUT_MS: Final = 10_000
 """A connection ends when its client has acknowledged nothing for this long."""
 
 BACKLOG: Final = 65_535  # Linux lowers it to net.core.somaxconn
+_FIRST_CONNECTION_FILE: Final = 2048  # above all other files of a node
 _ESTABLISHED: Final = 1
 _TCP_INFO: Final = struct.Struct("=B151xII")  # tcpi_state, tcpi_data_segs_in, tcpi_data_segs_out
 _TLS_RECORD: Final = struct.Struct(">3xH")  # the length of what follows
@@ -44,6 +47,21 @@ def open_listeners(address: str) -> list[socket.socket]:
     if not listeners:
         raise OSError(f"cannot bind {address}")
     return listeners
+
+
+def renumber(connection: socket.socket) -> socket.socket:
+    """Move a connection to a file descriptor that no other thread will get, if one is free.
+
+    gRPC closes the descriptor twice if the client resets during the hand-over. Linux reuses the
+    lowest number first, so the second close could hit a file that another thread has just opened.
+    """
+    lowest = min(_FIRST_CONNECTION_FILE, os.sysconf("SC_OPEN_MAX") // 2)
+    try:
+        descriptor = fcntl.fcntl(connection, fcntl.F_DUPFD_CLOEXEC, lowest)
+    except OSError:
+        return connection
+    with connection:
+        return socket.socket(connection.family, connection.type, connection.proto, descriptor)
 
 
 def has_whole_hello(connection: socket.socket) -> bool:

@@ -2,9 +2,11 @@
 
 import asyncio
 import errno
+import os
+import resource
 import socket
 import struct
-from contextlib import ExitStack, asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 
 import grpc
 import pytest
@@ -287,6 +289,42 @@ async def test_grpc_survives_a_reset_just_before_it_gets_the_connection(tls, mon
         client.send(HELLO)
         await until_async(lambda: client.fileno() < 0)
         await check_health(f"127.0.0.1:{number}", tls)
+
+
+def is_open(inode):
+    for descriptor in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{descriptor}") == f"socket:[{inode}]":
+                return True
+    return False
+
+
+async def test_reset_just_before_the_hand_over_leaks_no_file(tls, monkeypatch):
+    number = free_port()
+    inodes = []
+
+    def reset(connection):
+        inodes.append(os.fstat(connection.fileno()).st_ino)
+        client.close()
+
+    monkeypatch.setattr(handshakes, "has_whole_hello", reset)
+    async with grpc_server(tls, f"127.0.0.1:{number}"):
+        client = socket.create_connection(("127.0.0.1", number), LIMIT_S)
+        client.setsockopt(*RESET_ON_CLOSE)
+        client.send(HELLO)
+        await until_async(lambda: inodes)
+    assert not is_open(inodes[0])
+
+
+async def test_no_other_file_gets_the_number_of_a_connection_that_grpc_has_closed(port):
+    """gRPC closes that number twice if the client resets during the hand-over."""
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))  # as a node does
+    await port.fill()
+    number = port.started[0].fileno()
+    port.started[0].close()
+    with ExitStack() as stack:
+        assert number not in [stack.enter_context(socket.socket()).fileno() for _ in range(50)]
 
 
 async def test_untested_grpcio_accepts_connections_itself(tls, monkeypatch):
