@@ -16,6 +16,7 @@ from coordinator.keyvalue import (
     Unavailable,
     UnsupportedVersion,
 )
+from coordinator.runtime.addresses import is_numeric
 from coordinator.tls.connections import ClientCredentials, accepts_connections, dial
 from kessai_wire.keepalive import keepalive_options
 
@@ -75,8 +76,9 @@ class Member:
             async with asyncio.timeout(within_s):
                 # Once asked, gRPC dials until it succeeds. At the end of a partition, every
                 # process would then make a handshake with every address, and use only one.
+                # A name is left to gRPC, which keeps its addresses while DNS is down.
                 is_idle = self.channel.get_state() is grpc.ChannelConnectivity.IDLE
-                was_lost = is_idle and self.checked
+                was_lost = is_idle and self.checked and is_numeric(self.endpoint)
                 if was_lost and not await accepts_connections(self.endpoint, within_s):
                     return False
                 state = self.channel.get_state(try_to_connect=True)

@@ -15,6 +15,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from coordinator.monitor.site_health import TIMED_OUT, UNRESPONSIVE, ProbeResult
 from coordinator.records import LEADER_SILENT_KEY, PROBE_HEADER, PROBE_KEY, Reach
+from coordinator.runtime.addresses import is_numeric
 from coordinator.tls.connections import Credentials, accepts_connections, dial
 from kessai_wire import settlement_pb2
 
@@ -39,6 +40,9 @@ every call at once, as it does after a refusal or a rejected certificate."""
 class ProbeChannel(Protocol):
     """A coordinator's connection to a node's payment port, real or simulated."""
 
+    needs_lookup: bool
+    """Whether a bare connection depends on DNS, so that its failure proves no absence."""
+
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
         """Probe the node with a payment inquiry for `key`, and classify the response.
 
@@ -59,6 +63,7 @@ class GrpcProbeChannel:
     """Sends health probes over gRPC to the node at `endpoint` (`host:port`)."""
 
     def __init__(self, endpoint: str, tls: Credentials | None = None) -> None:
+        self.needs_lookup = not is_numeric(endpoint)
         self._endpoint = endpoint
         self._tls = tls
         self._open()
@@ -151,10 +156,11 @@ _CONNECT_INTERVAL_S: Final = 0.05
 _STUCK: Final = 4
 """Consecutive timeouts before reconnecting. TCP can take many seconds to retry a restored path."""
 
-_ABSENT: Final = 2
+_ABSENT: Final = _STUCK
 """Silent checks after which a node is sought with bare TCP connections, one path at a time.
 
 gRPC would keep dialling every path, so a returning site would meet all those handshakes at once.
+Seeking closes the connections, so it must not begin while a busy node may still answer late.
 """
 
 _LATE: Final = 4
@@ -226,7 +232,8 @@ class Probe:
         With `all_paths`, the other paths are tried at once instead of after a delay.
         """
         self._last_sent += 1
-        if self._silent_checks >= _ABSENT:
+        needs_lookup = any(channel.needs_lookup for channel in self.channels)
+        if self._silent_checks >= _ABSENT and not needs_lookup:
             return await self._seek()
         self._is_dialling = True
         first = self._in_use

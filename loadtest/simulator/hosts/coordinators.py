@@ -83,6 +83,8 @@ class SimCoordinator(RestartableHost):
 class SimProbeChannel:
     """A simulated connection over which a coordinator probes one node."""
 
+    needs_lookup = False
+
     def __init__(self, sim: ClusterContext, caller: str, node: str) -> None:
         self._sim = sim
         self._caller = caller

@@ -26,6 +26,7 @@ from node.engine import (
     StorageDown,
 )
 from tests.coordinator.relay import Relay
+from tests.node.acquirers.front_harness import in_virtual_time
 from tests.node.api.fake_engine import FakeEngine
 from tests.node.api.fake_server import served
 from tests.ports import free_port
@@ -193,6 +194,7 @@ class FakeChannel:
     asked: list[str] = field(default_factory=list)
     renewed: int = 0
     closed: bool = False
+    needs_lookup: bool = False
     _waiting: list[asyncio.Future[ProbeResult]] = field(default_factory=list)
 
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
@@ -260,13 +262,13 @@ async def test_absent_node_is_dialled_on_one_path_once_it_accepts_connections(wa
         channel.answer = UNREACHABLE
         channel.there = False
     assert [await ways.ask() for _ in range(5)] == [UNREACHABLE] * 5
-    assert [(len(channel.asked), channel.renewed) for channel in channels] == [(2, 1)] * 2
+    assert [(len(channel.asked), channel.renewed) for channel in channels] == [(4, 1)] * 2
 
     for channel in channels if is_first_back else channels[1:]:
         channel.answer = SERVES
         channel.there = True
     assert await ways.probe.check(all_paths=True) == SERVES
-    assert [len(channel.asked) for channel in channels] == ([3, 2] if is_first_back else [2, 3])
+    assert [len(channel.asked) for channel in channels] == ([5, 4] if is_first_back else [4, 5])
 
     ways.first.there = ways.second.there = False
     assert await ways.ask() == SERVES, "a node that has answered needs no new connection"
@@ -389,3 +391,37 @@ async def test_late_follower_response_raises_the_probes_latency_estimate_up_to_a
     ways.second.speak(ELSEWHERE)
     await until_async(lambda: ways.late)
     assert ways.probe.recent_latency_s == pytest.approx(SHORT_MS / 2000)
+
+
+@in_virtual_time
+async def test_slow_leader_whose_port_is_full_keeps_its_connection():
+    """A narrowed port drops SYNs, so a connection that the probe closes is hard to replace."""
+
+    class SlowChannel(FakeChannel):
+        async def inquire(self, key, within_s):
+            await asyncio.sleep(2.5 * DEADLINE_MS / 1000)
+            return UNREACHABLE if self.renewed else SERVES
+
+    probe = Probe([SlowChannel()], DEADLINE_MS, ignore)
+    results = [await probe.check() for _ in range(10)]
+    await probe.close()
+    assert results[-1] == SERVES
+
+
+async def test_restarted_node_is_found_although_looking_up_its_name_is_slow(engine, monkeypatch):
+    """gRPC keeps the addresses of a name, and allows a lookup far longer than a probe."""
+    loop = asyncio.get_running_loop()
+    look_up = loop.getaddrinfo
+
+    async def look_up_slowly(*arguments, **options):
+        await asyncio.sleep(DEADLINE_MS / 1000)
+        return await look_up(*arguments, **options)
+
+    port = free_port()
+    probe = Probe([GrpcProbeChannel(f"localhost:{port}")], DEADLINE_MS, ignore)
+    for _ in range(5):
+        assert (await probe.check()).reach is Reach.SILENT
+    monkeypatch.setattr(loop, "getaddrinfo", look_up_slowly)
+    async with served(engine, address=f"127.0.0.1:{port}"):
+        await until_async(lambda: serves(probe))
+    await probe.close()
