@@ -65,6 +65,7 @@ class LinkMeter:
         self._started_at = now
         self._replied_at = now
         self._is_connected = False
+        self._was_reachable = False
         self._round_trips: deque[tuple[float, float]] = deque()
         self._samples: deque[tuple[float, Segments]] = deque()
         self._totals: Segments | None = None
@@ -72,6 +73,16 @@ class LinkMeter:
     def mark_connected(self, now: float) -> None:
         """Record a completed handshake. The new connection has its own counters."""
         self._is_connected, self._replied_at, self._totals = True, now, None
+        self._was_reachable = False
+
+    def mark_reachable(self) -> None:
+        """Report "connecting" until the deferred handshake ends.
+
+        Only once in an outage: a path that accepts connections but carries no data has failed.
+        """
+        if not self._was_reachable:
+            self._was_reachable = True
+            self.failure = "connecting"
 
     def mark_disconnected(self) -> None:
         """Record the end of the connection."""

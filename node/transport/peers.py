@@ -41,7 +41,7 @@ from node.transport.handshake import (
     wire_format_error,
 )
 from node.transport.link_meter import PROBE_INTERVAL_MS, LinkMeter, Segments, read_segments
-from node.transport.paths import PathSelector
+from node.transport.paths import SWITCH_MARGIN_MS, PathSelector
 
 PATH_CHECK_S: Final = 0.05
 
@@ -105,7 +105,7 @@ class PeerLink:
         self._now_s = now_s
         self._log_limiter = LogRateLimiter(now_s)
         self.needed = asyncio.Event()
-        """Set from when a message is dropped for lack of a connection, until there is one."""
+        """Set from when a message finds no connection that responds, until there is one."""
         self.paths = PathSelector(len(addresses))
         self.meters = tuple(LinkMeter(self._now_ms()) for _ in addresses)
         self._connections = tuple(
@@ -133,7 +133,11 @@ class PeerLink:
         if not self.connected and not isinstance(message, HealthReport):
             self.needed.set()
         if len(self._connections) > 1:
-            self._used = self._connections[self.paths.choose(self._now_ms())]
+            now = self._now_ms()
+            number = self.paths.choose(now)
+            if self.paths.ping_age_ms(number, now) > SWITCH_MARGIN_MS:
+                self.needed.set()
+            self._used = self._connections[number]
             self._start_path_checks()
         self._used.send(message)
 
@@ -186,6 +190,7 @@ class PeerLink:
 
     def on_ping_reply(self, number: int) -> None:
         """Record a ping reply on path `number`."""
+        self.needed.clear()
         now = self._now_ms()
         if (took_ms := self.paths.record_ping_reply(number, now)) is not None:
             self.meters[number].record_round_trip(took_ms, now)
@@ -332,6 +337,7 @@ class Connection(asyncio.Protocol):
                 asyncio.Protocol, *split_address(self.address)
             )
         transport.close()
+        self._link.meters[self._number].mark_reachable()
         if self._number:
             await asyncio.sleep(STANDBY_PATH_S)
         await wait_for_event(self._link.needed, random.uniform(*DEFERRAL_S))

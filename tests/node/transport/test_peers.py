@@ -652,3 +652,46 @@ async def test_handshakes_after_a_partition_wait_unless_a_message_needs_one(
     await asyncio.sleep(max(DEFERRAL_S))
     assert handshakes == back
     await link.stop()
+
+
+@asynccontextmanager
+async def link_after_a_partition(monkeypatch):
+    """Yield a link with two paths, whose peer returned 3 s ago and answers no ping."""
+    loop = asyncio.get_running_loop()
+    repaired_at_s = loop.time() + 10
+
+    async def connect(factory, host, port, ssl=None):
+        if loop.time() < repaired_at_s:
+            raise TimeoutError
+        protocol = factory()
+        if isinstance(protocol, Connection):
+            protocol.connection_made(Mock(get_write_buffer_size=lambda: 0))
+            protocol.data_received(PREFACE + ANSWER.encode(Welcome("a2", "disk-a2")))
+        return Mock(), protocol
+
+    monkeypatch.setattr(loop, "create_connection", connect)
+    monkeypatch.setattr("node.transport.peers.random.uniform", min)
+    addresses = ("127.0.0.1:1", "127.0.0.1:2")
+    link = PeerLink("a2", addresses, lambda: A1, lambda node: None, now_s=loop.time)
+    link.start()
+    link.send(Ack(1, 1, 1))
+    await asyncio.sleep(13)
+    try:
+        yield link
+    finally:
+        await link.stop()
+
+
+@in_virtual_time
+async def test_path_whose_handshake_is_deferred_is_not_reported_as_failed(monkeypatch):
+    async with link_after_a_partition(monkeypatch) as link:
+        assert [status.state for status in link.statuses()] == ["up", "connecting"]
+
+
+@in_virtual_time
+async def test_switch_that_fails_soon_after_a_repair_is_bypassed(monkeypatch):
+    async with link_after_a_partition(monkeypatch) as link:
+        for _ in range(10):
+            link.send(Ack(1, 1, 1))
+            await asyncio.sleep(0.05)
+        assert link.address == "127.0.0.1:2"
