@@ -74,8 +74,7 @@ class SlowSiteDetector:
         self._limit_ms = limit_ms
         self._syncs = Window(_INTERVALS, _INTERVAL_MS, median_low)
         self._slow_syncs = Window(_INTERVALS, _INTERVAL_MS, median_low)
-        # Three intervals, so that neither one lucky fsync nor a takeover's writes set `usual_ms`.
-        self._active_syncs = Window(3, _INTERVAL_MS / 2, median_low)
+        self._active_syncs = Window(8, 190.0, median_low)
         self._received: dict[str, tuple[StorageReport, float]] = {}
         self._running: dict[str, StorageReport] = {}  # empty unless the sites are being compared
         self._compared_since = 0.0
@@ -145,7 +144,8 @@ class SlowSiteDetector:
             self.usual_ms = math.inf
             self._standby_ms = self._syncs.sustained
         self._is_active = is_active
-        if is_active and self._active_syncs.sustained:  # the window is full
+        # Three intervals, so that neither one lucky fsync nor a takeover's writes set `usual_ms`.
+        if is_active and self._active_syncs.intervals >= 3:
             recent_ms = self._active_syncs.peak or math.inf
             if RATIO * recent_ms > self._standby_ms:  # a quiet spell, and not a repair
                 recent_ms = max(recent_ms, self._standby_ms)

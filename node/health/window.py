@@ -42,6 +42,11 @@ class Window:
         self._samples.clear()
 
     @property
+    def intervals(self) -> int:
+        """How many intervals the window holds so far."""
+        return len(self._values)
+
+    @property
     def sustained(self) -> float:
         """Return the level that nearly all measurements in the window reach; 0 until it is full.
 
