@@ -27,7 +27,7 @@ CI_SHARD: Final = 1
 _IN_ORDER: Final = (
     Shard(
         "CI's selection",
-        ("compatibility/", "coordinator/", "loadtest/simulator/", "node/"),
+        ("compatibility/", "coordinator/", "loadtest/simulator/(?!.*_in_200_seeds)", "node/"),
         is_parallel=True,
     ),
     Shard(
@@ -41,6 +41,7 @@ _IN_ORDER: Final = (
             "loadtest/(availability|checkers|model|reports)/",
             "loadtest/load/test_(plain_rows|traffic_files)",
             "loadtest/mutants/test_acquirers",
+            "loadtest/simulator/",
         ),
         is_parallel=True,
     ),
@@ -51,6 +52,7 @@ _IN_ORDER: Final = (
             "deploy/backup/test_(archive_slips|s3|service|verification)",
             "deploy/(cli|sales|tls|topology)/",
             "deploy/merchants/test_(engines|status_page)",
+            "deploy/operations/test_last_site_interrupted",
             "loadtest/load/test_(endings|load_results|scenario)",
             "test_(iso8583_peer|node_example|stock_clients)",
         ),

@@ -64,13 +64,13 @@ def check_seed(seed: int) -> None:
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize("seed", [0, 4, 32])
+@pytest.mark.parametrize("seed", range(len(CASES)))
 def test_X7_returning_site_never_commits_and_every_lost_payment_is_listed(seed):
     check_seed(seed)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(200))
+@pytest.mark.parametrize("seed", range(len(CASES), len(CASES) + 200))
 def test_X7_returning_site_never_commits_in_200_seeds(seed):
     check_seed(seed)
 
