@@ -181,8 +181,8 @@ def test_H4_switchover_to_a_slow_standby_stands_until_it_gets_worse():
 @pytest.mark.parametrize("is_idle", [False, True])
 @pytest.mark.parametrize("fsync_ms", [1, 50, 200])
 def test_H4_standby_of_any_steady_speed_stays_in_sync_through_every_move(fsync_ms, is_idle):
-    # Under load, an Ack can wait for four fsyncs. The next test keeps the default timeout.
-    timings = {"eviction_ms": 1000} if fsync_ms == 200 and not is_idle else {}
+    # An Ack can wait for four fsyncs. The next test keeps the default timeouts, which are shorter.
+    timings = {"eviction_ms": 1000, "handover_ms": 1000} if fsync_ms == 200 else {}
     with running(TWO_SITES, 3, **timings) as run:
         cluster = run.cluster
 
@@ -211,9 +211,13 @@ def test_H4_standby_of_any_steady_speed_stays_in_sync_through_every_move(fsync_m
 
 
 @soak
-def test_standby_that_misses_the_eviction_timeout_under_load_is_back_when_the_load_ends():
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_standby_that_sometimes_misses_the_eviction_timeout_always_returns(is_idle):
     with running(TWO_SITES, 3) as run:
         cluster = run.cluster
+        if is_idle:
+            for terminal in run.world.terminals:
+                terminal.stop()
         slow_down(run, "b", 200)
         cluster.kill(cluster.topology.at("a"))
         assert cluster.wait(lambda: run.leader, 20, 0.5)
@@ -222,10 +226,12 @@ def test_standby_that_misses_the_eviction_timeout_under_load_is_back_when_the_lo
         assert (run.leader.site, run.leader.mode) == ("b", "in sync")
         for site, seconds in (("a", 10), ("b", 45)):
             before = run.leader
-            has_started = cluster.switch_site(before.node, site).started
+            cluster.switch_site(before.node, site)
             cluster.sleep(seconds)
-            assert run.leader.site == (site if has_started else before.site)
+            # It stands, or was refused: at once, or after `handover_ms` without a change of leader.
+            assert run.leader.site == site or run.leader.epoch == before.epoch
             assert not run.leader.slow_site_failed
+            assert cluster.wait(lambda: len(run.leader.standby_in_sync) >= 2, 40, 0.5)
         for terminal in run.world.terminals:
             terminal.stop()
         assert cluster.wait(lambda: len(run.leader.in_sync_nodes) == 6, 40, 1)
