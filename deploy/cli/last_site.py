@@ -69,7 +69,7 @@ def explaining_lost_quorum(topology: Topology, to: str) -> Iterator[None]:
 
 @click.command()
 @topology_option
-@click.option("--confirm", metavar="SITE", help="For scripts: this site has not taken over.")
+@click.option("--confirm", metavar="SITE", help="For scripts: the name of the other site.")
 @json_option
 def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
     """Let a restarted site serve although it has not heard from the other.
@@ -88,7 +88,7 @@ def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
             f"If you are sure that nobody has, type its name ({other})"
         )
         if (confirm or click.prompt(question, err=as_json)).strip() != other:
-            raise SwitchRefused(f"not confirmed that site {other} has not taken over")
+            raise SwitchRefused(f"not confirmed: if site {other} has not taken over, give its name")
         record_event(topology, operator(), site, RESUME_EVENT, f"site {other} has not taken over")
     print_result(as_json, {"changed": True}, f"site {site} no longer waits: see `kessai status`")
 

@@ -144,7 +144,7 @@ def describe_fencing(status: ClusterStatus, to: str, other: str) -> str:
     installed = [decode_installed(each) for each in status.installed.values()]
     risk = f"Kessai cannot fence site {other}: if it still runs, both sites approve payments"
     if installed and all(each and each.wait_for_other_site for each in installed):
-        return f"{risk}. `wait_for_other_site` is on, so it approves none after a restart"
+        return f"{risk}. `wait_for_other_site` is on, so it waits once all its nodes restart"
     return (
         f"{risk}. `wait_for_other_site` is OFF, so they also do if it starts together with the "
         f"witness while it cannot reach site {to}: keep it off until it can"
@@ -234,7 +234,9 @@ class LastSiteTakeover:
         """Make the site active in an etcd of its own, and return the end of its log."""
         topology = self.cluster.topology
         endpoints = {each.node: topology.control_endpoints[each.node] for each in nodes}
-        self.report(f"restarting {member.name} as the only member of etcd")
+        self.report(
+            f"restarting {member.name} as the only member of etcd; if interrupted, run this again"
+        )
         last_site_etcd.restart_alone(self.cluster, member, self.etcdutl, self.work)
         left_out = [each.name for each in topology.etcd if each != member]
         last_site_etcd.record_left_out(topology, left_out)

@@ -176,6 +176,8 @@ def _availability_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             # No word of a restore: nodes also restart when their disks fill. `up` can tell.
             reasons = ["no node is reachable; `kessai up` starts them, or says why it cannot"]
         text = "; ".join(reasons) or "no leader is serving"
+        if cluster.waiting_site:
+            text = f"site {cluster.waiting_site} has restarted, and waits for the other site"
         if hidden := ", ".join(sorted(hidden_leaders(cluster))):
             text = (
                 f"this host cannot reach {hidden}, which a coordinator saw serving within 5 s; if "

@@ -333,6 +333,8 @@ def _find_switch_obstacles(situation: Situation) -> list[Obstacle]:
         found.append(Obstacle.NO_STANDBY)
     elif not situation.running(standby):
         found.append(Obstacle.STANDBY_DOWN)
+    elif situation.is_assumed and found:
+        return found  # only etcd can tell whether the standby is in sync
     elif switch_refusal(situation.configuration, standby):
         # Even a site that is wholly in sync may be too small for `copies_min`.
         is_whole = situation.in_sync(standby) == situation.nodes(standby)
