@@ -16,7 +16,6 @@ import msgspec
 
 from coordinator.cluster_id import ClusterIdFile
 from coordinator.configuration import Configuration, ConfigurationError, ReplicaId
-from coordinator.election.transactions import state_from_outcome
 from coordinator.etcd.client import EtcdClient
 from coordinator.keyvalue import (
     EtcdRequestError,
@@ -28,6 +27,7 @@ from coordinator.keyvalue import (
 )
 from coordinator.records import Keys, NodeRecord
 from coordinator.runtime.installation import doc_path
+from coordinator.superseded import is_copied
 from coordinator.tls.connections import credentials
 
 _POLL_S: Final = 0.2
@@ -84,11 +84,16 @@ async def read_configuration(etcd_client: KeyValueStore, cluster: str) -> Config
 
     Raises `InitialiseError` if it is invalid, or `EtcdRequestError` if etcd is unavailable.
     """
-    keys = Keys(cluster)
-    seen = state_from_outcome(keys, await etcd_client.transact((), (Get(keys.configuration),)))
-    if seen.configuration_revision and seen.configuration is None:
-        raise InitialiseError(f"{keys.configuration} is invalid or outdated: see `kessai status`")
-    return seen.configuration
+    key = Keys(cluster).configuration
+    outcome = await etcd_client.transact((), (Get(key),))
+    if (pair := outcome.found.get(key)) is None:
+        return None
+    if is_copied(pair.create_revision, outcome.revision):
+        raise InitialiseError(f"{key} was copied from an earlier etcd: see `kessai status`")
+    try:
+        return Configuration.from_json(pair.value)
+    except ConfigurationError as problem:
+        raise InitialiseError(f"{key} in etcd: {problem}") from problem
 
 
 async def initialise(

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
-import msgspec
+from msgspec.structs import replace
 
 from coordinator.configuration import ReplicaId
 from coordinator.election import transactions
@@ -51,9 +51,8 @@ class Publisher:
         self._lease = 0
         self._changed = asyncio.Event()
 
-    def update(self, **fields: object) -> None:
-        """Change fields of the record that this node publishes in etcd."""
-        record = msgspec.structs.replace(self.record, **fields)
+    def update(self, record: NodeRecord) -> None:
+        """Replace the record that this node publishes in etcd."""
         if record != self.record:
             self.record = record
             self._changed.set()
@@ -217,7 +216,9 @@ class Session:
 
     def publish(self, last_index: int, health: str) -> None:
         """Update this node's log index and health in etcd. Each change costs an etcd write."""
-        self._publisher.update(last_index=last_index, health=health)
+        self._publisher.update(
+            replace(self._publisher.record, last_index=last_index, health=health)
+        )
 
     def record(
         self, kind: str, why: str, epoch: int, index: int, facts: Mapping[str, int | str] = NO_FACTS
@@ -325,7 +326,7 @@ class Session:
         """Let a waiting node campaign if this value shows that it has missed no takeover (X8)."""
         me = self._publisher.record
         if me.is_waiting and self._cold_start.ends_wait(key, value, is_new=is_new):
-            self._publisher.update(is_waiting=False)
+            self._publisher.update(replace(self._publisher.record, is_waiting=False))
             self._step(LeaseGranted(self._lease.lease))
 
     def _check_record_later(self) -> None:

@@ -250,12 +250,16 @@ class Election:
                 win.read_at_ms = None
                 out.requests.append(Confirm(win.attempt.put.record.nonce, epoch))
 
-    def _on_confirmed(self, epoch: int, out: Output) -> None:
+    def _on_confirmed(self, seen: EtcdState, out: Output) -> None:
         """Announce an election win that etcd confirmed, or resign if no longer in sync (T3)."""
+        epoch = seen.epoch
         win = self._wins.get(epoch)
         if win is None:
             return  # it is another replica's, or was decided already
-        if self.configuration is None or self._me not in self.configuration.active_set:
+        if seen.configuration is None or self.configuration is None:
+            self._abandon_win(epoch, "etcd has no valid configuration", out)  # X7
+            return
+        if self._me not in self.configuration.active_set:
             self._abandon_win(epoch, "not in the active site's in-sync set", out)
             return
         del self._wins[epoch]
@@ -347,9 +351,7 @@ class Election:
                 self._changes.on_response(change, answer.succeeded, seen, self._now_ms, out)
             case ReadBack(ChangeConfiguration() as change):
                 self._changes.on_response(change, False, seen, self._now_ms, out)
-        if seen.configuration is None and seen.epoch in self._wins:
-            self._abandon_win(seen.epoch, "etcd has no valid configuration", out)  # X7
-        self._on_confirmed(seen.epoch, out)  # every response is a linearizable read
+        self._on_confirmed(seen, out)  # every response is a linearizable read
 
     def _on_failure(self, failed: Unknown | NotDone, out: Output) -> None:
         """Schedule a retry or a read-back after a failed etcd request."""

@@ -156,13 +156,6 @@ _CONNECT_INTERVAL_S: Final = 0.05
 _STUCK: Final = 4
 """Consecutive timeouts before reconnecting. TCP can take many seconds to retry a restored path."""
 
-_ABSENT: Final = _STUCK
-"""Silent checks after which a node is sought with bare TCP connections, one path at a time.
-
-gRPC would keep dialling every path, so a returning site would meet all those handshakes at once.
-Seeking closes the connections, so it must not begin while a busy node may still answer late.
-"""
-
 _LATE: Final = 4
 """An inquiry is cancelled after this many probe deadlines."""
 
@@ -190,6 +183,7 @@ class Probe:
     ) -> None:
         self._paths = tuple(_Path(channel) for channel in channels)
         self.channels = channels
+        self._can_seek = not any(channel.needs_lookup for channel in channels)
         self._in_use = self._paths[0]
         self._least_s = deadline_ms / 1000
         self._late = late
@@ -232,8 +226,7 @@ class Probe:
         With `all_paths`, the other paths are tried at once instead of after a delay.
         """
         self._last_sent += 1
-        needs_lookup = any(channel.needs_lookup for channel in self.channels)
-        if self._silent_checks >= _ABSENT and not needs_lookup:
+        if self._silent_checks >= _STUCK and self._can_seek:
             return await self._seek()
         self._is_dialling = True
         first = self._in_use
@@ -253,7 +246,11 @@ class Probe:
         return result
 
     async def _seek(self) -> ProbeResult:
-        """Probe an absent node, over the paths that accept a connection."""
+        """Probe an absent node, one path at a time, if that accepts a bare TCP connection.
+
+        gRPC would keep dialling every path, so a returning site would meet all those handshakes at
+        once. This closes the connections, so it must not begin while a busy node may still answer.
+        """
         if self._is_dialling:
             self._is_dialling = False
             for path in self._paths:

@@ -172,3 +172,9 @@ def test_damaged_cluster_id_file_reads_as_unknown_rather_than_absent(tmp_path, c
     assert (file.read(), list(file.path.parent.iterdir())) == ("id-1", [file.path])
     file.path.write_bytes(content)
     assert file.read() == UNKNOWN
+
+
+async def test_invalid_configuration_is_reported_with_its_cause(world):
+    await world.etcd_client.put(world.keys.configuration, b"{}")
+    with pytest.raises(InitialiseError, match="missing required field"):
+        await read_configuration(world.etcd_client, world.cluster)
