@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from node.api.port_sockets import count_segments
 
-MAX_UNANSWERED: Final = 8
+MAX_UNANSWERED: Final = 4
 """Enough to keep gRPC busy between two updates. Its other work waits for at most this many."""
 
 MAX_ANSWERED: Final = 128
@@ -23,12 +23,14 @@ MAX_ANSWERED: Final = 128
 TIMEOUT_S: Final = 3.0
 """A handshake then stops counting, so that clients which have vanished hold up no others."""
 
-BURST_S: Final = 2.0
-"""A backlog is served at full speed for this long, which covers an ordinary failover."""
-
 MAX_LAG_S: Final = 0.01
-"""After that, fewer handshakes start while the event loop is later than this. A payment takes
-several turns of the loop, so connected terminals feel a multiple of it."""
+"""Fewer handshakes start while the event loop is later than this. A payment takes several turns of
+the loop, so connected terminals feel a multiple of it."""
+
+BURST_S: Final = 2.0
+BURST_LAG_S: Final = 0.05
+"""A backlog may cause this lag in its first `BURST_S`, which covers an ordinary failover. Much more
+would delay the heartbeats until a follower campaigns."""
 
 
 class _Handshake(NamedTuple):
@@ -67,10 +69,9 @@ class HandshakeWindow:
     def update(self, now_s: float, *, lag_s: float, has_backlog: bool) -> None:
         """Make room for the handshakes that have advanced, and adapt to the event loop's lag."""
         self._burst_ends_s = min(self._burst_ends_s, now_s + BURST_S) if has_backlog else math.inf
-        if now_s < self._burst_ends_s:
-            self._limit = MAX_UNANSWERED
-        elif lag_s > MAX_LAG_S:
-            self._limit = max(1, self._limit // 2)
+        if lag_s > (BURST_LAG_S if now_s < self._burst_ends_s else MAX_LAG_S):
+            # Even one at a time can use up a small node, so every other turn may start none.
+            self._limit = self._limit // 2 if self._limit else 1
         else:
             self._limit = min(MAX_UNANSWERED, self._limit + 1)
         due = self._unanswered

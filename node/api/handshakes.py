@@ -41,9 +41,9 @@ IMPATIENT_CLIENTS: Final = 100
 count restarts, and the ports widen, when none has done so for `UPKEEP_S`."""
 
 NARROW_BACKLOG: Final = 16
-"""Two turns' worth. In a long queue, every client would have left before it is accepted."""
+"""Four turns' worth. In a long queue, every client would have left before it is accepted."""
 
-_SOCKETS_PER_TURN: Final = 128  # a few milliseconds, after which heartbeats get their turn
+_SOCKETS_PER_TURN: Final = 16  # even a node with a fraction of a core must get to its heartbeats
 _HAS_LEFT: Final = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 
 HandOver = Callable[[socket.socket, socket.socket], None]
@@ -156,7 +156,7 @@ class HandshakeQueue:
 
     def _accept(self, listener: socket.socket) -> None:
         """Take new connections from the kernel's queue."""
-        for _ in range(NARROW_BACKLOG // 2 if self.is_narrow else _SOCKETS_PER_TURN):
+        for _ in range(NARROW_BACKLOG // 4 if self.is_narrow else _SOCKETS_PER_TURN):
             try:
                 accepted, peer = listener.accept()
                 accepted = renumber(accepted)
@@ -197,7 +197,8 @@ class HandshakeQueue:
         self._check_timer = None
         now_s = self._loop.time()
         for lane in self._lanes:
-            lane.window.update(now_s, lag_s=now_s - due_s, has_backlog=bool(lane.waiting))
+            has_backlog = bool(lane.waiting) or self.is_narrow  # which keeps the fleet outside
+            lane.window.update(now_s, lag_s=now_s - due_s, has_backlog=has_backlog)
         self._start_handshakes()
 
     def _start_handshakes(self) -> None:

@@ -71,6 +71,7 @@ class Port:
 async def port(monkeypatch):
     monkeypatch.setattr(handshake_window, "TIMEOUT_S", 10 * LIMIT_S)
     monkeypatch.setattr(handshake_window, "BURST_S", 10 * LIMIT_S)
+    monkeypatch.setattr(handshake_window, "BURST_LAG_S", 10 * LIMIT_S)
     monkeypatch.setattr(handshakes, "UPKEEP_S", 0.01)
     with ExitStack() as stack:
         yield Port(stack)
@@ -208,18 +209,21 @@ async def test_connection_has_the_options_that_grpc_would_set(port):
     assert option(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == port_sockets.PEER_TIMEOUT_MS
 
 
-def test_late_event_loop_slows_only_a_lasting_backlog_and_never_stops_it():
-    def room_at(now_s, lag_s, *, has_backlog=True):
-        for _ in range(MAX_UNANSWERED):
+def test_late_event_loop_slows_handshakes_and_never_stops_them():
+    def rooms_at(now_s, lag_s, *, has_backlog=True):
+        rooms = []
+        for _ in range(MAX_UNANSWERED + 2):
             window.update(now_s, lag_s=lag_s, has_backlog=has_backlog)
-        return window.room
+            rooms.append(window.room)
+        return set(rooms[-2:])
 
     window = HandshakeWindow()
     late_s = 2 * MAX_LAG_S
-    assert room_at(0, late_s) == MAX_UNANSWERED
-    assert room_at(BURST_S, late_s) == 1
-    assert room_at(BURST_S, 0) == MAX_UNANSWERED
-    assert room_at(BURST_S, late_s, has_backlog=False) == MAX_UNANSWERED
+    assert rooms_at(0, late_s) == {MAX_UNANSWERED}
+    assert rooms_at(0, 2 * handshake_window.BURST_LAG_S) == {0, 1}  # heartbeats go first at once
+    assert rooms_at(BURST_S, late_s) == {0, 1}
+    assert rooms_at(BURST_S, 0) == {MAX_UNANSWERED}
+    assert rooms_at(BURST_S, late_s, has_backlog=False) == {MAX_UNANSWERED}
 
 
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])
