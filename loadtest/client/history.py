@@ -71,16 +71,20 @@ class Stall(msgspec.Struct, frozen=True, tag="stall", tag_field="kind"):
     for_ms: float
 
 
-class GeneratorSample(msgspec.Struct, frozen=True, tag="generator", tag_field="kind"):
+class GeneratorSample(
+    msgspec.Struct, frozen=True, tag="generator", tag_field="kind", omit_defaults=True
+):
     """The load of one process of terminals in the second before `at_ms`.
 
-    `lag_ms` is the longest time for which its event loop was late.
+    `lag_ms` is the longest time for which its event loop was late. `blocked_ms` says how long
+    each asynchronous method of a user's own system blocked that loop.
     """
 
     at_ms: float
     worker: int
     cpu_cores: float
     lag_ms: float
+    blocked_ms: dict[str, float] = {}
 
 
 class CoreWait(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -80,6 +80,9 @@ class System:
     An instance stays on one thread, makes one call at a time, and is dropped after an unknown
     outcome. An exception in `__init__` means that nothing was sent. An exception while it
     sends, or no reply within `timeout_s`, means `Outcome.UNKNOWN`.
+
+    If `pay` is an `async def`, all instances share one event loop, and any method may be one too.
+    An `async def connect(self)` then runs after `__init__`, and counts as part of it.
     """
 
     on_unknown: ClassVar[Literal["retry", "reverse", "give up"]]

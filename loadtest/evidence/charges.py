@@ -28,6 +28,8 @@ CHARGES: Final = "charges.ndjson"
 
 PREFIX_LENGTH: Final = 5
 _DIGITS: Final = string.digits + string.ascii_uppercase
+_PAIRS: Final = [first + second for first in _DIGITS for second in _DIGITS]  # in base 36
+_PAIR: Final = len(_PAIRS)
 _SHOWN_BOOKINGS: Final = 5
 _SHOWN_PAYMENTS: Final = 100
 _NO_EXCHANGE: Final = Exchange()
@@ -244,22 +246,20 @@ class Compared(NamedTuple):
 def payment_id(key: str) -> str:
     """Shorten a sale's idempotency key to twelve characters: the run, the terminal and the STAN."""
     terminal, _, stan, _ = key.split(".")
+    first, rest = divmod(terminal_number(terminal), _PAIR)
+    high, low = divmod(int(stan), _PAIR)
     prefix = terminal[1 : 1 + PREFIX_LENGTH]
-    return prefix + _base36(terminal_number(terminal), 3) + _base36(int(stan), 4)
+    return f"{prefix}{_DIGITS[first]}{_PAIRS[rest]}{_PAIRS[high]}{_PAIRS[low]}"
+
+
+def terminal_of(id_: str) -> int:
+    """Return the number of the terminal in a `payment_id`."""
+    return int(id_[PREFIX_LENGTH:-4], len(_DIGITS))
 
 
 def terminal_number(terminal: str) -> int:
     """Return the number that ends a generated terminal's id."""
     return int(terminal[-4:])
-
-
-def _base36(number: int, width: int) -> str:
-    """Write a number with `width` digits and capitals."""
-    digits = ""
-    for _ in range(width):
-        number, digit = divmod(number, 36)
-        digits = _DIGITS[digit] + digits
-    return digits
 
 
 class _Told(NamedTuple):

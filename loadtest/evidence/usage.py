@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Final
 
-from loadtest.client.history import History, MachineSample
+from loadtest.client.history import GeneratorSample, History, MachineSample
 
 FULL_SHARE: Final = 0.85
 """A machine is full from this share of its processor time."""
@@ -43,6 +43,14 @@ REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
 """What each limit means and what to do about it: English, then Japanese."""
 
 
+BLOCKING_REMEDY: Final = "await an asynchronous library there, or remove `async` from the class"
+
+_BLOCKING_MS: Final = 100.0
+_BLOCKING_SHARE: Final = 0.01
+"""A method is named if it blocked for both that long and this share of the run, or for a second at
+a time. A lazy import or an occasional wait for a lock does not."""
+
+
 def crowded_by(sample: MachineSample) -> Limit | None:
     """Return what took processor time from the cluster in this sample, if anything did.
 
@@ -61,6 +69,7 @@ class Usage:
 
     `generator_cores` covers the terminals of all workers. The other figures are about the machine
     that ran the command, and are None or empty if it was not sampled. Shares are from 0 to 1.
+    `blocked_ms` has the user's methods that blocked the terminals' event loop, the worst first.
     """
 
     generator_cores: float
@@ -72,6 +81,7 @@ class Usage:
     cluster_cores: dict[str, float]
     quota_cores: float | None = None
     throttled_share: float = 0.0
+    blocked_ms: dict[str, float] = field(default_factory=dict)
 
 
 def summarise_usage(history: History, from_ms: float, to_ms: float) -> Usage | None:
@@ -95,7 +105,19 @@ def summarise_usage(history: History, from_ms: float, to_ms: float) -> Usage | N
         cluster_cores={name: round(total / len(machine), 3) for name, total in cluster.items()},
         quota_cores=machine[0].quota_cores if machine else None,
         throttled_share=_mean([each.throttled_share for each in machine]) or 0.0,
+        blocked_ms=_sum_blocked_ms(history.generator),
     )
+
+
+def _sum_blocked_ms(samples: Sequence[GeneratorSample]) -> dict[str, float]:
+    totals_ms: Counter[str] = Counter()
+    for sample in samples:
+        totals_ms.update(sample.blocked_ms)
+    least_ms = max(_BLOCKING_MS, _BLOCKING_SHARE * 1000 * len(samples))
+    long = {name for sample in samples for name, ms in sample.blocked_ms.items() if ms >= 1000}
+    return {
+        name: round(ms) for name, ms in totals_ms.most_common() if ms >= least_ms or name in long
+    }
 
 
 def _mean(values: list[float]) -> float | None:

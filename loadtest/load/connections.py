@@ -31,6 +31,8 @@ class Connections:
     traffic = None
     """A cluster takes whatever traffic the plan describes."""
 
+    direct = None
+
     def __init__(self, plan: LoadPlan, shared: AsyncChannelPool) -> None:
         self.nodes = plan.nodes
         self._shared = shared
@@ -63,6 +65,10 @@ class Connections:
 
     async def close(self) -> None:
         """Leave the connections to the process's exit, because gRPC's teardown has no limit."""
+
+    def take_blocked_ms(self) -> dict[str, float]:
+        """Return nothing, as no method of the user's sends the requests."""
+        return {}
 
     def allow_for_lag(self, policy: RetryPolicy, lag_ms: Callable[[float], float]) -> RetryPolicy:
         """Return the policy for a new call, which must not hedge because the generator lags.

@@ -10,6 +10,7 @@ from kessai_client.request import Request
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool, AsyncSender
 from loadtest.load.connections import Connections
+from loadtest.load.own_system.direct import DirectCalls, Owner
 from loadtest.load.own_system.terminals import SystemConnections
 from loadtest.load.plan import LoadPlan
 from loadtest.load.traffic import TrafficGenerator
@@ -30,6 +31,13 @@ class Destination(Protocol):
     def traffic(self) -> Callable[..., TrafficGenerator] | None:
         """Creates a terminal's traffic, if the destination takes only traffic of its own."""
 
+    @property
+    def direct(self) -> DirectCalls | None:
+        """A cheaper way to send ordinary requests, if there is one."""
+
+    def take_blocked_ms(self) -> dict[str, float]:
+        """Return how long each of the user's methods has blocked the loop since the last call."""
+
     async def open(self, inquiry: Request, policy: RetryPolicy) -> str:
         """Connect before the load, and return the leader's address if one is known."""
 
@@ -40,6 +48,8 @@ class Destination(Protocol):
         """Return the retry policy of a new call."""
 
 
-def choose_destination(plan: LoadPlan, channels: AsyncChannelPool) -> Destination:
+def choose_destination(plan: LoadPlan, channels: AsyncChannelPool, owner: Owner) -> Destination:
     """Return the plan's destination. Raises `InputError` and `OSError`."""
-    return SystemConnections(plan, plan.system) if plan.system else Connections(plan, channels)
+    if plan.system:
+        return SystemConnections(plan, plan.system, owner)
+    return Connections(plan, channels)

@@ -9,7 +9,7 @@ from typing import Final
 from kessai_client.transport import monotonic_ms
 from loadtest.client.history import GeneratorSample, Line, Result, ResultRecord, Stall
 from loadtest.client.request import Request, Type
-from loadtest.evidence.attribution import split_response_time
+from loadtest.evidence.attribution import LOOP_TURNS, split_response_time
 from loadtest.evidence.interference import BEHIND_MS
 from loadtest.evidence.metrics import quantile
 from loadtest.evidence.outcomes import is_served, is_undecided
@@ -63,18 +63,31 @@ class Meter:
         elif request.type != Type.REVERSAL:
             self._served += is_served(last) or is_abandoned(request)
             self._undecided += is_undecided(last)
-            self._latencies_ms.append(last.heard_ms - last.intended_ms)
-            late_ms = max(0.0, last.sent_ms - ready_ms)
-            self._own_ms += late_ms + split_response_time(last).generator_ms
-            self._total_ms += late_ms + last.heard_ms - last.sent_ms
+            self._add_times(last, ready_ms, split_response_time(last).generator_ms)
 
-    def take_progress(self, *, waiting: int, unknown: int) -> Progress:
+    def count_approval(self, last: ResultRecord, ready_ms: float) -> None:
+        """Do `count` more cheaply, for a payment's first attempt without a node's stages."""
+        self._responses += 1
+        self._served += 1
+        self._add_times(last, ready_ms, min(LOOP_TURNS * last.lag_ms, last.heard_ms - last.sent_ms))
+
+    def _add_times(self, last: ResultRecord, ready_ms: float, lagged_ms: float) -> None:
+        self._latencies_ms.append(last.heard_ms - last.intended_ms)
+        late_ms = last.sent_ms - ready_ms if last.sent_ms > ready_ms else 0.0
+        self._own_ms += late_ms + lagged_ms
+        self._total_ms += late_ms + last.heard_ms - last.sent_ms
+
+    def take_progress(
+        self, *, waiting: int, unknown: int, blocked_ms: dict[str, float] | None = None
+    ) -> Progress:
         """Record the process's own load since the previous call, and return its statistics."""
         now_ms, cpu_s = monotonic_ms(), time.process_time()
         elapsed_s = (now_ms - self._taken_ms) / 1000.0
         cpu_cores = round((cpu_s - self._cpu_s) / elapsed_s, 3)
         lag_ms = round(self.lag.peak_ms(elapsed_s), 2)
-        self._write(GeneratorSample(round(now_ms, 3), self._worker, cpu_cores, lag_ms))
+        self._write(
+            GeneratorSample(round(now_ms, 3), self._worker, cpu_cores, lag_ms, blocked_ms or {})
+        )
         is_behind = self._own_ms > BEHIND_MS * len(self._latencies_ms)
         progress = Progress(
             at_s=round((now_ms - self._begin_ms) / 1000.0, 1),

@@ -82,6 +82,9 @@ class SystemPlan(msgspec.Struct, frozen=True):
 
     provoked_share: float = 0.0
 
+    needs_trial: bool = False
+    """Set by a remote worker, whose secrets and network the command has not tried."""
+
     def describe_connections(self) -> str:
         """Return what follows the number of terminals. A pool opens as many as it needs."""
         if self.file.connection == "terminal":

@@ -45,6 +45,7 @@ class ScheduleClock:
 
     def __init__(self) -> None:
         self._stretches = [_Segment(0.0, 0.0, 1.0)]
+        self._starts_ms = [0.0]  # of each, as scheduled
 
     def change(self, at_ms: float, times: float) -> None:
         """Set the rate multiplier to `times` from `at_ms` on.
@@ -56,11 +57,11 @@ class ScheduleClock:
             raise ValueError(f"no tempo of {times} from {at_ms:.0f} ms on")
         there = last.scheduled_ms + (at_ms - last.at_ms) * last.times
         self._stretches.append(_Segment(at_ms, there, times))
+        self._starts_ms.append(there)
 
     def when(self, scheduled_ms: float) -> float:
         """Convert a request's scheduled time to its actual send time, allowing for rate changes."""
-        after = bisect.bisect(self._stretches, scheduled_ms, key=lambda each: each.scheduled_ms)
-        found = self._stretches[after - 1]
+        found = self._stretches[bisect.bisect(self._starts_ms, scheduled_ms) - 1]
         return found.at_ms + (scheduled_ms - found.scheduled_ms) / found.times
 
 

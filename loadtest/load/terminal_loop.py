@@ -14,13 +14,13 @@ import math
 import random
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
 
+from coordinator.runtime.clocks import wait_for_event
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.endpoints import EndpointSelector
 from kessai_client.retry import RetryPolicy
@@ -31,16 +31,17 @@ from loadtest.client.request import Request
 from loadtest.load.background_calls import RetryTurns
 from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
-from loadtest.load.mix import MixedTraffic
+from loadtest.load.own_system.direct import Owner, Turn
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
-from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.scenario import Scenario, ScenarioError, ScriptedTerminal
-from loadtest.load.schedule import ScheduleClock, arrivals
+from loadtest.load.schedule import ScheduleClock
+from loadtest.load.sources import Sources
 from loadtest.load.traffic import TrafficGenerator
 
 Report = Callable[[Request, ResultRecord], None]
 
 _POLL_SCENARIO_S: Final = 0.05
+_DIRECT_AT_ONCE: Final = 8
 _STOPPING_AT_ONCE: Final = 8
 """How many terminals run `on_stop` together. All at once would be a burst that nobody planned."""
 
@@ -56,7 +57,10 @@ def reversal_after(call: RecordedCall, traffic: TrafficGenerator) -> Request | N
 
 @dataclass(slots=True, eq=False)
 class _Terminal:
-    """One terminal. `slot_ms` is the place of its next request in `schedule`, or infinite."""
+    """One terminal. `slot_ms` is the place of its next request in `schedule`, or infinite.
+
+    A terminal that sends `directly` is queued for that slot at once, as it will usually be free.
+    """
 
     traffic: TrafficGenerator
     channels: AsyncSender
@@ -68,6 +72,7 @@ class _Terminal:
     dates_closed: int = 0
     free_at_ms: float = -math.inf
     scripted: ScriptedTerminal | None = None
+    directly: Turn | None = None
 
 
 class TerminalLoop:
@@ -83,14 +88,20 @@ class TerminalLoop:
         channels: AsyncChannelPool,
         write: Callable[[Line], None],
         report: Report,
+        write_all: Callable[[Sequence[Line]], object] | None = None,
     ) -> None:
+        """`write_all` does `write` for several lines, if that is cheaper."""
         self._plan = plan
-        self._connections = choose_destination(plan, channels)
         self._write = write
         self._report = report
         self._meter = Meter(plan.worker_index, write)
+        write_all = write_all or (lambda lines: list(map(write, lines)))
+        lag_ms = self._meter.lag.peak_ms
+        owner = Owner(write, write_all, lag_ms, self._on_approved, self._start, self._fail)
+        self._connections = choose_destination(plan, channels, owner)
+        self._direct = self._connections.direct
         self._policy = RetryPolicy().with_hedging(not plan.no_hedge)
-        self._script = Script(Path(plan.script)) if plan.script else None
+        self._sources = Sources(plan, self._connections.traffic)
         self._scenario = Scenario(plan.scenario, plan) if plan.scenario else None
         self.scenario_error = ""
         self.has_failed_after_load = False
@@ -120,7 +131,7 @@ class TerminalLoop:
 
         A cluster that does not answer is left to the test itself.
         """
-        traffic = self._create_traffic(0)
+        traffic = self._sources.create_traffic(0)
         inquiry = traffic.inquiry(traffic.close().key)
         if leader := await self._connections.open(inquiry, self._policy):
             for terminal in self._terminals:
@@ -147,16 +158,16 @@ class TerminalLoop:
         self._meter.start()
         for index in range(len(self._terminals)):
             self._schedule_next(index)
-        await _wait_for(self._stopping, plan.duration_s)
+        await wait_for_event(self._stopping, plan.duration_s)
         self._stopping.set()
         self._write(Mark("arrivals stopped", self._stop_ms))
         self._reschedule()
-        await _wait_for(self._drained, plan.drain_s)
+        await wait_for_event(self._drained, plan.drain_s)
         if self._scenario:
             await self._stop_scenario(self._scenario)
         if plan.finish_s:
             self._is_finishing = True
-            await _wait_for(self._drained, plan.finish_s)
+            await wait_for_event(self._drained, plan.finish_s)
         self._abandon_calls()
         self._meter.stop()
         await self._connections.close()
@@ -194,8 +205,26 @@ class TerminalLoop:
 
     def take_progress(self) -> Progress:
         """Return the statistics since the previous call, and record the process's own load."""
-        unknown = sum(each.last is not None for each in self._calls)
-        return self._meter.take_progress(waiting=len(self._calls), unknown=unknown)
+        if self._direct:
+            self._direct.record()
+        return self._meter.take_progress(
+            waiting=len(self._calls) + self._direct_count,
+            unknown=sum(each.last is not None for each in self._calls),
+            blocked_ms=self._connections.take_blocked_ms(),
+        )
+
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()  # which makes a system call
+
+    @property
+    def _direct_count(self) -> int:
+        return self._direct.unrecorded if self._direct else 0
+
+    def _fail(self, failure: BaseException) -> None:
+        """End the load, as when its history cannot be written."""
+        self._failure = self._failure or failure
+        self.abandon()
 
     def _stop(self) -> None:
         """Schedule no more requests. Those that are late or in flight continue."""
@@ -204,6 +233,10 @@ class TerminalLoop:
 
     def _abandon_calls(self) -> None:
         """End the open calls with an unknown outcome, and start no others."""
+        for turn in self._direct.abandon() if self._direct else ():
+            call = self._create_call(turn)
+            call.begin()
+            self._calls.add(call)
         self._idle.clear()
         for task in self._tasks:
             task.cancel()
@@ -257,9 +290,9 @@ class TerminalLoop:
                 continue
             self._run_scenario(scripted.stop)
             while scripted.action and not self.scenario_error:
-                # These requests are not scheduled, so put back the slot that `_serve` takes.
+                # These requests are not scheduled, so put back the slot that a turn takes.
                 terminal.schedule = itertools.chain([terminal.slot_ms], terminal.schedule)
-                await self._serve(index, monotonic_ms())
+                await self._serve(self._take_turn(index, monotonic_ms()))
 
     # --- the schedule ----------------------------------------------------------------------------
 
@@ -270,11 +303,15 @@ class TerminalLoop:
 
     def _schedule_next(self, index: int) -> None:
         """Queue a free terminal for its next request, unless its scenario has ended."""
-        if (scripted := self._terminals[index].scripted) and not scripted.action:
-            if self._due_ms(self._terminals[index].slot_ms) <= self._stop_ms:
+        terminal = self._terminals[index]
+        turn, terminal.directly = terminal.directly, None
+        if turn and not turn.is_awaited:  # it is still queued
+            return
+        if (scripted := terminal.scripted) and not scripted.action:
+            if self._due_ms(terminal.slot_ms) <= self._stop_ms:
                 self._run_scenario(scripted.fail_if_stopped)
             return
-        heapq.heappush(self._idle, (self._terminals[index].slot_ms, index))
+        heapq.heappush(self._idle, (terminal.slot_ms, index))
         if self._idle[0][1] == index:
             self._reschedule()
 
@@ -282,7 +319,7 @@ class TerminalLoop:
         """Look for due requests in the loop's next turn."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_soon(self._start_due_request)
+        self._timer = self._loop.call_soon(self._start_due_request)
 
     def _start_due_request(self) -> None:
         """Start the oldest request that is due, and set the timer for the next.
@@ -291,36 +328,64 @@ class TerminalLoop:
         therefore start in every second turn. Past the generator's limit, the backlog then stays in
         the schedule, instead of growing into unread responses, timeouts and retries.
         """
-        loop, now_ms = asyncio.get_running_loop(), monotonic_ms()
-        if (due_ms := self._next_due_ms()) <= now_ms:
-            self._spawn(self._serve(heapq.heappop(self._idle)[1], due_ms))
+        loop, now_ms = self._loop, monotonic_ms()
+        self._timer = None
+        due_ms, room = self._next_due_ms(), _DIRECT_AT_ONCE
+        while due_ms <= now_ms and room:
+            room = room - 1 if self._send(heapq.heappop(self._idle)[1], due_ms) else 0
             due_ms = self._next_due_ms()
+        if self._timer is not None:  # a terminal may have become free meanwhile
+            self._timer.cancel()
         if due_ms <= now_ms:
             self._timer = loop.call_soon(self._reschedule)
         elif due_ms < math.inf:
             delay_s = math.ceil(due_ms - now_ms) / 1000.0  # uvloop spins through less than 1 ms
             self._timer = loop.call_later(delay_s, self._start_due_request)
-        elif self._stopping.is_set() and not self._tasks:
+        elif self._stopping.is_set() and not self._tasks and not self._direct_count:
             self._drained.set()
+        if self._direct:
+            self._direct.start()
+
+    def _send(self, index: int, due_ms: float) -> bool:
+        """Start a terminal's next request, and return whether that needed no task."""
+        terminal, direct = self._terminals[index], self._direct
+        if direct and terminal.directly:
+            terminal.directly.is_awaited = True
+            direct.record()  # which queues it again, if its approval has come
+            return True
+        try:
+            turn = self._take_turn(index, due_ms)
+            if direct and direct.send(turn):
+                terminal.directly = turn
+                heapq.heappush(self._idle, (terminal.slot_ms, index))
+                return True
+            self._start(turn)
+        except Exception as failure:  # the event loop would only log it
+            self._fail(failure)
+        return False
+
+    def _start(self, turn: Turn) -> None:
+        self._spawn(self._serve(turn))
 
     def _next_due_ms(self) -> float:
         """Return when the next request of a free terminal is due; infinite if after the load."""
-        due_ms = self._due_ms(self._idle[0][0]) if self._idle else math.inf
-        return due_ms if due_ms <= self._stop_ms and not self._is_finishing else math.inf
+        if not self._idle or self._is_finishing or self._begin_ms is None:
+            return math.inf
+        due_ms = self._begin_ms + self._clock.when(self._idle[0][0])
+        return due_ms if due_ms <= self._stop_ms else math.inf
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a call in the background."""
-        task = asyncio.create_task(work)
+        task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
         return task
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """End the load if a call failed, as when its history cannot be written."""
+        """End the load if a call failed."""
         self._tasks.discard(task)
         if not task.cancelled() and (failure := task.exception()) is not None:
-            self._failure = self._failure or failure
-            self.abandon()
+            self._fail(failure)
         elif not self._tasks and self._stopping.is_set():
             self._reschedule()
 
@@ -329,8 +394,8 @@ class TerminalLoop:
     def _create_terminal(self, number: int, channels: AsyncSender) -> _Terminal:
         """Create a terminal with its own traffic, schedule and view of the cluster."""
         jitter = random.Random(f"terminal/{self._plan.seed}/{number}")
-        schedule = self._create_schedule(number)
-        traffic = self._create_traffic(number)
+        schedule = self._sources.create_schedule(number)
+        traffic = self._sources.create_traffic(number)
         return _Terminal(
             traffic,
             channels,
@@ -341,33 +406,8 @@ class TerminalLoop:
             scripted=self._scenario.create_terminal(number, traffic) if self._scenario else None,
         )
 
-    def _create_traffic(self, number: int) -> TrafficGenerator:
-        """Create a terminal's traffic generator: the destination's own, a replay, or a mix."""
-        plan = self._plan
-        create: Callable[..., TrafficGenerator] = TrafficGenerator
-        if self._connections.traffic:
-            create = self._connections.traffic
-        elif self._script:
-            create = partial(ReplayedTraffic, self._script)
-        elif plan.mix:
-            create = partial(MixedTraffic, plan.mix)
-        return create(seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date)
-
-    def _create_schedule(self, number: int) -> Iterator[float]:
-        """Return a terminal's send times in ms from the load's start, before any rate change."""
-        plan = self._plan
-        if self._script:
-            return (step.at_ms for step in self._script.steps(number))
-        if plan.constant:
-            return (1000.0 * slot / plan.rate for slot in itertools.count(number, plan.terminals))
-        return arrivals(seed=plan.seed, terminal=number, terminals=plan.terminals, rate=plan.rate)
-
-    async def _serve(self, index: int, due_ms: float) -> None:
-        """Send a terminal's next request. Its first response or timeout frees the terminal.
-
-        After a timeout, retries continue, or the payment is reversed if the customer paid by
-        another method.
-        """
+    def _take_turn(self, index: int, due_ms: float) -> Turn:
+        """Take a terminal's next request and its slot."""
         terminal = self._terminals[index]
         traffic, number = terminal.traffic, terminal.sent
         while terminal.dates_closed < self._dates_closed:
@@ -376,7 +416,39 @@ class TerminalLoop:
         action = terminal.scripted.take_action() if terminal.scripted else traffic.next()
         terminal.sent += 1
         terminal.slot_ms = next(terminal.schedule, math.inf)
-        ready_ms = max(due_ms, terminal.free_at_ms)
+        ready_ms = due_ms if due_ms > terminal.free_at_ms else terminal.free_at_ms
+        return Turn(index, f"{traffic.terminal}/{number}", action, due_ms, ready_ms)
+
+    def _on_approved(self, turn: Turn, record: ResultRecord) -> None:
+        """Count a request that was sent directly, and free its terminal."""
+        self._meter.count_approval(record, turn.ready_ms)
+        self._report(turn.action.request, record)
+        self._terminals[turn.index].free_at_ms = record.heard_ms
+        self._schedule_next(turn.index)
+        if self._stopping.is_set():
+            self._reschedule()
+
+    def _create_call(self, turn: Turn, companion: Request | None = None) -> RecordedCall:
+        terminal = self._terminals[turn.index]
+        return RecordedCall(
+            f"{turn.call_id}+" if companion else turn.call_id,
+            companion or turn.action.request,
+            intended_ms=turn.due_ms,
+            selector=terminal.selector,
+            policy=self._connections.allow_for_lag(self._policy, self._meter.lag.peak_ms),
+            context=terminal.context,
+            again=turn.action.again,
+            sent_ms=turn.sent_ms,
+        )
+
+    async def _serve(self, turn: Turn) -> None:
+        """Send a request. Its first response or timeout frees the terminal.
+
+        After a timeout, retries continue, or the payment is reversed if the customer paid by
+        another method.
+        """
+        terminal, action = self._terminals[turn.index], turn.action
+        traffic = terminal.traffic
         is_waiting = True
         is_reversed = False
 
@@ -384,7 +456,7 @@ class TerminalLoop:
             """Count a result, reverse the payment if that is required, and free the terminal."""
             nonlocal is_waiting, is_reversed
             is_reversed = call.needs_reversal
-            self._count(call, ready_ms)
+            self._count(call, turn.ready_ms)
             self._reverse(terminal, call, reversal_after(call, traffic))
             if is_waiting:
                 is_waiting = False
@@ -393,20 +465,11 @@ class TerminalLoop:
                 terminal.free_at_ms = monotonic_ms()
                 if terminal.scripted:
                     self._run_scenario(partial(terminal.scripted.advance, call.last))
-                self._schedule_next(index)
+                self._schedule_next(turn.index)
 
-        create_call = partial(
-            RecordedCall,
-            intended_ms=due_ms,
-            selector=terminal.selector,
-            policy=self._connections.allow_for_lag(self._policy, self._meter.lag.peak_ms),
-            context=terminal.context,
-        )
         if action.companion:
-            self._send_aside(
-                terminal, create_call(f"{traffic.terminal}/{number}+", action.companion)
-            )
-        call = create_call(f"{traffic.terminal}/{number}", action.request, again=action.again)
+            self._send_aside(terminal, self._create_call(turn, action.companion))
+        call = self._create_call(turn)
         await self._run_call(terminal, call, on_result, in_background=False)
         if call.needs_reversal and not is_reversed:  # giving up after a timeout is no new result
             self._reverse(terminal, call, traffic.take_back(call.request))
@@ -441,9 +504,3 @@ class TerminalLoop:
         assert call.last is not None
         self._meter.count(call.request, call.last, ready_ms)
         self._report(call.request, call.last)
-
-
-async def _wait_for(event: asyncio.Event, within_s: float) -> None:
-    """Wait until the event is set or the time has passed."""
-    with suppress(TimeoutError):
-        await asyncio.wait_for(event.wait(), within_s)

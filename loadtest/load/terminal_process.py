@@ -67,8 +67,11 @@ class _Child:
         self._begun = asyncio.Event()
         tls = setup.tls and os.path.abspath(setup.tls)  # a scenario changes the directory
         self._channels = AsyncChannelPool(tls, timing=True)
-        write = Recorder(Path(setup.history)).write if setup.history else self._add_line
-        self._terminals = TerminalLoop(setup.plan, self._channels, write, self._add_result)
+        file = Recorder(Path(setup.history)) if setup.history else None
+        write, write_all = (file.write, file.write_all) if file else (self._add_line, None)
+        self._terminals = TerminalLoop(
+            setup.plan, self._channels, write, self._add_result, write_all
+        )
 
     async def run(self, commands: asyncio.StreamReader) -> None:
         """Connect, run the load once it is begun, and send the last batch."""

@@ -73,6 +73,7 @@ def cause_table(breakdown: LatencyBreakdown) -> Table:
 def describe_usage(usage: Usage) -> BilingualText:
     """Say in one line what the generator and other programs used of the processors."""
     parts = [filled("usage_generator", f"{usage.generator_cores:.2f}", f"{usage.max_lag_ms:,.0f}")]
+    parts += [filled("usage_blocked", name, f"{ms:,.0f}") for name, ms in usage.blocked_ms.items()]
     if usage.busy_share is not None and usage.others_share is not None:
         shares = f"{usage.busy_share:.0%}", f"{usage.others_share:.0%}"
         parts.append(filled("usage_machine", usage.cores, *shares))

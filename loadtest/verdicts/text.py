@@ -8,7 +8,7 @@ from typing import Final
 from deploy.bilingual import BilingualText
 from loadtest.checkers import Finding, Harm, count_harm, harm_of
 from loadtest.evidence.charges import Listing
-from loadtest.evidence.usage import REMEDIES, Limit, Usage
+from loadtest.evidence.usage import BLOCKING_REMEDY, REMEDIES, Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 
 BASELINE: Final = "baseline"
@@ -135,4 +135,7 @@ def describe_source(source: Limit, usage: Usage | None) -> str:
             f"a CPU quota of {usage.quota_cores:g} cores throttled the run; "
             "raise the quota, or lower the rate"
         )
+    if source is not Limit.TERMINALS and usage and usage.blocked_ms:
+        method = next(iter(usage.blocked_ms))
+        return f"your method {method} blocked the event loop; {BLOCKING_REMEDY}"
     return REMEDIES[source][0]

@@ -75,7 +75,10 @@ class RecordedCall:
         policy: RetryPolicy,
         context: CallContext,
         again: bool = False,
+        sent_ms: float | None = None,
     ) -> None:
+        """With `sent_ms`, the driver has already recorded the request, and sent it at that time."""
+        self._already_sent_ms = sent_ms
         self.call_id = call_id
         self.request = request
         self.last: ResultRecord | None = None
@@ -123,8 +126,9 @@ class RecordedCall:
 
     def begin(self) -> Send | WaitUntil | None:
         """Record the request before it is sent, and return the call's first send or wait."""
-        self._write_intent()
-        return self._step(_NOT_BEGUN.event)
+        if self._already_sent_ms is None:
+            self._write_intent()
+        return self._step(_NOT_BEGUN.event, self._already_sent_ms)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -213,13 +217,13 @@ class RecordedCall:
         self.attempt = AttemptResult(GiveUp())
         self._step(GiveUp())
 
-    def _step(self, event: Event) -> Send | WaitUntil | None:
+    def _step(self, event: Event, at_ms: float | None = None) -> Send | WaitUntil | None:
         """Decide whether to send, wait or finish (None) after an event, and record any result."""
         retry, overdue = self._retry, self._retry.overdue
         if retry.done:
             return None
         self._end_hedging()
-        now_ms = self._context.clock()
+        now_ms = self._context.clock() if at_ms is None else at_ms
         action = retry.step(event, now_ms, self._context.random)
         if retry.done:
             result = self.attempt.result or Result.UNKNOWN

@@ -8,8 +8,8 @@ from typing import Final
 from kessai_client.records import Exchange
 from kessai_client.transport import monotonic_ms
 from loadtest.client.system import Outcome, Payment
+from loadtest.load.own_system.calls import CallResult, Gate
 from loadtest.load.own_system.pool import ConnectionPool, Lease
-from loadtest.load.own_system.threads import CallResult, Gate
 
 _LEAST_CONNECT_MS: Final = 0.1  # an idle connection is taken faster than this
 
@@ -52,6 +52,10 @@ class Attempt:
                 gate.abort()
             return lease
         result = await self.pool.call(lease, method, payment, hangs_up=hangs_up, gate=gate)
+        return self.add(payment, result)
+
+    def add(self, payment: Payment, result: CallResult) -> CallResult:
+        """Note the result of a call that was sent, and return it."""
         self.resent += payment.is_repeat
         self.unanswered += result.outcome is Outcome.UNKNOWN
         self.note = result.note or self.note

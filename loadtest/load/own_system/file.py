@@ -14,11 +14,11 @@ import re
 import shlex
 import sys
 import traceback
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
-from typing import Final, Literal
+from typing import Any, Final, Literal
 from uuid import UUID
 
 from coordinator.runtime.installation import install_command
@@ -36,6 +36,7 @@ _MAX_RETRIES: Final = 100
 _MAX_REFERENCE_LENGTH: Final = 255
 _MAX_NOTE_LENGTH: Final = 200
 _OPTIONAL_METHODS: Final = ("refund", "authorise", "capture")
+_MIXED: Final = "is asynchronous in a blocking class; remove `async`, or make pay an `async def`"
 _PLAIN_REPLIES: Final = {outcome: Reply(outcome) for outcome in Outcome}
 _LOCUST_IMPORT: Final = re.compile(r"^(from|import) +(locust|loadtest\.load\.locustfile)\b", re.M)
 
@@ -115,7 +116,7 @@ def _find_class(module: ModuleType) -> type[System]:
 
 
 def _check_methods(system: type[System]) -> None:
-    """Raise `InputError` unless the class has the blocking methods that its policy needs."""
+    """Raise `InputError` unless the class has the methods that its policy needs."""
     policy = getattr(system, "on_unknown", None)
     if policy not in _POLICIES:
         hint = did_you_mean(policy, _POLICIES) if isinstance(policy, str) else ""
@@ -127,10 +128,14 @@ def _check_methods(system: type[System]) -> None:
         raise InputError(f"{system.__name__} needs a method pay(self, payment)")
     if policy == "reverse" and system.reverse is System.reverse:
         raise InputError('on_unknown = "reverse" needs a method reverse(self, payment)')
-    for name in ("pay", "reverse", "charges", "close"):
-        method = getattr(system, name)
-        if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
-            raise InputError(f"{name} must block until it has its result; remove `async`")
+    for name in () if is_asynchronous(system) else ("reverse", "close"):
+        if inspect.iscoroutinefunction(getattr(system, name)):
+            raise InputError(f"{name} {_MIXED}")
+
+
+def is_asynchronous(system: type[System]) -> bool:
+    """Whether `pay` is an `async def`. A decorator that makes it block is not looked through."""
+    return inspect.iscoroutinefunction(system.pay)
 
 
 def _check_faults(faults: object) -> None:
@@ -216,6 +221,31 @@ def create_instance(system: type[System], terminal: int | None) -> System:
     return instance
 
 
+async def call_method(method: Callable[..., Any], *arguments: object) -> Any:
+    """Call a method of an asynchronous class, and await what it returns if that is needed."""
+    returned = method(*arguments)
+    while hasattr(type(returned), "__await__"):
+        returned = await returned
+    return returned
+
+
+async def open_async_instance(
+    system: type[System],
+    terminal: int | None,
+    watch: Callable[[str, Coroutine[Any, Any, Any]], Awaitable[Any]] = lambda _, work: work,
+) -> System:
+    """Connect an asynchronous class. `watch` wraps each method's call, and gets its name."""
+    instance: System = await watch("__init__", call_method(create_instance, system, terminal))
+    if inspect.iscoroutinefunction(connect := getattr(instance, "connect", None)):
+        try:
+            await watch("connect", connect())
+        except Exception:
+            with suppress(Exception):  # it may close what `connect` never opened
+                await watch("close", call_method(instance.close))
+            raise
+    return instance
+
+
 def check_reply(path: Path, method: str, returned: object) -> Reply:
     """Return what a method that sends has returned, fit for the evidence. Raises `InputError`."""
     if isinstance(returned, Outcome):
@@ -223,7 +253,7 @@ def check_reply(path: Path, method: str, returned: object) -> Reply:
     if not isinstance(returned, Reply) or not isinstance(returned.outcome, Outcome):
         if inspect.iscoroutine(returned):
             returned.close()
-            raise InputError(f"{path}: {method} must block until it has its result; remove `async`")
+            raise InputError(f"{path}: {method} {_MIXED}")
         wrong = returned.outcome if isinstance(returned, Reply) else returned
         raise InputError(
             f"{path}: {method} returned {describe_type(wrong)}; "

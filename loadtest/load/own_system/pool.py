@@ -16,24 +16,27 @@ import enum
 import math
 import time
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from deploy.inputs.values import InputError
-from loadtest.client.system import Outcome, Payment
+from loadtest.client.system import Payment
 from loadtest.evidence.charges import SystemFile
-from loadtest.load.own_system.file import load_system
-from loadtest.load.own_system.threads import (
+from loadtest.load.own_system.calls import (
     ADVICE,
     NO_REPLY,
+    Call,
     CallResult,
     Connection,
     Gate,
     UserCode,
-    call_on_thread,
 )
+from loadtest.load.own_system.file import is_asynchronous, load_system
+from loadtest.load.own_system.tasks import TaskConnection
+from loadtest.load.own_system.threads import ThreadConnection, call_on_loop, call_on_thread
 
 MAX_HANGING: Final = 10_000
 
@@ -48,12 +51,14 @@ _WARM_UP_S: Final = 60.0
 _CLOSE_S: Final = 2.0
 _POLL_INTERVAL_S: Final = 0.01
 
+_T = TypeVar("_T")
+
 _NOT_CONNECTED: Final = CallResult(None, "timeout")
 NO_TURN: Final = CallResult(None, "no free connection")
 """The system accepts connections, and only the pool's own pace or limit kept the caller waiting."""
 
 
-class _State(enum.Enum):
+class _State(enum.IntEnum):
     """A connection that is HANGING has missed its timeout."""
 
     OPENING = enum.auto()
@@ -119,12 +124,21 @@ class ConnectionPool:
     Connecting and replying each get `timeout_s`. A payment is handed only to a connection that is
     already open, so one that opens too late cannot send a payment after its reversal. Methods
     raise `InputError` for a faulty file.
+
+    Whoever uses `take_idle` may keep a connection after its call, until `reclaim` is called or
+    there are `waiters`.
     """
 
     def __init__(
         self, code: UserCode, timeout_s: float, *, per_terminal: bool, limit: float = math.inf
     ) -> None:
-        self._code = code
+        self.code = code
+        self.waiters = 0
+        self.reclaim: Callable[[], None] = lambda: None
+        self._connect: Callable[..., Connection] = ThreadConnection
+        if is_asynchronous(code.system):
+            self._connect = TaskConnection
+            code.blocking.install()
         self._timeout_s = timeout_s
         self._shared = None if per_terminal else _Group(None, limit)
         self._groups: dict[tuple[int, bool], _Group] = {}
@@ -157,27 +171,40 @@ class ConnectionPool:
 
         A terminal with its own connection uses a spare one while it has abandoned that in mid-call.
         """
+        self.waiters += 1  # first, so that no call ends unnoticed after `reclaim`
+        try:
+            self.reclaim()
+            if lease := self.take_idle(terminal, is_spare):
+                return lease
+            group = self._shared or self._groups[terminal, is_spare]
+            return await self._wait(group, is_retry, within_s or self._timeout_s)
+        finally:
+            self.waiters -= 1
+
+    def take_idle(self, terminal: int, is_spare: bool = False) -> Lease | None:
+        """Return a connection that needs no waiting, if there is one."""
         group = self._shared or self._groups.get((terminal, is_spare))
         if group is None:
             group = self._groups[terminal, is_spare] = _Group(terminal, 1, is_spare)
         # The connections take turns, so that none goes stale unless there are too many.
-        stale_s = time.monotonic() - _MAX_IDLE_S
-        while len(group.idle) > 1 and group.idle[0].idle_since_s < stale_s:
-            self.discard(group.idle.popleft())
-        if group.idle:
-            return group.idle.popleft()
+        idle = group.idle
+        while len(idle) > 1 and idle[0].idle_since_s < time.monotonic() - _MAX_IDLE_S:
+            self.discard(idle.popleft())
+        return idle.popleft() if idle else None
+
+    async def _wait(self, group: _Group, is_retry: bool, within_s: float) -> Lease | CallResult:
         if self._counts[_State.HANGING] >= MAX_HANGING:
-            path = self._code.path
+            path = self.code.path
             raise InputError(f"{path}: {MAX_HANGING:,} calls have not returned; {ADVICE}")
         future: asyncio.Future[Lease | CallResult] = asyncio.get_running_loop().create_future()
         group.waiting[is_retry][future] = None
         try:
             self._open_for(group)
-            await asyncio.wait([future], timeout=within_s or self._timeout_s)
+            answer = await self._await_result(future, within_s)
         finally:
             group.waiting[is_retry].pop(future, None)
-        if future.done():
-            return future.result()
+        if answer is not NO_REPLY:
+            return answer
         return NO_TURN if self._can_connect else _NOT_CONNECTED
 
     async def call(
@@ -189,29 +216,59 @@ class ConnectionPool:
         hangs_up: bool = False,
         gate: Gate | None = None,
     ) -> CallResult:
-        """Make one call. Keep the connection, unless the outcome is unknown or it `hangs_up`."""
+        """Make one call, and give back its connection."""
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[CallResult] = loop.create_future()
+        on_result = partial(call_on_loop, loop, _set_first_result, future)
+        offset_s, extra_s = (gate.take_offset_s(), gate.within_s) if gate else (0.0, 0.0)
+        lease.connection.start(Call(method, payment, on_result, gate, offset_s))
         try:
-            result = await lease.connection.call(method, payment, self._timeout_s, gate)
+            result = await self._await_result(future, self._timeout_s + extra_s)
         except BaseException:
             self.discard(lease)
             raise
-        if result.outcome is not Outcome.UNKNOWN:
-            self._failures = 0
-            if hangs_up or lease.group.is_spare:
-                self.discard(lease)
-            else:
-                self.release(lease)
-            return result
-        self._failures += 1
-        self.discard(lease, is_hanging=result is NO_REPLY)
+        self.finish(lease, result, hangs_up)
         return result
+
+    async def _await_result(self, future: asyncio.Future[_T], within_s: float) -> _T:
+        """Return a result or `NO_REPLY`. The time that the user's code blocks does not count."""
+        loop, blocking = asyncio.get_running_loop(), self.code.blocking
+        timer: asyncio.TimerHandle
+
+        def expire(counted_s: float) -> None:
+            nonlocal timer
+            if blocked_s := blocking.total_s - counted_s:
+                timer = loop.call_later(blocked_s, expire, blocking.total_s)
+            else:
+                _set_first_result(future, NO_REPLY)
+
+        timer = loop.call_later(within_s, expire, blocking.total_s)
+        try:
+            result = await future
+        finally:
+            timer.cancel()
+        self.code.check_not_stuck()
+        return result
+
+    def finish(self, lease: Lease, result: CallResult | InputError, hangs_up: bool = False) -> None:
+        """Keep a call's connection, unless the outcome is unknown or its terminal `hangs_up`."""
+        if isinstance(result, InputError) or result.outcome is NO_REPLY.outcome:
+            self._failures += 1
+            self.discard(lease, is_hanging=result is NO_REPLY)
+            return
+        self._failures = 0
+        if hangs_up or lease.group.is_spare:
+            self.discard(lease)
+        else:
+            self.release(lease)
 
     def release(self, lease: Lease) -> None:
         """Keep an open connection for the next call."""
         lease.idle_since_s = time.monotonic()
-        if not lease.group.answer_next(lease):
+        if not (self.waiters and lease.group.answer_next(lease)):
             lease.group.idle.append(lease)
-        self._open_needed()
+        if self._short:
+            self._open_needed()
 
     def discard(self, lease: Lease, *, is_hanging: bool = False) -> None:
         """Close a connection that is not idle."""
@@ -220,7 +277,7 @@ class ConnectionPool:
         self._open_for(lease.group)
 
     async def close(self) -> None:
-        """Close the idle connections, and wait briefly for all threads to end."""
+        """Close the idle connections, and wait briefly for all to end."""
         until_s = time.monotonic() + _CLOSE_S
         while time.monotonic() < until_s:
             for group in [self._shared] if self._shared else self._groups.values():
@@ -276,16 +333,16 @@ class ConnectionPool:
         self._open_needed()
 
     def _open(self, group: _Group) -> None:
-        """Start one connection's thread. If none can be started, the next caller gets the error."""
+        """Start one connection. If it cannot have a thread, the next caller gets the error."""
         lease = Lease(group)
         self._opened_at_s = time.monotonic()
         callbacks = partial(self._on_opened, lease), partial(self._on_ended, lease)
         try:
-            lease.connection = Connection(self._code, group.terminal, *callbacks)
+            lease.connection = self._connect(self.code, group.terminal, *callbacks)
         except InputError as problem:
             for futures in group.waiting.values():
                 while futures:
-                    futures.popitem()[0].set_exception(problem)
+                    _set_first_result(futures.popitem()[0], problem)
         else:
             self._move(lease, _State.OPENING)
 
@@ -312,6 +369,16 @@ class ConnectionPool:
     def _on_ended(self, lease: Lease) -> None:
         self._move(lease, _State.ENDED)
         self._open_for(lease.group)
+
+
+def _set_first_result(future: asyncio.Future[Any], result: CallResult | InputError) -> None:
+    """Pass on a call's first result, and ignore one after the timeout."""
+    if future.done():
+        return
+    if isinstance(result, InputError):
+        future.set_exception(result)
+    else:
+        future.set_result(result)
 
 
 def open_pool(file: SystemFile, limit: float = math.inf) -> ConnectionPool:

@@ -16,7 +16,7 @@ from loadtest.client.system import Outcome, Payment
 from loadtest.evidence.charges import FOLLOW_UPS, SystemFile
 from loadtest.evidence.situations import AT_ONCE, NO_RETRY_ANSWERED, OVERLAPPING_RETRIES, Situation
 from loadtest.load.own_system.attempt import Attempt
-from loadtest.load.own_system.threads import NO_REPLY, CallResult, Gate
+from loadtest.load.own_system.calls import NO_REPLY, CallResult, Gate
 
 LOST: Final = CallResult(Outcome.UNKNOWN, "lost on purpose")
 

@@ -6,10 +6,12 @@ import math
 import sys
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 from coordinator.runtime.open_files import raise_file_limit
+from deploy.inputs.values import InputError
 from kessai_client.call import RecordedCall
 from kessai_client.endpoints import Directory
 from kessai_client.retry import AttemptFailed, GiveUp, Refused, Responded, RetryPolicy, Send
@@ -17,16 +19,21 @@ from kessai_client.wire import AttemptResult
 from loadtest.client.history import Result
 from loadtest.client.request import Request, Type
 from loadtest.client.system import Outcome, Payment
-from loadtest.evidence.charges import FOLLOW_UPS, METHODS, payment_id, terminal_number
+from loadtest.evidence.charges import (
+    FOLLOW_UPS,
+    METHODS,
+    PREFIX_LENGTH,
+)
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
 from loadtest.evidence.situations import situation_of
 from loadtest.load.own_system.attempt import Attempt
+from loadtest.load.own_system.calls import CallResult
+from loadtest.load.own_system.direct import DirectCalls, Owner
 from loadtest.load.own_system.environment import redirect_streams, unwrap_environment
 from loadtest.load.own_system.pool import NO_TURN, open_pool
 from loadtest.load.own_system.provoker import LOST, Provoker
-from loadtest.load.own_system.threads import CallResult
-from loadtest.load.own_system.traffic import SALES, SystemTraffic
-from loadtest.load.plan import LoadPlan, SystemPlan
+from loadtest.load.own_system.traffic import SALES, SystemTraffic, to_payment
+from loadtest.load.plan import LoadPlan, SystemPlan, new_tag
 
 _APPROVED: Final = AttemptResult(Responded(), Result.OK)
 # Not `Result.DECLINED`, which ends downtime: a host may decline everything during a failover.
@@ -34,6 +41,8 @@ _DECLINED: Final = AttemptResult(
     Refused(), Result.REFUSED, code=DECLINED_BY_SYSTEM, detail="by the system"
 )
 _DECLINED_AS_EXPECTED: Final = AttemptResult(Responded(), Result.DECLINED, code=DECLINED_BY_SYSTEM)
+_TRIALS: Final = 3  # a system may decline a few at random
+_TRIAL_AMOUNT: Final = 2345
 _NOT_SENT: Final = "NOT_SENT"
 _NEVER_SENT: Final = AttemptResult(
     Refused(), Result.REFUSED, code=_NOT_SENT, detail="no connection before the deadline"
@@ -46,7 +55,7 @@ class SystemConnections:
     It takes over the process's environment, working directory and output for the user's code.
     """
 
-    def __init__(self, plan: LoadPlan, system: SystemPlan) -> None:
+    def __init__(self, plan: LoadPlan, system: SystemPlan, owner: Owner) -> None:
         unwrap_environment()
         redirect_streams(Path(system.log))
         sys.stdout = sys.stderr  # which is not buffered
@@ -61,6 +70,8 @@ class SystemConnections:
         self._traffic: dict[int, SystemTraffic] = {}
         self.nodes = Directory((system.file.name,))
         self.clients = [self]
+        self.direct = DirectCalls(self._pool, system.file, owner)
+        self.take_blocked_ms = self._pool.code.blocking.take_ms
 
     def traffic(self, *, seed: int, number: int, tag: str, business_date: int) -> SystemTraffic:
         """Create a terminal's traffic. The first one for each number hears of its approvals."""
@@ -73,7 +84,23 @@ class SystemConnections:
     async def open(self, inquiry: Request, policy: RetryPolicy) -> str:
         """Open the first connections. There is no leader to return."""
         await self._pool.warm_up(self._terminals)
+        if self._system.needs_trial:
+            await self._send_trial()
+        self.take_blocked_ms()  # it has delayed no payment
         return ""
+
+    async def _send_trial(self) -> None:
+        """Raise `InputError` if this machine cannot pay, which is no fault of the system."""
+        prefix = new_tag()[:PREFIX_LENGTH]
+        for number in range(_TRIALS):
+            payment = Payment(f"{prefix}{number:07d}", _TRIAL_AMOUNT + number, self._terminals[0])
+            result = await Attempt(self._pool).call("pay", payment)
+            if result.outcome is Outcome.APPROVED:
+                return
+        raise InputError(
+            f"its trial payment was not approved ({result.cause or result.outcome}); "
+            f"check its secrets and its network, and see {self._system.log} there"
+        )
 
     async def close(self) -> None:
         """Let the user's code release what it holds."""
@@ -84,7 +111,7 @@ class SystemConnections:
 
         An overdue call backs off no further, because its wait would count as the system's outage.
         """
-        return replace(policy, overdue_backoff_cap_ms=policy.backoff_cap_ms)
+        return _without_longer_backoff(policy)
 
     async def send(
         self, call: RecordedCall, send: Send, within_ms: float = math.inf
@@ -98,10 +125,15 @@ class SystemConnections:
         if call.last is not None and cannot_connect and not self._is_endless(request):
             overdue = self._stop_retrying("deadline") if call.in_doubt else _NEVER_SENT
             return replace(overdue, exchange=earlier)
-        method, payment = METHODS[request.type], _to_payment(call)
+        method, payment = METHODS[request.type], to_payment(request, request.key, call.is_repeat)
         attempt = Attempt(self._pool, earlier) if earlier else Attempt(self._pool)
         situation = situation_of(request)
-        if situation and not call.is_repeat:
+        if first := self.direct.handed_over.pop(call.call_id, None):
+            self._pool.code.check_not_stuck()
+            if isinstance(first, InputError):
+                raise first
+            result = attempt.add(payment, first)
+        elif situation and not call.is_repeat:
             result = await self._provoker.send(situation, request, attempt, method, payment)
         else:
             result = await attempt.call(method, payment)
@@ -149,19 +181,11 @@ class SystemConnections:
         return AttemptResult(Refused(), Result.REFUSED, code="GAVE_UP", detail=cause)
 
 
+@cache
+def _without_longer_backoff(policy: RetryPolicy) -> RetryPolicy:
+    return replace(policy, overdue_backoff_cap_ms=policy.backoff_cap_ms)
+
+
 def _is_deliberate_repeat(call: RecordedCall) -> bool:
     """Such a call is never retried once it has been sent, so it is never in doubt."""
     return call.is_repeat and not call.in_doubt
-
-
-def _to_payment(call: RecordedCall) -> Payment:
-    request = call.request
-    is_follow_up = request.type in FOLLOW_UPS
-    return Payment(
-        payment_id(request.original_key if request.type == Type.REVERSAL else request.key),
-        request.amount_minor,
-        terminal_number(request.terminal),
-        call.is_repeat,
-        payment_id(request.original_key) if is_follow_up else "",
-        request.target,
-    )

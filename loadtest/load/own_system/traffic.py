@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import bisect
 import heapq
 import itertools
 import random
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Final
 
 from msgspec.structs import replace
 
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
-from loadtest.evidence.charges import FOLLOW_UPS
+from loadtest.client.system import Payment
+from loadtest.evidence.charges import FOLLOW_UPS, payment_id, terminal_number
 from loadtest.evidence.situations import (
     ABOUT_CAPTURES,
     ABOUT_REFUNDS,
@@ -38,6 +41,30 @@ _FULL_EVERY: Final = 3
 """One round in so many follows up with the whole amount, as some systems allow no part."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OrdinaryAction(Action):
+    """A request outside any situation, with what `DirectCalls` needs to send it."""
+
+    key: str
+    payment: Payment
+
+    on_approved: Callable[[OrdinaryAction, str], None]
+    """Takes the action and the system's reference."""
+
+
+def to_payment(request: Request, key: str, is_repeat: bool) -> Payment:
+    """Return a request with its key as the user's methods get it."""
+    is_follow_up = request.type in FOLLOW_UPS
+    return Payment(
+        payment_id(request.original_key if request.type == Type.REVERSAL else key),
+        request.amount_minor,
+        terminal_number(request.terminal),
+        is_repeat,
+        payment_id(request.original_key) if is_follow_up else "",
+        request.target,
+    )
+
+
 class SystemTraffic(TrafficGenerator):
     """Follows only payments that were approved, and refunds or captures each in full.
 
@@ -52,6 +79,7 @@ class SystemTraffic(TrafficGenerator):
         self._number = number
         self._mix = mix.payments
         self._cumulative = list(itertools.accumulate(share.weight for share in mix.payments))
+        self._kinds = [Type(share.type) for share in mix.payments]
         self._share: Share | None = None
         self._choice = random.Random(f"repeats/{seed}/{number}")
         self._latest: tuple[Request, str] | None = None
@@ -65,10 +93,13 @@ class SystemTraffic(TrafficGenerator):
         self._has_given_up = False
         self._situations = self._list_situations()
         self._actions: Iterator[Action] = iter(())
+        self._prepared: Action | None = None
+        self._prepare()
 
     def next(self) -> Action:
         """Return the next step of a situation, one that has become due, or a new request."""
-        if action := next(self._actions, None):
+        if action := self._prepared or next(self._actions, None):
+            self._prepared = None
             return action
         if self._later and self._later[0][0] <= time.monotonic():
             self._actions = heapq.heappop(self._later)[2]
@@ -82,6 +113,25 @@ class SystemTraffic(TrafficGenerator):
         self._latest = request, reference
         if request.type in self._originals and not request.memo:
             self._originals[request.type].append((time.monotonic() + self._settle_s, *self._latest))
+
+    def _on_approved(self, action: OrdinaryAction, reference: str) -> None:
+        if not (action.again or action.request.original_key):
+            self.record_original(action.request, reference)
+        self._prepare()
+
+    def _prepare(self) -> None:
+        """Build the next request before it is due, unless the time decides what it is."""
+        if not (self._plan.situations or self._originals):
+            self._prepared = self.next()
+
+    def _to_action(self, request: Request, *, again: bool = False) -> Action:
+        if request.memo:
+            return Action(request, again)
+        key = request.key
+        payment = to_payment(request, key, again)
+        return OrdinaryAction(
+            request, again, key=key, payment=payment, on_approved=self._on_approved
+        )
 
     def record_giving_up(self) -> None:
         """Note that the terminal has given up a sale whose approval was withheld."""
@@ -112,25 +162,25 @@ class SystemTraffic(TrafficGenerator):
 
     def _pay(self) -> Iterator[Action]:
         """Yield one request of the mix, and now and then a deliberate repeat of it."""
-        (self._share,) = self._choice.choices(self._mix, cum_weights=self._cumulative)
-        kind = Type(self._share.type)
-        originals = self._originals[FOLLOWS[kind]] if kind in FOLLOWS else deque()
-        now_s = time.monotonic()
-        if settled := [entry for entry in originals if entry[0] <= now_s]:
-            _, original, reference = chosen = self._choice.choice(settled)
-            originals.remove(chosen)
-            yield Action(
-                replace(self.follow(original, kind, original.amount_minor), target=reference)
-            )
-            return
-        kind = FOLLOWS.get(kind, kind)
+        place = bisect.bisect(self._cumulative, self._choice.random() * self._cumulative[-1])
+        self._share = self._mix[place]
+        kind = self._kinds[place]
+        if kind in FOLLOWS:
+            originals, now_s = self._originals[FOLLOWS[kind]], time.monotonic()
+            if settled := [entry for entry in originals if entry[0] <= now_s]:
+                _, original, reference = chosen = self._choice.choice(settled)
+                originals.remove(chosen)
+                follow_up = self.follow(original, kind, original.amount_minor)
+                yield self._to_action(replace(follow_up, target=reference))
+                return
+            kind = FOLLOWS[kind]
         overlaps = self._choice.random() < self._plan.overlapped_share
         request = self._create(kind, Situation.OVERLAPPING_REPEAT.memo if overlaps else "")
         is_repeated = self._choice.random() < self._plan.repeated_share
-        yield Action(request)
+        yield self._to_action(request)
         # A declined payment might rightly be charged the second time.
         if is_repeated and self._is_approved(request):
-            yield Action(request, again=True)
+            yield self._to_action(request, again=True)
 
     def _list_situations(self) -> Iterator[tuple[Situation, int]]:
         """Yield the situations in turn, each with the number of its round.

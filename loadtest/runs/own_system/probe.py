@@ -7,7 +7,6 @@ cannot outlive the command.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import numbers
 import os
@@ -23,6 +22,7 @@ from pathlib import Path
 from typing import Final, cast
 
 import msgspec
+import uvloop
 
 from deploy.inputs.values import InputError
 from deploy.state import PROJECT
@@ -30,7 +30,6 @@ from loadtest.client.system import Commands, Outcome, Payment, Reply, System
 from loadtest.evidence.charges import Booking, SystemFile
 from loadtest.load.own_system.file import (
     UserCodeFailed,
-    create_instance,
     describe_type,
     load_system,
     running_user_code,
@@ -39,6 +38,7 @@ from loadtest.load.own_system.file import (
 from loadtest.load.own_system.pool import Lease, open_pool
 from loadtest.load.own_system.threads import call_on_thread
 from loadtest.runs.own_system import trial
+from loadtest.runs.own_system.instance import Instance
 
 _MAX_ID_LENGTH: Final = 64
 _MAX_AMOUNT: Final = 2**63
@@ -183,7 +183,9 @@ def main() -> None:
 def _do(job: Job) -> Answer:
     """Load the file, and do the rest of the job. Raises `InputError`."""
     if isinstance(job, Repeat):
-        return Answer(job.file, {}, replies=asyncio.run(_send_again(job)))
+        # Not `run`, which would wait for a task of the user's that ignores its cancellation.
+        replies = uvloop.new_event_loop().run_until_complete(_send_again(job))
+        return Answer(job.file, {}, replies=replies)
     if isinstance(job, Trial):
         # As in the load, so that code which needs the main thread fails here, with its line.
         file, kind = call_on_thread(load_system, Path(job.path), job.sha256)
@@ -196,13 +198,13 @@ def _do(job: Job) -> Answer:
 
 
 @contextmanager
-def _connected(kind: type[System], file: SystemFile) -> Iterator[System]:
+def _connected(kind: type[System], file: SystemFile) -> Iterator[Instance]:
     """Yield one connection. After an error it is left open, as the process is about to end."""
     with running_user_code(Path(file.path), "connecting"):
-        system = create_instance(kind, 0 if file.connection == "terminal" else None)
+        system = Instance(kind, 0 if file.connection == "terminal" else None)
     yield system
     with running_user_code(Path(file.path), "close"):
-        system.close()
+        system.call("close")
 
 
 async def _send_again(job: Repeat) -> dict[str, Reply]:
@@ -224,7 +226,7 @@ def _try_out(kind: type[System], file: SystemFile, job: Trial) -> Answer:
     return Answer(file, {}, due=sent.due, references=sent.references)
 
 
-def _write_charges(system: System, file: SystemFile, job: ListCharges) -> Answer:
+def _write_charges(system: Instance, file: SystemFile, job: ListCharges) -> Answer:
     """Write one list of charges. Raises `InputError`."""
     ids: dict[str, str] = {}
     if job.references:
@@ -257,10 +259,10 @@ def _write_charges(system: System, file: SystemFile, job: ListCharges) -> Answer
     return Answer(file, {}, ignored=ignored, by_reference=by_reference)
 
 
-def _call_charges(system: System, path: Path, prefix: str) -> Iterator[object]:
+def _call_charges(system: Instance, path: Path, prefix: str) -> Iterator[object]:
     """Yield the user's rows, each as a tuple if it is a sequence. Raises `InputError`."""
     with running_user_code(path, "charges"):
-        listed: object = system.charges(prefix)
+        listed: object = system.list_rows("charges", prefix)
         rows = map(_to_fields, listed) if isinstance(listed, Iterable) else None
     if isinstance(listed, dict):
         raise InputError(f"{path}: charges returned a dict, which cannot show a duplicate")
@@ -276,12 +278,12 @@ def _call_charges(system: System, path: Path, prefix: str) -> Iterator[object]:
         yield from batch
 
 
-def _call_look_up(system: System, path: Path, ids: Path) -> Iterator[object]:
+def _call_look_up(system: Instance, path: Path, ids: Path) -> Iterator[object]:
     """Yield each id in a file with each of its amounts. Raises `InputError`."""
     with ids.open(encoding="ascii") as lines:
         for id_ in map(str.rstrip, lines):
             with running_user_code(path, "look_up"):
-                found: object = system.look_up(id_)
+                found: object = system.list_rows("look_up", id_)
                 is_list = isinstance(found, Iterable) and not isinstance(found, str | bytes | dict)
                 amounts = list(cast(Iterable[object], found)) if is_list else [found]
             wrong = [each for each in amounts if not isinstance(each, numbers.Real | Decimal)]

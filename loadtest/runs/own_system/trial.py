@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Final
 
 from deploy.inputs.values import InputError
-from loadtest.client.system import Outcome, Payment, Reply, System
+from loadtest.client.system import Outcome, Payment, Reply
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.situations import MAX_FOLLOW_UP_WAIT_S
 from loadtest.load.own_system.file import check_reply, running_user_code
+from loadtest.runs.own_system.instance import Instance
 
 _AMOUNT: Final = 1234
 _DECLINES: Final = 3
@@ -24,7 +25,7 @@ class Trial:
     `due` has the net charge that each must have, and `references` their ids by reference.
     """
 
-    def __init__(self, system: System, file: SystemFile, prefix: str) -> None:
+    def __init__(self, system: Instance, file: SystemFile, prefix: str) -> None:
         self._system = system
         self._file = file
         self._path = Path(file.path)
@@ -57,7 +58,7 @@ class Trial:
 
     def _call(self, method: str, payment: Payment) -> Reply:
         with running_user_code(self._path, f"the trial of {method}"):
-            returned = getattr(self._system, method)(payment)
+            returned = self._system.call(method, payment)
         reply = check_reply(self._path, method, returned)
         if reply.reference and payment.id.startswith(self._prefix):
             self.references[reply.reference] = payment.id

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("in_process")
         ("on_unknown = 'giveup'", "did you mean 'give up'"),
         ("on_unknown = 'reverse'", "needs a method reverse"),
         ("del pay", "needs a method pay"),
-        ("async def pay(self, payment): pass", "remove `async`"),
+        ("async def close(self): pass", "remove `async`"),
         ("timeout = 30", "set timeout_s"),
         ("timeout_s = 0", "timeout_s"),
         ("timeout_s = '2'", "timeout_s"),

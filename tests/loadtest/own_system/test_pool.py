@@ -12,8 +12,8 @@ import pytest
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, System
 from loadtest.load.own_system import pool
+from loadtest.load.own_system.calls import CallResult, UserCode
 from loadtest.load.own_system.pool import NO_TURN, ConnectionPool, Lease
-from loadtest.load.own_system.threads import CallResult, UserCode
 from tests.waiting import LIMIT_S, until, until_async
 
 APPROVED = CallResult(Outcome.APPROVED)

@@ -1,0 +1,223 @@
+"""Sends an ordinary payment's first attempt without a task or a retry state machine.
+
+Nearly every payment finds an idle connection and is approved. Any other result is handed over to a
+`RecordedCall`, which continues as if it had sent that attempt itself.
+
+Waking the event loop costs more than the rest of a payment. A connection therefore notes the time
+of an approval and leaves it in a queue, unless its terminal or its connection is needed at once.
+Approvals are then recorded several at a time, which keeps that code in the processor's caches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from deploy.inputs.values import InputError
+from kessai_client.records import Exchange
+from loadtest.client.history import Intent, Line, Result, ResultRecord
+from loadtest.evidence.charges import METHODS, SystemFile
+from loadtest.evidence.delay import LOOP_TURNS
+from loadtest.load.own_system.calls import APPROVED, NO_REPLY, Call, CallResult
+from loadtest.load.own_system.pool import ConnectionPool, Lease
+from loadtest.load.own_system.threads import call_on_loop
+from loadtest.load.own_system.traffic import OrdinaryAction
+from loadtest.load.traffic import Action
+
+_SWEEP_MS: Final = 100.0
+"""The longest that an approval waits to be recorded."""
+
+_BATCH: Final = 32
+"""Recording this many holds up the schedule for a millisecond or two."""
+
+
+class Turn(msgspec.Struct):
+    """A request that is due. Its terminal, the one at `index`, could send it from `ready_ms`."""
+
+    index: int
+    call_id: str
+    action: Action
+    due_ms: float
+    ready_ms: float
+
+    sent_ms: float | None = None
+    """Set once `DirectCalls` has recorded and sent its first attempt."""
+
+    is_awaited: bool = False
+    """Set once its terminal's next request is due."""
+
+
+class Owner(NamedTuple):
+    """What the terminals' loop does for `DirectCalls`."""
+
+    write: Callable[[Line], None]
+    write_all: Callable[[Sequence[Line]], object]
+    lag_ms: Callable[[float], float]
+    on_approved: Callable[[Turn, ResultRecord], None]
+    hand_over: Callable[[Turn], object]
+    on_failure: Callable[[Exception], None]
+
+
+class _Flight(msgspec.Struct, eq=False):
+    """An attempt that is not recorded yet. `blocked_s` is the meter's total when it was sent."""
+
+    turn: Turn
+    action: OrdinaryAction
+    intent: Intent
+    lease: Lease
+    blocked_s: float
+    heard_ms: float = 0.0
+
+
+class DirectCalls:
+    """The first attempts in flight. `handed_over` has the results for the calls that continue."""
+
+    def __init__(self, pool: ConnectionPool, file: SystemFile, owner: Owner) -> None:
+        self.handed_over: dict[str, CallResult | InputError] = {}
+        self._pool = pool
+        self._blocking = pool.code.blocking
+        self._file = file
+        self._owner = owner
+        self._loop: asyncio.AbstractEventLoop  # known from the first request on
+        self._open: OrderedDict[_Flight, None] = OrderedDict()  # the oldest first
+        self._ended: deque[tuple[_Flight, CallResult | InputError, float]] = deque()
+        self._approved: list[tuple[_Flight, CallResult, float]] = []
+        self._ready: list[tuple[Lease, Call]] = []
+        self._has_timer = self._is_waking = False
+        pool.reclaim = self._collect
+
+    @property
+    def unrecorded(self) -> int:
+        """How many attempts have neither been recorded nor handed over."""
+        return len(self._open) + len(self._approved)
+
+    def send(self, turn: Turn) -> bool:
+        """Record a request for `start`, if it is ordinary and a connection is idle.
+
+        Raises `OSError`.
+        """
+        action = turn.action
+        if type(action) is not OrdinaryAction:
+            return False
+        if len(self._approved) + len(self._ended) >= _BATCH and not self._ready:
+            self.record()
+        if (lease := self._pool.take_idle(action.payment.terminal)) is None:
+            self._collect()
+            if (lease := self._pool.take_idle(action.payment.terminal)) is None:
+                return False
+        # Rounding to a whole number is several times faster than to three decimals.
+        turn.sent_ms = sent_ms = round(time.monotonic() * 1e6) / 1e3
+        due_ms = round(turn.due_ms * 1e3) / 1e3
+        intent = Intent(turn.call_id, action.key, due_ms, sent_ms, action.request, action.again)
+        try:
+            self._owner.write(intent)
+        except OSError:
+            self._pool.release(lease)
+            raise
+        flight = _Flight(turn, action, intent, lease, self._blocking.total_s)
+        self._open[flight] = None
+        if not self._has_timer:
+            self._has_timer, self._loop = True, asyncio.get_running_loop()
+            self._loop.call_later(min(_SWEEP_MS / 1e3, self._file.timeout_s), self._sweep)
+        on_result = partial(self._on_result, flight)
+        self._ready.append((lease, Call(METHODS[action.request.type], action.payment, on_result)))
+        return True
+
+    def start(self) -> None:
+        """Give the connections what `send` has prepared.
+
+        Call it just before the loop sleeps. A thread that finds the GIL taken must be woken twice.
+        """
+        for lease, call in self._ready:
+            lease.connection.start(call)
+        self._ready.clear()
+
+    def record(self) -> None:
+        """Record the approvals that have arrived, and free their terminals."""
+        self._is_waking = False
+        try:
+            self._collect()
+            if not self._approved:
+                return
+            approved, self._approved = self._approved, []
+            records = [self._to_record(*each) for each in approved]
+            self._owner.write_all(records)
+            for (flight, _, _), record in zip(approved, records, strict=True):
+                self._owner.on_approved(flight.turn, record)
+            for flight, result, _ in approved:
+                flight.action.on_approved(flight.action, result.reference)
+        except Exception as problem:  # the event loop would only log it
+            self._owner.on_failure(problem)
+
+    def abandon(self) -> list[Turn]:
+        """Close the connections of the attempts without a result, and return their requests."""
+        self.record()
+        flights, self._open = self._open, OrderedDict()
+        for flight in flights:
+            self._pool.discard(flight.lease)
+        return [flight.turn for flight in flights]
+
+    def _on_result(self, flight: _Flight, result: CallResult | InputError) -> None:
+        """Queue a result, and wake the loop if it cannot wait. Runs on any thread."""
+        flight.heard_ms = time.monotonic() * 1e3
+        self._ended.append((flight, result, self._blocking.total_s - flight.blocked_s))
+        is_needed = self._pool.waiters or flight.turn.is_awaited
+        is_approved = type(result) is CallResult and result.outcome is APPROVED.outcome
+        if (is_needed or not is_approved) and not self._is_waking:
+            self._is_waking = True
+            call_on_loop(self._loop, self.record)
+
+    def _collect(self) -> None:
+        """Give back the connections of the attempts that have ended."""
+        while self._ended:
+            flight, result, blocked_s = self._ended.popleft()
+            if flight not in self._open:  # it has timed out
+                continue
+            del self._open[flight]
+            self._pool.finish(flight.lease, result)
+            if type(result) is CallResult and result.outcome is APPROVED.outcome:
+                self._approved.append((flight, result, blocked_s))
+            else:
+                self.handed_over[flight.turn.call_id] = result
+                self._owner.hand_over(flight.turn)
+
+    def _sweep(self) -> None:
+        """Record the approvals, end the overdue attempts, and return while any are in flight."""
+        wait_ms, now_ms = _SWEEP_MS, time.monotonic() * 1e3
+        self._has_timer = bool(self.unrecorded)
+        for flight in self._open:
+            allowed_s = self._file.timeout_s + self._blocking.total_s - flight.blocked_s
+            if (left_ms := flight.intent.written_ms + 1e3 * allowed_s - now_ms) > 0:
+                wait_ms = min(wait_ms, left_ms + 1)
+                break
+            self._ended.append((flight, NO_REPLY, 0.0))  # behind its reply, if that has come
+        if self._has_timer:
+            self._loop.call_later(min(wait_ms / 1e3, self._file.timeout_s), self._sweep)
+        self.record()
+
+    def _to_record(self, flight: _Flight, result: CallResult, blocked_s: float) -> ResultRecord:
+        intent, exchange = flight.intent, None
+        if intent.again or result.reference or result.note:
+            references = (result.reference,) if result.reference else ()
+            exchange = Exchange(resent=int(intent.again), references=references, note=result.note)
+        lag_ms = self._owner.lag_ms(time.monotonic() - intent.written_ms / 1e3)
+        if blocked_s:  # a short block can fall between two measurements of the lag
+            lag_ms = max(lag_ms, 1e3 * blocked_s / LOOP_TURNS)
+        return ResultRecord(
+            intent.ask,
+            intent.key,
+            Result.OK,
+            intent.intended_ms,
+            intent.written_ms,
+            round(flight.heard_ms * 1e3) / 1e3,
+            attempts=1,
+            endpoint=self._file.name,
+            lag_ms=round(lag_ms * 100) / 100,
+            exchange=exchange,
+        )

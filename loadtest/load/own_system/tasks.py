@@ -1,0 +1,89 @@
+"""Calls a user's asynchronous client on the terminals' own event loop.
+
+Each connection is one task from start to end, because some libraries must be closed by the task
+that opened them. A call that misses its timeout is cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from deploy.inputs.values import InputError
+from loadtest.client.system import Outcome, System
+from loadtest.load.own_system.calls import Call, CallResult, UserCode
+from loadtest.load.own_system.file import call_method, open_async_instance
+
+_TASKS: Final[set[asyncio.Task[None]]] = set()  # the loop keeps only weak references
+
+
+class TaskConnection:
+    """A `Connection` in a task of its own."""
+
+    def __init__(
+        self,
+        code: UserCode,
+        terminal: int | None,
+        on_opened: Callable[[str], None],
+        on_closed: Callable[[], None],
+    ) -> None:
+        self._code = code
+        self._loop = asyncio.get_running_loop()
+        self._next: asyncio.Future[Call | None] = self._loop.create_future()
+        self._is_closing = self._is_calling = False
+        self._task = self._loop.create_task(self._serve(terminal, on_opened, on_closed))
+        _TASKS.add(self._task)
+        self._task.add_done_callback(_TASKS.discard)
+
+    def start(self, call: Call) -> None:
+        """Hand a call to the task."""
+        self._next.set_result(call)
+
+    def close(self) -> None:
+        """Cancel a call in progress, and have the task close its instance."""
+        self._is_closing = True
+        if not self._next.done():
+            self._next.set_result(None)
+        if self._is_calling:
+            self._task.cancel()
+
+    async def _serve(
+        self, terminal: int | None, on_opened: Callable[[str], None], on_closed: Callable[[], None]
+    ) -> None:
+        """Connect, make each call, and close."""
+        code, watch = self._code, self._code.blocking.watch
+        try:
+            instance = await open_async_instance(code.system, terminal, watch)
+        except BaseException as problem:
+            on_opened(code.log(problem))
+            return
+        on_opened("")
+        while (call := await self._next) and not self._is_closing:
+            self._next = self._loop.create_future()
+            call.on_result(await self._send(instance, call))
+        self._task.uncancel()
+        try:
+            await watch("close", call_method(instance.close))
+        except BaseException as problem:
+            code.log(problem)
+        on_closed()
+
+    async def _send(self, instance: System, call: Call) -> CallResult | InputError:
+        code, method = self._code, getattr(instance, call.method)
+        self._is_calling = True
+        try:
+            if call.gate:
+                await call.gate.wait_in_task(call.offset_s)
+            running = code.blocking.watch(call.method, call_method(method, call.payment))
+            if call.gate:
+                with call.gate.passing():
+                    returned = await running
+            else:
+                returned = await running
+        except BaseException as problem:
+            # After a timeout, the traceback shows where the call was waiting.
+            return CallResult(Outcome.UNKNOWN, code.log(problem))
+        finally:
+            self._is_calling = False
+        return code.to_result(call.method, returned)

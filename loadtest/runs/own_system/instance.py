@@ -1,0 +1,84 @@
+"""One instance of a user's class for the trial and the lists, which make one call at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
+from concurrent.futures import Future
+from functools import cached_property, partial
+from typing import Any
+
+import uvloop
+
+from loadtest.client.system import System
+from loadtest.load.own_system.file import (
+    call_method,
+    create_instance,
+    is_asynchronous,
+    open_async_instance,
+)
+
+_Job = tuple[Callable[[], Awaitable[Any]], Future[Any]]
+_BATCH_ROWS = 1_000
+
+
+class Instance:
+    """Calls blocking and asynchronous methods alike. Its methods raise what the user's raise.
+
+    As in the load, one task does everything asynchronous, and its loop also runs between calls.
+    """
+
+    def __init__(self, kind: type[System], terminal: int | None) -> None:
+        self._is_async = is_asynchronous(kind)
+        if self._is_async:
+            self._system = self._wait(partial(open_async_instance, kind, terminal))
+        else:
+            self._system = create_instance(kind, terminal)
+
+    def call(self, name: str, *arguments: object) -> object:
+        """Run a method that the load also uses."""
+        method = partial(getattr(self._system, name), *arguments)
+        return self._wait(partial(call_method, method)) if self._is_async else method()
+
+    def list_rows(self, name: str, argument: str) -> object:
+        """Run `charges` or `look_up`, which may be of either kind in any class."""
+        returned = getattr(self._system, name)(argument)
+        rows = self._wait(lambda: returned) if inspect.isawaitable(returned) else returned
+        return self._iterate(rows) if isinstance(rows, AsyncIterable) else rows
+
+    def _iterate(self, source: AsyncIterable[object]) -> Iterator[object]:
+        rows, end = aiter(source), object()
+
+        async def read_batch() -> list[object]:
+            batch: list[object] = []
+            while len(batch) < _BATCH_ROWS and (row := await anext(rows, end)) is not end:
+                batch.append(row)
+            return batch
+
+        while len(batch := self._wait(read_batch)) == _BATCH_ROWS:
+            yield from batch
+        yield from batch
+
+    def _wait(self, work: Callable[[], Awaitable[Any]]) -> Any:
+        result: Future[Any] = Future()
+        self._submit((work, result))
+        return result.result()
+
+    @cached_property
+    def _submit(self) -> Callable[[_Job], object]:
+        """Passes a job to the task, which starts at the first use and ends with the process."""
+        loop = uvloop.new_event_loop()
+        jobs: asyncio.Queue[_Job] = asyncio.Queue()
+
+        async def serve() -> None:
+            while True:
+                work, result = await jobs.get()
+                try:
+                    result.set_result(await work())
+                except BaseException as problem:
+                    result.set_exception(problem)
+
+        threading.Thread(target=loop.run_until_complete, args=(serve(),), daemon=True).start()
+        return partial(loop.call_soon_threadsafe, jobs.put_nowait)
