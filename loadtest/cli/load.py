@@ -259,10 +259,13 @@ def _announce(profile: Profile, plan: LoadPlan, log: Callable[[str], None]) -> N
         command, where = worker_command(plan.workers), "an installation at the same path"
         if IS_CHECKOUT:
             command, where = [each.removeprefix(f"{PROJECT}/") for each in command], "a checkout"
-        tls = ", with KESSAI_TLS set to a gateway certificate" if plan.nodes.tls else ""
+        needs = ", with KESSAI_TLS set to a gateway certificate" if plan.nodes.tls else ""
+        if plan.system:
+            command.append(f"--system={Path(plan.system.file.path).name}")
+            needs = ", with its own secrets and the path of its own copy of your file"
         log(
             f"waiting up to {WORKER_WAIT_S} s for {plan.workers.remote} remote worker(s). Start "
-            f"each with this release, in {where}{tls}:\n  {shlex.join(command)}"
+            f"each with this release, in {where}{needs}:\n  {shlex.join(command)}"
         )
 
 

@@ -56,7 +56,7 @@ from loadtest.runs.seal import EVENTS, write_json
 _Log = Callable[[str], None]
 _CLUSTER_OPTIONS: Final = {
     *("topology", "replay", "scenario", "no_hedge", "web"),
-    *("allow_real_acquirers", "remote_workers", "require_healthy"),
+    *("allow_real_acquirers", "require_healthy"),
 }
 _START_UP_S: Final = 10.0
 """How long `--require-healthy` waits for a cluster that was just started to become whole."""
@@ -214,7 +214,9 @@ class SystemTarget:
         """List the charges, if they are to be checked."""
         folder = Path(plan.history).parent
         if criteria.verify:
-            save_charges(self._system, folder, plan.tag, EventLog(folder / EVENTS, reporter.log))
+            log = EventLog(folder / EVENTS, reporter.log)
+            workers = plan.workers.count if plan.workers and plan.workers.remote else 0
+            save_charges(self._system, folder, plan.tag, log, workers=workers)
         else:
             write_json(folder / LISTING, Listing(problem="add --verify"))
 

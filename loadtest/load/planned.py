@@ -47,6 +47,7 @@ class Terminal(User):
 def _add_arguments(parser: Any) -> None:
     """Add the load plan's options to Locust's command line."""
     parser.add_argument("--plan", help="the load plan, JSON; workers get it from the master")
+    parser.add_argument("--system", default="", help="a worker's own copy of the system's file")
     parser.add_argument(
         "--exit-with-parent", action="store_true", help="a worker exits when standard input closes"
     )
@@ -60,7 +61,7 @@ def _prepare(environment: Any, **_: Any) -> None:
     OrderlyShutdown(environment)
     environment.pool = gevent.event.AsyncResult()
     if options.worker:
-        worker = Worker(environment)
+        worker = Worker(environment, options.system, is_local=options.exit_with_parent)
         if options.exit_with_parent:
             gevent.spawn(_read_commands, lambda order: None, worker.abandon)
         return

@@ -43,6 +43,7 @@ class Master:
         self._show = show
         self._on_failure = on_failure
         self._members: list[str] = []
+        self._system_hashes: dict[str, str] = {}
         self._ready: set[str] = set()
         self._done: set[str] = set()
         self._history_bytes: Counter[str] = Counter()
@@ -54,6 +55,8 @@ class Master:
         environment.process_exit_code = 1  # until every worker is done
         environment.events.quit.add_listener(self._await_children)
         command = [*worker_command(workers), "--loglevel=WARNING", "--exit-with-parent"]
+        if plan.system:
+            command.append(f"--system={plan.system.file.path}")
         self._children = [
             subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
             for _ in range(workers.local)
@@ -85,12 +88,11 @@ class Master:
             case messages.CLOCK:
                 clocks_ms = (monotonic_ms(), time.time() * 1000)
                 self._runner.send_message(messages.REPLY, clocks_ms, worker)
-            case messages.PLAN if data != messages.RELEASE:
-                release = f"Kessai {data}" if data else "an earlier release of Kessai"
-                self._failure = (
-                    f"worker {worker} runs {release}. "
-                    f"Install the master's release, {messages.RELEASE}, on every worker"
-                )
+            case messages.SYSTEM:
+                self._system_hashes[worker] = data
+            case messages.PLAN if mismatch := self._find_mismatch(worker, data):
+                self._failure = f"worker {worker} {mismatch}"
+                self._runner.send_message(messages.REFUSED, f"this worker {mismatch}", worker)
             case messages.PLAN:
                 plan = msgspec.structs.replace(self._plan, worker_index=len(self._members))
                 self._members.append(worker)
@@ -129,6 +131,21 @@ class Master:
                 self._failure = data
             case messages.FAILED:
                 self._failure = f"worker {worker} failed: {data}"
+
+    def _find_mismatch(self, worker: str, release: str | None) -> str:
+        """Say why a worker must not take part, if its release or its system's file differs."""
+        if release != messages.RELEASE:
+            name = f"Kessai {release}" if release else "an earlier release of Kessai"
+            return f"runs {name}. Install the master's release, {messages.RELEASE}, on every worker"
+        system, sha256 = self._plan.system, self._system_hashes.get(worker)
+        if system is None:
+            return "has --system, but this test is of a Kessai cluster" if sha256 else ""
+        if sha256 == system.file.sha256:
+            return ""
+        return (
+            f"has {'another version of the' if sha256 else 'no'} system's file. Start every worker "
+            f"with --system and an exact copy of {Path(system.file.path).name}"
+        )
 
     def _supervise(self) -> None:
         """Watch the Locust workers: quit when all are done, or fail at the first problem."""

@@ -16,14 +16,27 @@ SCRIPT: Final = "kessai_script"
 READY: Final = "kessai_ready"  # answered once every worker is ready
 
 # A worker's reports.
+SYSTEM: Final = "kessai_system"  # with the hash of its copy of a system's file, before PLAN
 HISTORY: Final = "kessai_history"
 PROGRESS: Final = "kessai_progress"
 DONE: Final = "kessai_done"  # with the number of history bytes that were sent
 FAILED: Final = "kessai_failed"
 SCENARIO_FAILED: Final = "kessai_scenario_failed"
 
-TO_MASTER: Final = (CLOCK, PLAN, SCRIPT, READY, HISTORY, PROGRESS, DONE, FAILED, SCENARIO_FAILED)
+TO_MASTER: Final = (
+    CLOCK,
+    PLAN,
+    SCRIPT,
+    READY,
+    SYSTEM,
+    HISTORY,
+    PROGRESS,
+    DONE,
+    FAILED,
+    SCENARIO_FAILED,
+)
 
 # From the master.
 REPLY: Final = "kessai_reply"
+REFUSED: Final = "kessai_refused"  # with the reason
 ORDER: Final = "kessai_order"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import sys
 import tempfile
 import time
+from pathlib import Path
 from typing import Any, Final
 
 import gevent
@@ -13,6 +15,7 @@ import gevent.queue
 import msgspec
 from msgspec.structs import replace
 
+from deploy.state import STATE
 from kessai_client.transport import monotonic_ms
 from loadtest.client.history import Header, Line
 from loadtest.load.distributed import messages
@@ -55,14 +58,25 @@ class _RemoteHistory:
 
 
 class Worker:
-    """Runs a share of the terminals when the master starts the test."""
+    """Runs a share of the terminals when the master starts the test.
 
-    def __init__(self, environment: Any) -> None:
+    `system` is the path of its own copy of a system's file. Only its hash goes to the master.
+    """
+
+    def __init__(self, environment: Any, system: str = "", *, is_local: bool = False) -> None:
+        self._system = system and os.path.abspath(os.path.expanduser(system))
+        self._is_local = is_local
+        try:
+            self._sha256 = system and hashlib.sha256(Path(self._system).read_bytes()).hexdigest()
+        except OSError as problem:
+            environment.runner.send_message("quit")  # so that the master waits for another
+            sys.exit(f"--system: cannot read {self._system}: {problem.strerror}")
         self._environment = environment
         self._runner = runner = environment.runner
         self._replies = gevent.queue.Queue()
         runner.register_message(messages.REPLY, lambda msg, **_: self._replies.put(msg.data))
         runner.register_message(messages.ORDER, self._obey, concurrent=True)
+        runner.register_message(messages.REFUSED, lambda msg, **_: sys.exit(msg.data))
         self._silent_s = 0
         environment.events.test_start.add_listener(self._start)
         environment.events.heartbeat_received.add_listener(self._on_heartbeat)
@@ -99,7 +113,7 @@ class Worker:
 
     def _run(self) -> None:
         """Fetch the plan, run this worker's terminals, and stream the results to the master."""
-        plan = msgspec.json.decode(self._request(messages.PLAN, messages.RELEASE), type=LoadPlan)
+        plan = self._fetch_plan()
         tls = os.environ.get("KESSAI_TLS", plan.nodes.tls)
         endpoints = plan.nodes.endpoints
         if endpoints and (
@@ -130,6 +144,20 @@ class Worker:
         if failure := run.pool.scenario_failure:
             self._runner.send_message(messages.SCENARIO_FAILED, msgspec.json.encode(failure))
         self._runner.send_message(messages.DONE, history.sent_bytes)
+
+    def _fetch_plan(self) -> LoadPlan:
+        """Return this worker's plan, with the paths of this machine."""
+        if self._system:
+            self._runner.send_message(messages.SYSTEM, self._sha256)
+        plan = msgspec.json.decode(self._request(messages.PLAN, messages.RELEASE), type=LoadPlan)
+        if self._system and (plan.scenario or not plan.system):  # its code would see the secrets
+            raise ValueError("a worker with --system runs only that file")
+        if not plan.system or self._is_local:
+            return plan
+        log = STATE.absolute() / "system-logs" / f"{Path(plan.run).name}-{plan.worker_index}.log"
+        print(f"the output and exceptions of your code go to {log}", file=sys.stderr)
+        file = replace(plan.system.file, path=self._system)
+        return replace(plan, system=replace(plan.system, file=file, log=str(log), needs_trial=True))
 
     def _adopt_wall_clock(self, unix_at_zero_ms: float) -> None:
         """Give Locust the master's wall clock, whose time at our monotonic zero is passed.

@@ -25,6 +25,7 @@ from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import LISTING, SYSTEM, Listing
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
+from loadtest.load.plan import LoadPlan
 from loadtest.runs.folders import create_evidence_folder
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.own_system.listing import list_again
@@ -54,6 +55,7 @@ class _SealedFindings(msgspec.Struct):
     """What the verdicts of a drill and of a load test have in common."""
 
     findings: tuple[Finding, ...]
+    unfinished: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,6 +88,7 @@ def list_later(
     if not system.file.can_list:
         raise InputError(f"{system.file.path} needs a method charges or look_up")
     history = _scan(run)
+    _require_whole_history(run, history)
     started = datetime.datetime.now(JST)
     folder = create_evidence_folder(parent, started, f"listing-of-{run.name}")
     try:
@@ -158,6 +161,17 @@ def _read_listing(run: Path) -> Listing:
     if (listing := bundle.read_target(run).listing) is None:
         raise EvidenceError(f"{run} ran on a Kessai cluster, and not with --system")
     return listing
+
+
+def _require_whole_history(run: Path, history: History) -> None:
+    """Raise `EvidenceError` if workers may have sent payments that look like extra charges."""
+    plan = run / "load-plan.json"
+    if plan.exists() and (workers := bundle.read_json(plan, LoadPlan).workers):
+        drained = sum(mark.name == "drained" for mark in history.marks)
+        if drained < workers.count or bundle.read_json(run / VERDICT, _SealedFindings).unfinished:
+            raise EvidenceError(
+                f"{run} is unfinished, so some of its workers' payments are unknown"
+            )
 
 
 def _scan(run: Path) -> History:

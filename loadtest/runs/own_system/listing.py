@@ -22,7 +22,7 @@ import hashlib
 import heapq
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from pathlib import Path
 from typing import Final, Literal
@@ -47,6 +47,7 @@ from loadtest.evidence.charges import (
     list_balances,
     payment_id,
     terminal_number,
+    terminal_of,
 )
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, now_ms
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
@@ -74,10 +75,11 @@ def save_charges(
     *,
     repeats: bool = False,
     checkpoints: Sequence[Checkpoint] = (),
+    workers: int = 0,
 ) -> None:
     """Write the charges of the run with this `tag`, or why they are unknown. Raises `OSError`.
 
-    With `repeats`, steps 4 and 5 are done too.
+    With `repeats`, steps 4 and 5 are done too. `workers` is their number if any was remote.
     """
     if not system.file.can_list:
         skip_charges(folder, f"{system.file.path} has no method charges", log)
@@ -93,6 +95,8 @@ def save_charges(
         for checkpoint in checkpoints:
             reader.repeated |= checkpoint.repeated
         reader.read_until_settled()
+        if workers and reader.is_wrong:
+            _require_every_worker(reader.list_balances(), workers)
         if repeats:
             reader.repeat_across_faults(log, checkpoints[-1].commands if checkpoints else 0)
     except (InputError, history_file.HistoryError) as problem:
@@ -116,6 +120,20 @@ def save_charges(
     has_commands = any(isinstance(event, Injected) for event in log.events)
     if repeats and has_commands and not reader.is_wrong and system.has_lost_trial():
         log.add(CheckFailed(TRIAL_LOST))
+
+
+def _require_every_worker(balances: Iterable[Balance], workers: int) -> None:
+    """Raise `InputError` if a worker's own settings may have sent its payments elsewhere."""
+    missing: set[int] = set()
+    listed: set[int] = set()
+    for balance in balances:
+        if balance.due:
+            (listed if balance.booked else missing).add(terminal_of(balance.id) % workers)
+    if absent := missing - listed:
+        raise InputError(
+            f"no payment of {len(absent)} of the {workers} workers is listed; check that their "
+            "secrets and addresses lead to the same system and account as the master's"
+        )
 
 
 def list_again(system: OwnSystem, history: History, earlier: Listing, folder: Path) -> Listing:

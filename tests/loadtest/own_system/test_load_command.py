@@ -44,7 +44,7 @@ def test_load_test_of_a_correct_system_passes_and_says_when_it_was_listed(shop):
             "--scenario=a.py",
             "--web",
         ),
-        *("--no-hedge", "--remote-workers=1", "--max-declined-percent=1"),
+        *("--no-hedge", "--max-declined-percent=1"),
     ],
 )
 def test_load_option_that_needs_a_cluster_is_refused_by_name(shop, option):
