@@ -198,7 +198,7 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     missed = [e for e in checks if e.status is Status.MISSED and e.metric is not Metric.VIOLATIONS]
     if result.listing and missed:
         reason = f"missed {', '.join(map(label_check, missed))}; {reason}"
-    reason = "; ".join(filter(None, (reason, result.degradation)))
+    reason = "; ".join(filter(None, (reason, result.advice, result.degradation)))
     return [*lines, result.ruling.name + (f": {reason}" if reason else "")]
 
 

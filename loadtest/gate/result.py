@@ -24,6 +24,7 @@ from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit, Usage, summarise_usage
 from loadtest.gate import delays, old_formats, ramp, unfinished
+from loadtest.gate.advice import advise_workers
 from loadtest.gate.baseline import Workload
 from loadtest.gate.criteria import Criteria as Criteria
 from loadtest.gate.criteria import measure_traffic, with_impact
@@ -89,6 +90,7 @@ class LoadResult:
     cluster: ClusterHealth | None = None
     impact: Impact | None = None
     losses: tuple[Loss, ...] = ()
+    advice: str = ""
 
     @property
     def degradation(self) -> str:
@@ -173,6 +175,7 @@ def _evaluate_history(
         latency_breakdown=break_down_run(folder, history, figures.began_ms),
         reason=_explain(checks, limit, usage) if is_inconclusive else "",
         limited_by=limit,
+        advice=advise_workers(history, usage, limit, criteria.profile.rate),
         usage=usage,
         measured_checks=tuple(checks),
         latency_ranges=measured.ranges or {},
@@ -272,8 +275,8 @@ def recheck(folder: Path) -> VerificationResult:
 
 def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     """Flatten a load test's result into named values, to compare it with the stored result."""
-    # The breakdown and the reason decide nothing, and may improve between releases.
-    values = asdict(replace(result, latency_breakdown=None, reason=""))
+    # The breakdown, the reason and the advice decide nothing, and may improve between releases.
+    values = asdict(replace(result, latency_breakdown=None, reason="", advice=""))
     for name in ("figures", "findings", "checks", "measured_checks"):
         del values[name]
     for number, each in enumerate(result.checks, 1):
