@@ -44,7 +44,7 @@ def as_text(results: Results) -> Iterator[str]:
         ("time from node start to serving, s", results.served_after_s),
     ):
         yield f"\n{title}"
-        yield from _table([[name, _cell(Spread.of(each))] for name, each in measured.items()])
+        yield from format_table([[name, _cell(Spread.of(each))] for name, each in measured.items()])
 
 
 def as_json(results: Results) -> dict[str, Any]:
@@ -89,7 +89,7 @@ def _comparison_lines(found: Comparison) -> Iterator[str]:
     for name, to in found.pairs():
         cells = [_cell(found.ratio(name, to, metric)) for metric in _METRICS]
         rows.append([f"{name} / {to}", *cells, ""])
-    yield from _table(rows)
+    yield from format_table(rows)
     for name, rounds in found.rounds.items():
         used = {
             part: median(each.cpu_us.get(part, 0.0) for each in rounds) for part in rounds[0].cpu_us
@@ -109,7 +109,7 @@ def _overload_lines(name: str, rounds: Sequence[OverloadResult]) -> Iterator[str
         values = [getattr(each, metric) for each in rounds]
         spread = Spread.of([math.inf if value is None else value for value in values])
         rows.append([title, _cell(spread, form).replace("inf", "none")])
-    yield from _table(rows)
+    yield from format_table(rows)
     for number, each in enumerate(rounds, 1):
         if each.inconclusive:
             yield f"  round {number} is INCONCLUSIVE: {each.inconclusive}; set or lower --node-cpu"
@@ -125,7 +125,7 @@ def _cell(spread: Spread, form: str = ".2f") -> str:
     return f"{spread.median:{form}} ({spread.least:{form}} to {spread.greatest:{form}})"
 
 
-def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+def format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Yield the rows as lines with aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:

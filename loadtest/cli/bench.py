@@ -32,6 +32,7 @@ from loadtest.cli import bench_merchants as merchants_command
 from loadtest.cli import bench_sales as sales_command
 from loadtest.cli.bench_fleet import bench_fleet
 from loadtest.cli.bench_reconcile import bench_reconcile
+from loadtest.cli.bench_system import bench_system
 from loadtest.cli.bench_verdict import bench_verdict
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.params import ChoiceWithRemoved, OutputFile, refuse_options
@@ -257,6 +258,7 @@ bench_merchants = _add_subcommand(merchants_command.bench_merchants)
 bench_sales = _add_subcommand(sales_command.bench_sales)
 bench.add_command(bench_fleet)
 bench.add_command(bench_reconcile)
+bench.add_command(bench_system)
 bench.add_command(bench_verdict)
 
 
