@@ -1,4 +1,17 @@
-"""Log entry timestamps that tolerate a wrong wall clock, and go back only if corrected (C3)."""
+"""Log entry timestamps that tolerate a wrong wall clock, and go back only if corrected (C3).
+
+Each node keeps a reference time, which it advances with its monotonic clock.
+
+- A follower takes its reference time from the leader's current time, which Appends carry. It never
+  takes it from an entry, which may be old. A node without a reference time sets it when it issues
+  its first timestamp.
+- The second case arises when the whole cluster was down, perhaps for days, so the log's last
+  timestamp is no guide. The node then compares its wall clock with the others that it knows; every
+  Promise carries its sender's wall clock. If it knows none, or one of them is within 5 s, the node
+  trusts its own clock. Otherwise it uses the median of all the clocks, or the earlier of two.
+- A node discards its reference time when it applies a correction or installs a snapshot. It ignores
+  the time of a leader that had not yet applied as much.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """The description of a simulation run: cluster, latencies and fault schedule.
 
 Faults name their targets by role, such as the leader. Roles are resolved at injection time.
+
+Some seeds also corrupt a disk, change `copies_min`, or make every clock jump. A simulated operator
+replaces disks and corrects the ledger's time.
 """
 
 from __future__ import annotations

@@ -1,6 +1,12 @@
 """Chooses which of an acquirer's addresses a link uses, and when it tries another (Q11). No I/O.
 
 Times are seconds on the event loop's clock.
+
+While the breaker is open (Q7), an unanswered payment starts a trial of a new connection, which must
+answer one echo. The first trial uses the same address, and later ones the next. If every address
+fails, but the one in use accepts connections, the link closes its connection once the requests have
+ended. It counts as lost (Q10) only if it has not signed on again within the acquirer's timeout and
+10 s more.
 """
 
 from __future__ import annotations

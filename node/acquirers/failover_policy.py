@@ -2,6 +2,24 @@
 
 A move must gain a link and lose none, so leadership cannot return while the links stay as they are.
 Times are milliseconds.
+
+- A link that has lost three connections in a row also counts as lost, from the first of those
+  failures until a connection has lasted 5 s.
+- While a link is down, the leader sends LinkQuery. Each peer then sends an echo on each of its
+  links once a second, and reports those that answered within a second. A peer of an earlier release
+  reports nothing, and is not chosen.
+- A peer gains a link only by an echo that it sent after the leader's link went down. Nothing moves,
+  therefore, when the acquirer is down for everyone.
+- The peer's link must also have worked since before the leader's went down, or for as long as the
+  leader needs to try every address again. Nothing moves, therefore, when the acquirer returns and a
+  peer signs on first.
+- With `repeats`, a link also counts as down while it is signed on but *suspect*: it has answered
+  nothing for 1.5 s, or for twice the longest silence from which it has lately recovered. Without
+  `repeats`, a handover would decline payments that may yet be answered, so the leader waits for the
+  timeout.
+- A node that has left for lack of a link *rests* for 10 s, and is no target meanwhile. Each relapse
+  within ten minutes doubles that time, up to a minute.
+- The leader prefers its own site, then the most links, then a node that is not slow.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The decisions of an acquirer link: routing, repeats, results and the circuit breaker. No I/O."""
+"""The decisions of an acquirer link: routing, repeats, results and the circuit breaker. No I/O.
+
+The breaker opens after five unanswered payments, and then lets one through every two seconds. A
+payment does not count if another was answered, or the connection was lost, while it waited.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,17 @@
 Only the duration of an fsync counts, never the wait for one, so a queue of payments is no evidence.
 Every node judges both sites from the same reports. The result therefore survives a change of
 leader, which very slow disks cause by themselves (T10).
+
+- A site is *slow* if an fsync has taken at least `slow_site_ms` for 5 s, on at least half of its
+  running nodes. On a majority of the other site's, it must have taken less than that limit, and at
+  most a quarter as long.
+- A site is *fast again* once a majority of its running nodes have been below the limit for 5 s. A
+  node counts as running until it has been silent or halted for 5 s.
+- A node's *usual* fsync time is the best that it has kept up for about 1.5 s since it started or
+  its site became active, whichever is later. It is no less than its last time as the standby,
+  unless the disk has become four times as fast. Its disk has *worsened* once it is slow at twice
+  that time in the active site, and until it has been below that for 5 s or its site becomes active
+  anew. A slow site has *failed* while at least half of its running nodes report this.
 """
 
 from __future__ import annotations

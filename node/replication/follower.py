@@ -1,6 +1,15 @@
 """The follower role: accepts entries and snapshots (M1, M2) and detects leader failure (T1, T2).
 
 Timeouts never affect safety: a premature campaign loses or is rejected.
+
+The suspicion timeout:
+
+- The timeout is `suspicion_ms` as long as the leader's messages arrive at most two heartbeat
+  intervals apart. A longer gap extends the timeout by six times the excess, to at most three times
+  `suspicion_ms`. The follower remembers the largest recent excess, and halves it every 10 s.
+- Candidates and voters both apply this timeout. A candidate adds a random delay of up to a quarter
+  of `suspicion_ms`, and backs off after a lost election. Two candidates therefore cannot depose
+  each other indefinitely.
 """
 
 from __future__ import annotations

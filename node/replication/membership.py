@@ -4,6 +4,16 @@ It evicts unresponsive replicas and admits those that have caught up, one change
 change, commits need both write quorums (S1). The change is *covering* until all committed entries
 are durable on the new quorum (S2), then *sent* to etcd (S3) until its outcome is certain (S4). An
 asynchronous standby is never admitted (X6).
+
+After a takeover (S5):
+
+- To save time, the new leader may count the previous leader's eviction timeout from its own last
+  contact with that leader, instead of from the takeover. The timeout then overlaps with failure
+  detection.
+- After a site failover, the same holds for every replica in the previous leader's site.
+- The new leader uses this earlier start only if no write quorum remains without those replicas.
+- It never uses the earlier start for a replica that has promised its epoch. Each replica gets at
+  least one heartbeat interval to respond to Fence.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Tracks which replicas reply late or are evicted repeatedly (S8). Times are milliseconds."""
+"""Tracks which replicas reply late or are evicted repeatedly (S8). Times are milliseconds.
+
+An eviction within 10 s of the replica's admission is a *relapse*, unless it is the replica's first.
+After a relapse, the leader defers the admission until the replica has been neither late nor
+unresponsive for 2 s. Each further relapse doubles that time, up to 30 s.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 One timeout makes a whole site suspect, so a client detects a lost site with one attempt, or two if
 its nodes have several paths. A leader that is healthy but unreachable from this client is called
 through another node, which relays.
+
+Nodes that are cut off from the cluster may keep naming a former leader. If their hints have led to
+no leader for twice `suspect_ms`, the client also
 """
 
 from __future__ import annotations

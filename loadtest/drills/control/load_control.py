@@ -1,4 +1,8 @@
-"""Controls a drill's load: measures capacity, sets the rate and detects a steady state."""
+"""Controls a drill's load: measures capacity, sets the rate and detects a steady state.
+
+With `--rate N`, the rate is reached after two consecutive seconds with 95% of N, allowing for
+random arrivals, and a median latency of at most 1 s.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The failure budget: which faults a topology should tolerate at the same time."""
+"""The failure budget: which faults a topology should tolerate at the same time.
+
+A lossy switch also counts as the loss of its site's etcd members. If etcd has no majority without
+them, that switch is the round's only fault.
+
+On the PostgreSQL engine, the loss of a site never overlaps with the loss of a node, which could be
+the only remote synchronous standby.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,8 @@ A round also heals etcd, the acquirers and the links to them. It may pause autom
 make the healthy disks a little slower. In some rounds the only fault is slow storage, on the leader
 or across the active site, which must then fail over. If L3 exempts a round for a slow member, the
 slow nodes are stopped and L2 is required again. Every acquirer must approve a payment too.
+
+The set is chosen before the cluster reacts, so an eviction cannot excuse the outage that it causes.
 """
 
 from __future__ import annotations
