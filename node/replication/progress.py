@@ -2,6 +2,10 @@
 
 Appends are pipelined up to a bound. Beyond it, or after a mismatch or timeout, the peer catches up
 from the log, from disk if necessary.
+
+Silence does not end the hold (M6) of a peer that needed a snapshot, because an installation takes a
+time that grows with the ledger. For such a peer, `log_keep_absent_s` starts when it refuses a
+connection.
 """
 
 from __future__ import annotations
