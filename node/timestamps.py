@@ -5,7 +5,7 @@ Each node keeps a reference time, which it advances with its monotonic clock.
 - A follower takes its reference time from the leader's current time, which Appends carry. It never
   takes it from an entry, which may be old. A node without a reference time sets it when it issues
   its first timestamp.
-- The second case arises when the whole cluster was down, perhaps for days, so the log's last
+- That case arises when the whole cluster was down, perhaps for days, so the log's last
   timestamp is no guide. The node then compares its wall clock with the others that it knows; every
   Promise carries its sender's wall clock. If it knows none, or one of them is within 5 s, the node
   trusts its own clock. Otherwise it uses the median of all the clocks, or the earlier of two.

@@ -107,7 +107,9 @@ HISTORY_PAGES = (ROOT / "CHANGELOG.md", DOCS / "upgrading.md", *DOCS.glob("upgra
 # An abbreviated commit hash has a letter and a digit; a version is not part of an address.
 COMMIT = re.compile(r"(?<![\w./-])(?=\d*[a-f])(?=[a-f]*\d)(?:[\da-f]{7}|[\da-f]{40})\b")
 # An option's value and a link are not history, nor is the release on which a figure was measured.
-VERSION = re.compile(r"(?<![\w.])(?<!--client )(?<!, Kessai )(?<!from-)(?<!before-)0\.\d+\.\d+(?!\.?\d)")
+VERSION = re.compile(
+    r"(?<![\w.])(?<!--client )(?<!, Kessai )(?<!from-)(?<!before-)0\.\d+\.\d+(?!\.?\d)"
+)
 
 
 def past_releases(text: str) -> set[str]:

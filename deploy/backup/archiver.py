@@ -3,6 +3,8 @@
 A pass checks the archive, and copies the old records from a follower to scratch space. It stores
 those that may go, `PART_ROWS` at a time, and reads each object back. It then raises the horizon,
 and has the ledger delete the stored records in log entries of about `ORDER_ROWS`.
+
+A first pass takes up to eight dates at a time, or one if they are large.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Deletes what no restore within the retention period needs."""
+"""Deletes what no restore within the retention period needs.
+
+After each snapshot and every hour, the service looks for the newest snapshot that is older than
+`--keep`, was verified, and reads back intact. It keeps that snapshot and everything after it, and
+deletes the rest. If there is no such snapshot, no complete snapshot or log is deleted, so the last
+verified snapshot always remains.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@ and requires, within a time limit, a successful payment, every node in sync and 
 Finally the drills' checkers compare the terminals' history with the ledgers.
 
 A run depends only on its seed, not on the number of worker processes.
+
+The time limit of the liveness phase is 15 s. A node whose readmission is deferred gets 50 s more.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Decides when a connection gets an echo, and when its silence means a failure (Q7). No I/O."""
+"""Decides when a connection gets an echo, and when its silence means a failure (Q7). No I/O.
+
+If a connection's requests have had no response at all for 0.75 s, the node sends an echo every 0.5
+s until one arrives.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The order in which the messages for one acquirer are sent (Q9). No I/O."""
+"""The order in which the messages for one acquirer are sent (Q9). No I/O.
+
+- Reversals and voids go first, but every eighth place goes to a capture or refund if one is
+  waiting.
+- Within each of these two classes, merchants take turns, and so do the terminals of a merchant.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Orders the checks that a command must pass before it is logged, for both engines."""
+"""Orders the checks that a command must pass before it is logged, for both engines.
+
+An e-money advice is rejected at once as not found if its sender may not learn whether the original
+exists (C5). That applies in two cases:
+
+- The original is absent, and its key belongs to another terminal.
+- The original belongs to another merchant, and is not an unresolved card write with the same card
+  token.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,13 @@
 """The leader's response to slow nodes: it hands over (H3), or evicts slow followers (S7, H4).
 
 The diagnoses come from `node.health`. Times are milliseconds.
+
+The leader defers the admission of a replica on probation if its site's majority would need it. In
+these cases, the leader admits it without that delay:
+
+- The replica is in the standby site, and that site cannot take over without it.
+- The replica is in the active site, and the leader has no other follower there.
+- The cluster cannot commit without a membership change.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 The leader stops proposing, waits until everything is committed and acknowledged by the target, and
 asks it to campaign. For a switchover, one etcd transaction activates the site and deletes the
 leader key. On timeout, the leader resumes. A slow leader does not wait before it asks (H3, H4).
+
+The leader rejects a switchover, with the reason, in any of these cases:
+
+- The site is unknown or already active.
+- The site cannot take over (E5), or none of its members has caught up.
+- The leader is not serving yet.
+- A membership change or another transfer is in progress.
 """
 
 from __future__ import annotations

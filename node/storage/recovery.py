@@ -1,4 +1,15 @@
-"""Locks, creates, verifies and archives a node's data directory."""
+"""Locks, creates, verifies and archives a node's data directory.
+
+Every start checks the formats, the metadata row, the high-water record against the log, and the
+hash chain of the entries loaded into memory.
+
+A full read precedes serving only in these cases:
+
+- The store has had an error, or its high-water record has format 1 or an unreadable slot.
+- SQLite's recovery has dropped a commit.
+- The files were copied while in use, so they may be torn.
+- The database has at most 16 MiB.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,9 @@ therefore dropped once no attempt has needed it for `UNNEEDED_MS`. Connected one
 gRPC's backoff is short, so that a restarted node is found soon, and a refusal costs its host
 nothing. A port that accepts and closes does pay for each dial. Its channel is dropped at once, and
 attempts fail without a dial for a growing pause.
+
+A failed connection is tried again after 0.1 s, and then every 0.2 s, with 20% of jitter. If packets
+are dropped, Linux's `TCP_USER_TIMEOUT` makes a new SYN leave at least once a second.
 """
 
 from __future__ import annotations

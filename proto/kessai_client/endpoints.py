@@ -5,7 +5,8 @@ its nodes have several paths. A leader that is healthy but unreachable from this
 through another node, which relays.
 
 Nodes that are cut off from the cluster may keep naming a former leader. If their hints have led to
-no leader for twice `suspect_ms`, the client also
+no leader for twice `suspect_ms`, the client also tries the other nodes in turn. That search
+continues across calls, so it works with a short deadline too.
 """
 
 from __future__ import annotations

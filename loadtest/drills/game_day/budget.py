@@ -1,5 +1,17 @@
 """The failure budget: which faults a topology should tolerate at the same time.
 
+All faults of a round count as simultaneous, and a slow or partly connected process counts as lost.
+One round may lose:
+
+- nodes: at most half of each site, and only while `copies_min` copies can be stored.
+- etcd members: a minority, including the member of a lost site. An external etcd is never a target.
+- coordinators: any, as long as those of two locations remain.
+- network switches: one of a site's two.
+- a site, or a link to it: one, if both sites are synchronous and offer all services, and etcd keeps
+  its quorum without either.
+- the active site: on the embedded engine, only with automatic failover. If a coordinator shares a
+  host with a node, never together with a standby node.
+
 A lossy switch also counts as the loss of its site's etcd members. If etcd has no majority without
 them, that switch is the round's only fault.
 
