@@ -17,7 +17,8 @@ GROUPS = {
         "judge it": "evidence checkers verdicts reports",
         "choose a design": "review availability compare",
         "verify the protocol": "simulator model mutants",
-        "serve users' scripts": "cli compat",
+        "run a command": "cli",
+        "keep old scripts working": "compat",
     },
     "deploy": {
         "describe a cluster": "topology inputs",

@@ -1,3 +1,3 @@
-"""What the test tools add to `kessai_client`: histories and traffic profiles."""
+"""The `System` that a user implements, and the terminals' requests and histories."""
 
 import loadtest.compat.modules.routing  # noqa: F401 - adds released method names to Directory
