@@ -79,6 +79,16 @@ def test_released_links_and_all_headings_keep_their_paths_and_anchors(website):
     assert {link for link in links if not resolves(index, link.replace(".md", ".html"))} == set()
 
 
+def test_command_reference_has_visible_commands_and_no_path_of_the_checkout(website):
+    page = website / "docs/commands.html"
+    headings = read_page(page).anchors
+    assert {"kessai-load", "kessai-drill-run", "kessai-backup-archive-find"} <= headings
+    assert "kessai-site-switch-back" not in headings  # deprecated, and therefore hidden
+    text = page.read_text("utf-8")
+    assert "--max-p50-ms" in text
+    assert f"{DOCS}/" not in text
+
+
 def test_search_for_an_alarms_code_finds_its_runbook_first(website, tmp_path):
     requested = []
     found = {}

@@ -1,7 +1,7 @@
 """A Sphinx extension that lets the pages stay plain Markdown, as GitHub shows it.
 
 It derives the navigation from the index, keeps GitHub's anchors, and indexes each runbook under
-the codes of its alarms.
+the codes of its alarms. It also fills the command reference.
 """
 
 import re
@@ -100,6 +100,12 @@ def index_alarm_codes(app: Sphinx, name: str, source: list[str]) -> None:
         source[0] = f"```{{index}} ! {code}\n```\n{source[0]}"
 
 
+def add_command_help(app: Sphinx, name: str, source: list[str]) -> None:
+    """Append to the command reference what `command_help.py` has written for this build."""
+    if name == "docs/commands":
+        source[0] += "\n" + Path(app.config.command_help).read_text("utf-8")
+
+
 def setup(app: Sphinx) -> None:
     """Register the extension."""
     for language in UNHIGHLIGHTED:
@@ -108,3 +114,5 @@ def setup(app: Sphinx) -> None:
     app.connect("source-read", unlink_folders)
     app.connect("doctree-read", add_github_anchors)
     app.connect("source-read", index_alarm_codes)
+    app.add_config_value("command_help", "", "env")
+    app.connect("source-read", add_command_help)
