@@ -5,6 +5,7 @@ It keeps no accounts and approves nearly everything, because it exists to test c
 
 from __future__ import annotations
 
+import socket
 import time
 from concurrent import futures
 from dataclasses import dataclass, field
@@ -26,6 +27,7 @@ from node.engine import NotLeader
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.apply import approval_code
 from node.ledger.validation import FieldProblem
+from tests.waiting import until
 
 
 @dataclass
@@ -50,6 +52,7 @@ class FakeSettlementApi:
     contents: dict[str, bytes] = field(default_factory=dict)
     endpoints: tuple[str, ...] = ()
     _servers: list[grpc.Server] = field(default_factory=list)
+    _held_ports: list[socket.socket] = field(default_factory=list)
 
     def __enter__(self) -> FakeSettlementApi:
         endpoints = []
@@ -67,9 +70,19 @@ class FakeSettlementApi:
     def __exit__(self, *_: object) -> None:
         for server in self._servers:
             server.stop(None).wait()
+        for holder in self._held_ports:
+            holder.close()
 
     def stop(self, node_index):
+        """Stop a node, and keep its port bound, so that it refuses connections from now on.
+
+        The kernel could otherwise give the port to another test's server.
+        """
         self._servers[node_index].stop(None).wait()
+        holder = socket.socket()
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # connections in TIME_WAIT
+        self._held_ports.append(holder)
+        until(lambda: _try_bind(holder, self.endpoints[node_index]), "its listener has closed")
 
     def drain(self, node_index, grace_s):
         """Start to stop a node, which may finish its calls in flight for `grace_s`."""
@@ -209,6 +222,15 @@ class _FakeNode(stubs.SettlementServicer):
             _refuse(context, refused.rejection)
         except ConnectionResetError:
             context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
+
+
+def _try_bind(holder: socket.socket, endpoint: str) -> bool:
+    host, _, port = endpoint.rpartition(":")
+    try:
+        holder.bind((host, int(port)))
+    except OSError:
+        return False
+    return True
 
 
 def _refuse(context: grpc.ServicerContext, rejection: errors.Rejection) -> NoReturn:
