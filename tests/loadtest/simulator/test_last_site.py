@@ -102,10 +102,15 @@ def rivals_after_return(reach: Reach, seed: int = 1) -> set[str]:
 
 @pytest.mark.soak(ci=True)
 def test_X7_returning_site_commits_if_clients_accept_the_earlier_etcd(monkeypatch):
-    seeds = (2, 3)  # in some, the nodes start before the earlier etcd, and never choose it
-    assert not any(rivals_after_return(Reach.ETCD, seed) for seed in seeds)
-    monkeypatch.setattr(superseded, "is_superseded", lambda *revisions: False)
-    assert any(rivals_after_return(Reach.ETCD, seed) for seed in seeds)
+    # In some seeds, the nodes start before the earlier etcd, and never choose it. Which ones
+    # changes with the code, so search for one that shows the bug.
+    for seed in range(2, 22):
+        assert not rivals_after_return(Reach.ETCD, seed)
+        with monkeypatch.context() as mutant:
+            mutant.setattr(superseded, "is_superseded", lambda *revisions: False)
+            if rivals_after_return(Reach.ETCD, seed):
+                return
+    pytest.fail("no seed detects the mutant")
 
 
 @pytest.mark.soak(ci=True)
