@@ -1,0 +1,104 @@
+# The steps of .ci/run as parallel jobs. Each night, also one other soak shard and an audit.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 18 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  KESSAI_PYTHON: python # otherwise the launcher takes the newest one on the runner
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: ./kessai check
+
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: ./kessai test
+
+  soak:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - name: Allow the user namespaces of network drills
+        run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+      - run: ./kessai soak --ci
+
+  nightly-shard:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    env:
+      # The test hosts need root and the distribution's Python.
+      KESSAI_PYTHON: /usr/bin/python3
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: KESSAI_EXTRAS=all ./kessai --version
+      - name: Run today's shard
+        run: |
+          count=$(.venv/bin/python -c 'from tests.soak_shards import SHARDS; print(len(SHARDS))')
+          day=$(($(date +%s) / 86400))
+          shard=$((2 + day % (count - 1))) # the job `soak` has shard 1
+          sudo --preserve-env=KESSAI_PYTHON ./kessai soak --all --shard "$shard"
+      - name: Keep the evidence of a failure
+        if: failure()
+        uses: actions/upload-artifact@v5
+        with:
+          name: evidence
+          path: .kessai/evidence
+          include-hidden-files: true
+
+  audit:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"] # some pins depend on the version
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install pip-audit
+      - name: Audit every lock file
+        run: git ls-files '*.lock' | xargs -t -n 1 pip-audit --disable-pip --require-hashes -r
