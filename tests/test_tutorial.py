@@ -114,4 +114,7 @@ def test_demo_passes_in_at_most_25_lines():
     output = subprocess.check_output(
         [PROJECT / "kessai", "demo"], stderr=subprocess.STDOUT, text=True
     )
-    assert len(output.splitlines()) <= 25, output
+    # A busy machine adds at most one line of each kind.
+    notes = (r"^-- load: .*, reduced from ", r"^  CPU: ")
+    note_count = sum(bool(re.search(note, output, re.MULTILINE)) for note in notes)
+    assert len(output.splitlines()) - note_count <= 25, output
