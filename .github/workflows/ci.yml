@@ -39,6 +39,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # tests run the code of earlier releases
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
@@ -51,6 +52,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # tests run the code of earlier releases
       - uses: actions/setup-python@v6
         with:
           python-version: "3.14"
@@ -69,6 +71,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # tests run the code of earlier releases
       - run: KESSAI_EXTRAS=all ./kessai --version
       - name: Run today's shard
         run: |
