@@ -80,6 +80,10 @@ def test_help_starts_with_a_dozen_commands_and_says_how_to_list_all():
     assert "--help-all" in commands
 
 
+def test_help_says_how_to_start_testing_your_own_system():
+    assert re.search(r"drill new \S+\.py .*your own", kessai("--help").output)
+
+
 def test_help_names_the_two_ways_to_compare_designs():
     assert re.search(r"(?s)demo --compare.*review --published", kessai("--help").output)
 

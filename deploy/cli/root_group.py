@@ -20,7 +20,7 @@ from deploy.cli.streams import requiring_output, substitute_unencodable, survive
 from deploy.ownership import permission_advice
 
 _FIRST_TITLE: Final = ("Start here", "はじめに")
-_EXAMPLES_TITLE: Final = ("To compare designs", "構成を比較するには")
+_EXAMPLES_TITLE: Final = ("Examples", "使用例")
 _LISTS_ALL: Final = "kessai.lists_all"
 
 IsProduct = Callable[[Mapping[str, Any]], bool]

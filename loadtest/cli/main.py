@@ -177,8 +177,8 @@ SECTIONS: Final = {
         Entry(
             "validate",
             "loadtest.cli.validate",
-            "Check topology, drill and window files.",
-            "構成・訓練・利用制限ファイルを検査します。",
+            "Check a topology, drill, table or other input file.",
+            "構成・訓練・表などの入力ファイルを検査します。",
         ),
         Entry(
             "bundle",
@@ -309,8 +309,8 @@ SECTIONS: Final = {
         Entry(
             "load",
             "loadtest.cli.load",
-            "Run a load test against a running cluster.",
-            "稼働中のクラスタに負荷をかけます。",
+            "Load-test a running cluster or your own system.",
+            "稼働中のクラスタや自社システムに負荷をかけます。",
         ),
         Entry(
             "capacity",
@@ -364,6 +364,11 @@ FIRST_COMMANDS: Final = (
 )
 
 EXAMPLES: Final = (
+    Suggestion(
+        "drill new bank.py",
+        "Start testing your own payment system.",
+        "自社の決済システムの試験を始めます。",
+    ),
     Suggestion("demo --compare", "Compare the old and new designs.", "新旧の構成を比較します。"),
     Suggestion(
         "review --published",
