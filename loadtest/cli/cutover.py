@@ -23,11 +23,11 @@ from deploy.clusters.directory import directory
 from deploy.operations.cutover import Step
 from deploy.state import STATE
 from deploy.topology import Topology, find
-from loadtest.cli.drill_batch import drill_junit_option, write_junit
-from loadtest.cli.drill_execution import run_and_print, runs_as_json
-from loadtest.cli.drill_exit import DrillCommand
-from loadtest.cli.drill_options import rate_option, seed_option
-from loadtest.cli.drill_traffic import TrafficFiles, fault_at_option, file_options
+from loadtest.cli.drill.batch import drill_junit_option, write_junit
+from loadtest.cli.drill.execution import run_and_print, runs_as_json
+from loadtest.cli.drill.exit_status import DrillCommand
+from loadtest.cli.drill.options import rate_option, seed_option
+from loadtest.cli.drill.traffic import TrafficFiles, fault_at_option, file_options
 from loadtest.cli.load_options import warn
 from loadtest.cli.output import verbose_option
 from loadtest.cli.real_acquirers import find_real_acquirers

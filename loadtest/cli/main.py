@@ -264,13 +264,13 @@ SECTIONS: Final = {
     ("Failure drills", "障害訓練"): (
         Entry(
             "demo",
-            "loadtest.cli.drill",
+            "loadtest.cli.drill.commands",
             "Kill a leader under load, and check every payment.",
             "負荷中のリーダー障害を実演します。",
         ),
         Entry(
             "drill",
-            "loadtest.cli.drill",
+            "loadtest.cli.drill.commands",
             "List, write and run drills.",
             "訓練を一覧・作成・実行します。",
         ),
@@ -314,20 +314,20 @@ SECTIONS: Final = {
         ),
         Entry(
             "capacity",
-            "loadtest.cli.drill",
+            "loadtest.cli.drill.commands",
             "Measure throughput with and without failures.",
             "正常時と障害時の処理能力を測定します。",
         ),
         Entry(
             "bench",
-            "loadtest.cli.bench",
+            "loadtest.cli.bench.commands",
             "Benchmark against a no-op gRPC server.",
             "スループットと応答時間を測定します。",
         ),
-        Entry("bench-audit", "loadtest.cli.bench"),
-        Entry("bench-merchants", "loadtest.cli.bench"),
-        Entry("bench-sales", "loadtest.cli.bench"),
-        Entry("bench-backup", "loadtest.cli.bench"),
+        Entry("bench-audit", "loadtest.cli.bench.commands"),
+        Entry("bench-merchants", "loadtest.cli.bench.commands"),
+        Entry("bench-sales", "loadtest.cli.bench.commands"),
+        Entry("bench-backup", "loadtest.cli.bench.commands"),
     ),
     ("Develop Kessai", "開発"): (
         Entry(

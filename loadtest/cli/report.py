@@ -19,7 +19,7 @@ from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from deploy.state import STATE
-from loadtest.cli.drill_options import PagePath
+from loadtest.cli.drill.options import PagePath
 from loadtest.cli.later_listing import unfinished_junit_xml, verify_system
 from loadtest.cli.output import print_finding
 from loadtest.cli.verdict_status import JunitCommand, junit_option

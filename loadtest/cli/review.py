@@ -34,9 +34,9 @@ from loadtest.availability.measurements import (
     save_measurements,
     update_measurements,
 )
-from loadtest.cli.drill_execution import progress_display
-from loadtest.cli.drill_exit import DrillCommand
-from loadtest.cli.drill_options import settled_option
+from loadtest.cli.drill.execution import progress_display
+from loadtest.cli.drill.exit_status import DrillCommand
+from loadtest.cli.drill.options import settled_option
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import is_verbose, verbose_option
 from loadtest.compare.tables import machine

@@ -14,7 +14,7 @@ from coordinator.records import EventRecord
 from deploy.cli import status_json
 from loadtest.bench.output import as_json
 from loadtest.bench.rounds import Results
-from loadtest.cli.drill_execution import runs_as_json
+from loadtest.cli.drill.execution import runs_as_json
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict import record
 from loadtest.evidence import bundle

@@ -41,7 +41,7 @@ from loadtest.bench.rounds import (
     measure,
 )
 from loadtest.bench.servers import REPLY, SERVICE
-from loadtest.cli.bench import bench
+from loadtest.cli.bench.commands import bench
 from loadtest.runs import preload
 from loadtest.stress.closed_loop import SHED, BenchError, requests, run_streams, run_unary
 from loadtest.stress.cpu_limit import cpu_limit

@@ -8,13 +8,13 @@ import pytest
 from click.testing import CliRunner
 
 from loadtest.bench.audit import _Replica
-from loadtest.cli import bench_audit
+from loadtest.cli.bench import audit
 
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    monkeypatch.setattr(bench_audit, "STATE", tmp_path)
-    yield lambda line: CliRunner().invoke(bench_audit.bench_audit, line.split())
+    monkeypatch.setattr(audit, "STATE", tmp_path)
+    yield lambda line: CliRunner().invoke(audit.bench_audit, line.split())
     assert list((tmp_path / "runs").iterdir()) == []
 
 

@@ -15,7 +15,7 @@ from deploy.state import PROJECT
 from loadtest.bench import clusters
 from loadtest.bench.fleet import FleetPlan
 from loadtest.bench.light_terminal import Dialling, LightTerminal, RedialPacer
-from loadtest.cli.bench_fleet import _conclude, _describe_firewall, bench_fleet
+from loadtest.cli.bench.fleet import _conclude, _describe_firewall, bench_fleet
 from loadtest.stress.closed_loop import requests
 from tests.waiting import until_async
 

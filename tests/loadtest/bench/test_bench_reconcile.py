@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from loadtest.bench import clusters
-from loadtest.cli.bench_reconcile import bench_reconcile
+from loadtest.cli.bench.reconcile import bench_reconcile
 from loadtest.runs import aged_ledger
 
 

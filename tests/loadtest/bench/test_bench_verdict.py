@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from loadtest.bench import verdict
-from loadtest.cli import bench_verdict
+from loadtest.cli.bench import verdict as bench_verdict
 
 
 @pytest.fixture

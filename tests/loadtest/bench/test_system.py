@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from loadtest.bench import system
 from loadtest.bench.system_clients import serving
-from loadtest.cli.bench_system import bench_system
+from loadtest.cli.bench.own_system import bench_system
 from loadtest.stress.closed_loop import BenchError
 
 

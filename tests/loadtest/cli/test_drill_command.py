@@ -22,8 +22,8 @@ from rich.console import Console
 from deploy.clusters import ClusterError
 from kessai import main
 from loadtest.checkers import Finding, Verdict
-from loadtest.cli import drill_batch, drill_execution
-from loadtest.cli.drill_execution import progress_display
+from loadtest.cli.drill import batch, execution
+from loadtest.cli.drill.execution import progress_display
 from loadtest.cli.output import show_markdown
 from loadtest.drills.definition.drill import STEPS, find, load
 from loadtest.drills.faults import FAULTS
@@ -102,7 +102,7 @@ class FakeDrillRunner:
 def fake_runner(drill_evidence, tmp_path, monkeypatch) -> FakeDrillRunner:
     folder = shutil.copytree(drill_evidence, tmp_path / "evidence")
     runner = FakeDrillRunner(folder, record.read_verdict(folder), [Ruling.PASS])
-    monkeypatch.setattr(drill_execution, "run_drill", runner)
+    monkeypatch.setattr(execution, "run_drill", runner)
     return runner
 
 
@@ -129,7 +129,7 @@ def sample_run(drill_evidence, monkeypatch):
         verdict = dataclasses.replace(record.read_verdict(drill_evidence), **changes)
         return DrillResult(verdict, drill_evidence)
 
-    monkeypatch.setattr(drill_execution, "run_drill", run)
+    monkeypatch.setattr(execution, "run_drill", run)
     return changes.update
 
 
@@ -344,7 +344,7 @@ def test_drill_batch_exits_with_the_worst_status_and_writes_junit(
         (tmp_path / name).write_text(kessai("run", name, "--json").stdout)
     monkeypatch.chdir(tmp_path)
     replay = "import sys; print(open(sys.argv[-1]).read())"
-    monkeypatch.setattr(drill_batch, "COMMAND", (sys.executable, "-c", replay))
+    monkeypatch.setattr(batch, "COMMAND", (sys.executable, "-c", replay))
     done = kessai("run", "demo", "leader-crash", "--junit", "junit.xml", "--json")
     assert done.exit_code == status
     assert [each["ruling"] for each in json.loads(done.stdout)["drills"]] == [
@@ -365,12 +365,10 @@ def test_json_junit_and_batch_summary_state_a_reduced_rate(
     summary = dataclasses.replace(sample.course, fit=LoadFitted(30, played, 60))
     verdict = compute_verdict(evidence.drill.thresholds, sample.figures, summary, sample.findings)
     document = json.loads(
-        drill_execution.runs_as_json(
-            evidence.drill, [DrillResult(verdict, tmp_path)], verdict.ruling
-        )
+        execution.runs_as_json(evidence.drill, [DrillResult(verdict, tmp_path)], verdict.ruling)
     )
     assert document["runs"][0]["rate_reduced"] is is_reduced
-    monkeypatch.setattr(drill_batch, "_run_child", lambda _: {**document, "elapsed_s": 1})
+    monkeypatch.setattr(batch, "_run_child", lambda _: {**document, "elapsed_s": 1})
     done = kessai("run", "demo", "leader-crash", f"--junit={tmp_path}/j.xml")
     assert ("(load reduced to 20 requests/s)" in done.stdout) is is_reduced
     output = ElementTree.parse(tmp_path / "j.xml").findtext(".//system-out")
@@ -379,7 +377,7 @@ def test_json_junit_and_batch_summary_state_a_reduced_rate(
 
 
 def test_an_interrupted_batch_reports_the_remaining_drills_as_errors(tmp_path, monkeypatch):
-    monkeypatch.setattr(drill_batch, "_run_child", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(batch, "_run_child", Mock(side_effect=KeyboardInterrupt))
     names = ("demo", "leader-crash", "site-loss")
     assert kessai("run", *names, "--junit", str(tmp_path / "j.xml")).exit_code == 130
     errors = ElementTree.parse(tmp_path / "j.xml").getroot().get("errors")
@@ -396,7 +394,7 @@ def test_a_drill_that_cannot_start_replaces_an_earlier_junit_result(tmp_path, ar
 @pytest.fixture
 def child(monkeypatch):
     passing = Mock(return_value={"ruling": "pass"})
-    monkeypatch.setattr(drill_batch, "_run_child", passing)
+    monkeypatch.setattr(batch, "_run_child", passing)
     return passing
 
 

@@ -11,8 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from deploy.state import PROJECT
-from loadtest.cli import drill_execution, drill_random
-from loadtest.cli.drill import drill as group
+from loadtest.cli.drill import execution
+from loadtest.cli.drill import game_day as drill_random
+from loadtest.cli.drill.commands import drill as group
 from loadtest.drills.definition.drill import load
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.network import CutOff
@@ -32,9 +33,9 @@ def kessai(*arguments):
 
 @pytest.fixture
 def state(tmp_path, monkeypatch):
-    for module in (drill_execution, drill_random):
+    for module in (execution, drill_random):
         monkeypatch.setattr(module, "STATE", tmp_path)
-    monkeypatch.setattr(drill_execution, "CLUSTERS", tmp_path / "clusters")
+    monkeypatch.setattr(execution, "CLUSTERS", tmp_path / "clusters")
     return tmp_path
 
 
@@ -81,8 +82,8 @@ def runner(state, drill_evidence, monkeypatch):
         def __exit__(self, *problem):
             return None
 
-    monkeypatch.setattr(drill_execution, "run_drill", fake)
-    monkeypatch.setattr(drill_execution, "progress_display", Display)
+    monkeypatch.setattr(execution, "run_drill", fake)
+    monkeypatch.setattr(execution, "progress_display", Display)
     return fake
 
 
@@ -156,12 +157,13 @@ KESSAI_DRILL_WITH_MUTANT = f"""
 import sys
 from functools import partial
 from pathlib import Path
-from loadtest.cli import drill, drill_execution
+from loadtest.cli.drill import commands as drill
+from loadtest.cli.drill import execution
 from loadtest.mutants import catalogue, trials
 
 command = trials.mutant_command(catalogue.find({MUTANT.name!r}))
-drill_execution.run_drill = partial(drill_execution.run_drill, command=command)
-drill_execution.STATE = Path(sys.argv[1])
+execution.run_drill = partial(execution.run_drill, command=command)
+execution.STATE = Path(sys.argv[1])
 drill.drill(sys.argv[2:])
 """
 

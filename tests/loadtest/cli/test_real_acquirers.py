@@ -13,7 +13,9 @@ from deploy.clusters.node_client import AcquirerStatus
 from deploy.local.folder import Folder
 from deploy.topology import FOLDER, find
 from kessai_client.endpoints import Directory
-from loadtest.cli import cutover, drill, drill_hosts, real_acquirers
+from loadtest.cli import cutover, real_acquirers
+from loadtest.cli.drill import commands as drill
+from loadtest.cli.drill import hosts as drill_hosts
 from loadtest.cli.load import load
 from loadtest.cli.real_acquirers import ALLOW_FLAG, find_real_acquirers
 from loadtest.client.services import Service

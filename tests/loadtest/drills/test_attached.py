@@ -15,7 +15,7 @@ from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Ability, Cluster, NotAble
 from deploy.topology import PLAIN, EtcdMember
 from deploy.topology import find as find_topology
-from loadtest.cli.drill import run
+from loadtest.cli.drill.commands import run
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.preflight import require_host_support, require_supported
 from loadtest.drills.control.guard import AbortGuard, SafetyLimits

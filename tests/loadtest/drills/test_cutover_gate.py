@@ -8,7 +8,8 @@ from xml.etree import ElementTree
 import pytest
 
 from deploy.topology import DEFAULT
-from loadtest.cli import cutover, drill_execution
+from loadtest.cli import cutover
+from loadtest.cli.drill import execution
 from tests.compatibility.command_line import kessai
 from tests.deploy.small import on_free_ports
 from tests.loadtest.drills import lossy_node
@@ -24,11 +25,11 @@ def test_cutover_rehearsal_with_an_e_money_replay_fails_only_if_a_payment_is_los
     def node_command(settings):
         return [sys.executable, lossy_node.__file__, str(settings)]
 
-    run_drill = partial(drill_execution.run_drill, command=node_command)
-    monkeypatch.setattr(drill_execution, "run_drill", run_drill)
-    monkeypatch.setattr(drill_execution, "STATE", tmp_path)
+    run_drill = partial(execution.run_drill, command=node_command)
+    monkeypatch.setattr(execution, "run_drill", run_drill)
+    monkeypatch.setattr(execution, "STATE", tmp_path)
     monkeypatch.setattr(
-        cutover, "run_and_print", partial(drill_execution.run_and_print, root=tmp_path / "run")
+        cutover, "run_and_print", partial(execution.run_and_print, root=tmp_path / "run")
     )
     monkeypatch.setattr(cutover, "REHEARSED", tmp_path / "rehearsed.json")
     monkeypatch.chdir(tmp_path)

@@ -12,7 +12,7 @@ from coordinator.monitor.settings import Mode
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.local.open import Kind
 from deploy.topology import Host, Topology, find
-from loadtest.cli.drill_random import supported_by
+from loadtest.cli.drill.game_day import supported_by
 from loadtest.drills import targets
 from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.control.nemesis import Nemesis

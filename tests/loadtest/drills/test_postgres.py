@@ -12,7 +12,7 @@ from deploy.state import PROJECT
 from deploy.topology import find as find_topology
 from loadtest.bench import database_ledger
 from loadtest.checkers import Verdict, divergence
-from loadtest.cli.drill_batch import runnable_drills
+from loadtest.cli.drill.batch import runnable_drills
 from loadtest.compare.runner import ComparisonPlan
 from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import FOLDER, Load, find
@@ -35,7 +35,7 @@ def test_topology_comparison_skips_drills_that_a_postgres_cluster_cannot_run():
 
 @pytest.mark.soak(ci=True)
 def test_running_all_drills_skips_those_for_another_storage_engine(built_in_drills, monkeypatch):
-    monkeypatch.setattr("loadtest.cli.drill_batch.catalogue", lambda: built_in_drills)
+    monkeypatch.setattr("loadtest.cli.drill.batch.catalogue", lambda: built_in_drills)
     names = {"leader-disk-error", "postgres-patroni-crash"}
     assert names & set(runnable_drills("renewed-3node")) == {"leader-disk-error"}
     assert names & set(runnable_drills("postgres-3node")) == {"postgres-patroni-crash"}

@@ -10,7 +10,7 @@ import psutil
 import pytest
 from click.testing import CliRunner
 
-from loadtest.cli.drill import run
+from loadtest.cli.drill.commands import run
 from tests.loadtest.own_system.shop import is_alive
 from tests.waiting import until
 

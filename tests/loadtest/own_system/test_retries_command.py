@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import pytest
 from click.testing import CliRunner
 
-from loadtest.cli.drill import run
+from loadtest.cli.drill.commands import run
 from loadtest.verdicts.situation_text import LESSONS
 from tests.loadtest.own_system.bank import BUGS, TWINS, UNKNOWN, Bank, serving
 from tests.loadtest.own_system.results import affected

@@ -14,7 +14,7 @@ from rich.cells import cell_len
 from deploy.clusters import ClusterError
 from deploy.local.open import Kind
 from deploy.topology import find
-from loadtest.cli import demo_compare
+from loadtest.cli.drill import demo_compare
 from loadtest.client.history import Result
 from loadtest.client.services import OFFERED
 from loadtest.drills.runner import DrillResult

@@ -6,7 +6,9 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
-from loadtest.cli import bench, compare, drill, machine_check, review
+from loadtest.cli import compare, machine_check, review
+from loadtest.cli.bench import commands as bench
+from loadtest.cli.drill import commands as drill
 from loadtest.cli.machine_check import ALLOW_BUSY, warn_if_busy
 from loadtest.runs import machine_load
 from loadtest.runs.machine import Reading
@@ -62,7 +64,7 @@ def test_long_command_checks_the_machine_before_it_measures(
     monkeypatch.chdir(tmp_path)
     for module, name in ((review, "enter"), (compare, "enter"), (compare, "choose")):
         monkeypatch.setattr(module, name, Mock())
-    monkeypatch.setattr("loadtest.cli.bench_fleet.enter_namespace", Mock())
+    monkeypatch.setattr("loadtest.cli.bench.fleet.enter_namespace", Mock())
     monkeypatch.setattr(compare, "STATE", tmp_path)
     monkeypatch.setattr(machine_check, "is_too_busy", Mock(side_effect=SystemExit(77)))
     assert CliRunner().invoke(command, arguments, catch_exceptions=False).exit_code == 77

@@ -26,11 +26,11 @@ from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import Topology
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
-from loadtest.cli.drill_execution import localize_title, make_strict, run_and_print, runs_as_json
-from loadtest.cli.drill_exit import DrillCommand
-from loadtest.cli.drill_hosts import HostDrills
-from loadtest.cli.drill_live import SafetyOptions, safety_options
-from loadtest.cli.drill_options import rate_option
+from loadtest.cli.drill.execution import localize_title, make_strict, run_and_print, runs_as_json
+from loadtest.cli.drill.exit_status import DrillCommand
+from loadtest.cli.drill.hosts import HostDrills
+from loadtest.cli.drill.live import SafetyOptions, safety_options
+from loadtest.cli.drill.options import rate_option
 from loadtest.cli.load_options import strict_option
 from loadtest.cli.output import verbose_option
 from loadtest.cli.params import refuse_options

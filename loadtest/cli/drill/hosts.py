@@ -17,8 +17,8 @@ from deploy.hosts.cluster import SshCluster
 from deploy.local.started import CLUSTERS
 from deploy.topology import Topology, with_certificates
 from deploy.topology import find as find_topology
-from loadtest.cli.drill_live import SafetyOptions
-from loadtest.cli.drill_options import find_drill
+from loadtest.cli.drill.live import SafetyOptions
+from loadtest.cli.drill.options import find_drill
 from loadtest.cli.real_acquirers import refuse_real_acquirers
 from loadtest.drills.attached import preflight
 from loadtest.drills.attached.lock import DrillLock

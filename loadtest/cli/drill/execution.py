@@ -20,7 +20,7 @@ from deploy.local.open import Kind, choose
 from deploy.local.started import CLUSTERS
 from deploy.state import STATE
 from deploy.topology import find as find_topology
-from loadtest.cli.drill_live import LiveDrills
+from loadtest.cli.drill.live import LiveDrills
 from loadtest.cli.output import is_verbose, show
 from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import Drill

@@ -26,14 +26,14 @@ from loadtest.bench.plot import as_svg
 from loadtest.bench.rounds import Benchmark, Case, Mode, Schedule, Target
 from loadtest.bench.scale_out import scaled_targets
 from loadtest.bench.stage_timing import timing_targets
-from loadtest.cli import bench_audit as audit_command
-from loadtest.cli import bench_backup as backup_command
-from loadtest.cli import bench_merchants as merchants_command
-from loadtest.cli import bench_sales as sales_command
-from loadtest.cli.bench_fleet import bench_fleet
-from loadtest.cli.bench_reconcile import bench_reconcile
-from loadtest.cli.bench_system import bench_system
-from loadtest.cli.bench_verdict import bench_verdict
+from loadtest.cli.bench import audit as audit_command
+from loadtest.cli.bench import backup as backup_command
+from loadtest.cli.bench import merchants as merchants_command
+from loadtest.cli.bench import sales as sales_command
+from loadtest.cli.bench.fleet import bench_fleet
+from loadtest.cli.bench.own_system import bench_system
+from loadtest.cli.bench.reconcile import bench_reconcile
+from loadtest.cli.bench.verdict import bench_verdict
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.params import ChoiceWithRemoved, OutputFile, refuse_options
 from loadtest.stress.closed_loop import PRELOADED_TERMINALS

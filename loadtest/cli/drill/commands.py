@@ -23,23 +23,24 @@ from deploy.topology import find as find_topology
 from deploy.topology.derived import OLD_SYSTEM
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
-from loadtest.cli.drill_batch import (
+from loadtest.cli.drill.batch import (
     drill_junit_option,
     in_child_process,
     run_batch,
     runnable_drills,
 )
-from loadtest.cli.drill_execution import (
+from loadtest.cli.drill.execution import (
     localize_title,
     make_strict,
     run_and_print,
     runs_as_json,
     with_load,
 )
-from loadtest.cli.drill_exit import DrillCommand
-from loadtest.cli.drill_hosts import HostDrills, stop
-from loadtest.cli.drill_live import LiveDrills, SafetyOptions, safety_options
-from loadtest.cli.drill_options import (
+from loadtest.cli.drill.exit_status import DrillCommand
+from loadtest.cli.drill.game_day import random_
+from loadtest.cli.drill.hosts import HostDrills, stop
+from loadtest.cli.drill.live import LiveDrills, SafetyOptions, safety_options
+from loadtest.cli.drill.options import (
     PagePath,
     find_drill,
     rate_option,
@@ -47,10 +48,9 @@ from loadtest.cli.drill_options import (
     seed_option,
     settled_option,
 )
-from loadtest.cli.drill_random import random_
-from loadtest.cli.drill_reference import check, list_, new, show_, steps_
-from loadtest.cli.drill_system import SystemDrills
-from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
+from loadtest.cli.drill.own_system import SystemDrills
+from loadtest.cli.drill.reference import check, list_, new, show_, steps_
+from loadtest.cli.drill.traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.load_options import check_connections, connections_option, strict_option
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import (
@@ -114,7 +114,8 @@ def demo(
     failure, and loses no payment.
     """
     if compares:
-        from loadtest.cli.demo_compare import compare_systems  # only this needs the review's code
+        # Only this needs the review's code.
+        from loadtest.cli.drill.demo_compare import compare_systems
 
         ruling = compare_systems(
             before or OLD_SYSTEM, after or DEFAULT.stem, rate=rate, seed=seed, as_json=as_json

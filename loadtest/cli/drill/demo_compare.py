@@ -24,7 +24,7 @@ from deploy.clusters.interface import NETWORK
 from deploy.local.network import namespaces
 from deploy.local.open import Kind, enter
 from deploy.state import STATE
-from loadtest.cli.drill_execution import progress_display
+from loadtest.cli.drill.execution import progress_display
 from loadtest.cli.output import COLOURS, is_explaining, is_verbose, show
 from loadtest.client.request import JST
 from loadtest.drills.cluster_runner import run_drill

@@ -22,7 +22,7 @@ from deploy.cli.language import tr
 from deploy.packages import add_extra
 from deploy.state import PROJECT
 from deploy.topology import find as find_topology
-from loadtest.cli.drill_exit import NotRunError, as_not_run
+from loadtest.cli.drill.exit_status import NotRunError, as_not_run
 from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN, junit_option
 from loadtest.drills.definition.drill import DrillError, catalogue, find, path_of
 from loadtest.reports.junit import junit_xml

@@ -11,7 +11,7 @@ import click
 
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import print_json, progress_printer
-from loadtest.cli.drill_live import SafetyOptions
+from loadtest.cli.drill.live import SafetyOptions
 from loadtest.cli.load_options import warn
 from loadtest.cli.params import is_given, refuse_options
 from loadtest.cli.system_option import NEEDS_CLUSTER

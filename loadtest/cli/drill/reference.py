@@ -18,8 +18,8 @@ from deploy.clusters.interface import NETWORK
 from deploy.inputs.files import read_text
 from deploy.inputs.values import InputError
 from deploy.local.open import Kind, choose
-from loadtest.cli.drill_execution import localize_title
-from loadtest.cli.drill_options import find_drill
+from loadtest.cli.drill.execution import localize_title
+from loadtest.cli.drill.options import find_drill
 from loadtest.cli.examples import EXAMPLES, copy_example, write_new_file, write_system_template
 from loadtest.drills import targets
 from loadtest.drills.definition.drill import FOLDER, STEPS, Drill, DrillError, catalogue, path_of

@@ -1,0 +1,1 @@
+"""`kessai bench`, with a module for each subcommand."""

@@ -1,0 +1,1 @@
+"""The commands that run or describe drills, and their shared options."""
