@@ -15,7 +15,7 @@ from deploy.topology import DEFAULT, TopologyError, find, rules
 from loadtest.availability.assumptions import load_assumptions
 from loadtest.cli.load import load
 from loadtest.cli.review import parse_scenarios
-from loadtest.cli.validate import validate
+from loadtest.cli.validate.command import validate
 from loadtest.drills.definition import aliases, drill
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.review.plan import Plan

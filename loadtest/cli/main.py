@@ -176,7 +176,7 @@ SECTIONS: Final = {
         ),
         Entry(
             "validate",
-            "loadtest.cli.validate",
+            "loadtest.cli.validate.command",
             "Check a topology, drill, table or other input file.",
             "構成・訓練・表などの入力ファイルを検査します。",
         ),

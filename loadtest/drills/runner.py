@@ -21,6 +21,7 @@ from loadtest.client.request import JST, date_of
 from loadtest.drills.control.guard import AbortGuard
 from loadtest.drills.control.load_control import LoadControl
 from loadtest.drills.control.nemesis import FaultInjector
+from loadtest.drills.control.run_lock import RunLock
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.file_traffic import FileTraffic, FileTrafficSender
@@ -29,6 +30,7 @@ from loadtest.drills.steps.base import LoadContext, Step, describe_step
 from loadtest.drills.steps.load import Steady
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.events import (
@@ -209,7 +211,7 @@ class DrillRunner(ABC):
     def run(self) -> DrillResult:
         """Run the drill. On an error, heal the faults and release the target before re-raising."""
         record.begin(self.folder, self._drill, self._target)
-        self._marker = record.RunLock(self.folder)
+        self._marker = RunLock(self.folder)
         try:
             self._prepare()
             self._run_under_load()
@@ -356,7 +358,7 @@ class DrillRunner(ABC):
     def _evaluate_and_seal(self) -> DrillResult:
         """Compute the drill's verdict, and seal its evidence with a manifest."""
         self._reporter.log("checking the evidence")
-        verdict = record.evaluate_folder(self.folder, self._drill.thresholds)
+        verdict = evaluate_folder(self.folder, self._drill.thresholds)
         record.seal(
             self.folder,
             self._drill,

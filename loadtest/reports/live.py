@@ -25,6 +25,7 @@ from deploy.state import STATE
 from deploy.topology import Topology
 from deploy.web.charts import steps, top_of
 from loadtest.client.history import SETTLED, Intent, Line, Result, ResultRecord
+from loadtest.drills.control.run_lock import RunStatus, run_status
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.steps.base import describe_step
@@ -119,9 +120,9 @@ class Recording:
                     self.settled_ms.append(line.heard_ms)
 
     @property
-    def playing(self) -> record.RunStatus | None:
+    def playing(self) -> RunStatus | None:
         """Return the drill's pid and current step while it is running, and otherwise None."""
-        return record.run_status(self.folder)
+        return run_status(self.folder)
 
     @property
     def fault_ms(self) -> float | None:
@@ -191,7 +192,7 @@ class RecordingFinder:
 
 def _recency_key(topology: Path) -> tuple[bool, str]:
     """Return a sort key that puts a running drill last, and the others in time order."""
-    return record.run_status(topology.parent) is not None, topology.parent.name
+    return run_status(topology.parent) is not None, topology.parent.name
 
 
 def _is_old_system(each: Recording) -> bool:
@@ -396,7 +397,7 @@ class StopHandler:
         if asked_by != request.headers.get("host"):
             return Response("cross-origin request refused", status_code=403)
         name = request.query_params.get("folder", "")
-        playing = record.run_status(self._kept / Path(name).name)
+        playing = run_status(self._kept / Path(name).name)
         if playing is not None and name not in self._signalled:
             self._signalled.add(name)
             os.kill(playing.pid, signal.SIGINT)

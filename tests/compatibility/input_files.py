@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from deploy import topology
 from deploy.state import PROJECT
-from loadtest.cli.validate import validate
+from loadtest.cli.validate.command import validate
 from loadtest.drills.definition import drill
 from loadtest.drills.own_system import definition
 from loadtest.runs.own_system.handle import OwnSystem

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from deploy.reconciliation.comparison import open_reconciliation
 from deploy.reconciliation.model import Category
-from loadtest.cli.validate import validate
+from loadtest.cli.validate.command import validate
 
 TABLES = tomllib.loads(Path(__file__).with_name("tables.toml").read_text(encoding="utf-8"))
 

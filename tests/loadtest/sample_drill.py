@@ -23,6 +23,7 @@ from loadtest.drills.faults.process import Kill
 from loadtest.drills.steps.load import Steady
 from loadtest.drills.steps.repair import Heal
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.evidence import events
 from loadtest.evidence.events import AnyEvent
 from loadtest.runs.seal import EVENTS
@@ -110,7 +111,7 @@ def seal(folder: Path, drill: Drill = DRILL) -> None:
         folder,
         drill,
         drill.changed(topology.find(drill.topology)),
-        record.evaluate_folder(folder, drill.thresholds),
+        evaluate_folder(folder, drill.thresholds),
         command="kessai drill run leader-crash --seed 7",
         started_at="2026-11-23T20:00:00+09:00",
         seed=7,

@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
@@ -31,9 +32,7 @@ def verify(folder: Path) -> VerificationResult:
     found = check_seal(folder)
     try:
         sealed = record.read_verdict(folder)
-        again = record.evaluate_folder(
-            folder, record.read_drill(folder).thresholds, manifest.format
-        )
+        again = evaluate_folder(folder, record.read_drill(folder).thresholds, manifest.format)
     except EvidenceError as problem:
         if not found.altered:
             raise

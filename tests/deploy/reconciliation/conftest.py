@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from deploy.cli import acquirer_reconcile
 from deploy.operations.ledger_export import verify_export
 from deploy.topology import find
-from loadtest.cli.validate import validate
+from loadtest.cli.validate.command import validate
 from tests.deploy.reconciliation.trading_day import TradingDay, format_csv
 
 TOPOLOGY = find("renewed-acquirers")

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from kessai_wire.values import JST
-from loadtest.cli.validate import validate
+from loadtest.cli.validate.command import validate
 from node.ledger.commands import Type
 from tests.deploy.reconciliation.test_reconcile_accounts import categories, other_row, time_out
 from tests.deploy.reconciliation.test_reconcile_planted import AMOUNT, CODE, ORIGINAL, RRN, TIME

@@ -5,7 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from loadtest.cli.validate import validate as command
+from loadtest.cli.validate.command import validate as command
 
 
 @pytest.fixture

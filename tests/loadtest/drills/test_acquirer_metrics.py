@@ -11,7 +11,7 @@ from loadtest.client.history import Header, History, Intent, Mark, Result, Resul
 from loadtest.client.request import Request
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import measure_acquirers
-from loadtest.drills.verdict.record import evaluate_evidence
+from loadtest.drills.verdict.evaluation import evaluate_evidence
 from loadtest.drills.verdict.result import RunSummary, compute_verdict
 from loadtest.evidence.books import AcquirerBooks, BookEntry
 from loadtest.evidence.events import Healed, Injected

@@ -20,6 +20,7 @@ from loadtest.drills.runner import RunOptions
 from loadtest.drills.steps.repair import Heal
 from loadtest.drills.steps.replication import AwaitRedundancy
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.build import build
@@ -154,5 +155,5 @@ def test_a_disk_is_replaced_on_a_preloaded_ledger_and_the_checkers_can_still_fai
     ):
         lines = [*changed, {"kind": "end", "lines": len(changed)}]
         export.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
-        findings = record.evaluate_folder(result.folder, drill.thresholds).findings
+        findings = evaluate_folder(result.folder, drill.thresholds).findings
         assert checker in {each.checker for each in findings if each.verdict is Verdict.FAIL}

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from loadtest.client import history_file
 from loadtest.client.history_file import Recorder
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.evidence.events import CheckFailed, Overloaded, Stopped
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
@@ -58,7 +59,7 @@ def judge(tmp_path):
             for second in range(22):
                 sample = machine if second <= until_s else QUIET
                 history.write(sample_at(sample, 1000.0 * second))
-        return record.evaluate_folder(folder, thresholds, evidence_format)
+        return evaluate_folder(folder, thresholds, evidence_format)
 
     return judge
 
@@ -113,7 +114,7 @@ def test_unfinished_drill_fails_for_an_outage_but_not_for_what_it_left_out(
     add_events(folder, Stopped("no leader", at_ms=15_000.0))
     if not has_ledgers:
         (folder / "replicas.json").unlink()
-    assert record.evaluate_folder(folder, replace(DRILL.thresholds, **limits)).ruling is ruling
+    assert evaluate_folder(folder, replace(DRILL.thresholds, **limits)).ruling is ruling
 
 
 def test_missed_downtime_fails_on_a_quiet_machine(judge):
@@ -184,7 +185,7 @@ def test_generator_that_was_late_before_the_first_steady_state_excuses_nothing(t
         return replace(line, intended_ms=-5000.0) if is_early else line
 
     change_histories(folder, start_late)
-    verdict = record.evaluate_folder(folder, replace(DRILL.thresholds, resumed_ms=1.0))
+    verdict = evaluate_folder(folder, replace(DRILL.thresholds, resumed_ms=1.0))
     assert verdict.ruling is Ruling.FAIL
 
 

@@ -8,6 +8,7 @@ import pytest
 from loadtest.drills.definition import drill as drills
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.events import Healed, Injected, OperatorCommand
 from loadtest.evidence.ruling import Ruling
@@ -41,7 +42,7 @@ def fault(name, node="a3", from_ms=9_000, to_ms=13_500, number=1):
 
 
 def judge(folder, **options):
-    return record.evaluate_folder(folder, DRILL.thresholds, **options)
+    return evaluate_folder(folder, DRILL.thresholds, **options)
 
 
 def forced(at_ms):

@@ -15,7 +15,7 @@ from deploy.state import PROJECT
 from kessai import main
 from loadtest.cli.load import load
 from loadtest.cli.load_options import TrafficOptions
-from loadtest.cli.validate import validate
+from loadtest.cli.validate.command import validate
 from loadtest.client.history import Result, gathered
 from loadtest.client.request import Type
 from loadtest.client.services import Service, label

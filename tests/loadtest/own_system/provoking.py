@@ -7,7 +7,7 @@ import pytest
 
 from loadtest.client.history import gathered
 from loadtest.drills.definition.drill import Thresholds
-from loadtest.drills.verdict.record import evaluate_evidence
+from loadtest.drills.verdict.evaluation import evaluate_evidence
 from loadtest.drills.verdict.summary import RunSummary
 from loadtest.evidence.charges import Charges, Kind, Listing
 from loadtest.evidence.events import SituationsPlanned

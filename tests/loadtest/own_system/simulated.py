@@ -7,7 +7,7 @@ from kessai_client.records import Exchange
 from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, gathered
 from loadtest.client.request import Request, Type
 from loadtest.drills.definition.drill import Thresholds
-from loadtest.drills.verdict.record import evaluate_evidence
+from loadtest.drills.verdict.evaluation import evaluate_evidence
 from loadtest.drills.verdict.summary import summarise_events
 from loadtest.evidence import events
 from loadtest.evidence.charges import Charges, Listing, SystemFile, payment_id

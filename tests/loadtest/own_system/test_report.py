@@ -13,6 +13,7 @@ from deploy.incident.model import Collected
 from deploy.topology import find
 from loadtest.drills.incident_entries import read_drills
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.charges import CHARGES, LISTING
@@ -79,7 +80,7 @@ def test_conclusion_says_if_the_new_system_needed_the_repair(old, new, ending):
 
 def test_verdict_says_that_a_frozen_server_needed_the_repair(runs):
     folder = runs / "own-pass"
-    verdict = record.evaluate_folder(folder, record.read_drill(folder).thresholds, 7)
+    verdict = evaluate_folder(folder, record.read_drill(folder).thresholds, 7)
     assert "only after the repair" in describe_verdict(verdict).en
     verdict = replace(verdict, course=replace(verdict.course, needed_repair=False))
     assert "only after the repair" not in describe_verdict(verdict).en

@@ -27,8 +27,8 @@ from loadtest.drills.definition.drill import Drill
 from loadtest.drills.definition.scaling import scale_thresholds
 from loadtest.drills.runner import run_steps
 from loadtest.drills.steps.base import StepContext
+from loadtest.drills.verdict.evaluation import evaluate_evidence
 from loadtest.drills.verdict.halts import find_halts
-from loadtest.drills.verdict.record import evaluate_evidence
 from loadtest.drills.verdict.result import DrillVerdict, summarise_events
 from loadtest.evidence.events import EventLog, ServicesProbed, parse_process_log
 from loadtest.evidence.metrics import quantile

@@ -20,7 +20,7 @@ from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.drills.control.capacity import CapacitySearch
 from loadtest.drills.definition.drill import Thresholds
-from loadtest.drills.verdict import record
+from loadtest.drills.verdict.evaluation import evaluate_evidence, evaluate_folder
 from loadtest.drills.verdict.result import summarise_events
 from loadtest.evidence import bundle
 from loadtest.evidence.events import Steady, Stopped
@@ -205,7 +205,7 @@ def test_time_until_the_retry_after_a_ramp_is_no_downtime(judge, retried_ms):
 def test_drill_that_delay_stopped_does_not_fail_for_the_steps_it_left_out(tmp_path, limits):
     add_events(write_unsealed(tmp_path), LATE)
     write_history(tmp_path / "history-machine.ndjson", samples(STARVED))
-    verdict = record.evaluate_folder(tmp_path, changed(DRILL.thresholds, **limits))
+    verdict = evaluate_folder(tmp_path, changed(DRILL.thresholds, **limits))
     assert verdict.ruling is Ruling.INCONCLUSIVE
 
 
@@ -214,7 +214,7 @@ def test_drill_without_ledgers_does_not_fail_for_the_declines_it_provoked(tmp_pa
     write_history(tmp_path / HISTORY, lines)
     write_json(tmp_path / bundle.ACQUIRERS, [CARDS])
     add_events(tmp_path, Steady(1, at_ms=0), CARDS_SILENT, Stopped("no ledgers", at_ms=21_000))
-    assert record.evaluate_folder(tmp_path, Thresholds()).ruling is Ruling.INCONCLUSIVE
+    assert evaluate_folder(tmp_path, Thresholds()).ruling is Ruling.INCONCLUSIVE
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_stopped_drill_fails_for_what_terminals_saw(limits):
     evidence = replace(evidence, history=replace(evidence.history, marks=marks(20_000)[1:]))
     events = [Steady(1, at_ms=0), LEADER_KILLED, Stopped("no audit of a3", at_ms=21_000)]
     summary = summarise_events(events)
-    verdict = record.evaluate_evidence(Thresholds(**limits), summary, evidence, logged=events)
+    verdict = evaluate_evidence(Thresholds(**limits), summary, evidence, logged=events)
     assert verdict.ruling is Ruling.FAIL
 
 

@@ -1,0 +1,137 @@
+"""Computes a drill's verdict from its evidence."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from loadtest.client.history_file import HistoryError
+from loadtest.drills.control import survey
+from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict import delays, format5
+from loadtest.drills.verdict import old_evidence as old_layout
+from loadtest.drills.verdict import result as verdict
+from loadtest.drills.verdict.halts import Halts, find_halts
+from loadtest.drills.verdict.measurement import RecordedDrill
+from loadtest.drills.verdict.record import (
+    log_path,
+    read_events,
+    read_history,
+    read_process_logs,
+    read_verdict,
+)
+from loadtest.drills.verdict.result import DrillVerdict, RunSummary, summarise_events
+from loadtest.evidence import bundle, latency, metrics
+from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.events import AnyEvent
+from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.metrics import NothingMeasured
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.target import CLUSTER, RunTarget
+from loadtest.evidence.usage import summarise_usage
+from loadtest.load.replay.row_index import break_down_run
+from loadtest.verdicts.decide import WithoutDelay
+from loadtest.verdicts.formats import rules_of
+
+
+def evaluate_folder(
+    folder: Path, thresholds: Thresholds, evidence_format: int = bundle.FORMAT
+) -> DrillVerdict:
+    """Read a drill's recorded files, and compute its pass, fail or inconclusive verdict.
+
+    `evidence_format` selects the version of the rules.
+    """
+    rules = rules_of(evidence_format)
+    logged = read_events(folder)
+    summary = summarise_events(logged)
+    if old_layout.is_first_release(folder):
+        summary = old_layout.merge_summary(read_verdict(folder).course, summary)
+    try:
+        summary = replace(summary, services=survey.min_services_available(folder))
+        target = bundle.read_target(folder)
+        evidence = bundle.read(folder)
+        halts = None
+        if rules.checks_halts and target.has_node_logs:
+            nodes = bundle.read_json(folder / bundle.REPLICAS, bundle.Replicas).states
+            unlogged = [name for name in nodes if not log_path(folder, name).exists()]
+            halts = find_halts(logged, read_process_logs(folder, evidence.history), unlogged)
+        evaluated = evaluate_evidence(
+            thresholds, summary, evidence, evidence_format, logged, halts, target
+        )
+    except (EvidenceError, HistoryError, NothingMeasured) as problem:
+        summary = replace(summary, unplayed=summary.unplayed or str(problem))
+        return _evaluate_incomplete(folder, thresholds, summary, evidence_format, logged)
+    if not rules.needs_payments or evaluated.figures is None:
+        return evaluated
+    payments, stopped_ms = metrics.payments_of(evidence.history), evaluated.figures.stopped_ms
+    began_ms = evaluated.figures.began_ms
+    return replace(
+        evaluated,
+        latencies=tuple(latency.around_faults(payments, logged, stopped_ms)),
+        latency_breakdown=break_down_run(folder, evidence.history, began_ms, summary.steady_ms),
+    )
+
+
+def _evaluate_incomplete(
+    folder: Path,
+    thresholds: Thresholds,
+    summary: RunSummary,
+    evidence_format: int,
+    logged: Sequence[AnyEvent],
+) -> DrillVerdict:
+    """Judge a drill without ledgers or load. It fails if a halt or an outage is the reason."""
+    rules = rules_of(evidence_format)
+    judged = unmeasured = verdict.compute_verdict(thresholds, None, summary, (), evidence_format)
+    with suppress(EvidenceError, NothingMeasured):
+        if rules.checks_halts and (history := read_history(folder)).headers:
+            halts = find_halts(logged, read_process_logs(folder, history))
+            judged = verdict.compute_verdict(
+                thresholds, None, summary, (), evidence_format, halts=halts
+            )
+            if rules.is_unified and judged.ruling is not Ruling.FAIL:
+                evidence = Evidence(history, (), (), acquirers=bundle.list_acquirers(folder))
+                judged = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged)
+    return judged if judged.ruling is Ruling.FAIL else unmeasured
+
+
+def evaluate_evidence(
+    thresholds: Thresholds,
+    summary: RunSummary,
+    evidence: Evidence,
+    evidence_format: int = bundle.FORMAT,
+    logged: Sequence[AnyEvent] = (),
+    halts: Halts | None = None,
+    target: RunTarget = CLUSTER,
+) -> DrillVerdict:
+    """Compute a drill's verdict from evidence in memory. Raises `NothingMeasured`.
+
+    The metrics about acquirers take the times of faults from the event log `logged`.
+    """
+    drill = RecordedDrill(thresholds, summary, evidence, logged, rules_of(evidence_format), target)
+    measured = drill.measure()
+    estimates: Iterable[WithoutDelay] = ()
+    if drill.rules.is_unified:
+        estimates = delays.estimate(drill, measured)
+    elif drill.rules.excuses_crowding:
+        estimates = format5.estimate(drill, measured)
+    figures = measured.figures
+    assert figures is not None
+    from_ms = figures.began_ms if summary.steady_ms is None else summary.steady_ms
+    return verdict.compute_verdict(
+        thresholds,
+        figures,
+        measured.summary,
+        measured.findings,
+        evidence_format,
+        measured.acquirers,
+        halts=halts,
+        target=target,
+        impact=measured.impact,
+        situations=measured.situations,
+        losses=measured.losses,
+        operations=measured.operations,
+        estimates=estimates,
+        usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
+    )
