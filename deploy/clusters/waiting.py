@@ -2,21 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
-from typing import Protocol
 
 from deploy.clusters import ClusterError
-
-
-class Clock(Protocol):
-    """The time source of a wait. Every `Cluster` is one."""
-
-    def now_ms(self) -> float:
-        """The monotonic time in milliseconds."""
-
-    def sleep(self, seconds: float) -> None:
-        """Sleeps on this clock."""
+from deploy.clusters.clock import Clock
 
 
 def wait_for_process(
@@ -37,15 +26,14 @@ def wait_for_process(
     `exit_check_interval_s` because it may need SSH, and always before a timeout is reported.
     A callable `timeout_message` is evaluated at the timeout. `is_ready` is polled at least once.
     """
-    now_ms = clock.now_ms if clock else lambda: time.monotonic() * 1000
-    sleep = clock.sleep if clock else time.sleep
-    started_ms = checked_ms = now_ms()
+    clock = clock or Clock()
+    started_ms = checked_ms = clock.now_ms()
     while not is_ready():
-        timed_out = now_ms() - started_ms >= timeout_s * 1000
-        if timed_out or now_ms() - checked_ms >= exit_check_interval_s * 1000:
+        timed_out = clock.now_ms() - started_ms >= timeout_s * 1000
+        if timed_out or clock.now_ms() - checked_ms >= exit_check_interval_s * 1000:
             if message := describe_exit():
                 raise error(message)
-            checked_ms = now_ms()
+            checked_ms = clock.now_ms()
         if timed_out:
             raise error(timeout_message() if callable(timeout_message) else timeout_message)
-        sleep(poll_interval_s)
+        clock.sleep(poll_interval_s)

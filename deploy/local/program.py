@@ -13,7 +13,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -27,6 +26,7 @@ from coordinator.runtime.atomic_files import (
     write_atomically,
 )
 from deploy.clusters import ClusterError
+from deploy.clusters.clock import Clock
 from deploy.local import postmasters
 from deploy.state import PROJECT
 
@@ -144,12 +144,7 @@ class Program:
 
     def wait(self, timeout_s: float) -> bool:
         """Waits for the process to exit. Returns False on timeout."""
-        deadline = time.monotonic() + timeout_s
-        while self.running():
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(_POLL_INTERVAL_S)
-        return True
+        return Clock().wait(lambda: not self.running(), timeout_s, _POLL_INTERVAL_S)
 
     def kill(self) -> bool:
         """Kills the process with SIGKILL and waits for its exit; False if it was not running."""

@@ -17,6 +17,7 @@ from coordinator.configuration import SwitchRefused, plan_switchover
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.clocks import new_event_stamp
 from deploy.clusters import cluster_status
+from deploy.clusters.clock import Clock
 from deploy.clusters.cluster_status import record_event, with_etcd
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
 from deploy.topology import Topology
@@ -169,12 +170,7 @@ def _switch_directly_in_etcd(
 
 def _leader(topology: Topology) -> NodeStatus | None:
     """Returns the cluster's leader. Retries briefly, because there is none during a handover."""
-    began = time.monotonic()
-    while True:
-        leader = leader_of(_statuses(topology))
-        if leader is not None or time.monotonic() - began > LEADER_GRACE_S:
-            return leader
-        time.sleep(_POLL_INTERVAL_S)
+    return Clock().wait(lambda: leader_of(_statuses(topology)), LEADER_GRACE_S, _POLL_INTERVAL_S)
 
 
 def _statuses(topology: Topology) -> dict[str, NodeStatus | None]:

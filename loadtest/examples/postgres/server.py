@@ -2,7 +2,6 @@
 
 import signal
 import subprocess
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import click
 import psutil
 
+from deploy.clusters.clock import Clock
 from deploy.environment import child_environment
 from deploy.local import postmasters
 from deploy.local.postgres import programs
@@ -56,9 +56,7 @@ class Server:
 
 def wait_while(condition: Callable[[], object]) -> None:
     """Wait until a condition is false, or for at most `EXIT_TIMEOUT_S`."""
-    deadline = time.monotonic() + EXIT_TIMEOUT_S
-    while condition() and time.monotonic() < deadline:
-        time.sleep(0.02)
+    Clock().wait(lambda: not condition(), EXIT_TIMEOUT_S, every_s=0.02)
 
 
 def run_as_postgres(*command: str | Path, query: str = "") -> str:

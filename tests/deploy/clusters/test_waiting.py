@@ -6,12 +6,13 @@ from unittest.mock import Mock
 import pytest
 
 from deploy.clusters import ClusterError
+from deploy.clusters.clock import Clock
 from deploy.clusters.waiting import wait_for_process
 from deploy.local.program import ProgramFailed
 from tests.waiting import LIMIT_S
 
 
-class FakeClock:
+class FakeClock(Clock):
     def __init__(self):
         self.now_s = 0
 
