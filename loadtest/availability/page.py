@@ -5,25 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-import jinja2
 from markupsafe import Markup
 
 from deploy.bilingual import BilingualText
 from loadtest.availability import labels
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.estimate import Estimate
-from loadtest.reports.page import both
+from loadtest.reports.page import both, environment
 
 
 def html_section(estimates: Sequence[Estimate], assumptions: Assumptions) -> Markup:
     """Render the availability estimates as an HTML section of a report."""
-    environment = jinja2.Environment(
-        loader=jinja2.FileSystemLoader(Path(__file__).parent),
-        autoescape=True,
-        trim_blocks=True,
-        undefined=jinja2.StrictUndefined,
-    )
-    environment.filters.update(
+    templates = environment(Path(__file__).parent)
+    templates.filters.update(
         duration=labels.format_duration,
         expected=labels.format_count,
         interval=labels.format_interval,
@@ -31,10 +25,10 @@ def html_section(estimates: Sequence[Estimate], assumptions: Assumptions) -> Mar
         causes=lambda causes: both(labels.causes_label(causes)),
         input=lambda key: both(labels.input_label(key)),
     )
-    environment.tests.update(failover_time=labels.is_failover_time)
+    templates.tests.update(failover_time=labels.is_failover_time)
     variations = (assumptions, *map(assumptions.for_topologies, assumptions.topology))
     return Markup(
-        environment.get_template("section.html").render(
+        templates.get_template("section.html").render(
             estimates=estimates,
             inputs=assumptions.inputs(),
             all_keys=dict.fromkeys(key for each in variations for key in each.inputs()),

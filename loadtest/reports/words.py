@@ -2,33 +2,25 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from deploy.bilingual import BilingualText, same
+from deploy.bilingual import BilingualText, read_words, same
 from deploy.clusters.interface import SITE, SWITCH
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.targets import BETWEEN_SITES, TERMINALS_LINK
 from loadtest.evidence.usage import REMEDIES, Limit
 
-_FILE: Final = Path(__file__).with_name("words.toml")
 TABLE: Final[dict[str, BilingualText]] = {
-    **{
-        name: BilingualText(*two)
-        for name, two in tomllib.loads(_FILE.read_text(encoding="utf-8")).items()
-    },
+    **read_words(Path(__file__).with_suffix(".toml")),
     **{name: BilingualText(*kind.words) for name, kind in FAULTS.items()},
 }
 
 
 def filled(name: str, *values: object) -> BilingualText:
     """Look up a report text in English and Japanese, and fill in its placeholders."""
-    words = word(name)
-    english = (each.en if isinstance(each, BilingualText) else each for each in values)
-    japanese = (each.ja if isinstance(each, BilingualText) else each for each in values)
-    return BilingualText(words.en.format(*english), words.ja.format(*japanese))
+    return word(name).fill(*values)
 
 
 def describe_limit(limit: Limit | None) -> BilingualText:
@@ -40,8 +32,7 @@ def fault_label(kind: str, names: str) -> BilingualText:
     """The label of a fault on the comma-separated targets in `names`."""
     found = [_target_label(name) for name in names.split(", ")]
     en, ja = ", ".join(each.en for each in found), "、".join(each.ja for each in found)
-    words = word(kind)
-    return BilingualText(words.en.format(en), words.ja.format(ja))
+    return filled(kind, BilingualText(en, ja))
 
 
 def _target_label(name: str) -> BilingualText:

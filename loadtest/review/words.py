@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
@@ -11,7 +10,7 @@ from typing import Final
 
 from msgspec import UNSET
 
-from deploy.bilingual import BilingualText, same
+from deploy.bilingual import BilingualText, read_words, same
 from deploy.topology import Acquirer
 from loadtest.availability.assumptions import Targets
 from loadtest.client.services import OFFERED
@@ -32,18 +31,14 @@ from loadtest.review.summary import (
 )
 from loadtest.review.yearly import contradictions
 
-_TABLE: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+_TABLE: Final = read_words(Path(__file__).with_suffix(".toml"))
 _OPEN_ENDED: Final = {DowntimeEnd.REPAIR: "until_repair", DowntimeEnd.NEVER: "never_recovered"}
 _MARKS: Final = {Origin.OWN: "†", Origin.ESTIMATED: "‡"}
 
 
 def text(key: str, *values: object) -> BilingualText:
     """Look up a design review text in English and Japanese, and fill in its placeholders."""
-    english, japanese = _TABLE[key]
-    return BilingualText(
-        english.format(*(each.en if isinstance(each, BilingualText) else each for each in values)),
-        japanese.format(*(each.ja if isinstance(each, BilingualText) else each for each in values)),
-    )
+    return _TABLE[key].fill(*values)
 
 
 def joined(parts: Iterable[BilingualText]) -> BilingualText:
