@@ -17,6 +17,7 @@ from deploy.cli.options import cli_errors, connect_to_leader, topology_option
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import Control
 from deploy.inputs.tables.summary import count_of
+from deploy.text_table import align_columns
 from deploy.topology import Topology
 from kessai_wire.values import JST
 from node.acquirers.held import (
@@ -229,8 +230,7 @@ def _tabulate(messages: Sequence[HeldMessage]) -> list[str]:
             for each in messages
         ),
     ]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows if messages]
+    return list(align_columns(rows)) if messages else []
 
 
 def _describe_decision(decision: PastDecision) -> str:

@@ -17,6 +17,7 @@ from deploy.inputs.values import quote
 from deploy.reconciliation.accounts import Accounts, Tally, Unlisted
 from deploy.reconciliation.comparison import Summary
 from deploy.reconciliation.model import Category, Finding, Period
+from deploy.text_table import align_columns
 from kessai_wire.values import JST
 
 FORMAT: Final = 1
@@ -136,9 +137,7 @@ def _format_accounts(accounts: Accounts) -> Iterator[str]:
     rows: list[tuple[str, ...]] = [_ACCOUNT_HEADINGS]
     for name, tally in (*tallies, ("total, as read", accounts.read)):
         rows.append((f"  {name}", *(f"{each:,}" for each in msgspec.structs.astuple(tally))))
-    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    for name, *cells in rows:
-        yield "  ".join((name.ljust(first), *map(str.rjust, cells, widths)))
+    yield from align_columns(rows, right=True)
 
 
 def _describe_inputs(summary: Summary) -> Iterator[str]:

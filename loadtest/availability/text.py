@@ -6,8 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from rich.cells import cell_len, set_cell_size
-
+from deploy.text_table import align_columns
 from deploy.topology import Topology
 from loadtest.availability import labels
 from loadtest.availability.assumptions import Assumptions, Input
@@ -25,9 +24,7 @@ _HEADINGS: Final = (
 def summary_table(estimates: Sequence[Estimate], topologies: Sequence[Topology]) -> Iterator[str]:
     """Yield the lines of a table with a row for each topology's estimate."""
     rows = [*_HEADINGS, *map(_summary_row, estimates, topologies)]
-    name_width, *widths = (max(map(cell_len, column)) for column in zip(*rows, strict=True))
-    for name, *figures in rows:
-        yield "  ".join([set_cell_size(name, name_width), *map(str.rjust, figures, widths)])
+    yield from align_columns(rows, right=True)
 
 
 def _summary_row(found: Estimate, topology: Topology) -> tuple[str, ...]:

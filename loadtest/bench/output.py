@@ -8,6 +8,7 @@ from dataclasses import asdict
 from statistics import median
 from typing import Any, Final
 
+from deploy.text_table import align_columns
 from loadtest.bench.rounds import Comparison, Results
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.overload import OverloadResult
@@ -126,10 +127,8 @@ def _cell(spread: Spread, form: str = ".2f") -> str:
 
 
 def format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield the rows as lines with aligned columns."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
+    """Yield the rows as indented lines with aligned columns."""
+    yield from align_columns(rows, indent="  ")
 
 
 def format_spread(values: Sequence[float], form: str) -> str:

@@ -7,9 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from rich.cells import cell_len
-
 from deploy.bilingual import BilingualText, same
+from deploy.text_table import align_columns
 from loadtest.client.request import JST
 from loadtest.evidence.attribution import Cause, Stage
 from loadtest.evidence.breakdown import UNREMARKABLE_MS, LatencyBreakdown, SlowRequest
@@ -130,11 +129,7 @@ def as_text(
     def aligned(table: Table) -> Iterator[str]:
         """Yield a table's rows as text with aligned columns."""
         rows = [[translate(cell.en, cell.ja) for cell in row] for row in table]
-        widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
-        for first, *others in rows:
-            cells = zip(others, widths[1:], strict=True)
-            padded = (" " * (width - cell_len(cell)) + cell for cell, width in cells)
-            yield "  ".join(("", first + " " * (widths[0] - cell_len(first)), *padded))
+        yield from align_columns(rows, indent="  ", right=True)
 
     listed = replace(breakdown, slowest=breakdown.slowest[:_LISTED_IN_TEXT])
     diagnosis = [translate(each.en, each.ja) for each in findings(breakdown)]
