@@ -39,9 +39,6 @@ from node.storage.recovery import DISK, Lock
 from node.storage.routine_audit import audit_changes
 from node.storage.snapshot_check import check_contents
 
-INDEX_GAP: Final = RESTORE_GAP
-"""The least number of indexes that a restore skips."""
-
 _CACHE_KIB: Final = 32_768
 _FLUSH_ROWS: Final = 20_000
 

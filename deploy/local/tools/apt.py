@@ -68,12 +68,7 @@ def release() -> tuple[str, str]:
     raise AptFailed(f"this is {fields['PRETTY_NAME']}, not Debian or Ubuntu")
 
 
-def mirrors(suite: str) -> tuple[str, ...]:
-    """Lists the apt mirrors configured for `suite`, even if `apt-get update` has never run."""
-    return tuple(source.uri for source in _configured_sources(suite))
-
-
-def _configured_sources(suite: str) -> list[Source]:
+def configured_sources(suite: str) -> list[Source]:
     """Return the machine's first source entry for each mirror of `suite`. Raises `AptFailed`."""
     command = ["apt-get", "indextargets", "--no-release-info"]
     command += ["--format", "$(REPO_URI) $(SOURCESENTRY)"]
@@ -137,7 +132,7 @@ def offers(
     if not (shutil.which("apt-get") and shutil.which("dpkg-deb")):
         raise AptFailed("apt-get and dpkg-deb are required but not installed")
     distribution, own = release()
-    sources = _configured_sources(own)
+    sources = configured_sources(own)
     if not sources:
         raise AptFailed(f"apt has no mirror for {own}")
     newer = NEWER[distribution]

@@ -20,7 +20,7 @@ from deploy.backup.restore import format_time
 from deploy.backup.shipping import LogShipper
 from node.ledger import registry, windows
 from node.ledger.commands import encode_batch
-from node.storage.restore import INDEX_GAP
+from node.ledger.references import RESTORE_GAP
 from tests.deploy.backup.replicas import DAY_S, Replica
 from tests.deploy.cases import soak_except
 from tests.node.storage.parts import pruned_to
@@ -161,7 +161,8 @@ def test_backup_target_refuses_another_cluster_unless_it_was_restored_from_there
         harness.ship()
     for options in ([], ["--read-only"], []):
         harness.command("restore", *options)
-    assert sorted(index // INDEX_GAP for index in harness.repository.restores().values()) == [1, 2]
+    indexes = harness.repository.restores().values()
+    assert sorted(index // RESTORE_GAP for index in indexes) == [1, 2]
     harness.stop("a1", "a2")
     restored = harness.start("a1", harness.out / "a1")
     harness.service().run_once()

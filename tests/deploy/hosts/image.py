@@ -47,7 +47,8 @@ def root_image() -> Path:
             with tempfile.TemporaryDirectory(dir=cache) as work:
                 root = Path(work) / "root"
                 bootstrap = ["mmdebstrap", "--quiet", "--variant=apt", f"--include={PACKAGES}"]
-                bootstrap += ["--dpkgopt=force-unsafe-io", suite, root, apt.mirrors(suite)[0]]
+                mirror = apt.configured_sources(suite)[0].uri
+                bootstrap += ["--dpkgopt=force-unsafe-io", suite, root, mirror]
                 subprocess.run(["unshare", "--mount", *bootstrap], check=True)
                 subprocess.run(["chroot", root, "sh", "-ec", SETUP], check=True)
                 root.rename(image)

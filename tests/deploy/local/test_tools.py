@@ -220,9 +220,9 @@ def test_apt_mirrors_are_read_from_the_system_configuration(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("PATH", PATH)
-    found = apt.mirrors(apt.release()[1])
+    found = apt.configured_sources(apt.release()[1])
     assert found
-    assert all("://" in each for each in found)
+    assert all("://" in each.uri for each in found)
 
 
 @pytest.mark.parametrize(
@@ -263,4 +263,4 @@ def test_apt_mirrors_are_found_before_the_first_apt_update(tmp_path, monkeypatch
     )
     monkeypatch.setenv("PATH", PATH)
     monkeypatch.setenv("APT_CONFIG", str(tmp_path / "apt.conf"))
-    assert apt.mirrors("bookworm") == (f"file:{tmp_path}/mirror/",)
+    assert [each.uri for each in apt.configured_sources("bookworm")] == [f"file:{tmp_path}/mirror/"]

@@ -8,9 +8,10 @@ from contextlib import closing
 
 import pytest
 
+from node.ledger.references import RESTORE_GAP
 from node.replication.interface import Write
 from node.storage import StoreRefused
-from node.storage.restore import INDEX_GAP, LedgerImage, install_disk
+from node.storage.restore import LedgerImage, install_disk
 from tests.node.storage.parts import WAIT_S, log, opened, settle, settled_and_flushed
 from tests.node.storage.restoring import restore_disks
 
@@ -25,7 +26,7 @@ def test_restore_keeps_the_ledger_and_assigns_new_cluster_and_disk_ids(donor, tm
     for folder in folders:
         store, listener, recovered = opened(folder)
         disk_ids.add(recovered.meta.disk_id)
-        assert recovered.restored == (meta.cluster_id, made.index + INDEX_GAP)
+        assert recovered.restored == (meta.cluster_id, made.index + RESTORE_GAP)
         report = store.audit(0).result(WAIT_S)
         assert (report.ledger_digest, report.problem) == (original.ledger_digest, "")
         settle(store, listener, log(1, commands=1, after=recovered.end))
@@ -60,7 +61,7 @@ def test_restore_is_refused_if_reference_numbers_would_overflow(donor, tmp_path)
         closing(LedgerImage(shutil.copy(donor[0].path, tmp_path / "image"))) as image,
         pytest.raises(StoreRefused, match="reference numbers"),
     ):
-        image.fork(63 * INDEX_GAP)
+        image.fork(63 * RESTORE_GAP)
 
 
 def test_a_backup_reads_no_uncommitted_entry(tmp_path):
