@@ -12,7 +12,6 @@ import fcntl
 import os
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from datetime import datetime
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -23,7 +22,7 @@ from coordinator.runtime.atomic_files import (
     sync_folder,
 )
 from deploy.acquirer.books import Entry
-from kessai_wire.values import JST
+from deploy.japan_time import format_iso
 
 BOOKS_FILE: Final = "books-v1.log"
 
@@ -122,7 +121,6 @@ def write_daily_file(folder: Path, out: Path, business_date: int | None = None) 
         for entry in iterate_entries(folder):
             if business_date in (None, entry.business_date):
                 *values, at_ms = msgspec.structs.astuple(entry)
-                time = datetime.fromtimestamp(at_ms / 1000, JST)
-                writer.writerow([*values, time.isoformat(timespec="milliseconds")])
+                writer.writerow([*values, format_iso(at_ms)])
                 rows += 1
     return rows

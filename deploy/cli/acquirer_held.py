@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any, Final, TypeVar
 
 import click
@@ -17,9 +16,9 @@ from deploy.cli.options import cli_errors, connect_to_leader, topology_option
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import Control
 from deploy.inputs.tables.summary import count_of
+from deploy.japan_time import format_jst
 from deploy.text_table import align_columns
 from deploy.topology import Topology
-from kessai_wire.values import JST
 from node.acquirers.held import (
     DECISIONS_PER_CALL,
     HeldMessage,
@@ -225,7 +224,7 @@ def _tabulate(messages: Sequence[HeldMessage]) -> list[str]:
         *(
             (
                 *(each.rrn, each.acquirer, each.type, f"{each.amount_minor:,}", each.code),
-                *(each.merchant, each.payment_key, _format_time(each.held_at_ms)),
+                *(each.merchant, each.payment_key, format_jst(each.held_at_ms)),
             )
             for each in messages
         ),
@@ -237,12 +236,7 @@ def _describe_decision(decision: PastDecision) -> str:
     """Describe a decision in one line."""
     message = decision.message
     return (
-        f"{_format_time(decision.decided_at_ms)}  {decision.operator} "
+        f"{format_jst(decision.decided_at_ms)}  {decision.operator} "
         f"{_PAST_TENSE[decision.action]} {message.type} {message.rrn} of "
         f"{message.amount_minor:,} yen ({message.acquirer}, code {message.code}): {decision.reason}"
     )
-
-
-def _format_time(unix_ms: int) -> str:
-    """Format a time in JST."""
-    return f"{datetime.fromtimestamp(unix_ms // 1000, JST):%Y-%m-%d %H:%M:%S}"

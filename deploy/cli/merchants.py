@@ -20,6 +20,7 @@ from deploy.cli.map_option import map_option
 from deploy.cli.options import cli_errors, topology_option
 from deploy.clusters import ClusterError
 from deploy.inputs.tables.mapping import TableMapping
+from deploy.inputs.tables.summary import count_of
 from deploy.merchants import registry, registry_file
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.registry import Change, Registry
@@ -68,7 +69,7 @@ def apply(
     print_result(
         as_json,
         {"revision": revision, **counts, "changes": changes, "dry_run": dry_run},
-        f"{label}: {', '.join(_count_of(n, kind.removesuffix('s')) for kind, n in counts.items())}",
+        f"{label}: {', '.join(count_of(n, kind.removesuffix('s')) for kind, n in counts.items())}",
     )
 
 
@@ -130,13 +131,8 @@ def _print_change_preview(changes: Sequence[Change], limit: int) -> None:
     click.echo("\n".join([*lines, _summarise_changes(changes)]), err=True)
 
 
-def _count_of(number: int, noun: str) -> str:
-    """Formats a count with its noun, such as `1 merchant` or `2 merchants`."""
-    return f"{number:,} {noun}{'s' if number != 1 else ''}"
-
-
 def _summarise_changes(changes: Sequence[Change]) -> str:
     """Summarises merchant registry changes as a count for each action and kind."""
     counts = Counter((each.action, each.kind) for each in changes)
-    parts = [f"{action} {_count_of(n, kind)}" for (action, kind), n in counts.items()]
+    parts = [f"{action} {count_of(n, kind)}" for (action, kind), n in counts.items()]
     return ", ".join(parts) or "no changes"

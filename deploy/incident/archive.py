@@ -20,10 +20,10 @@ from coordinator.runtime.atomic_files import (
 )
 from deploy.incident.impact import measure_impact
 from deploy.incident.model import Entry, Gap, Incident
-from deploy.incident.page import format_time
 from deploy.incident.redaction import Redactor
 from deploy.incident.scan import scan_file
 from deploy.incident.timeline import find_recoveries
+from deploy.japan_time import format_iso
 
 FORMAT: Final = 1
 SUFFIX: Final = ".tar.gz"
@@ -96,7 +96,7 @@ def _encode_files(incident: Incident) -> Iterator[tuple[str, bytes]]:
         if entry.origin not in ("etcd", "file", "inferred"):
             logs[f"logs/{entry.host}/{entry.process}.log"].append(entry)
     for name, entries in sorted(logs.items()):
-        lines = (f"{format_time(e.at_ms)}\t[{e.event}]\t{e.message}\n" for e in entries)
+        lines = (f"{format_iso(e.at_ms)}\t[{e.event}]\t{e.message}\n" for e in entries)
         yield name, "".join(lines).encode()
     for name, content in sorted(incident.files.items()):
         yield name, content.encode() if isinstance(content, str) else _encode_json(content)

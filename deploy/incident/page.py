@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from datetime import datetime
 from pathlib import Path
 from typing import Final
 
@@ -14,17 +13,12 @@ from deploy.incident.impact import measure_impact
 from deploy.incident.live import STATUS
 from deploy.incident.model import ALERTS, OPERATOR_HOST, Entry, Gap, Incident, Kind
 from deploy.incident.timeline import find_recoveries, group_key_moments
-from kessai_wire.values import JST
+from deploy.japan_time import format_iso
 
 TEMPLATES: Final = Path(__file__).parent / "templates"
 MAX_ROWS: Final = 5000
 _MAX_MOMENTS: Final = 200
 _MAX_RECOVERIES: Final = 20
-
-
-def format_time(at_ms: int) -> str:
-    """Formats Unix milliseconds as an ISO 8601 time in Japan."""
-    return datetime.fromtimestamp(at_ms / 1000, JST).isoformat(timespec="milliseconds")
 
 
 def group_gaps(gaps: Iterable[Gap]) -> list[Gap]:
@@ -58,7 +52,7 @@ def render(environment: jinja2.Environment, incident: Incident) -> str:
         hosts=sorted(Counter(entry.host for entry in rows).items()),
         kinds=[(kind, n) for kind in Kind if (n := sum(row.kind is kind for row in rows))],
         reached=reached,
-        iso=format_time,
+        iso=format_iso,
         identity=id,
     )
 

@@ -14,6 +14,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.node_client import Control
 from deploy.inputs import files, schema
 from deploy.inputs.values import InputError
+from deploy.japan_time import format_jst
 from kessai_wire import control_pb2
 from kessai_wire.values import JST
 from node.ledger.commands import Service
@@ -149,7 +150,7 @@ def order(
 
 def local(at_ms: int, form: str = "%Y-%m-%d %H:%M JST") -> str:
     """Format a Unix time in ms as Japan Standard Time."""
-    return datetime.fromtimestamp(at_ms / 1000, JST).strftime(form)
+    return format_jst(at_ms, form)
 
 
 ACT_NAMES: Final = {

@@ -7,14 +7,13 @@ no ledger, so such a column is compared only if most of its cells are the ledger
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from datetime import datetime
 from typing import Any, Final
 
 from deploy.inputs.values import quote
+from deploy.japan_time import format_jst
 from deploy.reconciliation.model import Category, Finding
 from deploy.reconciliation.references import Query
 from deploy.reconciliation.times import DELAY_MAX_MS
-from kessai_wire.values import JST
 
 _DATE_IN_JAPAN: Final = "CAST(strftime('%Y%m%d', {} / 1000, 'unixepoch', '+9 hours') AS INTEGER)"
 _IS_RIGHT: Final = {
@@ -69,7 +68,7 @@ def _format_time(at_ms: int | None) -> str:
     if at_ms is None:
         return "missing"
     try:
-        return f"{datetime.fromtimestamp(at_ms / 1000, JST):%Y-%m-%d %H:%M:%S} JST"
+        return f"{format_jst(at_ms)} JST"
     except (OverflowError, ValueError):
         return "out of range"
 

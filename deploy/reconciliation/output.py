@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Callable, Iterator
-from datetime import datetime
 from itertools import islice
 from typing import IO, Final
 
@@ -14,11 +13,11 @@ from deploy.inputs.spreadsheet import as_text
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.summary import count_of
 from deploy.inputs.values import quote
+from deploy.japan_time import format_jst
 from deploy.reconciliation.accounts import Accounts, Tally, Unlisted
 from deploy.reconciliation.comparison import Summary
 from deploy.reconciliation.model import Category, Finding, Period
 from deploy.text_table import align_columns
-from kessai_wire.values import JST
 
 FORMAT: Final = 1
 SHOWN_PER_CATEGORY: Final = 20
@@ -186,9 +185,7 @@ def _describe_period(period: Period) -> str:
     parts = [f"business date{'s' if len(days) > 1 else ''} {', '.join(days)}"] if days else []
     for word, at_ms in (("since", period.since_ms), ("until", period.until_ms)):
         if at_ms is not None:
-            parts.append(
-                f"{word} {datetime.fromtimestamp(at_ms / 1000, JST):%Y-%m-%d %H:%M:%S} JST"
-            )
+            parts.append(f"{word} {format_jst(at_ms)} JST")
     if period.merchants:
         parts.append(f"only {list_headings(period.merchants)}")
     return ", ".join(parts)

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Iterable
-from datetime import datetime
 from typing import IO, Final
 
 from deploy.bilingual import BilingualText
 from deploy.inputs.spreadsheet import as_text
+from deploy.japan_time import format_jst
 from deploy.sales.transactions import Transaction
-from kessai_wire.values import JST
 from node.ledger.commands import Service, State, Type
 from node.ledger.services import WORDINGS
 
@@ -58,7 +57,7 @@ def format_amount(minor: int, service: int = 0) -> str:
 
 def format_time(at_ms: int, pattern: str = "%Y-%m-%d %H:%M:%S") -> str:
     """Format a timestamp in Japan time."""
-    return datetime.fromtimestamp(min(at_ms, _LAST_MS) / 1000, JST).strftime(pattern)
+    return format_jst(min(at_ms, _LAST_MS), pattern)
 
 
 def write_csv(file: IO[str], transactions: Iterable[Transaction]) -> None:

@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from datetime import datetime
 from pathlib import Path
 from typing import IO, Final
 
@@ -18,12 +17,12 @@ from msgspec.structs import replace
 
 from deploy.environment import child_environment
 from deploy.hosts.archive import topology_toml
+from deploy.japan_time import format_iso
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from deploy.topology import find
 from deploy.topology.loader import decode
-from kessai_wire.values import JST
 from loadtest.bench import rounds
 from loadtest.bench.clusters import cluster_target
 from loadtest.bench.usage import cpu_time
@@ -203,7 +202,7 @@ def _sell(ledger: PendingRows, numbers: range, index: int, stamp_ms: int) -> lis
         result_command(Type.RESOLVE, each.key, AcquirerResult(each.rrn, "00")) for each in receipts
     )
     apply_payload(ledger, index, encode_batch(stamp_ms, approvals))
-    at = datetime.fromtimestamp(stamp_ms / 1000, JST).isoformat(timespec="milliseconds")
+    at = format_iso(stamp_ms)
     return [
         f"{receipt.rrn},SALE,{sale.amount_minor},00,{sale.merchant},{sale.terminal},{_DATE},{at}\n"
         for sale, receipt in zip(sales, receipts, strict=True)

@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -36,9 +35,9 @@ from deploy.incident.scan import scan_archive
 from deploy.incident.timeline import find_recoveries
 from deploy.inputs import files, values
 from deploy.inputs.values import InputError
+from deploy.japan_time import format_iso, format_jst
 from deploy.state import STATE
 from deploy.topology import Topology
-from kessai_wire.values import JST
 from loadtest.drills.incident_entries import read_drills
 from loadtest.drills.prometheus.client import PrometheusSettings
 from loadtest.drills.prometheus.incident_alerts import read_alerts
@@ -142,7 +141,7 @@ def collect_command(
     now_ms = wall_ms()
     until_ms = now_ms if until_ms is None else min(until_ms, now_ms)
     if since_ms >= until_ms:
-        start, end = map(page.format_time, (since_ms, until_ms))
+        start, end = map(format_iso, (since_ms, until_ms))
         raise click.UsageError(f"--since ({start}) must be before --until and now ({end})")
     path = _choose_path(out, topology.cluster, now_ms)
     redactor = _build_redactor(topology, secret_files)
@@ -198,7 +197,7 @@ def scan(
 def _choose_path(out: Path, cluster: str, now_ms: int) -> Path:
     """Return the path for the incident archive; a usage error if it exists or is unwritable."""
     if out.is_dir():
-        stamp = f"{datetime.fromtimestamp(now_ms / 1000, JST):%Y%m%d-%H%M%S}"
+        stamp = format_jst(now_ms, "%Y%m%d-%H%M%S")
         out /= f"incident-{cluster}-{stamp}{archive.SUFFIX}"
     if not out.name.removeprefix(".").endswith(archive.SUFFIX):
         raise click.UsageError(f"--out: {out} is not a directory, and does not end in .tar.gz")
@@ -233,7 +232,7 @@ def _describe(found: Incident) -> Iterator[str]:
         for name, entry in recovery.steps.items():
             text = "not in the collected logs"
             if entry:
-                at = page.format_time(entry.at_ms)
+                at = format_iso(entry.at_ms)
                 text = f"{at}  {entry.host} {entry.process}  {entry.event}: {entry.message}"
             yield f"{name.replace('_', ' '):<14} {text}"
         yield ""
@@ -249,5 +248,5 @@ def _describe(found: Incident) -> Iterator[str]:
     for gap in page.group_gaps(found.gaps):
         yield f"not collected: {gap.what} of {gap.source}: {gap.why}"
     reached = sum(host.clock is not None for host in found.hosts)
-    yield f"range: {page.format_time(found.since_ms)} to {page.format_time(found.until_ms)}"
+    yield f"range: {format_iso(found.since_ms)} to {format_iso(found.until_ms)}"
     yield f"{len(found.entries)} entries from {reached} of {len(found.hosts)} hosts"

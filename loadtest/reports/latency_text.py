@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import datetime
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
 from deploy.bilingual import BilingualText, same
+from deploy.japan_time import format_jst
 from deploy.text_table import align_columns
-from loadtest.client.request import JST
 from loadtest.evidence.attribution import Cause, Stage
 from loadtest.evidence.breakdown import UNREMARKABLE_MS, LatencyBreakdown, SlowRequest
 from loadtest.evidence.usage import Usage
@@ -148,7 +147,7 @@ def _request_row(request: SlowRequest, breakdown: LatencyBreakdown) -> list[Bili
     """Format one slow request as the cells of a table row."""
     clock = "–"
     if request.unix_ms is not None:
-        clock = f"{datetime.datetime.fromtimestamp(request.unix_ms / 1000, JST):%H:%M:%S}"
+        clock = format_jst(request.unix_ms, "%H:%M:%S")
     attempts = str(request.attempts)
     return [
         same(request.key or "–"),

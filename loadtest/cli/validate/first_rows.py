@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from datetime import datetime
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
 from deploy.inputs.tables.mapping import TableMapping
 from deploy.inputs.values import quote
+from deploy.japan_time import format_jst
 from deploy.merchants.registry import Registry
 from deploy.reconciliation.daily_file import DailyFile
-from kessai_wire.values import JST
 from loadtest.load.replay.rows import ReplayFile
 from loadtest.load.schedule import Profile
 
@@ -64,7 +63,7 @@ def of_daily_file(path: Path, mapping: TableMapping) -> Iterator[Fields]:
     for row, payment in DailyFile(path, mapping):
         time = ""
         if row.processed_ms is not None:
-            time = f"{datetime.fromtimestamp(row.processed_ms / 1000, JST):%Y-%m-%d %H:%M:%S}"
+            time = format_jst(row.processed_ms)
         yield {
             "line": row.line,
             "rrn": row.rrn,
