@@ -24,14 +24,12 @@ from deploy.clusters.interface import Ability, Cut, Delay, Impairment, Loss, Not
 from deploy.clusters.live import LiveCluster
 from deploy.clusters.node_client import leader_of
 from deploy.clusters.waiting import wait_for_process
-from deploy.hosts.agent.delay import DelayRule
-from deploy.hosts.agent.fault import DELAY, NETWORK
-from deploy.hosts.agent.firewall import DropRule
 from deploy.hosts.agent.node_faults import CLOCK, DISK, NodeFault
 from deploy.hosts.agent.system import BIN, DATA, unit_name
 from deploy.hosts.archive import host_archive, kind_of
 from deploy.hosts.bundle import host_archives
-from deploy.hosts.network import by_host, delay_rules, delayed_link, drop_rules
+from deploy.hosts.network import by_host
+from deploy.hosts.network_faults import NetworkFaults
 from deploy.hosts.probes import clock_offset_ms, ip_addresses
 from deploy.hosts.ssh import HostUnreachable, Ssh, by_machine, on_each
 from deploy.local import etcd, observe
@@ -54,8 +52,6 @@ _SERVICE_WATCH_S: Final = 5.0
 _RECONNECT_AFTER_S: Final = 60.0
 _NEWER_FAULTS: Final = (Ability.CLOCK, Ability.DELAY, Ability.DISK_FAULTS)
 _CLOCK_TOLERANCE_S: Final = 0.5  # a host's own offset is known only to within an SSH round trip
-
-_Rules = dict[Host, list[DropRule | DelayRule]]
 
 
 class SshCluster(LiveCluster):
@@ -88,8 +84,7 @@ class SshCluster(LiveCluster):
         self.repair_after_s = repair_after_s
         self._faulted: set[Host] = set()
         self._addresses: dict[Host, list[str]] = {}
-        self._counters: dict[Impairment, int] = {}
-        self._rules: dict[str, _Rules] = {}  # by the name of the fault
+        self._network = NetworkFaults(self._call)
         self._disk_markers: dict[str, str] = {}  # what a node logs once its disk is slow
         self._host_offsets_ms: dict[str, int] = {}  # of each node's host, before its clock fault
         self.root, self.abilities, self._report = root, self.ABLE, report
@@ -101,7 +96,7 @@ class SshCluster(LiveCluster):
     def take_away(self) -> None:
         """Undoes the faults that this object injected, and closes its SSH and gRPC connections."""
         try:
-            self._repair_faults(self._faulted)
+            self._repair_faults(self._faulted | self._network.faulted_hosts)
         finally:
             self._close_poll()
             self._ssh.close()
@@ -561,63 +556,17 @@ class SshCluster(LiveCluster):
 
     def set_network(self, wrong: Collection[Impairment]) -> None:
         """Replaces the network faults, contacting only the hosts whose rules change."""
-        drops: _Rules = {}
-        delays: _Rules = {}
-        delays_ms: dict[Cut, float] = {}
+        for each in wrong:
+            if not isinstance(each, Cut | Delay | Loss):
+                self._lacks(each.needs)
         if wrong and not self._addresses:
             probe = partial(ip_addresses, self._ssh, self.topology)
             self._addresses = on_each(self.topology.hosts, probe)
-        for each in wrong:
-            if isinstance(each, Delay):
-                link = delayed_link(each)
-                delays_ms[link] = delays_ms.get(link, 0) + each.delay_ms
-            elif isinstance(each, Cut | Loss):
-                for host, drop in drop_rules(
-                    self.topology, self._addresses, each, self._counter_of(each)
-                ):
-                    drops.setdefault(host, []).append(drop)
-            else:
-                self._lacks(each.needs)
-        for link, delay_ms in delays_ms.items():
-            counter = self._counter_of(link)
-            for host, rule in delay_rules(self.topology, self._addresses, link, delay_ms, counter):
-                delays.setdefault(host, []).append(rule)
-        self._apply_rules(NETWORK, drops)
-        self._apply_rules(DELAY, delays)
-
-    def _counter_of(self, impairment: Impairment) -> int:
-        """Returns the id of the packet counter for a network fault, assigning one if it is new."""
-        return self._counters.setdefault(impairment, len(self._counters))
-
-    def _apply_rules(self, fault: str, rules: _Rules) -> None:
-        """Replaces the hosts' drop rules (`NETWORK`) or delay rules (`DELAY`)."""
-        installed = self._rules.setdefault(fault, {})
-
-        def apply(host: Host) -> None:
-            """Installs one host's rules, or removes them if it needs none."""
-            installed[host] = []  # unknown, so that a failed call is repeated or repaired
-            if host in rules:
-                request = msgspec.json.encode(rules[host])
-                self._call(host, "fault", fault.lower(), self._fault_ttl, stdin=request)
-                installed[host] = rules[host]
-            else:
-                self._call(host, "fault", "repair", fault)
-                del installed[host]
-
-        self._faulted.update(rules)
-        on_each((h for h in self.topology.hosts if rules.get(h) != installed.get(h)), apply)
+        self._network.replace(self.topology, self._addresses, wrong, self._fault_ttl)
 
     def impairment_hit(self, impairment: Impairment) -> bool:
         """Whether any host has dropped or delayed a packet because of this network fault."""
-        fault, query = NETWORK, "dropped"
-        if isinstance(impairment, Delay):
-            fault, query, impairment = DELAY, "delayed", delayed_link(impairment)
-        counter = self._counters.get(impairment)
-        return any(
-            counter in self._call(host, "fault", query)
-            for host, rules in self._rules.get(fault, {}).items()
-            if any(rule.counter == counter for rule in rules)
-        )
+        return self._network.has_hit(impairment)
 
     def repair(self) -> dict[str, list[str]]:
         """Ends all faults, whoever injected them. Returns them by host."""
@@ -626,7 +575,8 @@ class SshCluster(LiveCluster):
     def _repair_faults(self, hosts: Iterable[Host]) -> dict[str, list[str]]:
         """Ends every fault on `hosts`, and returns the faults that were active, by host."""
         repaired = on_each(hosts, lambda host: self._call(host, "fault", "repair"))
-        self._faulted, self._rules = set(), {}
+        self._faulted = set()
+        self._network.forget()
         return {host.name: list(map(str.lower, each)) for host, each in repaired.items() if each}
 
     def _inject_fault(self, action: str, names: Sequence[str]) -> None:
