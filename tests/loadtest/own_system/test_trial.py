@@ -11,6 +11,7 @@ from loadtest.client.system import Outcome, Reply
 from loadtest.load.mix_file import parse_mix
 from loadtest.load.own_system.file import check_reply, load_system
 from loadtest.load.own_system.offer import check_mix
+from loadtest.runs.own_system.instance import Instance
 from loadtest.runs.own_system.trial import Trial
 from tests.loadtest.own_system.shop import PREFIX
 
@@ -21,7 +22,7 @@ ONCE = "def refund(self, payment): return Outcome.APPROVED if payment.id[4] != '
 
 def try_out(shop, members, *, exceeds=True):
     file, kind = load_system(shop.write(f"settle_s = 0\n{members}"))
-    trial = Trial(kind(), file, PREFIX)
+    trial = Trial(Instance(kind, None), file, PREFIX)
     trial.run(file.methods, exceeds=exceeds)
     return sorted(trial.due.values())
 
