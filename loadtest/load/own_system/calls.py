@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sys
 import threading
 import time
@@ -23,6 +24,7 @@ from loadtest.load.own_system.file import check_reply
 
 ADVICE: Final = "give your client library a timeout, or use fewer terminals"
 _LOGGED_PER_TYPE: Final = 3
+_CAN_SUSPEND: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_GENERATOR
 
 
 class CallResult(NamedTuple):
@@ -74,7 +76,11 @@ class UserCode:
                 # One write, so that the threads' tracebacks are not interleaved.
                 sys.stderr.write(f"{time.strftime('%H:%M:%S')} {text}")
         # An `__init__` that failed may hold a socket, and the load collects garbage only rarely.
-        traceback.clear_frames(problem.__traceback__)
+        for frame, _ in traceback.walk_tb(problem.__traceback__):
+            # Clearing would end a task that has only passed the exception on.
+            if not frame.f_code.co_flags & _CAN_SUSPEND:
+                with suppress(RuntimeError):  # it is still running
+                    frame.clear()
         return name
 
 
