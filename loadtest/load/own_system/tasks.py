@@ -16,10 +16,14 @@ from loadtest.load.own_system.calls import Call, CallResult, UserCode
 from loadtest.load.own_system.file import call_method, open_async_instance
 
 _TASKS: Final[set[asyncio.Task[None]]] = set()  # the loop keeps only weak references
+_CANCELLED: Final = CallResult(Outcome.UNKNOWN, "CancelledError")
 
 
 class TaskConnection:
-    """A `Connection` in a task of its own."""
+    """A `Connection` in a task of its own.
+
+    A library may cancel the task while it is idle. Its next call then fails, as on a stale socket.
+    """
 
     def __init__(
         self,
@@ -29,28 +33,31 @@ class TaskConnection:
         on_closed: Callable[[], None],
     ) -> None:
         self._code = code
+        self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
         self._next: asyncio.Future[Call | None] = self._loop.create_future()
         self._is_closing = self._is_calling = False
-        self._task = self._loop.create_task(self._serve(terminal, on_opened, on_closed))
+        self._task = self._loop.create_task(self._serve(terminal, on_opened))
         _TASKS.add(self._task)
         self._task.add_done_callback(_TASKS.discard)
 
     def start(self, call: Call) -> None:
         """Hand a call to the task."""
-        self._next.set_result(call)
+        try:
+            self._next.set_result(call)
+        except asyncio.InvalidStateError:
+            call.on_result(_CANCELLED)
 
     def close(self) -> None:
         """Cancel a call in progress, and have the task close its instance."""
         self._is_closing = True
+        self._task.add_done_callback(lambda _: self._on_closed())
         if not self._next.done():
             self._next.set_result(None)
         if self._is_calling:
             self._task.cancel()
 
-    async def _serve(
-        self, terminal: int | None, on_opened: Callable[[str], None], on_closed: Callable[[], None]
-    ) -> None:
+    async def _serve(self, terminal: int | None, on_opened: Callable[[str], None]) -> None:
         """Connect, make each call, and close."""
         code, watch = self._code, self._code.blocking.watch
         try:
@@ -59,15 +66,18 @@ class TaskConnection:
             on_opened(code.log(problem))
             return
         on_opened("")
-        while (call := await self._next) and not self._is_closing:
-            self._next = self._loop.create_future()
-            call.on_result(await self._send(instance, call))
+        try:
+            while (call := await self._next) and not self._is_closing:
+                self._next = self._loop.create_future()
+                call.on_result(await self._send(instance, call))
+        except asyncio.CancelledError:
+            if not self._next.cancelled() and (call := self._next.result()):
+                call.on_result(_CANCELLED)
         self._task.uncancel()
         try:
             await watch("close", call_method(instance.close))
         except BaseException as problem:
             code.log(problem)
-        on_closed()
 
     async def _send(self, instance: System, call: Call) -> CallResult | InputError:
         code, method = self._code, getattr(instance, call.method)
