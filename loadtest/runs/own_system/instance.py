@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import threading
+import time
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
-from concurrent.futures import Future
 from functools import cached_property, partial
 from typing import Any
 
@@ -20,17 +19,18 @@ from loadtest.load.own_system.file import (
     open_async_instance,
 )
 
-_Job = tuple[Callable[[], Awaitable[Any]], Future[Any]]
+_Job = tuple[Callable[[], Awaitable[Any]], asyncio.Future[Any]]
 _BATCH_ROWS = 1_000
 
 
 class Instance:
     """Calls blocking and asynchronous methods alike. Its methods raise what the user's raise.
 
-    As in the load, one task does everything asynchronous, and its loop also runs between calls.
+    As in the load, one task does everything asynchronous, and one thread does everything.
     """
 
     def __init__(self, kind: type[System], terminal: int | None) -> None:
+        self._jobs: asyncio.Queue[_Job] = asyncio.Queue()
         self._is_async = is_asynchronous(kind)
         if self._is_async:
             self._system = self._wait(partial(open_async_instance, kind, terminal))
@@ -41,6 +41,13 @@ class Instance:
         """Run a method that the load also uses."""
         method = partial(getattr(self._system, name), *arguments)
         return self._wait(partial(call_method, method)) if self._is_async else method()
+
+    def sleep(self, seconds: float) -> None:
+        """Wait, while the client's own tasks keep its connection alive."""
+        if self._is_async:
+            self._task.get_loop().run_until_complete(asyncio.sleep(seconds))
+        else:
+            time.sleep(seconds)
 
     def list_rows(self, name: str, argument: str) -> object:
         """Run `charges` or `look_up`, which may be of either kind in any class."""
@@ -62,23 +69,23 @@ class Instance:
         yield from batch
 
     def _wait(self, work: Callable[[], Awaitable[Any]]) -> Any:
-        result: Future[Any] = Future()
-        self._submit((work, result))
-        return result.result()
+        loop = self._task.get_loop()
+        result = loop.create_future()
+        self._jobs.put_nowait((work, result))
+        either = [result, self._task]  # a library may cancel the task
+        loop.run_until_complete(asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED))
+        return (result if result.done() else self._task).result()
 
     @cached_property
-    def _submit(self) -> Callable[[_Job], object]:
-        """Passes a job to the task, which starts at the first use and ends with the process."""
-        loop = uvloop.new_event_loop()
-        jobs: asyncio.Queue[_Job] = asyncio.Queue()
+    def _task(self) -> asyncio.Task[None]:
+        """It starts at the first use, and ends with the process."""
 
         async def serve() -> None:
             while True:
-                work, result = await jobs.get()
+                work, result = await self._jobs.get()
                 try:
                     result.set_result(await work())
                 except BaseException as problem:
                     result.set_exception(problem)
 
-        threading.Thread(target=loop.run_until_complete, args=(serve(),), daemon=True).start()
-        return partial(loop.call_soon_threadsafe, jobs.put_nowait)
+        return uvloop.new_event_loop().create_task(serve())

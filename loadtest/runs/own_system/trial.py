@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
@@ -81,7 +80,7 @@ class Trial:
 
     def _follow(self, method: str, original: Payment, reference: str, *, exceeds: bool) -> None:
         """Refund or capture a payment in full. A decline is for the run to judge."""
-        time.sleep(min(MAX_FOLLOW_UP_WAIT_S, self._file.settle_s))
+        self._system.sleep(min(MAX_FOLLOW_UP_WAIT_S, self._file.settle_s))
         payment = replace(
             original, id=self._next_id(), original_id=original.id, original_reference=reference
         )
