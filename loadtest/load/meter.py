@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from kessai_client.transport import monotonic_ms
 from loadtest.client.history import GeneratorSample, Line, Result, ResultRecord, Stall
 from loadtest.client.request import Request, Type
@@ -15,9 +17,29 @@ from loadtest.evidence.metrics import quantile
 from loadtest.evidence.outcomes import is_served, is_undecided
 from loadtest.evidence.situations import is_abandoned
 from loadtest.load.plan import Progress
-from node.loop_lag import LoopLag
+from node.loop_lag import TICK_S, LoopLag
 
 _STALL_MS: Final = 50.0
+_TICK_MS: Final = 1000 * TICK_S
+
+
+class Tick(msgspec.Struct, frozen=True):
+    """The event loop's lag up to one measurement. Any thread may keep it, to read it later."""
+
+    at_ms: float
+    lag_ms: float = 0.0
+
+    higher: Tick | None = None
+    """The latest earlier one with a longer lag."""
+
+    def peak_ms(self, from_ms: float, to_ms: float) -> float:
+        """Return the longest lag in a period, at whose end this was the latest measurement."""
+        tick: Tick | None = self
+        peak_ms = 0.0
+        while tick and tick.at_ms >= from_ms - _TICK_MS:
+            peak_ms = tick.lag_ms
+            tick = tick.higher
+        return max(peak_ms, to_ms - self.at_ms - _TICK_MS)
 
 
 class Meter:
@@ -27,6 +49,7 @@ class Meter:
         self._worker = worker
         self._write = write
         self.lag = LoopLag(self._on_tick)
+        self.tick = Tick(monotonic_ms())
         self._is_running = False
         self._begin_ms = self._taken_ms = monotonic_ms()
         self._cpu_s = 0.0
@@ -44,6 +67,7 @@ class Meter:
         self._is_running = True
         self._begin_ms = self._taken_ms = monotonic_ms()
         self._cpu_s = time.process_time()
+        self.tick = Tick(self._begin_ms)
         self.lag.peak_ms(0.0)
 
     def stop(self) -> None:
@@ -51,7 +75,11 @@ class Meter:
         self._is_running = False
 
     def _on_tick(self, lag_ms: float) -> None:
-        """Record a long lag as a stall."""
+        """Keep a lag in `tick`, and record a long one as a stall."""
+        higher: Tick | None = self.tick
+        while higher and higher.lag_ms <= lag_ms:
+            higher = higher.higher
+        self.tick = Tick(monotonic_ms(), lag_ms, higher)
         if lag_ms >= _STALL_MS and self._is_running:
             self._write(Stall(round(monotonic_ms() - lag_ms, 3), round(lag_ms, 3)))
 

@@ -96,8 +96,7 @@ class TerminalLoop:
         self._report = report
         self._meter = Meter(plan.worker_index, write)
         write_all = write_all or (lambda lines: list(map(write, lines)))
-        lag_ms = self._meter.lag.peak_ms
-        owner = Owner(write, write_all, lag_ms, self._on_approved, self._start, self._fail)
+        owner = Owner(write, write_all, self._meter, self._on_approved, self._start, self._fail)
         self._connections = choose_destination(plan, channels, owner)
         self._direct = self._connections.direct
         self._policy = RetryPolicy().with_hedging(not plan.no_hedge)

@@ -24,6 +24,7 @@ from kessai_client.records import Exchange
 from loadtest.client.history import Intent, Line, Result, ResultRecord
 from loadtest.evidence.charges import METHODS, SystemFile
 from loadtest.evidence.delay import LOOP_TURNS
+from loadtest.load.meter import Meter, Tick
 from loadtest.load.own_system.calls import APPROVED, NO_REPLY, Call, CallResult
 from loadtest.load.own_system.pool import ConnectionPool, Lease
 from loadtest.load.own_system.threads import call_on_loop
@@ -35,6 +36,8 @@ _SWEEP_MS: Final = 100.0
 
 _BATCH: Final = 32
 """Recording this many holds up the schedule for a millisecond or two."""
+
+_NO_TICK: Final = Tick(0.0)
 
 
 class Turn(msgspec.Struct):
@@ -58,7 +61,7 @@ class Owner(NamedTuple):
 
     write: Callable[[Line], None]
     write_all: Callable[[Sequence[Line]], object]
-    lag_ms: Callable[[float], float]
+    meter: Meter
     on_approved: Callable[[Turn, ResultRecord], None]
     hand_over: Callable[[Turn], object]
     on_failure: Callable[[Exception], None]
@@ -73,6 +76,9 @@ class _Flight(msgspec.Struct, eq=False):
     lease: Lease
     blocked_s: float
     heard_ms: float = 0.0
+
+    tick: Tick = _NO_TICK
+    """The lag when the reply came. A later one has not delayed it, and must not excuse it."""
 
 
 class DirectCalls:
@@ -166,6 +172,7 @@ class DirectCalls:
     def _on_result(self, flight: _Flight, result: CallResult | InputError) -> None:
         """Queue a result, and wake the loop if it cannot wait. Runs on any thread."""
         flight.heard_ms = time.monotonic() * 1e3
+        flight.tick = self._owner.meter.tick
         self._ended.append((flight, result, self._blocking.total_s - flight.blocked_s))
         is_needed = self._pool.waiters or flight.turn.is_awaited
         is_approved = type(result) is CallResult and result.outcome is APPROVED.outcome
@@ -191,6 +198,7 @@ class DirectCalls:
         """Record the approvals, end the overdue attempts, and return while any are in flight."""
         wait_ms, now_ms = _SWEEP_MS, time.monotonic() * 1e3
         self._has_timer = bool(self.unrecorded)
+        self._owner.meter.lag.peak_ms(0.0)  # it ticks only while somebody reads it
         for flight in self._open:
             allowed_s = self._file.timeout_s + self._blocking.total_s - flight.blocked_s
             if (left_ms := flight.intent.written_ms + 1e3 * allowed_s - now_ms) > 0:
@@ -206,7 +214,7 @@ class DirectCalls:
         if intent.again or result.reference or result.note:
             references = (result.reference,) if result.reference else ()
             exchange = Exchange(resent=int(intent.again), references=references, note=result.note)
-        lag_ms = self._owner.lag_ms(time.monotonic() - intent.written_ms / 1e3)
+        lag_ms = flight.tick.peak_ms(intent.written_ms, flight.heard_ms)
         if blocked_s:  # a short block can fall between two measurements of the lag
             lag_ms = max(lag_ms, 1e3 * blocked_s / LOOP_TURNS)
         return ResultRecord(
