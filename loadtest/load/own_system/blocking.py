@@ -2,11 +2,13 @@
 
 A *step* is the run of a coroutine from one `await` that suspends it to the next. It blocks if its
 thread sleeps, or if it computes for long. A step that only waited for a core does not count.
+Nor does the garbage collector's work.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import resource
 import signal
 import threading
@@ -39,11 +41,14 @@ class BlockingMeter:
         self._recent_ms: dict[str, float] = {}
         self._running = ""
         self._steps = 0
+        self._gc_step = 0  # the latest step with a garbage collection
+        self._gc_s = self._gc_began_s = 0.0
 
     def install(self) -> None:
         """Also watch the tasks that a method starts, and interrupt a step that is stuck."""
         loop = asyncio.get_running_loop()
         loop.set_task_factory(self._create_task)
+        gc.callbacks.append(self._time_collection)
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGUSR2, self._interrupt)
             threading.Thread(target=self._guard, args=(loop,), daemon=True).start()
@@ -70,9 +75,21 @@ class BlockingMeter:
             if (took_s := time.monotonic() - began_s) >= _LEAST_SLEEP_S:
                 after = resource.getrusage(resource.RUSAGE_THREAD)
                 has_slept = after.ru_nvcsw > before.ru_nvcsw
-                if has_slept or after.ru_utime - before.ru_utime >= _LEAST_CPU_S:
+                gc_s = self._gc_s if self._gc_step == self._steps else 0.0
+                if has_slept or after.ru_utime - before.ru_utime - gc_s >= _LEAST_CPU_S:
                     self.total_s += took_s
                     self._recent_ms[method] = self._recent_ms.get(method, 0.0) + 1000 * took_s
+
+    def _time_collection(self, phase: str, _: object) -> None:
+        if not self._running:
+            return
+        if self._gc_step != self._steps:
+            self._gc_step = self._steps
+            self._gc_s = 0.0
+        if phase == "start":
+            self._gc_began_s = time.thread_time()
+        else:
+            self._gc_s += time.thread_time() - self._gc_began_s
 
     def _create_task(
         self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any
