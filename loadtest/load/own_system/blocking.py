@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import resource
 import signal
 import threading
@@ -18,6 +19,9 @@ from typing import Any, Final, Self, TypeVar
 
 STUCK_S: Final = 10.0
 """A step is then interrupted, because not even a timeout can end the call."""
+
+_GRACE_S: Final = 5.0
+"""If it goes on this much longer, as a call into C may, only ending the process stops it."""
 
 _LEAST_SLEEP_S: Final = 0.0005
 _LEAST_CPU_S: Final = 0.02
@@ -107,6 +111,11 @@ class BlockingMeter:
             step = self._steps
             if sleeps >= 10:
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
+            if sleeps * STUCK_S / 10 >= STUCK_S + _GRACE_S:
+                try:  # not with `print`, whose lock the step may hold
+                    os.write(2, f"{self._running} blocked the event loop for too long\n".encode())
+                finally:
+                    os._exit(1)
 
     def _interrupt(self, *_: object) -> None:
         if self._running:
