@@ -27,6 +27,14 @@ def advise_workers(history: History, usage: Usage | None, limit: Limit | None, r
     cores = rate * cpu_s / max(1, len(history.intents))
     needed = min(_MAX_WORKERS, max(used + 1, math.ceil(cores / _CORES_PER_PROCESS)))
     advice = f"for {rate:,.0f} requests/s, use"
-    if usage.cores is None or needed <= usage.cores * (1 - (usage.busy_share or 0)) + used:
+    if needed <= _count_usable_cores(usage, used):
         return f"{advice} --processes {needed}"
     return f"{advice} --remote-workers {needed}, or --processes {needed} on a larger machine"
+
+
+def _count_usable_cores(usage: Usage, used: int) -> float:
+    if usage.cores is None:
+        return math.inf
+    free = usage.cores * (1 - (usage.busy_share or 0))
+    # The processes that were used may have run on other machines.
+    return min(free + used, usage.cores, usage.quota_cores or math.inf)
