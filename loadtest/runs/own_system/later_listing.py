@@ -88,14 +88,18 @@ def list_later(
     if not system.file.can_list:
         raise InputError(f"{system.file.path} needs a method charges or look_up")
     history = _scan(run)
-    _require_whole_history(run, history)
+    plan = run / "load-plan.json"
+    workers = bundle.read_json(plan, LoadPlan).workers if plan.exists() else None
+    if workers:
+        _require_whole_history(run, history, workers.count)
+    accounts = workers.count if workers and workers.remote else 0
     started = datetime.datetime.now(JST)
     folder = create_evidence_folder(parent, started, f"listing-of-{run.name}")
     try:
         say(f"listing the charges of {run.name} in {system.file.name}, until two lists agree")
         write_json(folder / _SOURCE, _Source(str(run), bundle.digest(run / bundle.MANIFEST)))
         write_json(folder / SYSTEM, system.file)
-        write_json(folder / LISTING, list_again(system, history, earlier, folder))
+        write_json(folder / LISTING, list_again(system, history, earlier, folder, accounts))
         result = _evaluate(folder, run, history)
         if result.losses:
             losses.write_csv(folder, history, bundle.scan(folder, history).charges, _events(run))
@@ -163,15 +167,11 @@ def _read_listing(run: Path) -> Listing:
     return listing
 
 
-def _require_whole_history(run: Path, history: History) -> None:
+def _require_whole_history(run: Path, history: History, workers: int) -> None:
     """Raise `EvidenceError` if workers may have sent payments that look like extra charges."""
-    plan = run / "load-plan.json"
-    if plan.exists() and (workers := bundle.read_json(plan, LoadPlan).workers):
-        drained = sum(mark.name == "drained" for mark in history.marks)
-        if drained < workers.count or bundle.read_json(run / VERDICT, _SealedFindings).unfinished:
-            raise EvidenceError(
-                f"{run} is unfinished, so some of its workers' payments are unknown"
-            )
+    drained = sum(mark.name == "drained" for mark in history.marks)
+    if drained < workers or bundle.read_json(run / VERDICT, _SealedFindings).unfinished:
+        raise EvidenceError(f"{run} is unfinished, so some of its workers' payments are unknown")
 
 
 def _scan(run: Path) -> History:

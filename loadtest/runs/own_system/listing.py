@@ -136,12 +136,17 @@ def _require_every_worker(balances: Iterable[Balance], workers: int) -> None:
         )
 
 
-def list_again(system: OwnSystem, history: History, earlier: Listing, folder: Path) -> Listing:
+def list_again(
+    system: OwnSystem, history: History, earlier: Listing, folder: Path, workers: int = 0
+) -> Listing:
     """Do steps 1 to 3 for an earlier run, without sending anything. Raises `InputError`."""
     prefix = payment_id(history.intents[0].key)[:PREFIX_LENGTH]
     system.usual_strangers = 0 if earlier.unseen else earlier.strangers
     reader = ChargeReader(system, history, prefix, folder / CHARGES, earlier)
     reader.read_until_settled()
+    # If the run has a list of its own, that has shown every worker's account to be right.
+    if workers and reader.is_wrong and earlier.problem:
+        _require_every_worker(reader.list_balances(), workers)
     return Listing(
         bookings=reader.digest[0],
         lists=reader.lists,
