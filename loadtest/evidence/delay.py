@@ -122,6 +122,14 @@ class MeasuredDelay:
 
     def of_response(self, record: ResultRecord) -> Delay:
         """Return the delay between a request's first attempt and this result."""
+        delay = self._estimate_for_response(record)
+        if not (record.exchange and record.exchange.blocked_ms > delay.generator_ms):
+            return delay
+        # Unlike pauses, blocks add up even in a silence, as the client itself is making them.
+        rest_ms = record.heard_ms - record.sent_ms - delay.machine_ms
+        return Delay(delay.machine_ms, min(record.exchange.blocked_ms, rest_ms))
+
+    def _estimate_for_response(self, record: ResultRecord) -> Delay:
         node = record.stages
         in_node_ms = node.queue_ms + node.commit_ms + node.apply_ms if node else 0.0
         lag_ms = min(LOOP_TURNS * record.lag_ms, record.heard_ms - record.sent_ms - in_node_ms)
