@@ -32,6 +32,7 @@ class Attempt:
     note: str = ""
     story: list[str] = field(default_factory=list)
     is_provoked: bool = False
+    blocked_s: float = 0.0
 
     async def call(
         self,
@@ -76,5 +77,6 @@ class Attempt:
             note=self.note or earlier.note,
             story=(*earlier.story, *self.story),
             is_provoked=earlier.is_provoked or self.is_provoked,
+            blocked_ms=round(earlier.blocked_ms + 1000 * self.blocked_s, 1),
         )
         return None if exchange == _NOTHING else exchange

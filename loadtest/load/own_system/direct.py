@@ -82,10 +82,13 @@ class _Flight(msgspec.Struct, eq=False):
 
 
 class DirectCalls:
-    """The first attempts in flight. `handed_over` has the results for the calls that continue."""
+    """The first attempts in flight.
+
+    `handed_over` has the result and the flight's `blocked_s` for each call that continues.
+    """
 
     def __init__(self, pool: ConnectionPool, file: SystemFile, owner: Owner) -> None:
-        self.handed_over: dict[str, CallResult | InputError] = {}
+        self.handed_over: dict[str, tuple[CallResult | InputError, float]] = {}
         self._pool = pool
         self._blocking = pool.code.blocking
         self._file = file
@@ -191,7 +194,7 @@ class DirectCalls:
             if type(result) is CallResult and result.outcome is APPROVED.outcome:
                 self._approved.append((flight, result, blocked_s))
             else:
-                self.handed_over[flight.turn.call_id] = result
+                self.handed_over[flight.turn.call_id] = result, flight.blocked_s
                 self._owner.hand_over(flight.turn)
 
     def _sweep(self) -> None:
@@ -211,9 +214,14 @@ class DirectCalls:
 
     def _to_record(self, flight: _Flight, result: CallResult, blocked_s: float) -> ResultRecord:
         intent, exchange = flight.intent, None
-        if intent.again or result.reference or result.note:
+        if intent.again or result.reference or result.note or blocked_s:
             references = (result.reference,) if result.reference else ()
-            exchange = Exchange(resent=int(intent.again), references=references, note=result.note)
+            exchange = Exchange(
+                resent=int(intent.again),
+                references=references,
+                note=result.note,
+                blocked_ms=round(1e3 * blocked_s, 1) if blocked_s else 0.0,
+            )
         lag_ms = flight.tick.peak_ms(intent.written_ms, flight.heard_ms)
         if blocked_s:  # a short block can fall between two measurements of the lag
             lag_ms = max(lag_ms, 1e3 * blocked_s / LOOP_TURNS)

@@ -128,7 +128,9 @@ class SystemConnections:
         method, payment = METHODS[request.type], to_payment(request, request.key, call.is_repeat)
         attempt = Attempt(self._pool, earlier) if earlier else Attempt(self._pool)
         situation = situation_of(request)
-        if first := self.direct.handed_over.pop(call.call_id, None):
+        blocked_before_s = self._pool.code.blocking.total_s
+        if handed_over := self.direct.handed_over.pop(call.call_id, None):
+            first, blocked_before_s = handed_over
             self._pool.code.check_not_stuck()
             if isinstance(first, InputError):
                 raise first
@@ -137,6 +139,7 @@ class SystemConnections:
             result = await self._provoker.send(situation, request, attempt, method, payment)
         else:
             result = await attempt.call(method, payment)
+        attempt.blocked_s = self._pool.code.blocking.total_s - blocked_before_s
         traffic = self._traffic[payment.terminal]
         is_original = request.type in (Type.SALE, Type.AUTHORISE) and not _is_deliberate_repeat(
             call

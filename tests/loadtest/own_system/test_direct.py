@@ -49,7 +49,7 @@ def without_times(history):
     assert len(history.intents) == len(history.heard) >= 100
     return {
         replace(intent, intended_ms=0, written_ms=0): replace(
-            last, exchange=replace(last.exchange or Exchange(), connect_ms=0), **times
+            last, exchange=replace(last.exchange or Exchange(), connect_ms=0, blocked_ms=0), **times
         )
         for intent, last in history.calls()
     }
