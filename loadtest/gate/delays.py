@@ -44,7 +44,9 @@ def decide_checks(
     @cache
     def estimate(spare_terminals: bool) -> tuple[WithoutDelay, float]:
         """Return the checks without the delay, and the rate that a ramp might have sustained."""
-        run = UndelayedRun(history, spare_terminals=spare_terminals)
+        # An own system gets so many terminals that an overloaded generator never reaches some.
+        is_own = measured.system is not None
+        run = UndelayedRun(history, spare_terminals=spare_terminals, excuses_free_terminals=is_own)
         best = _measure_undelayed(run, measured, criteria, rules)
         checks = check_traffic(best, criteria, rules)
         return WithoutDelay(

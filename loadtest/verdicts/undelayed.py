@@ -28,19 +28,29 @@ class UndelayedRun:
 
     What timed out or was never sent has no response to move. It counts as served if the terminal
     was more than `SLOW_MS` behind, and would not have been. `history` leaves out the `unsent`
-    requests for which that holds.
+    requests for which that holds. With `excuses_free_terminals`, it also leaves out those of a
+    terminal that was not behind at all, because the generator never got to it.
     """
 
-    def __init__(self, recorded: History, *, spare_terminals: bool = False) -> None:
+    def __init__(
+        self,
+        recorded: History,
+        *,
+        spare_terminals: bool = False,
+        excuses_free_terminals: bool = False,
+    ) -> None:
         self._recorded = recorded
         self.delay = MeasuredDelay(recorded)
         self._spare_terminals = spare_terminals
         self._machine_ms = self._generator_ms = 0.0
         self._was_only_delayed: dict[str, bool] = {}  # by terminal, at its latest request
+        self._is_behind: dict[str, bool] = {}  # likewise, and without the delay
         heard = recorded.scratch.sort(
             self._move_results(recorded), ResultRecord, lambda each: each.heard_ms
         )
         unsent = tuple(e for e in recorded.unsent if not self._was_only_delayed.get(e.terminal))
+        if excuses_free_terminals:
+            unsent = tuple(each for each in unsent if self._is_behind.get(each.terminal))
         self.history = replace(recorded, heard=heard, unsent=unsent)
         self.unsent = sum(e.slots for e in recorded.unsent) - sum(e.slots for e in unsent)
         source = name_source(Delay(self._machine_ms, self._generator_ms), recorded.machine)
@@ -103,6 +113,7 @@ class UndelayedRun:
         free_at_ms[terminal] = record.heard_ms, sent_ms if is_spared else heard_ms
         was_only_delayed = heard_ms <= due_ms + SLOW_MS < record.heard_ms
         self._was_only_delayed[terminal] = was_only_delayed
+        self._is_behind[terminal] = heard_ms > due_ms + SLOW_MS
         is_served = was_only_delayed and record.result is Result.UNKNOWN
         result = Result.OK if is_served else record.result
         return msgspec.structs.replace(record, result=result, sent_ms=sent_ms, heard_ms=heard_ms)
