@@ -176,8 +176,9 @@ def load(
         plan = target.prepare(plan, criteria, log)
         result = _run(target, plan, criteria, options, log)
         _report(result, traffic, plan, junit, as_json=as_json)
-    if result.unfinished:
-        raise CannotRunError(result.unfinished)
+    if result.unfinished:  # not raised, which would add a second document to the JSON
+        CannotRunError(result.unfinished).show()
+        sys.exit(CannotRunError.exit_code)
     sys.exit(_INTERRUPTED if result.interrupted else EXIT_CODES[result.ruling])
 
 
