@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import resource
 import time
 from collections.abc import Callable
 from typing import Final
@@ -22,6 +23,9 @@ from node.loop_lag import TICK_S, LoopLag
 _STALL_MS: Final = 50.0
 _TICK_MS: Final = 1000 * TICK_S
 
+_MAX_CLIENT_TURNS: Final = 50
+"""httpx needs dozens for one call. A longer wait is the system's, however busy the loop is."""
+
 
 class Tick(msgspec.Struct, frozen=True):
     """The event loop's lag up to one measurement. Any thread may keep it, to read it later."""
@@ -31,6 +35,14 @@ class Tick(msgspec.Struct, frozen=True):
 
     higher: Tick | None = None
     """The latest earlier one with a longer lag."""
+
+    busy_ms: float = 0.0
+    """The sum of the intervals so far in which the loop never slept."""
+
+    def queued_ms(self, busy_before_ms: float, lag_ms: float) -> float:
+        """Return an asynchronous call's wait for its turns; 0 if its lag already explains that."""
+        busy_ms = self.busy_ms - busy_before_ms
+        return min(busy_ms, _MAX_CLIENT_TURNS * lag_ms) if busy_ms > LOOP_TURNS * lag_ms else 0.0
 
     def peak_ms(self, from_ms: float, to_ms: float) -> float:
         """Return the longest lag in a period, at whose end this was the latest measurement."""
@@ -42,6 +54,10 @@ class Tick(msgspec.Struct, frozen=True):
         return max(peak_ms, to_ms - self.at_ms - _TICK_MS)
 
 
+def _count_sleeps() -> int:
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+
+
 class Meter:
     """Adds the event loop's lag and the process's CPU time to a history. Event loop only."""
 
@@ -50,6 +66,7 @@ class Meter:
         self._write = write
         self.lag = LoopLag(self._on_tick)
         self.tick = Tick(monotonic_ms())
+        self._sleeps = _count_sleeps()
         self._is_running = False
         self._begin_ms = self._taken_ms = monotonic_ms()
         self._cpu_s = 0.0
@@ -79,7 +96,11 @@ class Meter:
         higher: Tick | None = self.tick
         while higher and higher.lag_ms <= lag_ms:
             higher = higher.higher
-        self.tick = Tick(monotonic_ms(), lag_ms, higher)
+        now_ms = monotonic_ms()
+        sleeps = _count_sleeps()
+        busy_ms = now_ms - self.tick.at_ms if sleeps == self._sleeps else 0.0
+        self._sleeps = sleeps
+        self.tick = Tick(now_ms, lag_ms, higher, self.tick.busy_ms + busy_ms)
         if lag_ms >= _STALL_MS and self._is_running:
             self._write(Stall(round(monotonic_ms() - lag_ms, 3), round(lag_ms, 3)))
 

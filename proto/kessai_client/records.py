@@ -61,7 +61,7 @@ class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
     the system may have received, but whose outcome stayed unknown, and `resent` those that it may
     have seen before. `references` and `note` are from the system's replies. `story` tells what was
     done to the call on purpose, and `is_provoked` whether that had the intended effect.
-    `blocked_ms` is how long the user's own methods blocked the event loop during the attempts.
+    `blocked_ms` is how long a blocked or saturated event loop held up an asynchronous client.
     """
 
     connect_ms: float = 0.0

@@ -68,13 +68,14 @@ class Owner(NamedTuple):
 
 
 class _Flight(msgspec.Struct, eq=False):
-    """An attempt that is not recorded yet. `blocked_s` is the meter's total when it was sent."""
+    """An attempt that is not recorded yet. `blocked_s` and `busy_ms` are totals at its start."""
 
     turn: Turn
     action: OrdinaryAction
     intent: Intent
     lease: Lease
     blocked_s: float
+    busy_ms: float
     heard_ms: float = 0.0
 
     tick: Tick = _NO_TICK
@@ -129,7 +130,9 @@ class DirectCalls:
         except OSError:
             self._pool.release(lease)
             raise
-        flight = _Flight(turn, action, intent, lease, self._blocking.total_s)
+        flight = _Flight(
+            turn, action, intent, lease, self._blocking.total_s, self._owner.meter.tick.busy_ms
+        )
         self._open[flight] = None
         if not self._has_timer:
             self._has_timer, self._loop = True, asyncio.get_running_loop()
@@ -214,17 +217,19 @@ class DirectCalls:
 
     def _to_record(self, flight: _Flight, result: CallResult, blocked_s: float) -> ResultRecord:
         intent, exchange = flight.intent, None
-        if intent.again or result.reference or result.note or blocked_s:
+        lag_ms = flight.tick.peak_ms(intent.written_ms, flight.heard_ms)
+        held_ms = flight.tick.queued_ms(flight.busy_ms, lag_ms) if self._pool.is_asynchronous else 0
+        if blocked_s:  # a short block can fall between two measurements of the lag
+            lag_ms = max(lag_ms, 1e3 * blocked_s / LOOP_TURNS)
+            held_ms = max(held_ms, 1e3 * blocked_s)
+        if intent.again or result.reference or result.note or held_ms:
             references = (result.reference,) if result.reference else ()
             exchange = Exchange(
                 resent=int(intent.again),
                 references=references,
                 note=result.note,
-                blocked_ms=round(1e3 * blocked_s, 1) if blocked_s else 0.0,
+                blocked_ms=round(held_ms, 1) if held_ms else 0.0,
             )
-        lag_ms = flight.tick.peak_ms(intent.written_ms, flight.heard_ms)
-        if blocked_s:  # a short block can fall between two measurements of the lag
-            lag_ms = max(lag_ms, 1e3 * blocked_s / LOOP_TURNS)
         return ResultRecord(
             intent.ask,
             intent.key,

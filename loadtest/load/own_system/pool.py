@@ -136,7 +136,8 @@ class ConnectionPool:
         self.waiters = 0
         self.reclaim: Callable[[], None] = lambda: None
         self._connect: Callable[..., Connection] = ThreadConnection
-        if is_asynchronous(code.system):
+        self.is_asynchronous = is_asynchronous(code.system)
+        if self.is_asynchronous:
             self._connect = TaskConnection
             code.blocking.install()
         self._timeout_s = timeout_s

@@ -63,6 +63,7 @@ class SystemConnections:
         self._terminals = plan.own_terminals
         own_share = range(plan.worker_index, system.max_connections, self._terminals.step)
         self._pool = open_pool(system.file, len(own_share) or math.inf)
+        self._meter = owner.meter
         self._system = system
         self._file = system.file
         self._mix = plan.mix or SALES
@@ -128,6 +129,7 @@ class SystemConnections:
         method, payment = METHODS[request.type], to_payment(request, request.key, call.is_repeat)
         attempt = Attempt(self._pool, earlier) if earlier else Attempt(self._pool)
         situation = situation_of(request)
+        before = self._meter.tick
         blocked_before_s = self._pool.code.blocking.total_s
         if handed_over := self.direct.handed_over.pop(call.call_id, None):
             first, blocked_before_s = handed_over
@@ -140,6 +142,10 @@ class SystemConnections:
         else:
             result = await attempt.call(method, payment)
         attempt.blocked_s = self._pool.code.blocking.total_s - blocked_before_s
+        if self._pool.is_asynchronous and result.outcome is Outcome.APPROVED:
+            tick = self._meter.tick
+            queued_ms = tick.queued_ms(before.busy_ms, tick.peak_ms(before.at_ms, call.now_ms()))
+            attempt.blocked_s = max(attempt.blocked_s, queued_ms / 1000)
         traffic = self._traffic[payment.terminal]
         is_original = request.type in (Type.SALE, Type.AUTHORISE) and not _is_deliberate_repeat(
             call
