@@ -232,10 +232,11 @@ class TerminalLoop:
 
     def _abandon_calls(self) -> None:
         """End the open calls with an unknown outcome, and start no others."""
-        for turn in self._direct.abandon() if self._direct else ():
-            call = self._create_call(turn)
-            call.begin()
-            self._calls.add(call)
+        if self._direct:
+            for turn in self._direct.abandon():
+                call = self._create_call(turn)
+                call.begin()
+                self._calls.add(call)
         self._idle.clear()
         for task in self._tasks:
             task.cancel()

@@ -128,7 +128,9 @@ def _check_methods(system: type[System]) -> None:
         raise InputError(f"{system.__name__} needs a method pay(self, payment)")
     if policy == "reverse" and system.reverse is System.reverse:
         raise InputError('on_unknown = "reverse" needs a method reverse(self, payment)')
-    for name in () if is_asynchronous(system) else ("reverse", "close"):
+    if is_asynchronous(system):
+        return
+    for name in ("reverse", "close"):
         if inspect.iscoroutinefunction(getattr(system, name)):
             raise InputError(f"{name} {_MIXED}")
 
