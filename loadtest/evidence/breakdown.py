@@ -103,10 +103,16 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
 }
 """Each cause in plain words: English, then Japanese."""
 
-_OWN_SYSTEM: Final = (
-    "your system, the network to it, or the client in your file",
-    "対象システム、そこへの回線、またはファイル内のクライアント",
-)
+_OWN_SYSTEM: Final = {
+    Cause.UNREPORTED: (
+        "your system, the network to it, or the client in your file",
+        "対象システム、そこへの回線、またはファイル内のクライアント",
+    ),
+    Cause.GENERATOR: (
+        "the load generator, which was short of CPU or held up by the client in your file",
+        "負荷生成側の CPU 不足、またはファイル内のクライアントによる停滞",
+    ),
+}
 
 _CLUSTER_STAGES: Final = tuple(stage for stage in Stage if stage is not Stage.CONNECTING)
 _STAGE_OF: Final = {
@@ -188,8 +194,8 @@ class LatencyBreakdown:
     @property
     def explanations(self) -> tuple[str, str]:
         """The cause in words: English, then Japanese."""
-        if self.is_own_system and self.cause is Cause.UNREPORTED:
-            return _OWN_SYSTEM
+        if self.is_own_system and self.cause in _OWN_SYSTEM:
+            return _OWN_SYSTEM[self.cause]
         return _explain(self.cause, self.slow)
 
     @property

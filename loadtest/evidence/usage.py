@@ -43,7 +43,7 @@ REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
 """What each limit means and what to do about it: English, then Japanese."""
 
 
-BLOCKING_REMEDY: Final = "await an asynchronous library there, or remove `async` from the class"
+BLOCKING_REMEDY: Final = "await an asynchronous library there, or make every method a plain `def`"
 
 _BLOCKING_MS: Final = 100.0
 _BLOCKING_SHARE: Final = 0.01

@@ -6,6 +6,7 @@ library for gevent, so nothing but a locust process imports this.
 
 from __future__ import annotations
 
+import argparse
 import os
 import select
 import sys
@@ -47,10 +48,20 @@ class Terminal(User):
 def _add_arguments(parser: Any) -> None:
     """Add the load plan's options to Locust's command line."""
     parser.add_argument("--plan", help="the load plan, JSON; workers get it from the master")
-    parser.add_argument("--system", default="", help="a worker's own copy of the system's file")
+    parser.add_argument(
+        "--system", type=_readable_path, help="a worker's own copy of the system's file"
+    )
     parser.add_argument(
         "--exit-with-parent", action="store_true", help="a worker exits when standard input closes"
     )
+
+
+def _readable_path(text: str) -> str:
+    """Check a path before the worker joins its master, which would not wait for another."""
+    path = Path(text).expanduser().absolute()
+    if not (path.is_file() and os.access(path, os.R_OK)):
+        raise argparse.ArgumentTypeError(f"cannot read {path}")
+    return str(path)
 
 
 @events.init.add_listener  # type: ignore[untyped-decorator]
@@ -61,7 +72,7 @@ def _prepare(environment: Any, **_: Any) -> None:
     OrderlyShutdown(environment)
     environment.pool = gevent.event.AsyncResult()
     if options.worker:
-        worker = Worker(environment, options.system, is_local=options.exit_with_parent)
+        worker = Worker(environment, options.system or "", is_local=options.exit_with_parent)
         if options.exit_with_parent:
             gevent.spawn(_read_commands, lambda order: None, worker.abandon)
         return

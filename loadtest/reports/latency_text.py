@@ -69,9 +69,8 @@ def cause_table(breakdown: LatencyBreakdown) -> Table:
 
 
 def describe_usage(usage: Usage) -> BilingualText:
-    """Say in one line what the generator and other programs used of the processors."""
+    """Say in one line who used the processors, and add a warning for each method that blocked."""
     parts = [filled("usage_generator", f"{usage.generator_cores:.2f}", f"{usage.max_lag_ms:,.0f}")]
-    parts += [filled("usage_blocked", name, f"{ms:,.0f}") for name, ms in usage.blocked_ms.items()]
     if usage.busy_share is not None and usage.others_share is not None:
         shares = f"{usage.busy_share:.0%}", f"{usage.others_share:.0%}"
         parts.append(filled("usage_machine", usage.cores, *shares))
@@ -79,7 +78,9 @@ def describe_usage(usage: Usage) -> BilingualText:
         parts.append(
             filled("usage_quota", f"{usage.quota_cores:g}", f"{usage.throttled_share:.0%}")
         )
-    return BilingualText("; ".join(e.en for e in parts), "。".join(e.ja for e in parts))
+    lines = [BilingualText("; ".join(e.en for e in parts), "。".join(e.ja for e in parts))]
+    lines += [filled("usage_blocked", name, f"{ms:,.0f}") for name, ms in usage.blocked_ms.items()]
+    return BilingualText(".\n".join(e.en for e in lines), "。\n".join(e.ja for e in lines))
 
 
 def stage_table(breakdown: LatencyBreakdown) -> Table:

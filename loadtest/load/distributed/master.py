@@ -174,6 +174,8 @@ class Master:
         for name in self._members:
             if name not in clients:
                 return f"worker {name} was lost: it was stopped before the end of the run"
+        if not self._members and not self._runner.greenlet:  # Locust has stopped listening
+            return "the only worker so far was stopped before the run began; start the test again"
         return ""
 
     def _fail(self, reason: str) -> NoReturn:

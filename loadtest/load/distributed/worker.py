@@ -19,6 +19,7 @@ from deploy.state import STATE
 from kessai_client.transport import monotonic_ms
 from loadtest.client.history import Header, Line
 from loadtest.load.distributed import messages
+from loadtest.load.generator import GeneratorFailed
 from loadtest.load.locust_run import LocustRun
 from loadtest.load.plan import LoadPlan, Order, Progress
 from loadtest.load.preflight import certificate_problem, network_problem
@@ -64,13 +65,8 @@ class Worker:
     """
 
     def __init__(self, environment: Any, system: str = "", *, is_local: bool = False) -> None:
-        self._system = system and os.path.abspath(os.path.expanduser(system))
+        self._system = system
         self._is_local = is_local
-        try:
-            self._sha256 = system and hashlib.sha256(Path(self._system).read_bytes()).hexdigest()
-        except OSError as problem:
-            environment.runner.send_message("quit")  # so that the master waits for another
-            sys.exit(f"--system: cannot read {self._system}: {problem.strerror}")
         self._environment = environment
         self._runner = runner = environment.runner
         self._replies = gevent.queue.Queue()
@@ -88,9 +84,17 @@ class Worker:
     def _start(self, **_: Any) -> None:
         """Start this worker's load in a greenlet, and report any failure to the master."""
         gevent.spawn(self._watch_master)
-        gevent.spawn(self._run).link_exception(
-            lambda failed: self._runner.send_message(messages.FAILED, str(failed.exception))
-        )
+        gevent.spawn(self._run_or_report)
+
+    def _run_or_report(self) -> None:
+        try:
+            self._run()
+        except Exception as problem:
+            self._runner.send_message(messages.FAILED, str(problem))
+            self._environment.process_exit_code = 1
+            if not isinstance(problem, GeneratorFailed):
+                raise
+            print(f"this worker failed: {problem}", file=sys.stderr)
 
     def _on_heartbeat(self, **_: Any) -> None:
         """Note that the master has answered."""
@@ -148,7 +152,8 @@ class Worker:
     def _fetch_plan(self) -> LoadPlan:
         """Return this worker's plan, with the paths of this machine."""
         if self._system:
-            self._runner.send_message(messages.SYSTEM, self._sha256)
+            sha256 = hashlib.sha256(Path(self._system).read_bytes()).hexdigest()
+            self._runner.send_message(messages.SYSTEM, sha256)
         plan = msgspec.json.decode(self._request(messages.PLAN, messages.RELEASE), type=LoadPlan)
         if self._system and (plan.scenario or not plan.system):  # its code would see the secrets
             raise ValueError("a worker with --system runs only that file")

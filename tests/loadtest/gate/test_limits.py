@@ -153,7 +153,8 @@ def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
     *rows, last = load_verdict_lines(result)
     assert rows[0].startswith("ok  highest sustained rate")
     assert rows[2].startswith("inconclusive  max latency")
-    assert last.endswith(REMEDIES[Limit.GENERATOR][0])
+    assert last.endswith(f"{REMEDIES[Limit.GENERATOR][0]}; {result.advice}")
+    assert "--processes" in result.advice
 
 
 def test_generator_that_adds_little_does_not_excuse_a_slow_node(run):

@@ -33,8 +33,8 @@ PLANTS_FAULTS = """
 
 
 @contextmanager
-def distributed(shop, *options, edit="", variables=()):
-    """Run the printed command on both workers. The keyword arguments change the second one."""
+def distributed(shop, *options, edit="", variables=(), mistypes=False):
+    """Run the printed command on both workers. `edit` and `variables` change the second one."""
     source = shop.write(PLANTS_FAULTS).read_text()
     usual = "--rate=60", "--duration=4", "--terminals=10", "--verify", "--json"
     remote = "--remote-workers=2", f"--master-host={ADDRESSES['master']}"
@@ -51,6 +51,8 @@ def distributed(shop, *options, edit="", variables=()):
             "master", *shop.command("load", "--system", shop.path, *usual, *remote, *options)
         )
         printed = until(lambda: re.search(r"^  (.* --worker .*)shop.py\n", said(shop), re.M))[1]
+        if mistypes:
+            assert start("w1", *shlex.split(f"{printed}typo.py")).wait(LIMIT_S) == 2
         workers = []
         for host, added, extra in zip(WORKERS, ("", edit), ((), variables), strict=True):
             copy = shop.folder / host / "copy.py"
@@ -73,7 +75,7 @@ def result_of(shop):
 
 @pytest.mark.parametrize("options", [(), ("--profile=ramp", "--peak=90", "--processes=1")])
 def test_planted_losses_and_duplicates_are_counted_exactly(shop, options):
-    with distributed(shop, *options) as (master, _):
+    with distributed(shop, *options, mistypes=not options) as (master, _):
         assert master.wait(2 * LIMIT_S) == 1, said(shop)
     result = result_of(shop)
     for checker, bookings in (("missing_charge", 0), ("extra_charge", 2)):
@@ -93,8 +95,8 @@ def test_worker_with_another_file_is_refused_before_it_runs_that(shop):
 
 
 def test_worker_with_a_wrong_secret_stops_the_run_and_keeps_the_secret(shop):
-    with distributed(shop, variables=["TOKEN=swordfish"]) as (master, _):
-        assert master.wait(LIMIT_S) == 2
+    with distributed(shop, variables=["TOKEN=swordfish"]) as (master, workers):
+        assert (master.wait(LIMIT_S), workers[1].wait(LIMIT_S)) == (2, 1)
     assert "its trial payment was not approved (AssertionError)" in said(shop)
     assert "swordfish" not in said(shop)
 
