@@ -32,6 +32,7 @@ class LoopLag:
         """Return the longest lag of the last `within_s` seconds, including the current one."""
         now_s = time.monotonic()
         if not self._ticks_left:
+            self._call_later = asyncio.get_running_loop().call_later  # which makes a system call
             self._set_timer(now_s)
         self._ticks_left = _IDLE_TICKS
         since_s, peak_s = now_s - within_s - TICK_S, 0.0
@@ -44,7 +45,7 @@ class LoopLag:
     def _set_timer(self, now_s: float) -> None:
         """Schedule the next tick."""
         self._due_s = now_s + TICK_S
-        asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:
         """Record how late this tick is."""

@@ -66,6 +66,7 @@ class Meter:
         self._write = write
         self.lag = LoopLag(self._on_tick)
         self.tick = Tick(monotonic_ms())
+        self.measures_saturation = False  # it costs a system call in each tick
         self._sleeps = _count_sleeps()
         self._is_running = False
         self._begin_ms = self._taken_ms = monotonic_ms()
@@ -97,9 +98,10 @@ class Meter:
         while higher and higher.lag_ms <= lag_ms:
             higher = higher.higher
         now_ms = monotonic_ms()
-        sleeps = _count_sleeps()
-        busy_ms = now_ms - self.tick.at_ms if sleeps == self._sleeps else 0.0
-        self._sleeps = sleeps
+        busy_ms = 0.0
+        if self.measures_saturation:
+            earlier, self._sleeps = self._sleeps, _count_sleeps()
+            busy_ms = now_ms - self.tick.at_ms if earlier == self._sleeps else 0.0
         self.tick = Tick(now_ms, lag_ms, higher, self.tick.busy_ms + busy_ms)
         if lag_ms >= _STALL_MS and self._is_running:
             self._write(Stall(round(monotonic_ms() - lag_ms, 3), round(lag_ms, 3)))

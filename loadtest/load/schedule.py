@@ -7,6 +7,7 @@ measured, and a request that could not be sent is still counted.
 from __future__ import annotations
 
 import bisect
+import itertools
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from typing import Final
 MAX_RATE: Final = 1_000_000
 MAX_TERMINALS: Final = 5000
 NEAR_PEAK: Final = 0.9
+_ARRIVALS_AT_ONCE: Final = 16
 _PAUSED: Final = 1e-12  # the multiplier for a rate of 0, which `ScheduleClock` cannot invert
 
 
@@ -25,10 +27,18 @@ def arrivals(*, seed: int, terminal: int, terminals: int, rate: float) -> Iterat
     times.
     """
     draw = random.Random(f"arrivals/{seed}/{terminal}")
-    due = 0.0  # slots of all terminals
-    while True:
-        due += draw.expovariate(1.0 / terminals)
-        yield due / rate * 1000.0
+
+    def chunks() -> Iterator[list[float]]:
+        """Draw several at once, as the generator's state leaves the CPU's cache between uses."""
+        due = 0.0  # slots of all terminals
+        while True:
+            chunk = []
+            for _ in range(_ARRIVALS_AT_ONCE):
+                due += draw.expovariate(1.0 / terminals)
+                chunk.append(due / rate * 1000.0)
+            yield chunk
+
+    return itertools.chain.from_iterable(chunks())
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +71,9 @@ class ScheduleClock:
 
     def when(self, scheduled_ms: float) -> float:
         """Convert a request's scheduled time to its actual send time, allowing for rate changes."""
-        found = self._stretches[bisect.bisect(self._starts_ms, scheduled_ms) - 1]
+        found = self._stretches[-1]
+        if scheduled_ms < found.scheduled_ms:
+            found = self._stretches[bisect.bisect(self._starts_ms, scheduled_ms) - 1]
         return found.at_ms + (scheduled_ms - found.scheduled_ms) / found.times
 
 

@@ -22,13 +22,13 @@ import msgspec
 from deploy.inputs.values import InputError
 from kessai_client.records import Exchange
 from loadtest.client.history import Intent, Line, Result, ResultRecord
-from loadtest.evidence.charges import METHODS, SystemFile
+from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.delay import LOOP_TURNS
 from loadtest.load.meter import Meter, Tick
 from loadtest.load.own_system.calls import APPROVED, NO_REPLY, Call, CallResult
 from loadtest.load.own_system.pool import ConnectionPool, Lease
 from loadtest.load.own_system.threads import call_on_loop
-from loadtest.load.own_system.traffic import OrdinaryAction
+from loadtest.load.own_system.traffic import Ordinary
 from loadtest.load.traffic import Action
 
 _SWEEP_MS: Final = 100.0
@@ -45,7 +45,7 @@ class Turn(msgspec.Struct):
 
     index: int
     call_id: str
-    action: Action
+    action: Action | Ordinary
     due_ms: float
     ready_ms: float
 
@@ -71,7 +71,7 @@ class _Flight(msgspec.Struct, eq=False):
     """An attempt that is not recorded yet. `blocked_s` and `busy_ms` are totals at its start."""
 
     turn: Turn
-    action: OrdinaryAction
+    action: Ordinary
     intent: Intent
     lease: Lease
     blocked_s: float
@@ -94,6 +94,7 @@ class DirectCalls:
         self._blocking = pool.code.blocking
         self._file = file
         self._owner = owner
+        owner.meter.measures_saturation = pool.is_asynchronous
         self._loop: asyncio.AbstractEventLoop  # known from the first request on
         self._open: OrderedDict[_Flight, None] = OrderedDict()  # the oldest first
         self._ended: deque[tuple[_Flight, CallResult | InputError, float]] = deque()
@@ -113,7 +114,7 @@ class DirectCalls:
         Raises `OSError`.
         """
         action = turn.action
-        if type(action) is not OrdinaryAction:
+        if type(action) is not Ordinary:
             return False
         if len(self._approved) + len(self._ended) >= _BATCH and not self._ready:
             self.record()
@@ -121,9 +122,9 @@ class DirectCalls:
             self._collect()
             if (lease := self._pool.take_idle(action.payment.terminal)) is None:
                 return False
-        # Rounding to a whole number is several times faster than to three decimals.
-        turn.sent_ms = sent_ms = round(time.monotonic() * 1e6) / 1e3
-        due_ms = round(turn.due_ms * 1e3) / 1e3
+        # To microseconds. `round` takes many times as long.
+        turn.sent_ms = sent_ms = (time.monotonic() * 1e6 + 0.5) // 1 / 1e3
+        due_ms = (turn.due_ms * 1e3 + 0.5) // 1 / 1e3
         intent = Intent(turn.call_id, action.key, due_ms, sent_ms, action.request, action.again)
         try:
             self._owner.write(intent)
@@ -138,7 +139,7 @@ class DirectCalls:
             self._has_timer, self._loop = True, asyncio.get_running_loop()
             self._loop.call_later(min(_SWEEP_MS / 1e3, self._file.timeout_s), self._sweep)
         on_result = partial(self._on_result, flight)
-        self._ready.append((lease, Call(METHODS[action.request.type], action.payment, on_result)))
+        self._ready.append((lease, Call(action.method, action.payment, on_result)))
         return True
 
     def start(self) -> None:
@@ -163,7 +164,7 @@ class DirectCalls:
             for (flight, _, _), record in zip(approved, records, strict=True):
                 self._owner.on_approved(flight.turn, record)
             for flight, result, _ in approved:
-                flight.action.on_approved(flight.action, result.reference)
+                flight.action.traffic.record_direct_approval(flight.action, result.reference)
         except Exception as problem:  # the event loop would only log it
             self._owner.on_failure(problem)
 
@@ -236,7 +237,7 @@ class DirectCalls:
             Result.OK,
             intent.intended_ms,
             intent.written_ms,
-            round(flight.heard_ms * 1e3) / 1e3,
+            (flight.heard_ms * 1e3 + 0.5) // 1 / 1e3,
             attempts=1,
             endpoint=self._file.name,
             lag_ms=round(lag_ms * 100) / 100,

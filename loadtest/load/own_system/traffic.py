@@ -5,19 +5,18 @@ from __future__ import annotations
 import bisect
 import heapq
 import itertools
-import random
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.client.system import Payment
-from loadtest.evidence.charges import FOLLOW_UPS, payment_id, terminal_number
+from loadtest.evidence.charges import FOLLOW_UPS, METHODS, payment_id, terminal_number
 from loadtest.evidence.situations import (
     ABOUT_CAPTURES,
     ABOUT_REFUNDS,
@@ -41,15 +40,16 @@ _FULL_EVERY: Final = 3
 """One round in so many follows up with the whole amount, as some systems allow no part."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OrdinaryAction(Action):
+class Ordinary(msgspec.Struct, frozen=True):
     """A request outside any situation, with what `DirectCalls` needs to send it."""
 
+    request: Request
+    again: bool
     key: str
+    method: str
     payment: Payment
-
-    on_approved: Callable[[OrdinaryAction, str], None]
-    """Takes the action and the system's reference."""
+    traffic: SystemTraffic
+    companion: None = None  # so that it can stand for an `Action`
 
 
 def to_payment(request: Request, key: str, is_repeat: bool) -> Payment:
@@ -81,7 +81,6 @@ class SystemTraffic(TrafficGenerator):
         self._cumulative = list(itertools.accumulate(share.weight for share in mix.payments))
         self._kinds = [Type(share.type) for share in mix.payments]
         self._share: Share | None = None
-        self._choice = random.Random(f"repeats/{seed}/{number}")
         self._latest: tuple[Request, str] | None = None
         self._originals: dict[int, deque[tuple[float, Request, str]]] = {
             FOLLOWS[Type(share.type)]: deque(maxlen=_REMEMBERED)
@@ -93,19 +92,26 @@ class SystemTraffic(TrafficGenerator):
         self._has_given_up = False
         self._situations = self._list_situations()
         self._actions: Iterator[Action] = iter(())
-        self._prepared: Action | None = None
-        self._prepare()
+        self._repeat: Request | None = None
+        self._template = self.request(Service.CREDIT, Type.SALE, 0, "none")
+        self._stan = 0  # which the template has taken
+        # The next request is built early, unless the time decides what it is.
+        self._prepares = not (plan.situations or self._originals)
+        self._prepared = self._pay() if self._prepares else None
 
-    def next(self) -> Action:
+    def next(self) -> Action | Ordinary:  # type: ignore[override]
         """Return the next step of a situation, one that has become due, or a new request."""
         if action := self._prepared or next(self._actions, None):
             self._prepared = None
             return action
+        if self._repeat:
+            return self._pay()
         if self._later and self._later[0][0] <= time.monotonic():
             self._actions = heapq.heappop(self._later)[2]
-            return next(self._actions)
-        is_provoked = self._plan.situations and self._choice.random() < self._plan.provoked_share
-        self._actions = self._provoke(*next(self._situations)) if is_provoked else self._pay()
+        elif self._plan.situations and self._random.random() < self._plan.provoked_share:
+            self._actions = self._provoke(*next(self._situations))
+        else:
+            return self._pay()
         return next(self._actions)
 
     def record_original(self, request: Request, reference: str) -> None:
@@ -114,24 +120,17 @@ class SystemTraffic(TrafficGenerator):
         if request.type in self._originals and not request.memo:
             self._originals[request.type].append((time.monotonic() + self._settle_s, *self._latest))
 
-    def _on_approved(self, action: OrdinaryAction, reference: str) -> None:
-        if not (action.again or action.request.original_key):
-            self.record_original(action.request, reference)
-        self._prepare()
+    def record_direct_approval(self, sent: Ordinary, reference: str) -> None:
+        """Note an approval that `DirectCalls` has recorded."""
+        if not (sent.again or sent.request.original_key):
+            self.record_original(sent.request, reference)
+        if self._prepares:
+            self._prepared = self._pay()
 
-    def _prepare(self) -> None:
-        """Build the next request before it is due, unless the time decides what it is."""
-        if not (self._plan.situations or self._originals):
-            self._prepared = self.next()
-
-    def _to_action(self, request: Request, *, again: bool = False) -> Action:
-        if request.memo:
-            return Action(request, again)
+    def _to_ordinary(self, request: Request, again: bool = False) -> Ordinary:
         key = request.key
         payment = to_payment(request, key, again)
-        return OrdinaryAction(
-            request, again, key=key, payment=payment, on_approved=self._on_approved
-        )
+        return Ordinary(request, again, key, METHODS[request.type], payment, self)
 
     def record_giving_up(self) -> None:
         """Note that the terminal has given up a sale whose approval was withheld."""
@@ -154,33 +153,33 @@ class SystemTraffic(TrafficGenerator):
 
     def _create(self, kind: Type, memo: str = "", amount: int = 0) -> Request:
         amount = amount or self._amount(Service.CREDIT, kind)
-        request = self.request(Service.CREDIT, kind, amount, "none")
-        return replace(request, memo=memo) if memo else request
+        stan = self._take_stan()
+        return replace(self._template, stan=stan, type=kind, amount_minor=amount, memo=memo)
 
     def _is_approved(self, request: Request) -> bool:
         return self._latest is not None and self._latest[0] is request
 
-    def _pay(self) -> Iterator[Action]:
-        """Yield one request of the mix, and now and then a deliberate repeat of it."""
-        place = bisect.bisect(self._cumulative, self._choice.random() * self._cumulative[-1])
+    def _pay(self) -> Action | Ordinary:
+        """Return a request of the mix, or now and then a deliberate repeat of the previous one."""
+        repeat, self._repeat = self._repeat, None
+        if repeat and self._is_approved(repeat):  # a declined one might rightly be charged now
+            return Action(repeat, again=True) if repeat.memo else self._to_ordinary(repeat, True)
+        place = bisect.bisect(self._cumulative, self._random.random() * self._cumulative[-1])
         self._share = self._mix[place]
         kind = self._kinds[place]
         if kind in FOLLOWS:
             originals, now_s = self._originals[FOLLOWS[kind]], time.monotonic()
             if settled := [entry for entry in originals if entry[0] <= now_s]:
-                _, original, reference = chosen = self._choice.choice(settled)
+                _, original, reference = chosen = self._random.choice(settled)
                 originals.remove(chosen)
                 follow_up = self.follow(original, kind, original.amount_minor)
-                yield self._to_action(replace(follow_up, target=reference))
-                return
+                return self._to_ordinary(replace(follow_up, target=reference))
             kind = FOLLOWS[kind]
-        overlaps = self._choice.random() < self._plan.overlapped_share
+        overlaps = self._random.random() < self._plan.overlapped_share
         request = self._create(kind, Situation.OVERLAPPING_REPEAT.memo if overlaps else "")
-        is_repeated = self._choice.random() < self._plan.repeated_share
-        yield self._to_action(request)
-        # A declined payment might rightly be charged the second time.
-        if is_repeated and self._is_approved(request):
-            yield self._to_action(request, again=True)
+        if self._random.random() < self._plan.repeated_share:
+            self._repeat = request
+        return Action(request) if overlaps else self._to_ordinary(request)
 
     def _list_situations(self) -> Iterator[tuple[Situation, int]]:
         """Yield the situations in turn, each with the number of its round.

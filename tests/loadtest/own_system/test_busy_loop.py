@@ -31,6 +31,7 @@ async def test_turns_of_a_saturated_loop_are_the_generators_time(monkeypatch, is
 
 async def test_loop_that_has_slept_was_not_busy():
     measuring = meter.Meter(0, lambda line: None)
+    measuring.measures_saturation = True
     time.sleep(0.02)  # noqa: ASYNC251
     measuring._on_tick(1)
     assert measuring.tick.busy_ms == 0
