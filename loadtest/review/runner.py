@@ -8,7 +8,6 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
-from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -19,6 +18,7 @@ from loadtest.drills.runner import RunOptions
 from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.record import DrillEvidence
+from loadtest.evidence.events import Stopped, sentence
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
@@ -36,6 +36,7 @@ _BUSY_RUNS_TO_WARN: Final = 2
 _CLUSTER_S: Final = 20.0
 _FAULT_S: Final = 10.0
 _MEASURING_S: Final = {CAPACITY.name: 45.0, STEADY.name: 75.0}
+_ABORTED: Final = f"-- {sentence(Stopped(''))}"
 _ROOT: Final = STATE / "runs" / "review"
 
 
@@ -48,7 +49,13 @@ def run_on_cluster(store: ReviewStore, display: ProgressReporter, job: Job) -> D
     drill = replace(drill, settled=store.plan.settled)
     options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command(), fitted=True)
     with (folder / "review.log").open("a", encoding="utf-8", buffering=1) as log:
-        reporter = dataclasses.replace(display, log=partial(print, job.name, file=log))
+
+        def write(line: str) -> None:
+            print(job.name, line, file=log)
+            if line.startswith(_ABORTED):  # its result may be minutes away
+                display.log(f"  {line}; checking the evidence so far")
+
+        reporter = dataclasses.replace(display, log=write)
         evidence = record.read(run_drill(drill, job.topology, _ROOT, options, reporter).folder)
     page.write(compare([build(evidence)]), folder / REPORTS / f"{evidence.folder.name}.html")
     return evidence

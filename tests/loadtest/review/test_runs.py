@@ -18,12 +18,14 @@ from loadtest.evidence.events import (
     LAG_MAX,
     Admitted,
     CheckFailed,
+    EventLog,
     Injected,
     Noted,
     Observed,
     OperatorCommand,
     ServicesProbed,
     Steady,
+    Stopped,
 )
 from loadtest.evidence.metrics import is_new_payment
 from loadtest.evidence.ruling import Ruling
@@ -36,6 +38,7 @@ from loadtest.review.scenarios import LEADER, SITE, STEADY
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Outcome, summarise
 from loadtest.review.words import most_lost, problems, warnings
+from loadtest.runs.progress import ProgressReporter
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 from tests.loadtest.review.results import FORCED, IMPACT, completed, plan_of, stored
 from tests.loadtest.sample_drill import KILLED_MS, write_sample_drill
@@ -349,3 +352,19 @@ def test_review_progress_never_goes_backwards(store, monkeypatch):
 def test_two_reviews_cannot_share_a_directory(store):
     with store.locked(), pytest.raises(ReviewError, match="another review"), store.locked():
         pass
+
+
+def test_abort_is_shown_at_once_and_other_events_go_only_to_the_log(tmp_path, monkeypatch):
+    def abort(*arguments):
+        events = EventLog(say=arguments[-1].log)
+        events.note("routine")
+        events.add(Stopped("no throughput"))
+        raise InterruptedError
+
+    monkeypatch.setattr(runner, "run_drill", abort)
+    store = stored(tmp_path, plan_of(), [])
+    shown = []
+    with pytest.raises(InterruptedError):
+        runner.run_on_cluster(store, ProgressReporter(shown.append), next(store.plan.missing([])))
+    assert ["no throughput" in line for line in shown] == [True]
+    assert len((tmp_path / "review.log").read_text().splitlines()) == 2
