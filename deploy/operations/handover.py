@@ -27,7 +27,13 @@ def check_handover(topology: Topology, target: str) -> NodeStatus:
     if current.etcd_alarms:
         raise ClusterError(describe_alarm(max(current.etcd_alarms.values())))
     if current.leader is None:
-        raise ClusterError("there is no leader to hand over: see `kessai status`")
+        silent = ", ".join(name for name, status in current.statuses.items() if status is None)
+        cause = (
+            f"no leader answered in time (no status from {silent})"
+            if silent
+            else "there is no leader"
+        )
+        raise ClusterError(f"cannot hand over, because {cause}: see `kessai status`")
     if target and (site := topology.site_of(target)) != current.leader.site:
         raise ClusterError(f"{target} is in site {site}: use `kessai site switch --to {site}`")
     return current.leader
