@@ -119,6 +119,11 @@ def test_every_suggestion_exists_and_no_guess_does(guess):
         assert kessai(*suggestion.arguments.split(), "--help").exit_code == 0
 
 
+@pytest.mark.parametrize(("word", "is_drill"), [("leader-crash", True), ("lsit", False)])
+def test_word_after_drill_is_taken_for_a_drill_unless_it_resembles_a_command(word, is_drill):
+    assert ("drill run NAME" in kessai("drill", word).stderr) == is_drill
+
+
 def test_every_visible_option_has_help():
     assert not [
         f"{name} {option.opts[0]}"

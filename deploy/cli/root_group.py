@@ -156,6 +156,8 @@ def _suggesting(guesses: Mapping[str, Sequence[Suggestion]], program: str) -> It
     except click.NoSuchCommand as problem:
         group = problem.ctx.command_path.removeprefix(program) if problem.ctx else ""
         suggestions = guesses.get(f"{group} {problem.command_name}".strip().lower())
+        if not (suggestions or problem.possibilities):
+            suggestions = guesses.get(f"{group} *".strip())
         if not suggestions:
             raise
         lines = [f"To {each.purpose}: {program} {each.arguments}" for each in suggestions]

@@ -10,6 +10,7 @@ _SWITCH_SITE: Final = Suggestion("site switch --to SITE", "make the other site a
 _HANDOVER: Final = Suggestion("handover", "change the leader within a site")
 _STATUS: Final = Suggestion("status", "show sites, nodes and alarms")
 _DRILL: Final = Suggestion("drill run NAME", "inject a fault under load")
+_DOWN: Final = Suggestion("down", "stop the cluster")
 _LOAD: Final = Suggestion("load", "run a load test")
 _DOWNLOAD: Final = Suggestion("up --download-only", "download all tools and libraries")
 
@@ -24,15 +25,18 @@ GUESSES: Final = {
     "lint": (Suggestion("validate FILE", "check an input file"),),
     "restore": (Suggestion("backup restore", "restore the ledger from a backup"),),
     "kill": (Suggestion("stop NAME", "stop a process"), _DRILL),
+    "rejoin": (Suggestion("site rejoin", "bring back a site after a takeover by the last one"),),
+    "clean": (_DOWN, Suggestion("lab clean", "remove what finished runs left behind")),
+    "drill *": (_DRILL,),
     "chaos": (_DRILL,),
     "run": (_DRILL, _LOAD),
     "locust": (_LOAD,),
     "start": (Suggestion("up", "start a cluster, or its stopped processes"),),
-    "shutdown": (Suggestion("down", "stop the cluster"),),
+    "shutdown": (_DOWN,),
     "history": (Suggestion("events", "list failovers and operator actions"),),
     "reinit": (Suggestion("new-disk", "reinitialise a node's data"),),
     "reconcile": (Suggestion("acquirer reconcile", "compare a daily file with the ledger"),),
     "version": (Suggestion("--version", "show the version"),),
     "help": (Suggestion("--help", "list the commands"),),
 }
-"""By the words after `kessai`. Click suggests a similar spelling for anything else."""
+"""By the words after `kessai`. `*` is any word for which Click finds no similar spelling."""
