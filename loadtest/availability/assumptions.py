@@ -18,6 +18,9 @@ from deploy.inputs.values import InputError, closest, parse_amount, quote
 
 DEFAULTS: Final = Path(__file__).with_name("assumptions.toml")
 YEAR_S: Final = 365.25 * 86_400
+MISSING_SHARE: Final = "reduced_service.share"
+NETWORK_FAILOVER: Final = "operators.network_failures"
+"""The one input that is a yes (1) or a no (0). It comes from the topology."""
 _MAX_CURRENCY_CHARS: Final = 8
 
 _Mean = Annotated[float, msgspec.Meta(ge=1, le=YEAR_S)]
@@ -78,6 +81,10 @@ class _Disk(_AssumptionTable, frozen=True):
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
+class _ReducedService(_AssumptionTable, frozen=True):
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
+
+
 class _Ledger(_AssumptionTable, frozen=True):
     """The `[ledger]` assumptions: its size, and how fast and how often it is copied to a server."""
 
@@ -122,6 +129,12 @@ class Prices(_AssumptionTable, frozen=True):
     link: _Yen | None = None
     witness: _Yen | None = None
 
+    def by_item(self) -> dict[str, int]:
+        """Return the prices that are known."""
+        return {
+            key: yen for key, yen in msgspec.structs.asdict(self).items() if isinstance(yen, int)
+        }
+
 
 class Business(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What an outage costs a centre, and the design from which its gains are counted."""
@@ -145,11 +158,6 @@ class Business(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Whether downtime or a lost payment has a cost, so that a gain can be given in money."""
         return self.downtime_per_hour is not None or self.lost_payment is not None
 
-    def cost_of(self, downtime_s: float, lost_payments: float) -> float:
-        """Return the cost of some downtime and lost payments. One without a cost counts as 0."""
-        hours = downtime_s / 3600
-        return hours * (self.downtime_per_hour or 0) + lost_payments * (self.lost_payment or 0)
-
 
 class Input(msgspec.Struct, frozen=True):
     """One number that the model uses. `source` says where a measured one comes from.
@@ -169,6 +177,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     topology: dict[str, dict[str, Any]]
     traffic: _Traffic
     operator: _Operator
+    reduced_service: _ReducedService
     backup: _Backup
     node: _Outage
     disk: _Disk
@@ -216,7 +225,7 @@ class Assumptions(_File, frozen=True):
             if name == "ledger" and not rebuild_s:
                 continue
             for key, value in msgspec.structs.asdict(getattr(self, name)).items():
-                if key != "measured":
+                if key != "measured" and value is not None:
                     source = self.sources.get(f"{name}.{key}", "")
                     found[f"{name}.{key}"] = Input(value, bool(source), source)
         return found | ({"ledger.rebuild_s": Input(rebuild_s)} if rebuild_s else {})
@@ -253,6 +262,11 @@ class Assumptions(_File, frozen=True):
         node = msgspec.structs.replace(self.node, per_year=per_year.value)
         sources = self.sources | {"node.per_year": per_year.source}
         return msgspec.structs.replace(self, node=node, sources=sources)
+
+    def with_share_of(self, other: Assumptions) -> Assumptions:
+        """Return a copy of the assumptions with the `[reduced_service]` of others."""
+        sources = self.sources | {MISSING_SHARE: other.sources.get(MISSING_SHARE, "")}
+        return msgspec.structs.replace(self, reduced_service=other.reduced_service, sources=sources)
 
     def with_tables(self, tables: dict[str, Any], prefix: str = "") -> Assumptions:
         """Return a copy of the failure assumptions with values overridden from TOML.

@@ -11,8 +11,15 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from coordinator.monitor.settings import Mode
 from deploy.topology import Topology
-from loadtest.availability.assumptions import YEAR_S, Assumptions, Input
+from loadtest.availability.assumptions import (
+    MISSING_SHARE,
+    NETWORK_FAILOVER,
+    YEAR_S,
+    Assumptions,
+    Input,
+)
 from loadtest.availability.chain import Chain, Values, Vector
 from loadtest.availability.majority import MajorityRules, is_majority_layout
 from loadtest.availability.measurements import SILENT, Measurement
@@ -41,13 +48,15 @@ class Sensitivity(msgspec.Struct, frozen=True):
 
 
 class Variation(msgspec.Struct, frozen=True):
-    """The yearly figures with one input multiplied by `factor`."""
+    """The yearly figures with one input multiplied by `factor`, or a yes or no set to it."""
 
     input: str
     factor: float
     downtime_s: float
     lost_payments: float
     single_copy_s: float
+    reduced_service_s: float
+    weighted_reduced_service_s: float
 
 
 class Estimate(msgspec.Struct, frozen=True):
@@ -69,6 +78,8 @@ class Estimate(msgspec.Struct, frozen=True):
     modelled_only: bool
     unprotected_site_losses: float
     variations: list[Variation] = []
+    weighted_reduced_service_s: float = 0.0
+    reversals: list[Variation] = []
 
     @property
     def usable(self) -> bool:
@@ -114,6 +125,10 @@ def estimate(
                 mean_s, measured=not estimated, source=found[0].source, estimated=estimated
             )
     rules.adjust_failover_times(inputs)
+    if share := max(_missing_shares(topology).values()):
+        inputs.setdefault(MISSING_SHARE, Input(share))
+    if len(topology.sites) == 2 and not fails_over_by_itself(topology):
+        inputs[NETWORK_FAILOVER] = Input(float(topology.operators.network_failures))
     values = {key: each.value for key, each in inputs.items()}
     model = Model(rules, values)
     shares, counts = model.chain.solve(values)
@@ -126,6 +141,7 @@ def estimate(
         availability=1 - downtime_s / YEAR_S,
         planned_stop_s=by_cause.get(("planned_stop",), 0.0),
         reduced_service_s=model.reduced_service_s(shares),
+        weighted_reduced_service_s=model.weighted_reduced_service_s(shares, values),
         lost_payments=lost_payments,
         omitted_s=model.chain.omitted(shares) * YEAR_S,
         contributors=[
@@ -144,7 +160,32 @@ def estimate(
     if not result.usable:  # its sensitivities would be meaningless, and take minutes to solve
         return result
     variations = model.vary(values)
-    return msgspec.structs.replace(result, sensitivity=_rank(variations), variations=variations)
+    reversals = [_reverse_network_failover(topology, values)] if NETWORK_FAILOVER in inputs else []
+    return msgspec.structs.replace(
+        result, sensitivity=_rank(variations), variations=variations, reversals=reversals
+    )
+
+
+def fails_over_by_itself(topology: Topology) -> bool:
+    """Whether a topology's standby can take over without an operator."""
+    is_automatic = bool(topology.coordinators) and topology.switching.mode is Mode.AUTOMATIC
+    is_in_sync = len(topology.sites) > 1 and not any(site.batch_every_ms for site in topology.sites)
+    return is_in_sync and (is_automatic or bool(topology.postgres))
+
+
+def _reverse_network_failover(topology: Topology, values: Values) -> Variation:
+    """Solve a second chain, in which operators do the opposite after a network fault."""
+    fails_over = not topology.operators.network_failures
+    operators = msgspec.structs.replace(topology.operators, network_failures=fails_over)
+    model = Model(_rules(msgspec.structs.replace(topology, operators=operators)), values)
+    return Variation(NETWORK_FAILOVER, float(fails_over), *model.figures(values))
+
+
+def _missing_shares(topology: Topology) -> dict[str, float]:
+    """Return the share of the usual services that each site lacks."""
+    offered = {site.name: set(site.services) or _ALL for site in topology.sites}
+    usual = offered[topology.active_site]
+    return {name: len(usual - services) / len(usual) for name, services in offered.items()}
 
 
 def _rank(variations: Sequence[Variation]) -> list[Sensitivity]:
@@ -178,7 +219,8 @@ class Model:
 
     def __init__(self, rules: Rules, values: Values) -> None:
         self.chain = chain = Chain(rules, values)
-        self._topology = rules.topology
+        missing = _missing_shares(rules.topology)
+        self._reduced = np.array([missing[s.active] > 0 and not _is_down(s) for s in chain.states])
         self._outages = _outages_by_cause(chain)
         pauses = np.array([each.pause for each in chain.transitions])
         self._pauses = {str(kind): pauses == kind for kind in sorted(set(pauses) - {""})}
@@ -212,10 +254,11 @@ class Model:
 
     def reduced_service_s(self, shares: Vector) -> float:
         """Return the seconds per year spent on a standby site that lacks some payment services."""
-        offered = {site.name: set(site.services) or _ALL for site in self._topology.sites}
-        usual = offered[self._topology.active_site]
-        reduced = [not (_is_down(s) or usual <= offered[s.active]) for s in self.chain.states]
-        return float(shares[reduced].sum()) * YEAR_S
+        return float(shares[self._reduced].sum()) * YEAR_S
+
+    def weighted_reduced_service_s(self, shares: Vector, values: Values) -> float:
+        """Return the downtime that would turn away as many payments as reduced service does."""
+        return self.reduced_service_s(shares) * min(1.0, values.get(MISSING_SHARE, 0.0))
 
     def single_copy_s(self, shares: Vector) -> float:
         """Return the seconds per year spent serving payments with only one in-sync server."""
@@ -247,16 +290,21 @@ class Model:
         """Halve and then double each input in turn, and list those that change any figure."""
         found = []
         for key, value in values.items():
-            halved, doubled = (self._figures({**values, key: value * by}) for by in (0.5, 2))
+            halved, doubled = (self.figures({**values, key: value * by}) for by in (0.5, 2))
             if halved != doubled:
                 found += [Variation(key, 0.5, *halved), Variation(key, 2, *doubled)]
         return found
 
-    def _figures(self, values: Values) -> tuple[float, float, float]:
-        """Return the yearly downtime, lost payments and time on a single disk."""
+    def figures(self, values: Values) -> tuple[float, float, float, float, float]:
+        """Return the figures of a `Variation`."""
         shares, counts = self.chain.solve(values)
-        lost_payments = self.lost_payments(counts, values)
-        return self.downtime_s(values), lost_payments, self.single_copy_s(shares)
+        return (
+            self.downtime_s(values),
+            self.lost_payments(counts, values),
+            self.single_copy_s(shares),
+            self.reduced_service_s(shares),
+            self.weighted_reduced_service_s(shares, values),
+        )
 
 
 def _is_down(state: State) -> bool:

@@ -6,10 +6,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from deploy.bilingual import BilingualText
+from loadtest.availability.assumptions import MISSING_SHARE, NETWORK_FAILOVER
 
 _LABELS: Final = {
     "traffic": ("traffic", "取引量"),
     "operator": ("operator", "運用者"),
+    "operators": ("operator", "運用者"),
+    "network_failures": ("fails over after a network fault", "ネットワーク障害での切替"),
+    "reduced_service.share": ("missing services' share of payments", "停止サービスの決済比率"),
     "backup": ("backup lag", "バックアップの遅れ"),
     "node": ("server failure", "サーバ障害"),
     "disk": ("disk loss", "ディスク消失"),
@@ -62,7 +66,7 @@ def is_failover_time(key: str) -> bool:
 
 def input_label(key: str) -> BilingualText:
     """Return the display label of an availability model input, such as `node.per_year`."""
-    parts = [key.removesuffix("_s")] if is_failover_time(key) else key.split(".")
+    parts = [key.removesuffix("_s")] if is_failover_time(key) or key in _LABELS else key.split(".")
     return causes_label(parts, ": ")
 
 
@@ -86,6 +90,10 @@ def format_availability(share: float) -> str:
 
 def format_input(key: str, value: float) -> str:
     """Format an availability model input, with its unit if it is a duration."""
+    if key == NETWORK_FAILOVER:
+        return "true" if value else "false"
+    if key == MISSING_SHARE:
+        return f"{100 * value:.3g}%"
     if key.endswith("_s") and "per_" not in key:
         return format_duration(value)
     return f"{value:,.0f}" if value >= 1e6 else f"{value:,g}"

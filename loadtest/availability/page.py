@@ -31,7 +31,7 @@ def html_section(estimates: Sequence[Estimate], assumptions: Assumptions) -> Mar
         templates.get_template("section.html").render(
             estimates=estimates,
             inputs=assumptions.inputs(),
-            all_keys=dict.fromkeys(key for each in variations for key in each.inputs()),
+            all_keys=dict.fromkeys(key for each in estimates for key in each.inputs),
             # These are a user's words; any other source is a link to a drill's evidence.
             own_sources={source for each in variations for source in each.sources.values()},
             value=labels.format_input,

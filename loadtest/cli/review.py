@@ -323,5 +323,5 @@ def _update_generated_files(assumed: Assumptions) -> None:
     manual.PAGE.write_text(manual.fill(manual.PAGE.read_text("utf-8")), encoding="utf-8")
     with tempfile.TemporaryDirectory() as folder:
         page.write(results, assumed, Path(folder))
-        save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1640")
+        save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1530")
     click.echo(f"Updated {SHIPPED}, {manual.PAGE} and {_PICTURE}", err=True)

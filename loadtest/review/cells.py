@@ -93,6 +93,14 @@ class Table:
         rows = [replace(row, cells=[row.cells[each] for each in columns]) for row in self.rows]
         return replace(self, heads=[self.heads[each] for each in columns], rows=rows)
 
+    def without_mark(self, mark: str) -> Table:
+        """Return the table without a footnote mark in its cells."""
+        rows = []
+        for row in self.rows:
+            cells = [replace(cell, mark=cell.mark.replace(mark, "")) for cell in row.cells]
+            rows.append(replace(row, cells=cells))
+        return replace(self, rows=rows)
+
 
 def design_first(review: Review, names: Iterable[str]) -> list[System]:
     """Return the systems in the order of display, so that a narrow screen shows the design."""

@@ -11,6 +11,7 @@ from loadtest.review.cells import Amount, Cell, Row, Table, comparison_mark, mod
 from loadtest.review.changes import BreakEven, Change
 from loadtest.review.costs import Cost
 from loadtest.review.decision import Decision
+from loadtest.review.purchases import AUTOMATIC_FAILOVER, STANDBY
 from loadtest.review.summary import Review
 from loadtest.review.words import joined, text
 from loadtest.review.worth import Worth
@@ -24,46 +25,55 @@ from loadtest.review.yearly_cells import (
 
 
 def changes(review: Review, decision: Decision) -> Table:
-    """Build the table of each change's cost and gains, and of the targets that need it."""
+    """Build the table of the purchases in their order. Its last column is the break-even."""
     value_head = "net_gain" if decision.business.has_costs else "price_per_hour"
-    heads = ("row_cost", "saved_downtime", "saved_payments", value_head, "needed_for", "break_even")
-    rows = [_change_row(review, each, decision) for each in decision.changes]
-    total = decision.designs[review.design].worth
-    if decision.remainder and total:
-        blank = [modelled_cell("")] * 2
-        mark = comparison_mark(review, review.design, decision.old_system)
-        # The remainder cannot be bought, so it has no price per hour.
-        remainder = _worth_cells(replace(decision.remainder, price_per_hour=None), decision, mark)
-        whole = _worth_cells(total, decision, mark)
-        rows.append(Row(text("remainder"), [*remainder, *blank]))
-        rows.append(Row(text("total"), [*whole, *blank], text("against", decision.old_system)))
+    savings = ("saved_downtime", "saved_reduced", "saved_payments")
+    heads = ("row_cost", *savings, value_head, "needed_for", "break_even")
+    mark = comparison_mark(review, review.design, decision.old_system or review.design)
+    blank = [modelled_cell("")] * 2
+    needs = {
+        each.change: [Cell(_needed_for(each), each.change), _break_even_cell(each.break_even)]
+        for each in decision.changes
+    }
+    rows = []
+    for change, worth in decision.purchases.items():
+        cells = [*_worth_cells(worth, decision, mark), *needs.get(change, blank)]
+        subtitle = None if worth.cost.yearly_yen is None else _list_items(worth.cost)
+        rows.append(Row(text(f"change_{change}"), cells, subtitle))
+    if rows and (total := decision.designs[review.design].worth):
+        cells = [*_worth_cells(total, decision, mark), *blank]
+        rows.append(Row(text("total"), cells, text("against", review.design, decision.old_system)))
     table = Table("changes", text("change"), list(map(text, heads)), rows, [_explain(decision)])
-    is_priced = any(each.cost.yearly_yen is not None for each in decision.changes)
-    return table if is_priced else table.select(0, 1, 2, 4, 5)
+    is_priced = any(each.cost.yearly_yen is not None for each in decision.purchases.values())
+    return table if is_priced else table.select(0, 1, 2, 3, 5, 6)
+
+
+def break_evens(decision: Decision) -> list[Table]:
+    """Build the table of break-evens, if there are any."""
+    found = {each.change: each.break_even for each in decision.changes if each.break_even}
+    rows = [Row(text(f"change_{key}"), [_break_even_cell(each)]) for key, each in found.items()]
+    notes = [text("break_even_about", each.availability_percent) for each in found.values()]
+    table = Table("break_even", text("change"), [text("break_even")], rows, notes[:1])
+    return [table] if rows else []
 
 
 def _explain(decision: Decision) -> BilingualText:
-    """Say how the rows add up, and what makes a change needed."""
-    sentences = [text("marginal" if decision.remainder else "not_additive")]
+    """Say how the rows add up, and which targets need a change that does not pay for itself."""
+    sentences = [text("in_order", text("the_present_system" if decision.old_system else "bare"))]
+    if {STANDBY, AUTOMATIC_FAILOVER} <= decision.purchases.keys():
+        sentences.append(text("needs_standby"))
+    if left_out := [text(f"change_{change}") for change in decision.not_recommended]:
+        sentences.append(text("not_recommended", joined(left_out)))
+    for change in decision.changes:
+        if change.needed_for and change.worth.net_gain and change.worth.net_gain.value < 0:
+            sentences.append(
+                text("unprofitable", text(f"change_{change.change}"), _needed_for(change))
+            )
     targets = decision.change_targets
     if decision.targets.rto_s != targets.rto_s:
         limits = (words.format_target(key, targets) for key in ("rto", "rpo", "availability"))
         sentences.append(text("default_targets", *limits))
-    if found := next((each.break_even for each in decision.changes if each.break_even), None):
-        sentences.append(text("break_even_about", found.availability_percent))
     return words.paragraph(sentences)
-
-
-def _change_row(review: Review, change: Change, decision: Decision) -> Row:
-    """Build one change's row. What it takes stands in for a price, or beside the title."""
-    mark = comparison_mark(review, review.design, change.without)
-    cells = [
-        *_worth_cells(change.worth, decision, mark),
-        Cell(_needed_for(change), change.change),
-        _break_even_cell(change.break_even),
-    ]
-    subtitle = None if change.cost.yearly_yen is None else _list_items(change.cost)
-    return Row(text(f"change_{change.change}"), cells, subtitle)
 
 
 def _worth_cells(worth: Worth, decision: Decision, mark: str) -> list[Cell]:
@@ -74,7 +84,8 @@ def _worth_cells(worth: Worth, decision: Decision, mark: str) -> list[Cell]:
         value = replace(money_cell(worth.net_gain, currency), bad=worth.net_gain.value < 0)
     elif worth.price_per_hour and not decision.business.has_costs:
         value = money_cell(worth.price_per_hour, currency, "/h")
-    savings = (duration_cell(worth.saved_downtime_s), count_cell(worth.saved_payments), value)
+    times = map(duration_cell, (worth.saved_downtime_s, worth.saved_reduced_service_s))
+    savings = (*times, count_cell(worth.saved_payments), value)
     return [
         price_cell(worth.cost, currency, "method", _list_items(worth.cost)),
         *(replace(each, mark=mark) if each.amount else each for each in savings),
@@ -88,13 +99,13 @@ def _list_items(cost: Cost) -> BilingualText:
         for key, count in cost.items.items()
     ]
     items += [text(f"upgraded_{key}") for key in cost.upgrades]
-    return joined(items) if items else text("none")
+    return joined(items) if items else text("no_equipment")
 
 
 def _needed_for(change: Change) -> BilingualText:
     """Name the targets that need a change."""
     if change.needed_for:
-        return joined(text(f"target_{key}") for key in change.needed_for)
+        return words.name_targets(change.needed_for)
     if change.undetermined:
         return text("status_not_measured")
     return text("no_attainable_target" if change.unattainable else "no_target")

@@ -1,14 +1,9 @@
-"""Prices each change of the renewal, and finds what it buys and which targets need it.
-
-Each cost and each gain belongs to one change. Automatic failover needs a synchronous standby, so
-the standby's gain is taken with manual failover.
-"""
+"""Finds what each change of the renewal is worth, and which targets need it."""
 
 from __future__ import annotations
 
-import dataclasses
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,29 +12,29 @@ from msgspec.structs import replace
 from deploy.inputs.values import InputError, parse_choice
 from deploy.topology import Topology, find
 from deploy.topology.derived import OLD_SYSTEM
-from loadtest.availability.assumptions import YEAR_S, Assumptions, Business, Input, Targets
+from loadtest.availability.assumptions import YEAR_S, Business, Input, Targets
 from loadtest.availability.estimate import Estimate, downtime_function
-from loadtest.review.costs import Cost, count_items, price, subtract
-from loadtest.review.ranges import YearlyFigures
+from loadtest.review.costs import Cost
+from loadtest.review.purchases import (
+    AUTOMATIC_FAILOVER,
+    REPLACEMENT,
+    SECOND_SWITCH,
+    STANDBY,
+    THIRD_NODE,
+    Design,
+    Renewal,
+)
 from loadtest.review.summary import MAX_DOWNTIME_MS, Review
 from loadtest.review.targets import TargetStatus, judge
-from loadtest.review.worth import Terms, Worth, assess_worth, saving
-
-THIRD_NODE: Final = "third_node"
-STANDBY: Final = "synchronous_standby"
-AUTOMATIC_FAILOVER: Final = "automatic_failover"
-_SECOND_SWITCH: Final = "second_switch"
+from loadtest.review.worth import Worth
 
 _INPUTS: Final = {
     THIRD_NODE: "node.per_year",
-    _SECOND_SWITCH: "switch.per_year",
+    SECOND_SWITCH: "switch.per_year",
     STANDBY: "operator.response_s",  # only an operator may promote a lagging standby
     AUTOMATIC_FAILOVER: "operator.response_s",
 }
 """For each change, the model's input for the risk that the change addresses."""
-
-_STANDBY_UPGRADES: Final = ("site", "link")
-"""An identical, synchronous standby needs larger sites and a better link than a lagging one."""
 
 _DEFAULT_PERCENT: Final = 99.999
 _DOUBLINGS: Final = 4
@@ -67,11 +62,11 @@ class BreakEven:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One change's yearly cost and gains, against the system `without` it.
+    """A change's `cost` and `worth` as a purchase, and savings against the design `without` it.
 
     `needed_for` lists the targets that the design misses only without it, and `undetermined` those
     for which that is unknown. The design misses the `unattainable` ones even with it. `break_even`
-    is that of the system without it. `worth` has the gains again, with their ranges.
+    is that of the system without it.
     """
 
     change: str
@@ -124,85 +119,60 @@ def find_old_system(review: Review, business: Business) -> str:
     return "" if first in (review.design, *review.derived) else first
 
 
-def list_savings(review: Review) -> dict[str, Terms]:
-    """Return the terms of each change's saving."""
-    names = systems_without(review)
-    manual = names.get(AUTOMATIC_FAILOVER, review.design)
-    return {
-        change: saving(name, manual if change == STANDBY else review.design)
-        for change, name in names.items()
-    }
+def list_candidates(review: Review, old: str) -> list[str]:
+    """List the designs to choose from, the old one first. A user's own replaces the published."""
+    others = sorted(list_designs(review), key=lambda name: name in review.derived)
+    names = dict.fromkeys(filter(None, (old, review.design, *reversed(others))))
+    if review.published_rtt_ms is not None and old not in (OLD_SYSTEM, *review.derived):
+        names.pop(OLD_SYSTEM, None)
+    return list(names)
+
+
+def rank_purchases(
+    review: Review, designs: Mapping[str, Design], old: str, unwanted: Container[str]
+) -> dict[str, Worth]:
+    """Rank the purchases. Without an old system, start from the design without its changes."""
+    if not (changes := systems_without(review)):
+        return {}
+    new = designs[review.design]
+    if old:
+        return Renewal(designs[old], new, changes).rank(unwanted)
+    pair = designs[changes.get(THIRD_NODE, review.design)]
+    usual = Design(find(OLD_SYSTEM), new.assumptions, pair.measured)
+    bare = Renewal(usual, new, changes).build({REPLACEMENT})
+    if AUTOMATIC_FAILOVER in changes and new.assumptions.prices.witness:  # which then pays for it
+        without_witness = bare.assumptions.with_tables({"prices": {"witness": 0}})
+        bare = Design(bare.topology, without_witness, bare.measured)
+    return Renewal(bare, new, changes).rank(unwanted)
 
 
 def assess_changes(
-    review: Review,
-    estimates: Mapping[str, Estimate],
-    own: Mapping[str, Assumptions],
-    old_system: str,
+    review: Review, estimates: Mapping[str, Estimate], targets: Targets, worths: Mapping[str, Worth]
 ) -> Iterator[Change]:
-    """Assess each change of the design. `own` has each system's assumptions, by its name."""
-    assumptions, yearly = own[review.design], YearlyFigures(estimates)
-    targets = change_targets(assumptions.targets)
+    """Judge the design without each of its changes."""
     percent = targets.availability_percent or _DEFAULT_PERCENT
     design = judge(review, review.design, estimates[review.design], targets)
     unattainable = tuple(key for key, each in design.items() if each.status is TargetStatus.MISSED)
     names = systems_without(review)
-    for change, terms in list_savings(review).items():
-        name = names[change]
+    manual = names.get(AUTOMATIC_FAILOVER, review.design)
+    for change, name in names.items():
         before = estimates[name]
-        if change == STANDBY:
-            cost = _price_standby(review, own, old_system)
-        else:
-            cost = price(_added_items(review, change, name), assumptions)
-        worth = assess_worth(cost, terms, yearly, assumptions.business)
+        # A lagging standby also rules out automatic failover, whose savings are not the standby's.
+        after = estimates[manual if change == STANDBY else review.design]
         figures = judge(review, name, before, targets)
         statuses = [(key, each.status) for key, each in figures.items() if key not in unattainable]
         yield Change(
             change=change,
             without=name,
-            cost=cost,
-            saved_downtime_s=worth.saved_downtime_s.value,
-            saved_payments=worth.saved_payments.value,
-            worth=worth,
+            cost=worths[change].cost,
+            saved_downtime_s=before.downtime_s - after.downtime_s,
+            saved_payments=before.lost_payments - after.lost_payments,
+            worth=worths[change],
             needed_for=tuple(key for key, each in statuses if each is TargetStatus.MISSED),
             undetermined=tuple(key for key, each in statuses if each is TargetStatus.NOT_MEASURED),
             unattainable=unattainable,
             break_even=_break_even(review.systems[name].topology, before, _INPUTS[change], percent),
         )
-
-
-def _added_items(review: Review, change: str, without: str) -> dict[str, int]:
-    """Count what a centre must buy for a change, even if the measured variant kept it."""
-    items = count_items(review.systems[review.design].topology)
-    if change == AUTOMATIC_FAILOVER:
-        return {"witness": items["witness"]}
-    kept = count_items(review.systems[without].topology)
-    return {key: count - kept[key] for key, count in items.items()}
-
-
-def _price_standby(review: Review, own: Mapping[str, Assumptions], old_system: str) -> Cost:
-    """Price the servers that the old standby lacks, and the rise in the price of sites and link."""
-    pairs = review.systems[systems_without(review).get(THIRD_NODE, review.design)].topology
-    old = review.systems[old_system].topology if old_system else find(OLD_SYSTEM)
-    cost = price({"server": _standby_servers(pairs) - _standby_servers(old)}, own[review.design])
-    if not old_system:
-        return cost
-    for key in _STANDBY_UPGRADES:
-        new_cost = price({key: count_items(pairs)[key]}, own[review.design])
-        rise = subtract(new_cost, [price({key: count_items(old)[key]}, own[old_system])])
-        if rise.yearly_yen:
-            cost = dataclasses.replace(
-                cost,
-                items=cost.items | rise.items,
-                yearly_yen=(cost.yearly_yen or 0) + rise.yearly_yen,
-                upgrades=cost.upgrades if rise.items else (*cost.upgrades, key),
-            )
-    return cost
-
-
-def _standby_servers(topology: Topology) -> int:
-    """Count the servers outside the active site."""
-    return len(topology.nodes) - len(topology.site(topology.active_site).nodes)
 
 
 def _break_even(

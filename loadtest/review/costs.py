@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from deploy.topology import Topology
@@ -47,17 +48,13 @@ def price(counts: Mapping[str, int], assumptions: Assumptions) -> Cost:
     return Cost(items, total, unpriced, tuple(filter(None, sources)))
 
 
-def subtract(cost: Cost, others: Iterable[Cost]) -> Cost:
-    """Return what is left of a cost without some others. Counts and the price may be negative.
+def subtract(cost: Cost, other: Cost) -> Cost:
+    """Return what is left of a cost without another. Counts and the price may be negative.
 
     If any item is unpriced, the result has no price, because the rest is not even a lower bound.
     """
-    items, total, unpriced = dict(cost.items), cost.yearly_yen, list(cost.unpriced)
-    for other in others:
-        for key, count in other.items.items():
-            items[key] = items.get(key, 0) - count
-        if other.yearly_yen is not None:
-            total = (total or 0) - other.yearly_yen
-        unpriced += other.unpriced
-    items = {key: count for key, count in items.items() if count}
-    return Cost(items, None if unpriced else total, tuple(dict.fromkeys(unpriced)))
+    items = Counter(cost.items)
+    items.subtract(other.items)
+    unpriced = tuple(dict.fromkeys((*cost.unpriced, *other.unpriced)))
+    total = None if unpriced else (cost.yearly_yen or 0) - (other.yearly_yen or 0)
+    return Cost({key: count for key, count in items.items() if count}, total, unpriced)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
@@ -18,15 +18,18 @@ from loadtest.review.changes import (
     assess_changes,
     change_targets,
     find_old_system,
+    list_candidates,
     list_designs,
-    list_savings,
+    rank_purchases,
+    systems_without,
 )
 from loadtest.review.costs import Cost, count_items, price, subtract
+from loadtest.review.purchases import REPLACEMENT, Design
 from loadtest.review.ranges import Case, Range, YearlyFigures
 from loadtest.review.recommendation import Recommendation, recommend
 from loadtest.review.summary import Review
-from loadtest.review.targets import Figure, TargetStatus, can_meet_availability, judge, worst
-from loadtest.review.worth import Worth, assess_worth, saving
+from loadtest.review.targets import NOISE, Figure, TargetStatus, can_meet_availability, judge, worst
+from loadtest.review.worth import Worth, assess_worth
 from loadtest.review.yearly import measurements
 
 _RESPONSE: Final = "operator.response_s"
@@ -46,21 +49,28 @@ class Assessment:
     downtime_s: Range
     single_copy_s: Range
     worth: Worth | None
+    reduced_service_s: Range
+    reduced_service_cost: Range | None
 
     @property
     def status(self) -> TargetStatus:
         """The worst status of any target; `NOT_MEASURED` if none is set."""
         return worst(self.targets.values())
 
+    def list_targets(self, status: TargetStatus) -> list[str]:
+        """List the targets that have a status."""
+        return [key for key, found in self.targets.items() if found is status]
+
 
 @dataclass(frozen=True, slots=True)
 class Decision:
     """A centre's targets, and the assessment of each design and change. It is part of review.json.
 
-    `designs` has the review's columns, and the design without its third node. The `changes` and the
-    `remainder` add up to the design's `worth` against the `old_system`. There is a `recommendation`
-    only with targets, or with prices and the costs of outages. `largest_influence` is the assumed
-    input that moves the design's gain most, or its downtime if there is no old system.
+    `designs` has the review's columns, and the design without its third node. The worths of the
+    `changes` and the `remainder` add up to the design's against the `old_system`. `purchases` has
+    them in the order in which to buy, with any remainder as `replacement`. A `recommendation` needs
+    targets, or prices and the costs of outages. `largest_influence` is the assumed input that moves
+    the design's gain most, or its downtime if there is no old system.
     """
 
     targets: Targets
@@ -72,24 +82,36 @@ class Decision:
     remainder: Worth | None
     recommendation: Recommendation | None
     largest_influence: str
+    purchases: dict[str, Worth]
+    not_recommended: tuple[str, ...]  # the purchases that no recommended design includes
+
+    @property
+    def chosen(self) -> tuple[str, ...]:
+        """The recommended designs."""
+        return self.recommendation.designs if self.recommendation else ()
 
 
 def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> Decision:
     """Assess a review's designs and changes by `assumptions`. Raises `InputError`."""
-    own = {each.name: assumptions_for(each, assumptions) for each in measurements(review)}
+    own = {
+        each.name: Design(
+            each.topology, assumptions_for(each, assumptions), each.measured, estimates[each.name]
+        )
+        for each in measurements(review)
+    }
     names = list_designs(review)
     business = assumptions.business
     old = find_old_system(review, business)
-    yearly = YearlyFigures(estimates)
-    costs = {name: price(count_items(review.systems[name].topology), own[name]) for name in names}
+    yearly = YearlyFigures(estimates, business)
+    costs = {name: price(count_items(own[name].topology), own[name].assumptions) for name in names}
 
     def assess(name: str) -> Assessment:
         """Assess one design."""
         figures = judge(review, name, estimates[name], assumptions.targets)
         worth = None
         if old and old != name:
-            extra_cost = subtract(costs[name], [costs[old]])
-            worth = assess_worth(extra_cost, saving(old, name), yearly, business)
+            worth = assess_worth(subtract(costs[name], costs[old]), old, name, yearly)
+        weighted_s = yearly.range_of(lambda case: yearly.at(name, case).weighted_reduced_service_s)
         return Assessment(
             targets={key: each.status for key, each in figures.items() if each.status},
             cost=costs[name],
@@ -97,43 +119,46 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
             downtime_s=yearly.range_of(lambda case: yearly.at(name, case).downtime_s),
             single_copy_s=yearly.range_of(lambda case: yearly.at(name, case).single_copy_s),
             worth=worth,
+            reduced_service_s=yearly.range_of(lambda case: yearly.at(name, case).reduced_service_s),
+            reduced_service_cost=weighted_s.map(yearly.cost_of) if business.has_costs else None,
         )
 
     designs = {name: assess(name) for name in names}
-    changes = tuple(assess_changes(review, estimates, own, old))
-    remainder = None
-    if changes and (total := designs[review.design].worth):
-        terms = Counter(saving(old, review.design))
-        for each in list_savings(review).values():
-            terms.subtract(each)
-        other_cost = subtract(total.cost, (change.cost for change in changes))
-        remainder = assess_worth(other_cost, terms, yearly, business)
-
-    def outages(name: str, case: Case) -> float:
-        """Return the cost of a design's outages in one case, or else its downtime."""
-        found = yearly.at(name, case)
-        if business.has_costs:
-            return business.cost_of(found.downtime_s, found.lost_payments)
-        return found.downtime_s
-
+    candidates = {name: designs[name] for name in names if name in list_candidates(review, old)}
     # A fault that stops every design alike has no bearing on the choice.
     influence = yearly.find_largest_influence(
-        lambda case: outages(review.design, case) - (outages(old, case) if old else 0)
+        lambda case: yearly.harm(review.design, case) - (yearly.harm(old, case) if old else 0)
     )
+    recommendation = _recommend(review, candidates, estimates, assumptions, influence)
+    chosen = [own[name] for name in recommendation.designs if name != old] if recommendation else []
+    unwanted = tuple(
+        change
+        for change in systems_without(review)
+        if chosen
+        and not any(design is own[review.design] or design.has(change) for design in chosen)
+    )
+    purchases = rank_purchases(review, own, old, unwanted)
+    whole = costs[review.design]
+    free = Cost(dict.fromkeys(whole.items, 0), None if whole.unpriced else 0, whole.unpriced)
+    nothing = assess_worth(free, review.design, review.design, yearly)
+    worths = defaultdict(lambda: nothing, purchases)  # the old system may already have a change
+    targets = change_targets(assumptions.targets)
     return Decision(
         targets=assumptions.targets,
         designs=designs,
-        changes=changes,
-        change_targets=change_targets(assumptions.targets),
+        changes=tuple(assess_changes(review, estimates, targets, worths)),
+        change_targets=targets,
         business=business,
         old_system=old,
-        remainder=remainder,
-        recommendation=_recommend(review, designs, estimates, assumptions, influence),
+        remainder=worths[REPLACEMENT] if old and purchases else None,
+        recommendation=recommendation,
         largest_influence=influence,
+        purchases=purchases,
+        not_recommended=tuple(change for change in purchases if change in unwanted),
     )
 
 
-def is_peak_open(designs: Mapping[str, Assessment]) -> bool:
+def _is_peak_open(designs: Mapping[str, Assessment]) -> bool:
     """Whether a peak is undetermined for every design, and other targets can decide instead."""
     return all(
         each.targets.get("capacity") is TargetStatus.NOT_MEASURED and len(each.targets) > 1
@@ -153,7 +178,7 @@ def _recommend(
     is_priced = not any(each.cost.unpriced for each in designs.values())
     if not (designs[review.design].targets or (business.has_costs and is_priced)):
         return None
-    yearly = YearlyFigures({name: estimates[name] for name in designs})
+    yearly = YearlyFigures({name: estimates[name] for name in designs}, business)
     eligible = {
         name
         for name in designs
@@ -165,10 +190,12 @@ def _recommend(
     def meets_other_targets(name: str, response_factor: float) -> bool:
         """Whether a design meets every target but availability, at another response time."""
         others = replace(assumptions.targets, availability_percent=None)
-        if is_peak_open(designs):
+        if _is_peak_open(designs):
             others = replace(others, peak_per_s=None)
         figures = judge(review, name, estimates[name], others, response_factor).values()
-        return all(each.status in (None, TargetStatus.MET) for each in figures)
+        return all(
+            each.status in (None, TargetStatus.MET) or each.doubt in NOISE for each in figures
+        )
 
     def meets_targets(name: str, case: Case) -> bool:
         """Whether a design meets every target in one case."""
@@ -178,4 +205,4 @@ def _recommend(
         return is_available and meets_other_targets(name, case.factor if is_varied else 1.0)
 
     costs = {name: design.cost for name, design in designs.items()}
-    return recommend(costs, meets_targets, yearly, business, first_input)
+    return recommend(costs, meets_targets, yearly, first_input)

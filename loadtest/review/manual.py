@@ -6,12 +6,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from deploy.bilingual import same
 from deploy.state import PROJECT
 from loadtest.availability.assumptions import load_assumptions
 from loadtest.reports.markdown import Markers
 from loadtest.review import markdown, modelled, published, tables, words
+from loadtest.review.cells import Table
 from loadtest.review.decision import decide
-from loadtest.review.summary import summarise
+from loadtest.review.summary import Review, summarise
+from loadtest.review.yearly import anchor
 
 PAGE: Final = PROJECT / "docs" / "results.md"
 _REFERENCE_TABLES: Final = ("repairs", "ranges", "waits")
@@ -27,7 +30,8 @@ def fill(page: str) -> str:
     reference: list[str] = []
     details = tables.measured(review) + tables.variants(review)
     for table in details + tables.alternatives(review, estimates):
-        (reference if table.key in _REFERENCE_TABLES else main).extend(markdown.section(table))
+        lines = markdown.section(_name_releases(review, table))
+        (reference if table.key in _REFERENCE_TABLES else main).extend(lines)
     sections = {
         "review": main,
         "acquirers": _format_supplement(published.ACQUIRERS),
@@ -43,6 +47,20 @@ def fill(page: str) -> str:
         begin = f"<!-- {name}: made by `kessai review --write` -->"
         page = Markers(begin, f"<!-- {name}: end -->").fill(page, ["", *lines])
     return page
+
+
+def _name_releases(review: Review, table: Table) -> Table:
+    """Add to each row's title the releases that measured it."""
+    rows = []
+    for row in table.rows:
+        sources = {cell.source for cell in row.cells}
+        releases = {
+            f"Kessai {run.version}"
+            for run in review.runs
+            if any(anchor(run.name, scenario) in sources for scenario in run.observations)
+        }
+        rows.append(replace(row, title=words.joined([row.title, *map(same, sorted(releases))])))
+    return replace(table, rows=rows)
 
 
 def _format_supplement(path: Path) -> list[str]:

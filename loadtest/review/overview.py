@@ -1,4 +1,4 @@
-"""The tables of the review's first page: the designs, and then the price of each change."""
+"""The tables of the review's first page: the designs, and then what to buy first."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from deploy.bilingual import BilingualText, same
 from loadtest.availability import labels
+from loadtest.availability.assumptions import MISSING_SHARE
 from loadtest.availability.estimate import Estimate
 from loadtest.review import words
 from loadtest.review.cells import (
@@ -15,15 +16,16 @@ from loadtest.review.cells import (
     Row,
     Table,
     comparison_mark,
-    design_first,
     measured_cell,
     modelled_cell,
     unmeasured_cell,
 )
 from loadtest.review.change_table import changes
+from loadtest.review.changes import list_candidates
 from loadtest.review.decision import Decision
+from loadtest.review.inheritance import with_inherited
 from loadtest.review.scenarios import SCENARIOS
-from loadtest.review.summary import Review, System
+from loadtest.review.summary import Origin, Review, System
 from loadtest.review.targets import Figure, TargetStatus
 from loadtest.review.variants import ONE_SITE_APPROVALS, copies_for_both_sites
 from loadtest.review.words import joined, text
@@ -41,19 +43,30 @@ from loadtest.review.yearly_cells import (
 def list_tables(
     review: Review, estimates: Mapping[str, Estimate], decision: Decision
 ) -> list[Table]:
-    """Build those tables of the decision that have any rows."""
-    found = designs(review, estimates, decision), changes(review, decision)
-    return [table for table in found if table.rows]
+    """Build the tables of the first page, which leaves some of their columns to the spreadsheet."""
+    count = len(list_candidates(review, decision.old_system))
+    purchases = changes(review, decision)
+    found = (
+        designs(review, estimates, decision).select(*range(count)),
+        purchases.select(*range(len(purchases.heads) - 1)),
+    )
+    # A heading says once that its column is estimated.
+    return [table.without_mark(words.MARKS[Origin.ESTIMATED]) for table in found if table.rows]
 
 
 def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decision) -> Table:
     """Build the table of the figures by which each design is judged, and of its cost."""
-    systems = design_first(review, reversed(decision.designs))
+    candidates = list_candidates(review, decision.old_system)
+    names = dict.fromkeys((*candidates, *decision.designs))
+    systems = [with_inherited(review, name) for name in names]
+    is_reduced = any(estimates[name].reduced_service_s for name in candidates)
     columns = [_cells(review, system, decision) for system in systems]
     targets = decision.designs[review.design].targets
     is_shown = {
         "p99": "p99" in targets or any(each.p99_ms for each in systems),
         "capacity": "capacity" in targets,
+        "reduced": is_reduced,
+        "reduced_cost": is_reduced,
         "cost": any(each.cost.yearly_yen is not None for each in decision.designs.values()),
         "net_gain": any(each.worth and each.worth.net_gain for each in decision.designs.values()),
     }
@@ -71,18 +84,23 @@ def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decisio
         text("worst_case"),
         [same(each.name) for each in systems],
         rows,
-        notes=list(_design_notes(review, systems, estimates, decision)),
+        notes=list(_design_notes(review, systems[: len(candidates)], estimates, decision)),
         background=list(_forced_failover_note(review, estimates)),
-        captions={each.name: list(_captions(each)) for each in systems},
+        captions={each.name: list(_captions(review, each, decision)) for each in systems},
     )
 
 
-def _captions(system: System) -> Iterator[BilingualText]:
+def _captions(review: Review, system: System, decision: Decision) -> Iterator[BilingualText]:
     """Yield what a design's name does not say."""
-    counts = " + ".join(str(len(site.nodes)) for site in system.topology.sites)
-    yield text("many_server" if system.servers > 1 else "one_server", counts)
+    if system.name == decision.old_system:
+        yield text("present_system")
+    yield words.count_servers(system.topology)
     if system.topology.copies_min == 1:
         yield text("one_disk")
+    if system.name in review.estimated_columns:
+        yield text("estimated", words.MARKS[Origin.ESTIMATED])
+    elif Origin.ESTIMATED in system.origins.values():
+        yield text("adjusted", system.topology.rtt_ms)
 
 
 def _cells(review: Review, system: System, decision: Decision) -> dict[str, Cell]:
@@ -104,7 +122,10 @@ def _cells(review: Review, system: System, decision: Decision) -> dict[str, Cell
         ),
         "downtime": duration_cell(assessment.downtime_s),
         "single_copy": duration_cell(assessment.single_copy_s),
+        "reduced": duration_cell(assessment.reduced_service_s),
     }
+    if assessment.reduced_service_cost:
+        yearly["reduced_cost"] = money_cell(assessment.reduced_service_cost, currency)
     cells |= {key: replace(cell, mark=mark) for key, cell in yearly.items()}
     cells["cost"] = price_cell(assessment.cost, currency, topology, text("no_price"))
     cells["net_gain"] = modelled_cell("–")
@@ -155,9 +176,12 @@ def _design_notes(
     sentences = [text("assumptions_about", response)]
     if common_s := min(each.unavoidable_s for each in estimates.values()):
         sentences.append(text("unavoidable", format_time(common_s)))
-    old = review.systems.get(decision.old_system)
-    if old and not old.topology.operators.network_failures:  # most of its downtime rests on this
-        sentences.append(text("no_network_failover_of", old.name))
+    if waiting := [same(e.name) for e in systems if not e.topology.operators.network_failures]:
+        sentences.append(text("no_network_failover_of", joined(waiting)))
+    limited = (estimates[each.name] for each in systems if estimates[each.name].reduced_service_s)
+    if shares := sorted(each.inputs[MISSING_SHARE].value for each in limited):
+        shown = [labels.format_input(MISSING_SHARE, share) for share in shares]
+        sentences.append(text("reduced_about", words.format_range(shown)))
     design = review.systems[review.design]
     if pairs := [name for name in design.failures if len(SCENARIOS[name].faults) > 1]:
         sentences.append(text("pairs", joined(text(f"pair_{name}") for name in pairs)))
@@ -166,7 +190,9 @@ def _design_notes(
         yield text("unusable", joined(unusable))
     if saturated := [same(each.name) for each in systems if each.is_latency_saturated]:
         yield text("latency_saturated", joined(saturated))
-    figures = [figure for each in decision.designs.values() for figure in each.figures.values()]
+    figures = [
+        figure for each in systems for figure in decision.designs[each.name].figures.values()
+    ]
     if doubts := dict.fromkeys(each.doubt for each in figures if each.doubt):
         yield text("undetermined_because", joined(text(f"doubt_{each}") for each in doubts))
     if about_money := list(_price_sentences(decision)):

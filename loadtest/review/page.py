@@ -15,6 +15,7 @@ from loadtest.availability.estimate import Estimate
 from loadtest.availability.page import html_section
 from loadtest.reports.page import both, environment
 from loadtest.review import (
+    change_table,
     chart,
     conclusion,
     markdown,
@@ -62,7 +63,8 @@ def write(
     first_tables = overview.list_tables(review, estimates, decision)
     notes = [*conclusion.conclusion(review, estimates, decision), words.provenance(review)]
     notes += [*words.warnings(review), *(note for each in first_tables for note in each.notes)]
-    spreadsheet.write(folder / SPREADSHEET, first_tables, language, notes)
+    whole = overview.designs(review, estimates, decision), change_table.changes(review, decision)
+    spreadsheet.write(folder / SPREADSHEET, whole, language, notes)
     return estimates, decision
 
 
@@ -77,7 +79,8 @@ def _render_html(
         availability=html_section(list(estimates.values()), assumptions),
         decision=decision,
         scenarios=SCENARIOS,
-        overview=overview,
+        first_tables=overview.list_tables(review, estimates, decision),
+        break_evens=change_table.break_evens(decision),
         tables=tables,
         words=words,
         t=lambda *arguments: both(words.text(*arguments)),

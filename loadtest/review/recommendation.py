@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from loadtest.availability.assumptions import Business
 from loadtest.review.costs import Cost
 from loadtest.review.ranges import Case, YearlyFigures
 
@@ -14,8 +13,7 @@ from loadtest.review.ranges import Case, YearlyFigures
 class Recommendation:
     """The `designs` to choose: none if no design meets every target, and several if they tie.
 
-    Unless it `holds` with any one assumed input halved or doubled, `input` times `factor` is a case
-    in which the choice is `becomes`.
+    Unless it `holds` in every `Case`, the choice is `becomes` in that of `input` and `factor`.
     """
 
     designs: tuple[str, ...]
@@ -29,12 +27,11 @@ def recommend(
     costs: Mapping[str, Cost],
     meets_targets: Callable[[str, Case], bool],
     yearly: YearlyFigures,
-    business: Business,
     first_input: str,
 ) -> Recommendation:
     """Choose the design that meets every target at the least cost, including that of its outages.
 
-    Without all their prices, every such design is chosen. `first_input` is tried before the others.
+    Without all their prices, every such design is chosen.
     """
 
     def choose(case: Case) -> tuple[str, ...]:
@@ -42,15 +39,14 @@ def recommend(
         totals = {}
         for name, cost in costs.items():
             if meets_targets(name, case):
-                figures = yearly.at(name, case)
-                outages = business.cost_of(figures.downtime_s, figures.lost_payments)
+                outages = yearly.harm(name, case) if yearly.business.has_costs else 0
                 totals[name] = (cost.yearly_yen or 0) + outages
         if any(costs[name].unpriced for name in totals):
             return tuple(totals)
         return tuple(name for name, total in totals.items() if total == min(totals.values()))
 
     designs = choose(Case())
-    for case in sorted(yearly.cases, key=lambda each: each.input != first_input):
+    for case in yearly.rank_cases(first_input):
         if (other := choose(case)) != designs:
             return Recommendation(designs, False, case.input, case.factor, other)
     return Recommendation(designs)

@@ -10,7 +10,7 @@ from typing import Final
 from deploy.bilingual import BilingualText, same
 from loadtest.availability import majority
 from loadtest.availability.estimate import Estimate
-from loadtest.availability.labels import format_count, format_duration
+from loadtest.availability.labels import format_count
 from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.model import DowntimeEnd
@@ -46,6 +46,7 @@ from loadtest.review.summary import (
 from loadtest.review.targets import is_loss_untested
 from loadtest.review.words import joined, text
 from loadtest.review.yearly import anchor, model_recovers
+from loadtest.review.yearly_cells import format_time
 
 _AGAINST_MAJORITY: Final = (SITE, *DOUBLE_FAILURES, SITE_DURING_OUTAGE)
 _NO_FIGURE: Final = "–"
@@ -141,8 +142,6 @@ def _downtime_assumptions(systems: Sequence[System]) -> Iterator[BilingualText]:
         yield text("not_forced")
     counts = []
     for system in systems:
-        if not system.topology.operators.network_failures:
-            yield text("no_network_failover_of", system.name)
         hits = [
             hit
             for name, each in system.failures.items()
@@ -311,4 +310,4 @@ def against_majority(review: Review, estimates: Mapping[str, Estimate]) -> Table
 
 def _yearly_cells(estimates: Sequence[Estimate]) -> list[Cell]:
     """Build a cell of yearly downtime for each estimate."""
-    return [modelled_cell(format_duration(each.downtime_s)) for each in estimates]
+    return [modelled_cell(format_time(each.downtime_s)) for each in estimates]

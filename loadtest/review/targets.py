@@ -46,6 +46,10 @@ class Doubt(enum.StrEnum):
     MODEL = "model"
 
 
+NOISE: Final = (Doubt.STRADDLED, Doubt.BUSY)
+"""These doubts come from the test machine, so they exclude no design from the choice."""
+
+
 @dataclass(frozen=True, slots=True)
 class Figure:
     """The worst result for one target, in the target's unit, and the scenario that gave it.
@@ -107,7 +111,7 @@ def judge(
         figures["rto" + suffix] = _worst_figure(downtimes + gaps, limits.rto_s)
         figures["rpo" + suffix] = _worst_figure(losses + gaps, limits.rpo_s)
     figures["availability"] = _availability(review, system, estimate, targets.availability_percent)
-    # A p99 rests on about 20 payments, so any difference between its runs may be noise.
+    # About 20 payments decide a p99, so any difference between its runs may be noise.
     latencies = _doubt_straddle(list(_latencies_ms(system)), math.inf)
     figures["p99"] = replace(
         _worst_figure(latencies, targets.p99_ms),
@@ -148,7 +152,8 @@ def _worst_figure(samples: Sequence[_Sample], limit: float | None) -> Figure:
         deciding = [each for each in samples if each.judge(limit) is status]
         figure = Figure(status=status)
         if status is TargetStatus.NOT_MEASURED:
-            figure = replace(figure, doubt=deciding[0].doubt if deciding else Doubt.INCOMPLETE)
+            doubts = sorted((each.doubt for each in deciding), key=lambda doubt: doubt in NOISE)
+            figure = replace(figure, doubt=doubts[0] if doubts else Doubt.INCOMPLETE)
         else:
             samples = deciding
     measured = [each for each in samples if each.doubt is not Doubt.INCOMPLETE]

@@ -40,18 +40,13 @@ def show(
         console.print(each.en)
     for each in words.warnings(review):
         console.print(each.en, style="yellow", soft_wrap=True)
-    shown = _split(overview.designs(review, estimates, decision), console.width)
-    changes = change_table.changes(review, decision)
-    if changes.rows:  # in two halves, to fit the width
-        count = len(changes.heads)
-        needs = changes.select(count - 2, count - 1)
-        rows = [replace(row, subtitle=None) for row in needs.rows[: len(decision.changes)]]
-        shown.append(replace(changes.select(*range(count - 2)), notes=()))
-        shown.append(replace(needs, rows=rows))
-    for table in shown:
-        _print_table(console, table, verbose=verbose)
+    for table in overview.list_tables(review, estimates, decision):
+        for part in _split(table, console.width):
+            _print_table(console, part, verbose=verbose)
     if verbose:
-        details = tables.measured(review) + tables.variants(review)
+        details = (
+            change_table.break_evens(decision) + tables.measured(review) + tables.variants(review)
+        )
         for table in details + tables.alternatives(review, estimates):
             console.print(f"\n{words.text(table.key).en}", style="bold")
             _print_table(console, table, verbose=True)
@@ -77,7 +72,7 @@ def _print_table(console: Console, table: Table, *, verbose: bool) -> None:
     grid.add_column(table.corner.en, overflow="fold")
     for head in table.heads:
         wrapped = textwrap.fill(head.en, _HEAD_WIDTH, break_long_words=False)
-        wrapped += "".join(f"\n{each.en}" for each in table.captions.get(head.en, ())[:1])
+        wrapped += "".join(f"\n{each.en}" for each in table.captions.get(head.en, ()))
         grid.add_column(wrapped, justify="right", overflow="fold")
     for row in table.rows:
         is_judged = any(each.status for each in row.cells)

@@ -11,8 +11,10 @@ from typing import Final
 from msgspec import UNSET
 
 from deploy.bilingual import BilingualText, read_words, same
-from deploy.topology import Acquirer
-from loadtest.availability.assumptions import Targets
+from deploy.topology import Acquirer, Topology
+from loadtest.availability import labels
+from loadtest.availability.assumptions import NETWORK_FAILOVER, Targets
+from loadtest.availability.estimate import Estimate
 from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
@@ -33,7 +35,7 @@ from loadtest.review.yearly import contradictions
 
 _TABLE: Final = read_words(Path(__file__).with_suffix(".toml"))
 _OPEN_ENDED: Final = {DowntimeEnd.REPAIR: "until_repair", DowntimeEnd.NEVER: "never_recovered"}
-_MARKS: Final = {Origin.OWN: "†", Origin.ESTIMATED: "‡"}
+MARKS: Final = {Origin.OWN: "†", Origin.ESTIMATED: "‡"}
 
 
 def text(key: str, *values: object) -> BilingualText:
@@ -155,13 +157,13 @@ def describe(result: Observation) -> BilingualText:
     return joined([*parts, *side_effects(result)])
 
 
-def headline(system: System) -> BilingualText:
+def headline(system: System, called: BilingualText | None = None) -> BilingualText:
     """State in one sentence how many of the measured failures a topology tolerated."""
     if not system.unplanned:
-        return text("no_headline", system.name)
+        return text("no_headline", called or system.name)
     key = "partial_headline" if system.not_measured else "headline"
     counts = system.tolerated, len(system.unplanned), len(system.not_measured)
-    return text(key, system.name, *counts, MAX_DOWNTIME_MS / 1000)
+    return text(key, called or system.name, *counts, MAX_DOWNTIME_MS / 1000)
 
 
 def provenance(review: Review) -> BilingualText:
@@ -174,7 +176,7 @@ def provenance(review: Review) -> BilingualText:
     measured = ((run.name, name) for run in runs if not run.waits for name in run.observations)
     counts = sorted(Counter(measured).values())
     parts = [text("measured_on", format_range(dates))] if dates else []
-    parts += [same(f"Kessai {' / '.join(versions)}")] if versions else []
+    parts += [same(f"Kessai {version}") for version in versions]
     if not all(run.date and run.version for run in runs):
         parts.append(text("undated"))
     rtt_ms = format_range([f"{each:g}" for each in round_trips]) if round_trips else None
@@ -204,7 +206,7 @@ def origin_marks(review: Review, origins: Iterable[Origin]) -> str:
     """Return the footnote marks of a figure that rests on these origins; none if all are own."""
     if review.published_rtt_ms is None:
         return ""
-    return "".join(sorted({_MARKS.get(each, "") for each in origins}))
+    return "".join(sorted({MARKS.get(each, "") for each in origins}))
 
 
 def _origins(
@@ -216,17 +218,54 @@ def _origins(
     if Origin.PUBLISHED in found:
         yield text("all_published" if len(found) == 1 else "unmarked_published")
     if _is_round_trip_estimated(review):
-        yield text("estimated_from", _MARKS[Origin.ESTIMATED], rtt_ms, review.published_rtt_ms)
+        yield text("estimated_from", MARKS[Origin.ESTIMATED], rtt_ms, review.published_rtt_ms)
     if review.estimated_columns:
         columns = joined(map(same, review.estimated_columns))
-        yield text("estimated_columns", _MARKS[Origin.ESTIMATED], columns)
+        yield text("estimated_columns", MARKS[Origin.ESTIMATED], columns)
     own = [
         text("because", system.name, ", ".join(names))
         for system in review.systems.values()
         if (names := [name for name, each in system.origins.items() if each is Origin.OWN])
     ]
     if own:
-        yield text("own_runs", _MARKS[Origin.OWN], joined(own))
+        yield text("own_runs", MARKS[Origin.OWN], joined(own))
+
+
+def count_servers(topology: Topology) -> BilingualText:
+    """Format the number of servers in each site."""
+    counts = " + ".join(str(len(site.nodes)) for site in topology.sites)
+    return text("many_server" if len(topology.nodes) > 1 else "one_server", counts)
+
+
+def describe_design(topology: Topology) -> BilingualText:
+    """Call a design what its column's heading says."""
+    key = "the_one_disk_design" if topology.copies_min == 1 else "the_design"
+    return text(key, count_servers(topology))
+
+
+def describe_assumption(key: str, *groups: Iterable[Estimate]) -> BilingualText:
+    """Name an input in plain words, with its values in the first group that assumes it."""
+    if key == NETWORK_FAILOVER:
+        return text("whether_failover")
+    values: list[float] = []
+    for estimates in groups:
+        inputs = (estimate.inputs.get(key) for estimate in estimates)
+        values = values or sorted(used.value for used in inputs if used and not used.measured)
+    table, _, field = key.partition(".")
+    name = text("the_input", labels.input_label(key))
+    if field in ("per_year", "duration_s", "response_s"):
+        name = text(f"the_{field}", labels.causes_label([table]))
+    shown = format_range([labels.format_input(key, value) for value in values])
+    if field == "per_year" and all(0 < value < 1 for value in values):
+        shown = text("once_in", format_range([*map(labels.format_interval, reversed(values))]))
+    elif field == "per_year":
+        shown = text("times_a_year", shown)
+    return text("because", name, text("assumed", shown))
+
+
+def name_targets(keys: Iterable[str]) -> BilingualText:
+    """Join the names of targets."""
+    return joined(text(f"target_{key}") for key in keys)
 
 
 def format_target(key: str, targets: Targets) -> str:

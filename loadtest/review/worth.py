@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping
 from dataclasses import dataclass
+from operator import attrgetter
 
-from loadtest.availability.assumptions import Business
 from loadtest.review.costs import Cost
-from loadtest.review.ranges import Case, Range, YearlyFigures
-
-Terms = Mapping[str, int]
-"""A saving as a sum of designs' yearly figures: how often each is added, by its name."""
+from loadtest.review.ranges import Range, YearlyFigures
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,35 +23,27 @@ class Worth:
     saved_payments: Range
     net_gain: Range | None
     price_per_hour: Range | None
+    saved_reduced_service_s: Range
 
 
-def saving(before: str, after: str) -> Terms:
-    """Return the terms of what the design `after` saves against `before`."""
-    terms = Counter({before: 1})
-    terms[after] -= 1
-    return terms
+def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> Worth:
+    """Value what the design `after` saves against `before`, at this cost."""
 
+    def saved(figure: str) -> Range:
+        read = attrgetter(figure)
+        return yearly.range_of(
+            lambda case: read(yearly.at(before, case)) - read(yearly.at(after, case))
+        )
 
-def assess_worth(cost: Cost, terms: Terms, yearly: YearlyFigures, business: Business) -> Worth:
-    """Value a saving against its cost."""
-
-    def saved_s(case: Case) -> float:
-        """Return the downtime that is saved in one case."""
-        return sum(count * yearly.at(name, case).downtime_s for name, count in terms.items())
-
-    def saved_payments(case: Case) -> float:
-        """Return the payments that are saved in one case."""
-        return sum(count * yearly.at(name, case).lost_payments for name, count in terms.items())
-
-    downtime = yearly.range_of(saved_s)
+    downtime = saved("downtime_s")
     net_gain = price_per_hour = None
     if not cost.unpriced:
         price = cost.yearly_yen or 0
-        if business.has_costs:
-            gross = yearly.range_of(
-                lambda case: business.cost_of(saved_s(case), saved_payments(case))
+        if yearly.business.has_costs:
+            net_gain = yearly.range_of(
+                lambda case: yearly.harm(before, case) - yearly.harm(after, case) - price
             )
-            net_gain = gross.map(lambda value: value - price)
         if downtime.low > 0 and cost.yearly_yen is not None:
             price_per_hour = downtime.map(lambda seconds: price * 3600 / seconds)
-    return Worth(cost, downtime, yearly.range_of(saved_payments), net_gain, price_per_hour)
+    reduced = saved("reduced_service_s")
+    return Worth(cost, downtime, saved("lost_payments"), net_gain, price_per_hour, reduced)

@@ -101,10 +101,10 @@ def _range_cell(
 
 
 def _format_percent(percent: float, least_decimals: int) -> str:
-    """Format an availability to its first digit that is not a nine. It is never rounded up."""
+    """Format an availability to two digits after its nines. It is never rounded up."""
     if percent >= 100:
         return "100%"
-    decimals = min(_MAX_DECIMALS, max(least_decimals, -math.floor(math.log10(100 - percent))))
+    decimals = min(_MAX_DECIMALS, max(least_decimals, 1 - math.floor(math.log10(100 - percent))))
     return f"{math.floor(percent * 10**decimals) / 10**decimals:.{decimals}f}%"
 
 

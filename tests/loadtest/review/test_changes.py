@@ -11,7 +11,6 @@ from loadtest.availability.estimate import Model, estimate
 from loadtest.availability.labels import format_interval
 from loadtest.review import change_table, chart, markdown, modelled, overview, tables, terminal
 from loadtest.review.changes import _find_limit
-from loadtest.review.conclusion import conclusion
 from loadtest.review.decision import decide
 from loadtest.review.inheritance import with_inherited
 from loadtest.review.summary import summarise
@@ -21,6 +20,10 @@ from tests.loadtest.review.test_decision import DEFAULTS, DESIGN, PRICES, TARGET
 
 PLAN = plan_of(nodes=(2, 3), repeat=2)
 PAIR = "renewed-2node-one-copy"
+
+
+def needed_for(table, title):
+    return next(str(row.cells[-2]) for row in table.rows if row.title.en == title)
 
 
 def reviewed(name=f"{DESIGN}-manual", scenario="site", impact=None):
@@ -47,17 +50,18 @@ def priced():
 
 
 @pytest.fixture
-def no_search(monkeypatch):
+def no_search(priced, monkeypatch):
     monkeypatch.setattr("loadtest.review.changes.downtime_function", lambda *_: lambda _: 0)
+    monkeypatch.setattr("loadtest.review.decision.rank_purchases", lambda *_: priced[2].purchases)
 
 
 @pytest.mark.soak(ci=True)
 def test_changes_add_up_to_the_extra_cost_and_count_no_gain_twice(priced):
     _, estimates, decision = priced
     items = [each.cost.items for each in decision.changes]
-    assert items == [{"server": 2}, {"switch": 2}, {"server": 1}, {"witness": 1}]
+    assert items == [{"server": 2}, {"switch": 2}, {"server": 1}, {}]
     new, old = (decision.designs[name].cost.yearly_yen for name in (DESIGN, "legacy-2node"))
-    assert sum(each.cost.yearly_yen for each in decision.changes) == new - old + PRICES.witness
+    assert sum(each.cost.yearly_yen for each in decision.changes) == new - old
     both_s = estimates[f"{DESIGN}-async"].downtime_s - estimates[DESIGN].downtime_s
     assert sum(each.saved_downtime_s for each in decision.changes[2:]) == pytest.approx(both_s)
 
@@ -66,17 +70,14 @@ def test_changes_add_up_to_the_extra_cost_and_count_no_gain_twice(priced):
 def test_change_is_needed_for_the_targets_that_are_missed_only_without_it(priced):
     needed = [each.needed_for for each in priced[2].changes]
     assert needed == [(), (), ("rto", "rpo", "availability"), ("rto", "availability")]
-    assert conclusion(*priced)[-2].en.startswith("The third node buys little")
-    assert f"against {PAIR}," in conclusion(*priced)[-2].en
 
 
 @pytest.mark.soak(ci=True)
 def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_search):
     review = reviewed("renewed-2node", "leader-hangs", OUTAGE)
     decision = decide(review, priced[1], replace(DEFAULTS, targets=Targets(p99_ms=1)))
-    assert "third node is needed for: RTO." in conclusion(review, priced[1], decision)[-2].en
     table = change_table.changes(review, decision)
-    assert str(table.rows[0].cells[0]) == "2 servers"
+    assert needed_for(table, "Third node") == "RTO"
     assert "RTO 5 s and RPO 0 s" in table.notes[0].en
 
 
@@ -84,19 +85,7 @@ def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_sea
 def test_unmeasured_change_is_not_called_unnecessary(priced, no_search):
     review = summarise(PLAN, [run for run in completed(PLAN) if run.name != "renewed-2node"])
     decision = decide(review, priced[1], DEFAULTS)
-    assert str(change_table.changes(review, decision).rows[0].cells[3]) == "undetermined"
-    assert not any("third node" in each.en for each in conclusion(review, priced[1], decision))
-
-
-@pytest.mark.soak(ci=True)
-def test_third_node_that_halves_the_downtime_does_not_buy_little(priced, no_search):
-    review, estimates, _ = priced
-    worse = replace(estimates[PAIR], downtime_s=2 * estimates[DESIGN].downtime_s)
-    estimates = estimates | {PAIR: worse}
-    decision = decide(
-        review, estimates, replace(DEFAULTS, targets=Targets(availability_percent=99))
-    )
-    assert conclusion(review, estimates, decision)[-2].en.startswith("No attainable target needs")
+    assert needed_for(change_table.changes(review, decision), "Third node") == "undetermined"
 
 
 @pytest.mark.soak(ci=True)
@@ -105,13 +94,13 @@ def test_third_node_that_halves_the_downtime_does_not_buy_little(priced, no_sear
 )
 def test_target_beyond_the_design_makes_no_change_needless(priced, no_search, percent, needed):
     decision = decide(*priced[:2], replace(DEFAULTS, targets=Targets(availability_percent=percent)))
-    assert str(change_table.changes(priced[0], decision).rows[3].cells[3]) == needed
+    assert needed_for(change_table.changes(priced[0], decision), "Automatic failover") == needed
 
 
 @pytest.mark.soak(ci=True)
 def test_end_of_the_search_for_a_break_even_is_shown_exactly(priced, no_search):
-    row = change_table.changes(priced[0], decide(*priced[:2], DEFAULTS)).rows[3]
-    assert str(row.cells[4]) == "over 8 h for the operator"
+    row = change_table.break_evens(decide(*priced[:2], DEFAULTS))[0].rows[3]
+    assert str(row.cells[-1]) == "over 8 h for the operator"
 
 
 @pytest.mark.soak(ci=True)
@@ -123,7 +112,8 @@ def test_decision_warns_of_an_unusable_estimate(priced):
 
 
 @pytest.mark.soak(ci=True)
-def test_new_estimate_at_each_break_even_just_meets_the_target(priced):
+def test_new_estimate_at_each_break_even_just_meets_the_target(priced, monkeypatch):
+    monkeypatch.setattr("loadtest.review.decision.rank_purchases", lambda *_: priced[2].purchases)
     decision = decide(*priced[:2], replace(DEFAULTS, targets=Targets(availability_percent=99.9993)))
     subjects = {each.name: each for each in measurements(priced[0])}
     for change in decision.changes:
@@ -150,8 +140,8 @@ def test_variant_inherits_only_the_scenarios_that_it_never_runs(priced):
     assert failures["leader"] is review.systems["renewed-2node"].failures["leader"]
     assert "leader-during-standby-outage" not in failures
     table = overview.designs(*priced)
-    assert table.heads[1].en == PAIR
-    assert table.rows[1].cells[1].source == "leader.renewed-2node"
+    assert table.heads[2].en == PAIR
+    assert table.rows[1].cells[2].source == "leader.renewed-2node"
 
 
 @pytest.mark.soak(ci=True)
@@ -168,7 +158,7 @@ def test_no_cell_has_two_figures(priced):
     shown += tables.variants(review) + tables.alternatives(review, estimates)
     for cell in (cell for table in shown for row in table.rows for cell in row.cells):
         assert len(re.findall(r"\d[\d,./–]*(?: of \d+)?", str(cell))) <= 1, cell
-    assert markdown.first_page(*priced).count("### The price of each change") == 1
+    assert markdown.first_page(*priced).count("### What to buy first") == 1
 
 
 @pytest.mark.soak(ci=True)
@@ -179,7 +169,7 @@ def test_terminal_starts_with_the_conclusion_and_cuts_no_price(priced, capsys, m
     monkeypatch.setenv("COLUMNS", "80")
     terminal.show(review, estimates, dataclasses.replace(decision, designs=designs), verbose=False)
     output = capsys.readouterr().out
-    assert output.startswith("No design meets every target.")
+    assert output.startswith("No design meets every target:")
     assert output.count("¥56,800,000") == 4
     assert max(map(len, output.partition("Measured")[0].splitlines())) <= 80
 

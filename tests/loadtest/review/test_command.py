@@ -88,18 +88,22 @@ def test_review_page_states_the_yearly_downtime_that_no_topology_prevents(page):
     assert page.read_text().count("No design avoids 3 min of") == 1  # 0.1 faults of 30 min
 
 
-def test_review_page_starts_with_the_test_conditions_and_lists_the_design_first(page):
+def test_review_page_states_the_assumption_about_network_faults_once(page):
+    assert page.read_text().count("assumed not to fail over after a network fault") == 1
+
+
+def test_review_page_starts_with_the_test_conditions_and_lists_the_old_system_first(page):
     top, _, table = page.read_text().partition('<table class="matrix">')
     assert "Measured 2026-05-29, Kessai 1.2.3, 0 ms round trip between the sites, 2 runs" in top
     heads, first_row = table.split("</tr>")[:2]
-    assert heads.index("chosen") < heads.index("legacy-2node")
-    assert re.findall(r'href="#evidence\.(.)', first_row) == ["%", "%", "l"]
+    assert heads.index("chosen") > heads.index("legacy-2node")
+    assert re.findall(r'href="#evidence\.(.)', first_row) == ["l", "%", "%"]
 
 
 def test_review_page_does_not_sum_losses_across_failures(page):
     """A design review shows the worst data loss of any one failure, not a total."""
     row = re.search(r"(?s)lost, one failure.*?</tr>", page.read_text())[0]
-    assert re.findall(r'<b><span lang="en">(.*?)<', row) == ["none", "none", "the last 5 s"]
+    assert re.findall(r'<b><span lang="en">(.*?)<', row) == ["the last 5 s", "none", "none"]
 
 
 @pytest.mark.soak(ci=True)
@@ -148,7 +152,7 @@ def test_incomplete_review_on_a_busy_machine_has_one_banner_and_one_remedy(tmp_p
     assert re.findall(r'class="(verdict|warning)', top) == ["verdict"]
     assert (top.count("new directory"), top.count("to resume")) == (1, 0)
     assert re.findall(r"\b1 of (?:the )?(\d+)", top) == ["1", "1"]
-    assert "Not measured: 1." in top
+    assert "(not measured: 1)" in top
 
 
 def test_mistyped_node_count_can_be_replaced_in_a_stored_review(small):
@@ -294,12 +298,17 @@ def test_review_page_is_accessible_and_has_no_broken_links(page):
 @pytest.mark.soak
 @pytest.mark.parametrize(
     "arguments",
-    ["--no-run", "--published --rtt-ms=14", "--published --rtt-ms=14 renewed-5node"],
+    ["--no-run", "--published --rtt-ms=14", "--published --rtt-ms=14 OWN"],
 )
 def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, arguments):
     if arguments == "--no-run":
         plan = plan_of(nodes=(2, 3, 5), repeat=3)
         stored(tmp_path, plan, completed(plan))
+    own_designs = (
+        shutil.copy(FOLDER / f"{name}.toml", tmp_path / f"our-own-{name}.toml")
+        for name in ("legacy-2node", "one-site-3node", "renewed-3node")
+    )
+    arguments = arguments.replace("OWN", " ".join(map(str, own_designs)))
     costs = "[business]\ndowntime_per_hour = 500_000_000\nlost_payment = 10_000"
     (own := tmp_path / "own.toml").write_text(TARGETS_AND_PRICES + costs)
     assert review(tmp_path, *arguments.split(), "--assumptions", str(own)).exit_code == 0
@@ -308,6 +317,9 @@ def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, arguments):
             tab = chromium.new_page()
             tab.goto(f"{(tmp_path / 'review.html').as_uri()}#lang={language}")
             assert_accessible(tab)
+            tab.set_viewport_size({"width": 1200, "height": 800})
+            for table in tab.locator("#decision .wide").all():
+                assert table.evaluate("each => each.scrollWidth <= each.clientWidth")
             tab.set_viewport_size({"width": 390, "height": 800})
             assert tab.evaluate("document.documentElement.scrollWidth") <= 390
             tab.emulate_media(media="print")

@@ -47,6 +47,9 @@ ESTIMATE = SimpleNamespace(
     lost_payments=0,
     sensitivity=[],
     variations=[],
+    reversals=[],
+    reduced_service_s=0,
+    weighted_reduced_service_s=0,
 )
 
 
@@ -73,7 +76,7 @@ def with_result(scenario, impact, name=DESIGN):
 
 def cells(key, *arguments, **keywords):
     """Return a row of the table of designs, in which the design is first and the old one last."""
-    rows = overview.designs(*decided(*arguments, **keywords)).rows
+    rows = overview.designs(*decided(*arguments, **keywords)).select(1, 2, 0).rows
     return next(list(map(str, r.cells)) for r in rows if r.title == words.text(f"row_{key}"))
 
 
@@ -205,8 +208,8 @@ def test_page_says_that_capacity_was_not_assessed_unless_it_was():
     peak = Targets(peak_per_s=1)
     assert statuses(plan=without, targets=peak) == {"capacity": "not_measured"}
     assert "--scenario capacity" in notes(plan=without, targets=peak)
-    assert "not assessed" in conclusion(*decided())[-1].en
-    assert "not assessed" not in conclusion(*decided(targets=peak))[-1].en
+    assert "peak capacity" in conclusion(*decided())[-1].en
+    assert "peak capacity" not in conclusion(*decided(targets=peak))[-1].en
 
 
 def test_figures_for_two_failures_name_the_pairs_that_were_measured():
@@ -242,7 +245,7 @@ def test_own_and_estimated_figures_are_marked_among_published_ones():
     assert "round trip" not in measured
     assert "for a round trip of 0 ms" in estimated
     decision = decide(review, estimates, replace(DEFAULTS, targets=TARGETS))
-    shown = {str(row.cells[0]) for row in overview.designs(review, estimates, decision).rows}
+    shown = {str(row.cells[1]) for row in overview.designs(review, estimates, decision).rows}
     assert {"0.1 s† (met)", "40 ms‡ (met)", "until repair (missed)"} <= shown
     assert ["rate = 150" in each.en for each in words.warnings(review)] == [True, False]
 
@@ -277,16 +280,16 @@ def test_conclusion_names_the_cheapest_design_that_meets_every_target():
     targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
     busy = [replace(run, busy_share=0.9) for run in completed(PLAN)]
     review, estimates, decision = decided(busy, targets=targets, prices=PRICES)
-    first, second, _ = conclusion(review, estimates, decision)
-    assert first.en == "Every target is met by renewed-2node, renewed-3node."
-    assert second.en.startswith("The cheapest of these is renewed-2node, at ¥24,411 a year.")
+    assert conclusion(review, estimates, decision)[0].en == (
+        "For your targets, choose the design with 2 + 2 servers: it costs ¥24,411 a year."
+    )
     assert (tone(review, decision), tone(*decided()[::2])) == ("pass", "fail")
 
 
 def test_conclusion_names_every_design_of_the_lowest_cost():
     targets = replace(TARGETS, overlapping_failures=False)
-    second = conclusion(*decided(targets=targets, prices=replace(PRICES, server=0)))[1]
-    assert second.en.startswith("The cheapest are renewed-2node, renewed-3node, each at ¥20,411")
+    first = conclusion(*decided(targets=targets, prices=replace(PRICES, server=0)))[0]
+    assert "2 + 2 servers or the design with 3 + 3 servers: it costs ¥20,411" in first.en
 
 
 @pytest.mark.parametrize(("p99_ms", "is_named"), [(200, True), (1, False)])
@@ -296,18 +299,17 @@ def test_conclusion_names_the_setting_if_only_overlapping_failures_miss(p99_ms, 
         assert ("overlapping_failures = false" in each) is is_named
 
 
-def test_conclusion_says_which_targets_a_cheaper_design_misses():
+def test_conclusion_passes_over_a_cheaper_design_that_misses_a_target():
     targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
     runs = with_result("leader", OUTAGE, "renewed-2node")
     sentences = [e.en for e in conclusion(*decided(runs, targets=targets, prices=PRICES))]
-    assert sentences[0] == "Every target is met by renewed-3node."
-    assert "legacy-2node misses: RTO, RPO. renewed-2node misses: RTO." in sentences[1]
+    assert "choose the design with 3 + 3 servers:" in sentences[0]
 
 
 @pytest.mark.parametrize("applies", [True, False])
 def test_conclusion_says_if_the_targets_leave_out_overlapping_failures(applies):
     sentences = conclusion(*decided(targets=replace(TARGETS, overlapping_failures=applies)))
-    assert (words.text("single_failures_only").en in sentences[-1].en) != applies
+    assert (words.text("two_failures").en in sentences[-1].en) != applies
 
 
 def test_loss_of_a_forced_failover_stands_beside_the_outcome_of_waiting():
@@ -323,19 +325,26 @@ def test_loss_is_undetermined_if_no_failover_was_forced():
     assert cells("rpo", with_result("site", OUTAGE), targets=Targets())[0] == "loss unknown"
 
 
-def test_conclusion_without_targets_compares_the_design_with_the_first_column():
-    first, second, _ = conclusion(*decided(targets=Targets()))
-    assert first.en.startswith("renewed-3node recovers from 17 of 19")
-    assert "legacy-2node recovers from 10 of 19" in second.en
+def test_conclusion_without_targets_counts_the_tolerated_failures():
+    first = conclusion(*decided(targets=Targets()))[0]
+    assert first.en.startswith("The design with 3 + 3 servers recovers from 17 of 19")
 
 
-def test_conclusion_separates_the_designs_own_weakness_from_that_of_all():
-    assert conclusion(*decided(with_result("leader", OUTAGE)))[-1].en == (
-        "renewed-3node does not tolerate the scenario “Leader fails”. "
-        "No design tolerates the scenarios “Active site is lost during a standby outage”, "
-        "“Active site is lost after the witness”. "
-        "Peak capacity was not assessed; failures ran at 50 requests/s."
-    )
+@pytest.mark.parametrize(("p99_ms", "is_chosen"), [(50, True), (45, False)])
+def test_target_that_the_runs_straddle_excludes_no_design(p99_ms, is_chosen):
+    latencies = (SteadyState(dataclasses.replace(LATENCY, p99_ms=each)) for each in (47, 67))
+    arguments = decided(with_results("steady", *latencies), targets=Targets(p99_ms=p99_ms))
+    assert (DESIGN in arguments[2].chosen) == is_chosen
+    assert ("p99" in conclusion(*arguments)[-1].en) == is_chosen
+
+
+def test_straddled_target_does_not_hide_an_unmeasured_failure():
+    runs = with_results("site", *(replace(IMPACT, downtime_ms=each) for each in (900, 1020)))
+    targets = Targets(rto_s=1, overlapping_failures=False)
+    assert DESIGN in decided(runs, targets=targets)[2].chosen
+    for run in runs:
+        run.observations.pop("leader", None)
+    assert decided(runs, targets=targets)[2].chosen == ()
 
 
 def test_cost_uses_a_topologys_own_prices_and_names_what_has_none():
@@ -360,6 +369,7 @@ def test_file_gives_targets_and_prices_with_their_units(tmp_path):
     ("text", "cause"),
     [
         ("[targets]\navailability_percent = 0.9999", "at least 50"),
+        ("[reduced_service]\nshare = 40", "at most 1"),
         ("[targets]\nrto = 5", "rto_s"),
         ("[prices]\nserver = 1.200", "whole number"),
         ('[prices]\nserver = "$5"', "prices.server"),

@@ -142,12 +142,18 @@ def test_recommendation_depends_on_the_operator_if_the_rto_does(edited, decided,
 
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("old_system", "mark"), [("ours", "‡"), ("legacy-2node", "")])
-def test_gain_against_an_estimate_is_marked_as_one(edited, decided, old_system, mark):
+def test_present_system_is_first_and_an_estimate_is_marked_in_its_heading(
+    edited, decided, old_system, mark
+):
     business = Business(downtime_per_hour=1, old_system=old_system)
     arguments = decided(edited("renewed-3node", manual), prices=PRICES, business=business)
     designs, changes = overview.list_tables(*arguments)
-    assert designs.rows[-1].cells[0].mark == mark
-    assert [row.cells[3].mark for row in changes.rows] == [""] * 4 + [mark] * 2
+    assert designs.heads[0].en == old_system
+    assert ("legacy-2node" in [head.en for head in designs.heads]) == (old_system != "ours")
+    assert "legacy-2node" in arguments[2].designs
+    assert [name for name, texts in designs.captions.items() if "‡" in str(texts)] == ["ours"]
+    assert "‡" not in str([designs.rows, changes.rows])
+    assert overview.designs(*arguments).rows[-1].cells[1].mark == mark  # for the spreadsheet
 
 
 def test_published_size_keeps_the_designs_prices_when_it_is_named(decided):

@@ -149,7 +149,6 @@ def test_failure_is_not_tolerated_if_one_run_is_beyond_a_limit(beyond):
     [
         ("legacy-2node", "only 10 s for the operator"),
         ("legacy-2node", "lag by up to 5 s"),
-        ("legacy-2node", "no failover after a network fault"),
         ("renewed-3node", "in 1 of 1 runs of renewed-3node"),
         ("postgres-two-sites", "no failover was forced"),
     ],

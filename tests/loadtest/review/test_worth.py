@@ -70,7 +70,8 @@ def test_standby_bears_the_better_link_and_the_larger_sites(decided):
     review, _, decision = decided(prices=PRICES, topology=old)
     assert decision.changes[2].cost.yearly_yen == 1_000_000 + 2 * 4_000_000 + 400_000
     assert decision.remainder.cost.yearly_yen == 0
-    assert "site upgrade, link upgrade" in change_table.changes(review, decision).rows[2].label
+    rows = change_table.changes(review, decision).rows
+    assert "Identical standby; 1 server, site upgrade, link upgrade" in [row.label for row in rows]
 
 
 def test_net_gain_and_its_range_agree_with_a_calculation_by_hand(review, monkeypatch):
@@ -78,6 +79,7 @@ def test_net_gain_and_its_range_agree_with_a_calculation_by_hand(review, monkeyp
     monkeypatch.setattr("loadtest.review.changes._break_even", lambda *_: None)
     outages = {"site": {"per_year": 0.1, "duration_s": 36_000, "measured": "a log"}}
     assumed = load_assumptions().with_tables(NO_EVENTS | outages)
+    assumed = replace(assumed, topology={OLD: {"prices": {"witness": 0}}})
     assumed = replace(assumed, prices=PRICES, business=Business(downtime_per_hour=100_000_000))
     decision = decide(review, modelled.estimates(review, assumed), assumed)
 
@@ -118,8 +120,9 @@ def test_item_without_a_price_leaves_the_net_gain_open(decided):
 )
 def test_difference_from_an_unknown_price_is_not_a_lower_bound(decided, tables):
     review, _, decision = decided(**tables)
-    *_, remainder, total = change_table.changes(review, decision).rows
-    assert "¥" not in f"{remainder.cells[0]} {total.cells[0]}"
+    *_, total = change_table.changes(review, decision).rows
+    assert "¥" not in str(total.cells[0])
+    assert decision.remainder.cost.yearly_yen is None
 
 
 @pytest.mark.parametrize(
@@ -137,7 +140,7 @@ def test_page_shows_the_costs_of_an_outage_and_that_a_missing_one_is_zero(decide
 
 @pytest.mark.parametrize(
     ("per_hour", "is_old_best", "holds"),
-    [(1, True, True), (20_000_000, True, False), (10**12, False, True)],
+    [(1, True, True), (2_500_000, True, False), (10**12, False, True)],
 )
 def test_recommendation_says_whether_it_holds_across_the_range(
     decided, per_hour, is_old_best, holds
@@ -146,8 +149,8 @@ def test_recommendation_says_whether_it_holds_across_the_range(
     found = arguments[2].recommendation
     assert (found.designs == (OLD,), found.holds) == (is_old_best, holds)
     said = " ".join(each.en for each in conclusion(*arguments))
-    assert ("recommendation holds" in said, "recommendation changes" in said) == (holds, not holds)
-    assert "matters most is “site" in said  # software faults stop both systems alike
+    assert ("any one assumption" in said, "is doubled, choose" in said) == (holds, not holds)
+    assert "of site outage" in said  # software faults stop both systems alike
 
 
 def test_availability_target_within_the_range_does_not_hold(decided):
@@ -160,8 +163,8 @@ def test_availability_target_within_the_range_does_not_hold(decided):
 
 def test_unattainable_target_leaves_no_recommendation_that_could_hold(decided):
     said = " ".join(each.en for each in conclusion(*decided(targets=Targets(rto_s=0))))
-    assert "lets no design meet every target" in said
-    assert "recommendation" not in said
+    assert "No design meets every target" in said
+    assert "holds" not in said
 
 
 def test_peak_that_no_run_assessed_leaves_the_choice_to_the_other_targets(monkeypatch):
@@ -172,13 +175,13 @@ def test_peak_that_no_run_assessed_leaves_the_choice_to_the_other_targets(monkey
 
     def choose(**targets):
         decision = decide(review, estimates, replace(FEW_EVENTS, targets=Targets(**targets)))
-        return decision.recommendation.designs, conclusion(review, estimates, decision)[0].en
+        return decision.recommendation.designs, conclusion(review, estimates, decision)
 
     others = {"rto_s": 60, "overlapping_failures": False}
     designs, said = choose(peak_per_s=1, **others)
     assert designs == choose(**others)[0] != ()
-    assert said.startswith("Peak capacity is undetermined. The other targets are met by")
-    assert choose(peak_per_s=1)[1] == "No design has been shown to meet every target."
+    assert "peak capacity" in said[-1].en
+    assert choose(peak_per_s=1)[1][0].en == "No design has been shown to meet every target."
 
 
 def test_gains_are_counted_from_the_named_old_system(decided):
@@ -204,8 +207,11 @@ def test_currency_is_a_code_or_a_symbol(tmp_path):
 def test_yearly_figures_have_two_digits_and_a_range():
     downtime_s = Range(195.6, 105.6, 375.6)
     assert duration_cell(downtime_s).describe(ENGLISH) == "3.3 min (110 s to 6.3 min)"
-    assert availability_cell(downtime_s, None).describe(ENGLISH) == "99.9993% (99.998% to 99.9996%)"
+    assert (
+        availability_cell(downtime_s, None).describe(ENGLISH) == "99.99938% (99.9988% to 99.99966%)"
+    )
     assert str(availability_cell(Range(*[YEAR_S * 0.000_149] * 3), 99.985)) == "99.985%"
+    assert str(availability_cell(Range(*[57 * 60] * 3), None)) == "99.989%"
     cell = money_cell(Range(437e6, -1234, 1.26e9), "JPY")
     assert (cell.value.ja, cell.detail.en) == ("¥4.4億", "\u2212¥1,200 to ¥1.3B")
 

@@ -1,0 +1,145 @@
+"""What to buy first, the price of reduced service, and an assumption that is a yes or no."""
+
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from deploy.topology import find
+from deploy.topology.derived import resized
+from loadtest.availability.assumptions import Business, Prices, Targets, load_assumptions
+from loadtest.availability.estimate import Model
+from loadtest.review import change_table, modelled
+from loadtest.review.conclusion import conclusion
+from loadtest.review.costs import count_items
+from loadtest.review.decision import decide
+from loadtest.review.purchases import Design, Renewal
+from loadtest.review.summary import summarise
+from tests.loadtest.review.results import NO_EVENTS, PRICES, completed, plan_of
+
+pytestmark = pytest.mark.soak(ci=True)
+
+OLD = "legacy-2node"
+NEW = "renewed-3node"
+CHANGES = ("third_node", "second_switch", "synchronous_standby", "automatic_failover")
+QUIET = replace(load_assumptions().with_tables(NO_EVENTS), prices=PRICES)
+PRICE_LISTS = st.fixed_dictionaries(dict.fromkeys(PRICES.by_item(), st.integers(0, 10**7)))
+
+
+@st.composite
+def centres(draw):
+    rates = {kind: {"per_year": draw(st.floats(0.01, 0.5))} for kind in ("node", "switch", "site")}
+    business = Business("JPY", draw(st.integers(0, 10**9)), draw(st.integers(0, 10**5)))
+    return replace(QUIET.with_tables(rates), prices=Prices(**draw(PRICE_LISTS)), business=business)
+
+
+def yearly_total(topology, assumed):
+    found = Design(topology, assumed, {}).solve()
+    hours = (found.downtime_s + found.reduced_service_s * 6 / 7) / 3600
+    price = sum(n * getattr(assumed.prices, item) for item, n in count_items(topology).items())
+    lost = found.lost_payments * assumed.business.lost_payment
+    return price + hours * assumed.business.downtime_per_hour + lost
+
+
+@pytest.mark.parametrize("name", [OLD, "one-site-3node", "renewed-3node-async", "postgres-3node"])
+@patch.object(Model, "vary", lambda *_: [])  # ranges take most of the time
+@settings(derandomize=True, deadline=None, max_examples=4)
+@given(assumed=centres(), old_prices=PRICE_LISTS)
+def test_purchases_add_up_to_the_whole_renewal(name, assumed, old_prices):
+    before = assumed.with_tables({"prices": old_prices, "node": {"per_year": 0.6}})
+    rows = Renewal(Design(find(name), before, {}), Design(find(NEW), assumed, {}), CHANGES).rank()
+    gain = yearly_total(find(name), before) - yearly_total(find(NEW), assumed)
+    assert sum(row.net_gain.value for row in rows.values()) == pytest.approx(gain, abs=0.01)
+
+
+@patch.object(Model, "vary", lambda *_: [])  # ranges take most of the time
+@settings(derandomize=True, deadline=None, max_examples=10)
+@given(centres())
+def test_first_row_is_the_best_single_purchase(assumed):
+    old = find(OLD)
+    active, standby = old.sites
+    twin = replace(resized("", old, 2)[1].sites[1], batch_every_ms=0, services=())
+    singles = {
+        "third_node": (resized("", old, 3)[1].sites[0], standby),
+        "second_switch": (replace(active, switches=2), replace(standby, switches=2)),
+        "synchronous_standby": (active, twin),
+    }
+    today = yearly_total(old, assumed)
+    gains = {k: today - yearly_total(replace(old, sites=v), assumed) for k, v in singles.items()}
+    rows = Renewal(Design(old, assumed, {}), Design(find(NEW), assumed, {}), CHANGES).rank()
+    first = next(iter(rows))
+    assert [gains[first], rows[first].net_gain.value] == pytest.approx([max(gains.values())] * 2)
+    assert rows.keys() == set(CHANGES)
+
+
+def decided(tables, topologies=(), **settings):
+    plan = plan_of(*topologies)
+    review = summarise(plan, completed(plan))
+    business = Business(downtime_per_hour=10_000_000)
+    assumed = replace(QUIET.with_tables(tables), business=business, **settings)
+    estimates = modelled.estimates(review, assumed)
+    return review, estimates, decide(review, estimates, assumed)
+
+
+@pytest.mark.parametrize(("given_share", "share"), [(None, 6 / 7), (0.25, 0.25), (0, 0)])
+def test_price_of_reduced_service_agrees_with_a_calculation_by_hand(given_share, share):
+    outages = {"per_year": 0.1, "duration_s": 4 * 3600}
+    decision = decided({"site": outages, "reduced_service": {"share": given_share}})[2]
+    # The operator (half an hour) beats the repair (4 hours) in 8 of 9 outages. The repair then
+    # takes another 4 hours on average, because its time is exponential.
+    cost = 0.1 * 8 / 9 * 4 * share * 10_000_000
+    assert decision.designs[OLD].reduced_service_cost.value == pytest.approx(cost, rel=0.001)
+    assert decision.designs[NEW].reduced_service_cost.value == 0
+    standby = decision.purchases["synchronous_standby"]
+    assert standby.net_gain.value == pytest.approx(cost - standby.cost.yearly_yen, abs=5000)
+
+
+@pytest.mark.parametrize("targets", [Targets(), Targets(rto_s=60, overlapping_failures=False)])
+@pytest.mark.parametrize(("per_year", "is_reversed"), [(0.2, True), (2, False)])
+def test_conclusion_says_if_a_yes_or_no_reverses_it(targets, per_year, is_reversed):
+    tables = {"switch": {"per_year": per_year}, "reduced_service": {"share": 0}}
+    arguments = decided(tables, targets=targets)
+    worth = arguments[2].designs[NEW].worth
+    # With a failover, the outage ends with the operator or the repair, whichever comes first.
+    assert worth.saved_downtime_s.low == pytest.approx(per_year / (1 / 1800 + 1 / 14_400), rel=0.02)
+    _, condition, _ = conclusion(*arguments)
+    assert condition.en.startswith("If operators fail over") == is_reversed
+    assert ("net loss" in condition.en) == is_reversed
+
+
+@pytest.mark.parametrize(("per_year", "is_named"), [(0.001, True), (1, False)])
+def test_table_says_which_target_needs_a_change_that_does_not_pay(per_year, is_named):
+    review, _, decision = decided({"site": {"per_year": per_year}})
+    note = change_table.changes(review, decision).notes[0].en
+    assert ("standby” does not pay for itself, but is needed for RTO, RPO" in note) == is_named
+
+
+def test_review_without_an_old_system_starts_from_the_design_without_its_changes():
+    decision = decided({"site": {"per_year": 0.1}}, [NEW])[2]
+    costs = [change.cost.yearly_yen for change in decision.changes]
+    assert costs == [2 * PRICES.server, 2 * PRICES.switch, PRICES.server, PRICES.witness]
+    assert (decision.purchases.keys(), decision.remainder) == (set(CHANGES), None)
+
+
+@pytest.mark.parametrize(("is_wanted", "position"), [(True, 1), (False, 3)])
+def test_change_that_the_choice_lacks_comes_last_unless_it_is_the_best_one(is_wanted, position):
+    assumed = replace(
+        QUIET.with_tables({"switch": {"per_year": 1}}), business=Business("JPY", 10**7)
+    )
+    renewal = Renewal(Design(find(OLD), assumed, {}), Design(find(NEW), assumed, {}), CHANGES)
+    order = list(renewal.rank(() if is_wanted else ("third_node", "second_switch")))
+    assert (order[0], order[position]) == ("second_switch", "third_node")
+
+
+def test_table_names_a_change_that_the_choice_lacks():
+    review, _, decision = decided({"site": {"per_year": 1}})
+    assert "chosen design: Third node." in change_table.changes(review, decision).notes[0].en
+
+
+@pytest.mark.parametrize(("per_year", "pays"), [(0.02, True), (0.001, False)])
+def test_conclusion_names_a_change_that_pays_although_no_design_does(per_year, pays):
+    first = conclusion(*decided({"switch": {"per_year": per_year}}))[0].en
+    assert first.startswith("Keep the present system")
+    assert ("buy “Second switch”: it costs ¥200,000" in first) == pays
