@@ -35,6 +35,7 @@ ALLOWED = {
     # These are about another release's checkout.
     "deploy/hosts/package.py": "./kessai --help",
     "loadtest/bench/clusters.py": r"\./kessai --help|\.venv/bin/python",
+    "loadtest/bench/system.py": r"\.venv/bin/python",
     # Hidden --write options, which update a checkout.
     "deploy/cli/console.py": "^Update ",
     "loadtest/cli/compare.py": "^Update ",
