@@ -69,12 +69,12 @@ _PAYMENT_STATUS: Final = f"{OWN_STATUS}|({_LATER_STAGE}){_STATUS}"
 _YES: Final = "1|true|yes|y|はい|あり|有"
 _NO: Final = r"[¥\\]?0+(\.0+)?円?|false|no?|none|null|n/a|-|いいえ|なし|無|通常|正常|"
 _SETTLED: Final = "settled|cleared|captured|(売上)?確定"
-_SUCCESS_WORDS: Final = (
+SUCCESS_WORDS: Final = (
     f"{_SETTLED}|ok|approved|accepted|authori[sz]ed|success(ful)?|succeeded|completed?|done|paid"
     "|funded|posted|processed|normal|valid|成功|正常(終了)?|成立|(取引|決済)?完了"
     "|売上|有効|承認|(承認|処理|精算|入金)?済み?|[○〇]"
 )
-_SUCCESS: Final = f"0+|{_SUCCESS_WORDS}"
+_SUCCESS: Final = f"0+|{SUCCESS_WORDS}"
 _FAILURE: Final = (
     "ng|declined|denied|rejected|refused|failed|failure|error|timeout"
     "|否認|拒否|[非不未]承認|(決済)?失敗|不成立|エラー|異常(終了)?|タイムアウト|無効"
@@ -91,7 +91,8 @@ _UNDOING: Final = "|".join(
 _RESULT: Final = Meaning(
     name="a result",
     headings=_PAYMENT_STATUS,
-    markers=_SUCCESS_WORDS,
+    # A webhook or a receipt can be `ok` or `done` too, so such words mark no result.
+    markers="approved|承認(済み?)?|settled|paid|売上確定|(取引|決済)完了",
     adverse=_FAILURE,
     harmless=f"{_SUCCESS}|{_UNDOING}|",
     column="response_code",

@@ -17,6 +17,7 @@ from deploy.inputs.tables.meanings import (
     BARE_STATE,
     NOTHING,
     OWN_STATUS,
+    SUCCESS_WORDS,
     WORDS,
     Meaning,
     mentions_failure,
@@ -104,18 +105,18 @@ class ValueTally:
         """Return the cells that are in doubt under a meaning, and whether they contradict."""
         if meaning.is_explained_by_refund and not +self._refunds_due:
             return [], False
+        is_named = meaning in self.named
+        is_marked = any(_matches(meaning.markers, value) for value, _ in self.counts)
         if meaning.is_result and (failed := self._find_failures(meaning)):
-            return failed, True
+            return failed, is_named or is_marked or self._is_own_status()
         if meaning.is_direction and (reversed_sales := self._find_reversed_sales()):
             return reversed_sales, True
         cells = [e for e in self.counts if e[1].is_approved]
         if meaning.is_about_sales:
             cells = [e for e in cells if e[1].is_sale]
-        is_named = meaning in self.named
         if not is_named:
             cells = [e for e in cells if _is_word(e[0])]
         adverse = [e for e in cells if _matches(meaning.adverse, e[0])]
-        is_marked = any(_matches(meaning.markers, value) for value, _ in self.counts)
         is_all_units = meaning.is_unit and self._count(adverse) == self._rows
         if not (is_named or is_marked or is_all_units):
             # Values such as `1` and `USD` say nothing without their heading.
@@ -137,20 +138,22 @@ class ValueTally:
                 return varying, True
         return (unknown if is_named else []), False
 
-    def _find_failures(self, meaning: Meaning) -> list[Cell]:
-        """Return the cells that mark an approved row as failed.
+    def _is_own_status(self) -> bool:
+        if self.name != BARE_STATE:
+            return bool(re.fullmatch(OWN_STATUS, self.name))
+        known = (e for e in self.counts if _matches(SUCCESS_WORDS, e[0]) or mentions_failure(e[0]))
+        return 2 * self._count(known) >= self._filled
 
-        No list has every word for a failure, so the column's other cells are the evidence. Beside a
-        success, the payment's own status must not say anything unknown, and any other column must
-        not mention a failure. Beside values such as `JP` or `sent`, it is about something else.
+    def _find_failures(self, meaning: Meaning) -> list[Cell]:
+        """Return the cells of approved rows that report a failure, if only of a receipt.
+
+        No list has every word for one, so beside a success, the payment's own status must not say
+        anything unknown.
         """
         cells = [cell for cell in self.counts if cell[0] and cell[1].is_approved]
-        successes = [cell for cell in self.counts if _matches(meaning.markers, cell[0])]
         failures = [cell for cell in cells if mentions_failure(cell[0])]
-        is_own_status = bool(re.fullmatch(OWN_STATUS, self.name)) or (
-            self.name == BARE_STATE and 2 * self._count(successes) >= self._filled
-        )
-        if is_own_status and any(kind.is_sale for _, kind in successes):
+        has_success = any(kind.is_sale and _matches(SUCCESS_WORDS, value) for value, kind in cells)
+        if has_success and self._is_own_status():
             failures += [
                 (value, kind)
                 for value, kind in cells
@@ -160,13 +163,7 @@ class ValueTally:
                 and not mentions_undoing(value)
                 and (value, kind) not in failures
             ]
-        if successes or meaning in self.named:
-            return failures
-        bare = [cell for cell in self.counts if _matches(meaning.adverse, cell[0])]
-        if self._count(bare) < self._filled:
-            return []
-        # Such a word beside a reversal or refund is usually the reason for it.
-        return [cell for cell in failures if not cell[1].is_credit]
+        return failures
 
     def _find_reversed_sales(self) -> list[Cell]:
         """Return the sales that have the refunds' side of a column such as `Debit/Credit`.

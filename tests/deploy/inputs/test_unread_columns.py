@@ -129,8 +129,8 @@ def test_rival_that_disagrees_is_reported_until_a_rule_chooses(replay):
         ("LastPaymentStatus", "OK|OK|OK|OK", "OK|ERR|OK|OK"),
         ("Settlement Status", "settled|pending|settled|", "settled|settlement_declined|settled|"),
         ("State", "CA|OK|NY|CA", "COMPLETED|REVERTED|COMPLETED|COMPLETED"),
-        ("any", "JP|NG|US|JP", "COMPLETED|Declined by issuer|COMPLETED|COMPLETED"),
-        ("any", "sent|failed|sent|", "|DECLINED||"),
+        ("any", "JP|NG|US|JP", "SETTLED|Declined by issuer|SETTLED|SETTLED"),
+        ("State", "CA|NG|NY|", "|DECLINED||"),
         ("approved", "t|t|t|t", "t|f|t|t"),
         ("売上金額", "1091|4910|891|182", "1200|54000|980|200"),
         ("any", "+|+|+|-", "+|-|+|-"),
@@ -233,3 +233,23 @@ def test_doubts_do_not_depend_on_the_size_of_a_batch(daily, monkeypatch, seed):
     monkeypatch.setattr(column_batch, "_BATCH_CELLS", rng.randrange(1, 100))
     assert whole.doubts
     assert daily("status,voided,memo,決済金額", cells, rows=rows) == whole
+
+
+@pytest.mark.parametrize(
+    ("heading", "cells"),
+    [
+        ("Webhook Status", "success|failed"),
+        ("Webhook", "|failed"),
+        ("Receipt", "done|print_error"),
+        ("Address Check", "ok|rejected"),
+        ("DCC Offer", "accepted|declined"),
+        ("レシート印字", "完了|印字エラー"),
+    ],
+)
+def test_failure_stops_a_table_only_as_the_payments_own(replay, daily, heading, cells):
+    for rules in ([], [f"watch={heading}"]):
+        amounts, (warning,) = replay(heading, cells, *rules)
+        assert (amounts, heading in warning) == (["100", "200"], True)
+        summary = daily(heading, f"{cells}||", *rules)
+        assert (summary.unread, list(summary.doubts)) == ([], [heading])
+    assert daily("Status", f"{cells}||").unread
