@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from deploy.inputs.tables.column_batch import ColumnBatch, read_number
 from deploy.inputs.tables.declared_columns import name_as_written
-from deploy.inputs.tables.header import Match
+from deploy.inputs.tables.header import Match, fold
 from deploy.inputs.tables.mapping import format_rule, normalise
-from deploy.inputs.tables.meanings import SETTLED_AMOUNT, Meaning, list_meanings
+from deploy.inputs.tables.meanings import CHARGED_AMOUNT, SETTLED_AMOUNT, Meaning, list_meanings
 from deploy.inputs.tables.rival_columns import RivalHeading, SecondAmount
 from deploy.inputs.tables.summary import describe_loss
 from deploy.inputs.tables.value_tally import (
@@ -118,6 +118,7 @@ class UnreadColumns:
             if text := each.describe_differences():
                 heading = self._headings[each.position]
                 is_contradiction = each.is_settled or each.position in self._binding_amounts
+                is_contradiction |= bool(re.fullmatch(CHARGED_AMOUNT, fold(heading)))
                 subject = "amount"
                 if each.is_unconverted:
                     written = self._headings[self._matches["amount"][0].position]

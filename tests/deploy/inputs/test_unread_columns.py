@@ -157,6 +157,7 @@ def test_daily_file_lists_a_column_only_if_it_contradicts(daily, heading, clean,
     [
         ("Subtotal", "1200|5000|980|200"),
         ("Original Amount", "1200|5400|980|1200"),
+        ("Original Charge Amount", "1200|5400|980|1200"),
         ("Authorized Amount", "1200|6000|980|200"),
         ("返金可能額", "1000|5400|980|1000"),
     ],
@@ -253,3 +254,20 @@ def test_failure_stops_a_table_only_as_the_payments_own(replay, daily, heading, 
         summary = daily(heading, f"{cells}||", *rules)
         assert (summary.unread, list(summary.doubts)) == ([], [heading])
     assert daily("Status", f"{cells}||").unread
+
+
+@pytest.mark.parametrize(
+    "heading",
+    [
+        "Amount (Charged)",
+        "total_billed",
+        "Billing Amt",
+        "Customer Paid",
+        "ご請求額(税込)",
+        "引落額",
+    ],
+)
+def test_charged_amount_must_not_differ_unless_it_is_a_fee(daily, heading):
+    assert daily(heading, "1200|5900|980|200").unread
+    assert not daily(heading, "1200|5400|980|-200").warnings
+    assert not daily(heading, "39|175|32|0").warnings
