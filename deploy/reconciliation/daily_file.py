@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from deploy.inputs import values
 from deploy.inputs.tables import vocabulary
 from deploy.inputs.tables.chunks import Chunk, find_unparsed, once_per_value, parse_column
-from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
+from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.tables.records import ABOVE_HEADER, FormattedCell
@@ -144,6 +144,9 @@ class DailyFile:
 
     def __init__(self, path: Path, mapping: TableMapping = NO_MAPPING) -> None:
         self.table = CsvTable(path, COLUMNS, mapping, for_comparison=True)
+        self.table.is_described_total = lambda row: (
+            not _find_type(row["type"]) and bool(find_described_label(row, self.table))
+        )
         has_calendar_date = self.table.heading("business_date") in _CALENDAR_DATES
         is_dated = has_calendar_date and "processed_at" not in self.table.found
         self._date_column = "business_date" if is_dated else "processed_at"
@@ -183,11 +186,7 @@ class DailyFile:
             if isinstance(row, list):
                 yield from row
                 continue
-            kind = _find_type(row["type"])
-            is_described = not (kind or row.skipped) and find_described_label(row, self.table)
-            if is_described:
-                self.table.skip(row, TOTAL)
-            if row.skipped or is_described:
+            if row.skipped:
                 if _may_be_message(row):
                     self.table.warn(row.line, _SKIPPED_MESSAGE, may_hide_rows=True)
                 elif total := self._read_total(row):
@@ -196,6 +195,7 @@ class DailyFile:
             beside = row.values[len(self.table.headings) :]
             if beside and any(re.fullmatch(_CERTAIN_RRN, each) for each in beside):
                 self.table.warn(row.line, _BESIDE_TABLE, may_hide_rows=True)
+            kind = _find_type(row["type"])
             self._has_fees |= kind == Category.FEE_OR_PAYOUT
             try:
                 converted = self._convert(row, kind)

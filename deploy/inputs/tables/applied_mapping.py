@@ -240,14 +240,16 @@ class AppliedMapping:
                 reason = reason or rule.reason
         return reason
 
-    def leaves_out_short_row(self, cells: Sequence[str]) -> bool:
-        """Whether a filter leaves out a row that lacks cells, such as a trailer of another type.
+    def leaves_out_odd_row(self, cells: Sequence[str]) -> bool:
+        """Whether a filter leaves out a row with too few or too many cells, such as a trailer.
 
-        The last cell does not count, because the row may have been cut off within it.
+        A cell that was cut off or shifted fails any `keep` rule, so there it proves nothing.
         """
         return any(
-            rule.position < len(cells) - 1 and rule.leaves_out(cells[rule.position])
+            rule.position < len(cells) - 1 < len(self._headings) - 1
+            or (cells[rule.position] and not rule.keeps)
             for rule in self._filters
+            if rule.position < len(cells) and rule.leaves_out(cells[rule.position])
         )
 
     def find_filtered_rows(self, values: Columns) -> Iterator[int]:

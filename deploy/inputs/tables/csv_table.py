@@ -79,6 +79,7 @@ class CsvTable:
         self.on_note: Callable[[Row], None] = lambda row: None
         """Called with each comment, title of a later sheet, and line that a rule ignores."""
         self.on_breach: Callable[[Breach], None] = _refuse_breach
+        self.is_described_total: Callable[[Row], bool] = lambda row: False
         self._is_strict = False
         with _reading(path):
             self._known = columns = adapt_columns(columns, mapping)
@@ -455,7 +456,10 @@ class CsvTable:
                 labels = [
                     at for at in labels if not self._rules.is_translated(record.cells[at], at)
                 ]
-            yield record, labels, kinds.find_reason_to_skip(record, labels), doubt
+            reason = kinds.find_reason_to_skip(record, labels)
+            if self.mapping.totals and self.is_described_total(self._row(record, labels)):
+                reason = reason or TOTAL
+            yield record, labels, reason, doubt
 
     def _is_final_sum(self, record: Record) -> bool:
         """Whether a record is the last, and holds only numbers, with the sum of the rows above."""
@@ -506,12 +510,12 @@ class CsvTable:
                     self.warn(line, f"{name}: a ditto mark is read as text; write the value")
         if not self.separator:
             self._check_worksheet_cells(record)
-        elif any(cells[self._most :]) or (
-            len(cells) < self._least and not self._rules.leaves_out_short_row(cells)
-        ):
+        elif any(cells[self._most :]) or len(cells) < self._least:
+            if self._rules.leaves_out_odd_row(cells):
+                return
             hint = f"put quotes around a value that contains {self.separator!r}"
             if len(cells) <= self._most:
-                hint = f"if it is not data, {self._advise_on_line(record)}"
+                hint = f"if it is not data, {self._advise_on_line(record)} or with a skip rule"
             raise InputError(f"line {line}: expected {self._most} cells, not {len(cells)}; {hint}")
         for at in self._unnamed:
             if at < len(cells) and cells[at]:

@@ -151,3 +151,20 @@ def test_zone_in_the_heading_of_the_time_of_day_is_not_dropped(shop, run):
     text = export(shop, processed_at="|".join(["2026-11-24"] * 3), t_pst="1:00|2:00|3:00")
     done = run(shop, "--map=column.processed_time=t_pst", text=text)
     assert (done.exit_code, "unit.processed_at" in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("rule", ["skip.rrn=<END>", "total.<END>=ignore"])
+@pytest.mark.parametrize("rest", ["", ",3", ",x" * 10, ",3,277" * 9])
+def test_rule_drops_a_last_line_of_any_length(shop, nightly, rule, rest):
+    text = export(shop, x="A|A|A")
+    assert nightly(shop, f"{text}<END>{rest}", rule)(f"{text}<EN{rest}") != 0
+
+
+def test_short_total_is_still_checked(shop, nightly):
+    job = nightly(shop, f"{export(shop)}<END>,3", "total.<END>=count")
+    assert job(f"{export(shop)}<END>,4") == 1
+
+
+@pytest.mark.parametrize(("rule", "rest"), [("keep.type=SALE", "SA"), ("skip.type=", "")])
+def test_filter_does_not_drop_a_row_that_was_cut_off(shop, run, rule, rest):
+    assert run(shop, f"--map={rule}", text=f"{export(shop)}0000EEEE0A0A,,{rest}").exit_code == 2
