@@ -50,7 +50,7 @@ _MONTHS: Final = (
     *("january", "february", "march", "april", "may", "june", "july"),
     *("august", "september", "october", "november", "december"),
 )
-_WEEKDAYS: Final = ("月mon", "火tue", "水wed", "木thu", "金fri", "土sat", "日sun")
+WEEKDAYS: Final = ("月mon", "火tue", "水wed", "木thu", "金fri", "土sat", "日sun")
 _ERAS: Final = {"r": 2018, "令和": 2018, "h": 1988, "平成": 1988}
 """The year before the first of each Japanese era."""
 _DATE: Final = (
@@ -339,7 +339,7 @@ def split_date(text: str, order: DateOrder | None = None) -> tuple[date | None, 
         raise AmbiguousDateError(
             f"{quote(text)} may be {days[0]} or {days[1]}; write the year first, such as {days[0]}"
         )
-    if found["weekday"] and found["weekday"] not in _WEEKDAYS[days[0].weekday()]:
+    if found["weekday"] and found["weekday"] not in WEEKDAYS[days[0].weekday()]:
         raise InputError(f"{quote(text)} has the wrong weekday: {days[0]} is a {days[0]:%A}")
     return days[0], found["rest"].lstrip(", ")
 

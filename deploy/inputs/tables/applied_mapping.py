@@ -97,7 +97,7 @@ class AppliedMapping:
     """The rules for a table whose header is known. The constructor raises `InputError`.
 
     `units` has the units that rules give, and `settled` the positions of the columns that a
-    declaration or a `keep`, `minus` or `ignore.column` rule accounts for.
+    declaration without `watch`, or a `keep`, `minus` or `ignore.column` rule accounts for.
     `subtracted` has that of a `minus` rule.
     """
 
@@ -147,7 +147,7 @@ class AppliedMapping:
         self.ruled = self.ignored | self.filtered | self.watched | self.declared.positions
         """The positions of the columns that a filter tests, or that a rule leaves unread."""
         self.settled = self.ignored | {each.position for each in self._filters if each.keeps}
-        self.settled.update(self.subtracted.values(), self.declared.positions)
+        self.settled.update(self.subtracted.values(), self.declared.positions - self.watched)
         for name, at in found.items():
             if at in self.subtracted.values():
                 raise InputError(f"--map minus: {quote(headings[at])} is already read as {name}")

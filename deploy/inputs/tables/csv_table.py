@@ -103,7 +103,7 @@ class CsvTable:
         self.with_unit = {name for name, unit in self.units.items() if unit}
         """The columns whose unit or zone is stated. A reader adds one whose cells state it."""
         self._batcher = Batcher(len(self.headings), ())
-        self._doubts: list[Doubt] = []
+        self.doubts: list[Doubt] = []
         self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
         self._rows = 0
@@ -264,11 +264,11 @@ class CsvTable:
         ruled = self._rules.ruled - {*self.found.values()}
         contradictions = [
             UnreadPart(f"column {quote(each.heading)}", each.text, may_hold_rows=True)
-            for each in self._doubts
+            for each in self.doubts
             if each.is_contradiction
         ]
         unread = [*self.unread, *contradictions]
-        doubts = ". ".join(str(each) for each in self._doubts if not each.is_contradiction)
+        doubts = ". ".join(str(each) for each in self.doubts if not each.is_contradiction)
         read = {**self.found, **self._rules.subtracted}
         return TableSummary(
             format=self._source.description,
@@ -283,7 +283,7 @@ class CsvTable:
                 *self._rules.describe_unmatched(),
             ],
             unread=unread,
-            doubts={each.heading: each.text for each in self._doubts},
+            doubts={each.heading: each.text for each in self.doubts},
             ruled_columns=[self._label(at) for at in sorted(ruled)],
         )
 
@@ -333,7 +333,8 @@ class CsvTable:
             matches={name: self._header.matches[name] for name in self.found},
             with_unit=self.with_unit,
             second_amounts=amounts,
-            binding_amounts=rivals | self._rules.watched,
+            binding_amounts=rivals | (self._rules.watched - self._rules.declared.checked),
+            declared=self._rules.declared,
             is_strict=self._is_strict,
             scan=None
             if self._for_comparison
@@ -342,9 +343,9 @@ class CsvTable:
 
     def _check_unread_columns(self, unread_columns: UnreadColumns) -> None:
         """After the last row, raise `InputError` with all doubts if a row would be misread."""
-        self._doubts = unread_columns.list_doubts()
-        if not self._for_comparison and any(each.is_contradiction for each in self._doubts):
-            doubts = ". ".join(map(str, self._doubts))
+        self.doubts = unread_columns.list_doubts()
+        if not self._for_comparison and any(each.is_contradiction for each in self.doubts):
+            doubts = ". ".join(map(str, self.doubts))
             raise InputError(f"a column that is not read contradicts the rows: {doubts}")
 
     def _advise_on_line(self, record: Record) -> str:

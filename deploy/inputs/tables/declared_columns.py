@@ -1,7 +1,7 @@
 """Checks each row against the `expect` and `same` rules of a mapping.
 
-A declared column is judged by its rules alone. Its heading and the words in its cells mean nothing,
-so no list of words can refuse a good file or pass a bad one.
+Unless it is also watched, a declared column is judged by its rules alone. Its heading and cells
+then mean nothing, so no list of words can refuse a good file or pass a bad one.
 """
 
 from __future__ import annotations
@@ -106,6 +106,10 @@ class DeclaredColumns:
                 report(Breach(batch.lines[index], "; ".join(texts[index]), cells))
 
         return check
+
+    def expects(self, position: int, value: str, kind: RowKind) -> bool:
+        """Whether an `expect` rule lists a value for a kind of row."""
+        return position in self.checked and normalise(value) in self._select(position, kind).values
 
     def _select(self, position: int, kind: RowKind) -> _Rules:
         """Return a column's rules for a kind of row. A `when` rule replaces the general ones."""

@@ -14,7 +14,6 @@ import tomlkit
 from coordinator.runtime.installation import doc_path
 from deploy.inputs.tables.column_batch import Batcher
 from deploy.inputs.tables.csv_table import CsvTable
-from deploy.inputs.tables.declared_columns import name_as_written
 from deploy.inputs.tables.header import Column, Header, HeaderError, HeaderFinder, locate_heading
 from deploy.inputs.tables.mapping import COMPARABLE, TableMapping, normalise
 from deploy.inputs.tables.proposals import Proposer
@@ -38,7 +37,7 @@ def draft_mapping(
     `read` has the heading of each column that was read, or is None if the table was refused. Unread
     columns are watched, so that the draft turns off no check. A new rule is commented out for a
     sheet, for a column in `doubts`, and for any column of a refused table. Given the table as a
-    `clean_day`, its unread columns are instead declared, or ignored if their values allow no rule.
+    `clean_day`, all unread columns are watched, and also declared if their values allow a rule.
     Raises `InputError` or `OSError`.
     """
     sources = list_sources(path)
@@ -70,24 +69,22 @@ def draft_mapping(
     declared += [e.subject for e in mapping.declared if e.rule == "same" and e.subject not in found]
     declared += [e for key, each in mapping.declared.items() if key.rule != "expect" for e in each]
     ruled = (*mapping.keep, *mapping.minus.values(), *mapping.ignored_columns)
-    used = {*found.values(), *_locate(header, *ruled, *declared)}
-    skipping = _locate(header, *mapping.skip) - used
-    used |= skipping
     watched = _locate(header, *mapping.watched)
+    # A `skip` rule says nothing of the rows that it keeps, so its column still needs a rule.
+    used = {*found.values(), *_locate(header, *ruled, *declared)} - watched
     notes = {
         at: doubts.get(e) or _examples(header, at) for at, e in labels.items() if at not in used
     }
     if clean_day is None:
         lines += _format_other_rules(mapping)
+        watched |= {at for at in notes if read is not None and labels[at] not in doubts}
     else:
-        undeclared = {at: note for at, note in notes.items() if at not in watched}
-        lines += _format_declarations(clean_day, labels, undeclared, skipping - watched)
-        notes = {at: note for at, note in notes.items() if at in watched}
-    unread = [
-        (labels[at], at in watched or (read is not None and labels[at] not in doubts), note)
-        for at, note in notes.items()
-    ]
-    lines += _format_list("watch", "Columns that are only checked for contradictions", unread)
+        declarations, ignored_columns = _declare(clean_day, labels, notes.keys() - watched)
+        lines += declarations
+        notes = {at: note for at, note in notes.items() if at not in ignored_columns}
+        watched.update(notes)
+    unread = [(labels[at], at in watched, note) for at, note in notes.items()]
+    lines += _format_list("watch", "Columns that are checked for contradictions", unread)
     others = [e for e in sheets if e is not header.source and normalise(e.name) not in chosen]
     unread = [(each, True, "as given") for each in mapping.ignored_sheets]
     unread += [(each.name, False, "check that it has no rows of the table") for each in others]
@@ -105,42 +102,36 @@ def _format_other_rules(mapping: TableMapping) -> Iterator[str]:
         yield _format_rule(key.split(".", dots), values)
 
 
-def _format_declarations(
-    table: CsvTable, labels: Mapping[int, str], notes: Mapping[int, str], skipping: set[int]
-) -> Iterator[str]:
-    """Yield the given rules, and a rule for each column that `notes` describes.
-
-    A `skip` rule says nothing of the rows that it keeps, so the columns that are `skipping` rows
-    are declared too, where their values allow it.
-    """
+def _declare(
+    table: CsvTable, labels: Mapping[int, str], unread: set[int]
+) -> tuple[list[str], set[int]]:
+    """Return the lines of the given and the proposed rules, and the columns that they ignore."""
     mapping = table.mapping
     proposer = Proposer(labels, {at: name for name, at in table.found.items()})
     batcher = Batcher(len(table.headings), [proposer.add])
-    for row in table.scan():
+    for row in table:
         batcher.add(row.line, row.values, row.cells)
     batcher.flush()
+    # Only the user may allow what stops a run without a mapping.
+    unread = unread - {doubt.position for doubt in table.doubts if doubt.is_contradiction}
+    # `watch` alone would make a second amount binding, although it differs on this clean day.
+    ignored = unread & {doubt.position for doubt in table.doubts if doubt.is_about_amount}
     # TOML allows a key only once, so the new rules are merged with the given ones.
     declared = {key: list(values) for key, values in mapping.declared.items()}
-    free = dict(notes)
-    for at, rules in proposer.propose([*notes, *sorted(skipping)]):
-        free.pop(at, None)
+    for at, rules in proposer.propose(sorted(unread)):
+        ignored.discard(at)
         for key, values in rules.items():
             declared.setdefault(key, []).extend(values)
-    repeated = {key.subject for key in declared if key.rule == "same"}
-    ignored = [(each, True, "as given") for each in mapping.ignored_columns]
-    for at, note in free.items():
-        if name_as_written(labels[at], table.found) not in repeated:
-            ignored.append((labels[at], True, note))
-    yield from _format_other_rules(replace(mapping, declared={}, compared=[], ignored_columns=[]))
-    yield "\n# The columns that must also match the ledger's record."
+    headings = [*mapping.ignored_columns, *(labels[at] for at in sorted(ignored))]
+    others = replace(mapping, declared={}, compared=[], ignored_columns=headings)
+    lines = [*_format_other_rules(others), "\n# The columns that must also match the ledger."]
     compared = mapping.compared or [name for name in COMPARABLE if name in table.found]
-    yield _format_rule(["compare"], compared)
+    lines.append(_format_rule(["compare"], compared))
     if declared:
-        yield "\n# What the other columns hold in this file. Any other value will stop the job."
-        yield "# Remove a value that marks a problem, and add those that other clean days have."
-    for key, values in declared.items():
-        yield _format_rule(key.parts, values)
-    yield from _format_list("ignore.column", "Columns whose values allow no rule", ignored)
+        lines.append("\n# What the other columns hold in this file. Any other value stops the job.")
+        lines.append("# Remove a value that marks a problem, and add those of other clean days.")
+    lines += [_format_rule(key.parts, values) for key, values in declared.items()]
+    return lines, ignored
 
 
 def _format_rule(key: Sequence[str], values: Sequence[str]) -> str:

@@ -18,6 +18,7 @@ from deploy.inputs.tables.column_batch import ColumnBatch, RowKind, read_number
 from deploy.inputs.tables.declared_columns import Source, comparable, name_as_written, select_cells
 from deploy.inputs.tables.mapping import Declaration, normalise
 from deploy.inputs.tables.vocabulary import YEN_WORDS
+from deploy.inputs.values import WEEKDAYS
 
 _FEES: Final = RowKind("", is_approved=True).name
 _MAX_VALUES: Final = 12
@@ -25,6 +26,7 @@ _MAX_VALUE_CHARS: Final = 40
 _SERIAL_OR_DATE: Final = re.compile(
     r"\d{3}|\d[-/:年月時]\d|\d\.\d\d?\.\d|\d[- ]?[A-Za-z]{3}[- ]?\d|[A-Za-z]{3} \d\d?, \d"
 )
+_WEEKDAY_NAMES: Final = frozenset().union(*WEEKDAYS)
 _SHORT_CODE: Final = re.compile(r"\d{3,4}")
 
 Proposal = dict[Declaration, list[str]]
@@ -168,7 +170,9 @@ class Proposer:
             return []
         if any(map(_may_change_daily, profile.counts)) and not self._is_code_of_kind(at):
             return []
-        return sorted(profile.counts)
+        first, *others = set().union(*(each[at].counts for each in self._profiles.values()))
+        is_daily = re.fullmatch(r"[1-9]\d", first) or normalise(first) in _WEEKDAY_NAMES
+        return [] if is_daily and not others else sorted(profile.counts)
 
     def _is_code_of_kind(self, at: int) -> bool:
         """Whether a column has a short code that depends on the kind of row, like 0200 and 0220."""

@@ -1,4 +1,4 @@
-"""Checks the columns of a table that are neither read nor declared against the rows.
+"""Checks the columns of a table that are watched, or have no rule, against the rows.
 
 A column *contradicts* a row if both what the column is and what its cell says are recognised, as
 with `declined` under `status`. If only one of the two is, it is merely in doubt.
@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import NamedTuple
 
 from deploy.inputs.tables.column_batch import ColumnBatch, read_number
-from deploy.inputs.tables.declared_columns import name_as_written
+from deploy.inputs.tables.declared_columns import DeclaredColumns, name_as_written
 from deploy.inputs.tables.header import Match, fold
 from deploy.inputs.tables.mapping import format_rule, normalise
 from deploy.inputs.tables.meanings import CHARGED_AMOUNT, SETTLED_AMOUNT, Meaning, list_meanings
@@ -31,9 +31,11 @@ from deploy.inputs.values import quote
 class Doubt(NamedTuple):
     """What may be wrong with leaving a column unread. `text` continues the column's heading."""
 
+    position: int
     heading: str
     text: str
     is_contradiction: bool
+    is_about_amount: bool = False
 
     def __str__(self) -> str:
         return f"{quote(self.heading)} {self.text}"
@@ -59,10 +61,12 @@ class UnreadColumns:
         with_unit: Collection[str],
         second_amounts: Iterable[int],
         binding_amounts: Collection[int],
+        declared: DeclaredColumns,
         is_strict: bool,
         scan: Callable[[], Iterable[tuple[Sequence[str], str]]] | None,
     ) -> None:
         self._headings, self._matches, self._scan = headings, matches, scan
+        self._declared = declared
         self._absent = set(known) - matches.keys()
         is_in_yen = "amount" in matches and _states_yen(headings[matches["amount"][0].position])
         self._meanings = list_meanings(known, matches, with_unit, is_in_yen=is_in_yen)
@@ -103,9 +107,10 @@ class UnreadColumns:
     def list_doubts(self) -> list[Doubt]:
         """After the last row, return the gravest doubt about each column, contradictions first."""
         doubts = [*self._compare_amounts(), *self._judge_values(), *self._compare_rivals()]
-        gravest: dict[str, Doubt] = {}
+        gravest: dict[int, Doubt] = {}
         for doubt in sorted(doubts, key=lambda each: not each.is_contradiction):
-            gravest.setdefault(doubt.heading, doubt)
+            if doubt.is_contradiction or doubt.position not in self._declared.checked:
+                gravest.setdefault(doubt.position, doubt)
         return list(gravest.values())
 
     def _compare_amounts(self) -> Iterator[Doubt]:
@@ -127,7 +132,8 @@ class UnreadColumns:
                 if is_contradiction:
                     rule = format_rule("column.amount", heading)
                     remedy = f"ask the file's sender which is right; read it with {rule}"
-                yield Doubt(heading, f"{text}; {_advise(heading, [remedy])}", is_contradiction)
+                text = f"{text}; {_advise(heading, [remedy])}"
+                yield Doubt(each.position, heading, text, is_contradiction, is_about_amount=True)
 
     def _compare_rivals(self) -> Iterator[Doubt]:
         """Yield a doubt for each second candidate that disagrees with the column that is read."""
@@ -141,22 +147,25 @@ class UnreadColumns:
                     f"{quote(theirs)} beside {quote(ours)}); choose with {rules}"
                 )
                 is_guessed_time = name == "time" and self._matches[name][0].rank > 1
-                yield Doubt(heading, text, is_guessed_time and rival.only_rival_varies)
+                is_contradiction = is_guessed_time and rival.only_rival_varies
+                yield Doubt(rival.position, heading, text, is_contradiction)
 
     def _judge_values(self) -> Iterator[Doubt]:
-        """Yield the doubts about each column's values, up to its first contradiction."""
+        """Yield the doubts about each column's values."""
         for tally in self._tallies:
             heading = self._headings[tally.position]
             for meaning in self._meanings:
                 cells, is_contradiction = tally.judge(meaning)
+                # An allowed value such as `refunded` still needs its row in each file.
+                if not meaning.is_explained_by_refund:
+                    cells = [e for e in cells if not self._declared.expects(tally.position, *e)]
                 if not cells:
                     continue
                 text = f"{meaning.name} ({tally.describe(cells)})"
                 if is_contradiction:
-                    remedy = _advise(heading, self._list_remedies(tally, meaning, cells))
-                    yield Doubt(heading, f"gives {text}; {remedy}", is_contradiction=True)
-                    break
-                yield Doubt(heading, f"may give {text}", is_contradiction=False)
+                    text += f"; {_advise(heading, self._list_remedies(tally, meaning, cells))}"
+                verb = "gives" if is_contradiction else "may give"
+                yield Doubt(tally.position, heading, f"{verb} {text}", is_contradiction)
 
     def _list_remedies(
         self, tally: ValueTally, meaning: Meaning, cells: list[Cell]

@@ -1,4 +1,4 @@
-"""Counts the values of one column that is neither read nor declared, and guesses what they say."""
+"""Counts the values of one column that is not read, and guesses what they say."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ _MAX_WORDS: Final = 1000
 """Known words have more room, but a failure may come with another number in each row."""
 _OTHER_VALUES: Final = "..."
 _DIGIT: Final = re.compile("[0-9]")
+_SERIAL: Final = re.compile(r"\W{0,3}(?=[A-Z]{0,5}\d)[\dA-Z/:-]{5,}\W*")
 _ALTERNATIVES: Final = re.compile(r"\b([a-z])[a-z]* ?(?:/| or ) ?([a-z])")
 
 Cell = tuple[str, RowKind]
@@ -65,6 +66,8 @@ class ValueTally:
     def add(self, batch: ColumnBatch) -> None:
         """Count the values of some more rows."""
         values = batch.values[self.position]
+        if any(meaning.is_result for meaning in self.named):
+            values = list(map(_without_serial, values))
         self._rows += len(values)
         wanted = set(values)
         self._filled += len(values) - values.count("")
@@ -220,3 +223,10 @@ def _is_future_date(value: str) -> bool:
 def _is_word(value: str) -> bool:
     """Whether a value is worth counting under any heading."""
     return bool(WORDS.fullmatch(normalise(value))) or mentions_failure(value)
+
+
+@lru_cache(maxsize=4096)
+def _without_serial(value: str) -> str:
+    """Reduce a success with an approval code or a date, such as `Approved 465714`, to its word."""
+    word = _SERIAL.sub("", value)
+    return word if _matches(SUCCESS_WORDS, word) and not mentions_failure(value) else value

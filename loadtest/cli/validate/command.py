@@ -113,8 +113,9 @@ def _write_mapping(target: Path, result: _Result, mapping: TableMapping) -> None
         raise click.ClickException(f"cannot write {target}: {problem}") from problem
     if is_clean_day and doubts:
         warn(
-            f"{target} accepts all that this file has, also in {list_headings(list(doubts))}. "
-            "If the warnings above show a problem, draft the mapping from another day"
+            f"check the rules of {target} for {list_headings(list(doubts))}. "
+            "If the warnings above show a problem, draft the mapping from another day. "
+            "If not, allow a contradiction with an expect or ignore.column rule"
         )
     advice = "Edit it, then pass it with --map"
     if result.kind == "daily" and not result.valid:
