@@ -18,6 +18,7 @@ from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import format_rule
 from deploy.inputs.tables.seconds import add_microseconds, split_seconds
+from deploy.inputs.tables.units import OWN_ZONE
 from deploy.inputs.tables.vocabulary import DATE_HEADINGS
 from deploy.inputs.values import InputError, quote
 from kessai_wire.values import JST
@@ -118,7 +119,7 @@ class TimeReader:
             table.ignore("time")
         if table.is_fallback("time") and "date" in table.found and not table.is_fallback("date"):
             _check_dates_of_times(table)
-        heading, unit = table.heading("time"), table.units.get("time", "")
+        heading, unit = table.heading("time"), table.units.get("time", table.units.get("date", ""))
         self._unit = _ELAPSED_UNITS.get(unit, "")
         self.zone = table.zone or (UTC if unit == "utc" else JST)
         self._clock_only = bool(_CLOCK_HEADING.search(heading)) and not self._unit
@@ -416,7 +417,7 @@ def _range_length_s(first: str, last: str) -> float:
 def _needs_zone(table: CsvTable) -> bool:
     """Whether the first row's time is a time of day that names no offset or zone."""
     text = next((values.clean(row["time"] or row["date"]) for row in table.scan()), "")
-    has_zone = re.search(r"(?i)(z|utc|jst|\+[\d:]+|:\d\d:[\d.]+ ?-[\d:]+)$", text)
+    has_zone = OWN_ZONE.search(text)
     return bool(_CLOCK_MARK.search(text) or re.match(r"\d{6}", text)) and not has_zone
 
 

@@ -13,6 +13,7 @@ from typing import Final
 from deploy.inputs.tables.chunks import Columns, find_rows
 from deploy.inputs.tables.declared_columns import DeclaredColumns
 from deploy.inputs.tables.header import (
+    ZONE_NAME,
     Column,
     advise_on_unit,
     describe_absent_heading,
@@ -305,7 +306,8 @@ class AppliedMapping:
         for name in mapping.columns.keys() - mapping.units.keys():
             heading = self._headings[self._found[name]]
             unit = unit_in_heading(heading)
-            if unit and known[name].units and unit not in known[name].units:
+            is_zone = "utc" in known[name].units and re.fullmatch(ZONE_NAME, unit)
+            if unit and known[name].units and unit not in known[name].units and not is_zone:
                 advice = advise_on_unit(known[name], unit)
                 if unit not in known[name].rule_units:
                     advice += f": {_describe_units(known[name])}"

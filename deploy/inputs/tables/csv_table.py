@@ -17,8 +17,8 @@ from deploy.inputs.tables.applied_mapping import AppliedMapping, adapt_columns
 from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.column_batch import Batcher, ColumnBatch, read_number
 from deploy.inputs.tables.declared_columns import Breach
+from deploy.inputs.tables.header import ZONED_RANK, HeaderFinder, fold, locate_heading
 from deploy.inputs.tables.header import Column as Column
-from deploy.inputs.tables.header import HeaderFinder, fold, locate_heading
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.tables.plain_rows import ChunkParser, PlainRows
 from deploy.inputs.tables.records import (
@@ -49,6 +49,7 @@ from deploy.inputs.tables.unread_columns import Doubt, UnreadColumns
 from deploy.inputs.values import InputError, parse_signed_amount, quote
 
 _T = TypeVar("_T")
+_TIME_OF_DAY: Final = re.compile(r"\D*(\d\d?[:：時]|\d{5,6}$|1970\D)")
 _SPECIAL_CELLS: Final = frozenset({BrokenCell, MergedCell})
 
 
@@ -100,6 +101,7 @@ class CsvTable:
             self._stated.read_headings()
             self._notes = self._read_titles(finder.key_positions(self._header))
             self._stated.read_first_row(self._find_first_cells())
+            self._stated.read_zones(self.scan_column)
         self.with_unit = {name for name, unit in self.units.items() if unit}
         """The columns whose unit or zone is stated. A reader adds one whose cells state it."""
         self._batcher = Batcher(len(self.headings), ())
@@ -363,7 +365,12 @@ class CsvTable:
                     f"both name the column {name!r}; choose one, as in "
                     + format_rule(f"column.{name}", f"{first}#2" if first == second else first)
                 )
-        return {name: each[0].position for name, each in self._header.matches.items()}
+        found = {name: each[0].position for name, each in self._header.matches.items()}
+        is_zoned = "date" in found and self._header.matches["date"][0].rank >= ZONED_RANK
+        times = self._header.sample(found["time"]) if is_zoned and "time" in found else []
+        if times and not any(map(_TIME_OF_DAY.match, times)):
+            del found["date"]  # beside a whole timestamp, `date_utc` is a conversion of it
+        return found
 
     def _read_units(self) -> int:
         """Parse the row under the header if it gives column units; return its line number or 0."""
@@ -561,6 +568,6 @@ def _reading(path: Path) -> Iterator[None]:
         raise InputError(f"{path}: cannot be read: {problem.strerror}") from problem
     except ValueError as problem:
         if isinstance(problem, InputError):  # keeps its subclass
-            problem.args = (f"{path}: {problem}",)
+            problem.args = (f"{path}: {str(problem).removeprefix(f'{path}: ')}",)
             raise
         raise InputError(f"{path}: {problem}") from problem

@@ -17,6 +17,13 @@ from deploy.inputs.values import InputError, did_you_mean, quote
 
 _DECORATION: Final = re.compile(r"[(\[](?:円|¥|jpy|yen|税込|jst|必須|任意)[)\]]|[-_*#\s\ufeff]")
 _WITH_UNIT: Final = re.compile(r"(.+?)[(\[【](.+)[)\]】]")
+ZONE_NAME: Final = r"(utc|gmt)[+\d:]*|\+?\d\d:?\d\d|z|[a-z]{1,2}t|[a-z]e[sd]t|[a-z]{4,}(?<!yyyy)/[a-z]{4,}|協定世界時"
+"""A time zone in a folded heading's brackets."""
+_ZONE: Final = re.compile(
+    rf"[(\[【]({ZONE_NAME})[)\]】]|(utc|gmt|[pe][sd]t|ces?t)[+\d:]*$|^utc|^gmt"
+)
+ZONED_RANK: Final = 1000
+"""The rank of a heading such as `Date (UTC)`, below every one without a zone."""
 _MAX_HEADING_CHARS: Final = 200
 _SHOWN_HEADINGS: Final = 12
 _MAX_HEADER_ROWS: Final = 3
@@ -244,6 +251,10 @@ class HeaderFinder:
             column, rank = self._spellings[parts[1]]
             if parts[2] in column.units:
                 yield column, rank or 1, parts[2]
+        if (bare := _ZONE.sub("", heading)) != heading and bare in self._spellings:
+            column, rank = self._spellings[bare]
+            if column.name in ("date", "processed_time"):
+                yield column, ZONED_RANK + rank, ""
 
     def _missing_required_columns(self, header: Header) -> list[Column]:
         """Lists the required columns that a candidate header row lacks."""

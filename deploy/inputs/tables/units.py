@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from deploy.inputs.tables.header import Column, advise_on_unit, fold
+from deploy.inputs.tables.header import ZONE_NAME, Column, advise_on_unit, fold, unit_in_heading
 from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise
 from deploy.inputs.tables.records import FormattedCell, Record
 from deploy.inputs.tables.vocabulary import JAPAN_TIME, YEN_PER_UNIT, YEN_WORDS
-from deploy.inputs.values import InputError, quote
+from deploy.inputs.values import InputError, clean, quote
 
 _MAX_NOTE_CHARS: Final = 2000
 _DECLARED: Final = re.compile(
@@ -53,8 +53,11 @@ _NEUTRAL: Final = (
 """The units in a title that belong to other columns, or that change nothing."""
 _NAMES_A_RATE: Final = re.compile(r"/|per|[tr]ps|秒")
 _PER_SECOND: Final = re.compile(r"(?<![a-z])[tr]ps(?![a-z])|(/ ?|per )s(ec(ond)?)?\b|/ ?秒|毎秒")
-_TIME_OF_PART: Final = {"date": "time", "processed_time": "processed_at"}
-"""The columns that complete a time, and the column whose zone they therefore share."""
+_DAY_AND_CLOCK: Final = {
+    "time": ("date", "time"),
+    "processed_at": ("processed_at", "processed_time"),
+}
+OWN_ZONE: Final = re.compile(r"(?i)(z|utc|jst|\+[\d:]+|(:\d\d:|t\d\d:)[\d.]+ ?-[\d:]+)$")
 _WORD_BREAK: Final = re.compile(r"_|-(?!\d)|(?<=[a-z])(?=[A-Z])")
 _YEN_SIGN: Final = re.compile(r"^(?:[¥\\]|jpy|jp¥)")
 
@@ -79,33 +82,36 @@ class StatedUnits:
         """The texts in number formats that agree with the numeric column's unit."""
 
     def read_headings(self) -> None:
-        """Apply the units and zones that headings name without brackets, as `created_utc` does.
-
-        Raises `InputError` for one that needs a rule.
-        """
-        by_name = {column.name: column for column in self._columns}
+        """Apply the units that headings name without brackets. Raises `InputError`."""
         for column in self._columns:
             heading = self._headings[column.name]
             text = _separate_words(heading)
             if column.numeric:
                 self._apply_stated(column, heading, _find_units_in_heading(text, column))
             elif "utc" in column.units:
-                words = text.split()
-                suffix = words[-1:] if len(words) > 1 and words[-1] in column.units else []
-                self._apply_stated(column, heading, [*_find_zones(text), *suffix])
-        for part, name in _TIME_OF_PART.items():
-            heading = self._headings.get(part, "")
-            zones = list(_find_zones(_separate_words(heading)))
-            if name in by_name:
-                self._apply_stated(by_name[name], heading, zones)
-            elif zones == ["utc"]:
-                self._units[name] = "utc"
-            elif zones:
-                raise InputError(
-                    f"{quote(heading)} names the time zone {quote(zones[0])}; read the dates with "
-                    f"{format_rule(f'column.{name}', 'HEADING')}, and give the zone with "
-                    f"{format_rule(f'unit.{name}', 'ZONE')}"
-                )
+                suffix = text.split()[1:][-1:]
+                self._apply_stated(column, heading, (e for e in suffix if e in column.units))
+
+    def read_zones(self, scan: Callable[[str], Iterable[str]]) -> None:
+        """Apply UTC to a date and its time if either heading names it. `scan` yields a column.
+
+        Raises `InputError` for another zone or for two, unless each time has its own.
+        """
+        for name, parts in _DAY_AND_CLOCK.items():
+            zones = {e: _zone_in_heading(self._headings[e]) for e in parts if e in self._headings}
+            unit = self._units.get(name, "")
+            is_elapsed = unit and not re.fullmatch(f"{ZONE_NAME}|{JAPAN_TIME}|.*:.*", unit)
+            if name in self._mapping.units or is_elapsed or set(zones.values()) <= {"", "jst"}:
+                continue
+            named = [part for part, zone in zones.items() if zone]
+            times = (clean(cell) for cell in scan(list(zones)[-1]) if cell)
+            if set(zones.values()) <= {"", "utc"}:
+                self._units.update(dict.fromkeys([name, *named], "utc"))
+            elif not all(map(OWN_ZONE.search, times)):
+                rules = [] if name in zones else [format_rule(f"column.{name}", "HEADING")]
+                rules.append(format_rule(f"unit.{name}", "ZONE"))
+                where = " and ".join(quote(self._headings[part]) for part in named)
+                raise InputError(f"the time zone in {where} needs a rule: {' '.join(rules)}")
 
     def _apply_stated(self, column: Column, heading: str, units: Iterable[str]) -> None:
         """Give a column the first unit in a heading, unless it already has one."""
@@ -113,10 +119,8 @@ class StatedUnits:
         if not unit or self._units[column.name]:
             return
         if unit not in column.units:
-            raise InputError(
-                f"{quote(heading)} names the unit or time zone {quote(unit)}; "
-                f"{advise_on_unit(column, unit)}"
-            )
+            advice = advise_on_unit(column, unit)
+            raise InputError(f"{quote(heading)} names the unit {quote(unit)}; {advice}")
         self._units[column.name] = unit
 
     def read_note(self, record: Record) -> list[str]:
@@ -237,6 +241,15 @@ class StatedUnits:
 def _separate_words(heading: str) -> str:
     """Return a heading such as `createdUTC` or `created_utc` as words in lower case."""
     return _WORD_BREAK.sub(" ", unicodedata.normalize("NFKC", heading)).casefold()
+
+
+def _zone_in_heading(heading: str) -> str:
+    """Return `utc`, `jst` or another zone that a heading names; empty if it names none."""
+    text, note = _separate_words(heading), unit_in_heading(heading)
+    if re.search(rf"[ (\[【]({JAPAN_TIME})\W*$", text):
+        return "jst"
+    other = note if re.fullmatch(ZONE_NAME, note) else ""
+    return next(_find_zones(text), "utc" if note == "z" else other)
 
 
 def _find_zones(text: str) -> Iterator[str]:
