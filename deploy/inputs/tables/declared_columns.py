@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, NamedTuple
 
 from deploy.inputs.tables.column_batch import ColumnBatch, RowKind, read_number
@@ -68,7 +69,7 @@ class DeclaredColumns:
                 rules.values.update({normalise(value): value for value in values})
                 rules.key = str(key)
                 continue
-            for heading in values:
+            for heading in dict.fromkeys(values):
                 position = locate(key.rule, heading)
                 rules = self._rules[position][key.kind]
                 if key.rule == "same":
@@ -131,9 +132,9 @@ class DeclaredColumns:
 
     def _describe_unexpected(self, position: int, value: str, rules: _Rules) -> str:
         """Say what a cell holds, what it may hold, and how to allow it."""
-        allowed = [quote(each) for each in rules.values.values()]
-        if len(allowed) > _SHOWN_VALUES:
-            allowed[_SHOWN_VALUES:] = [f"{len(allowed) - _SHOWN_VALUES:,} more"]
+        allowed = [quote(each) for each in islice(rules.values.values(), _SHOWN_VALUES)]
+        if len(rules.values) > _SHOWN_VALUES:
+            allowed.append(f"{len(rules.values) - _SHOWN_VALUES:,} more")
         remedy = f"{format_rule(rules.key, value)}, or add the value to the mapping file's list"
         if "=" in rules.key:  # a rule on the command line is split at its first equals sign
             remedy = f"it to {quote(rules.key)} in the mapping file"

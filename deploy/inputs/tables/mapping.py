@@ -40,6 +40,7 @@ RULES: Final = {
     "total": "total.LABEL=count,amount",
 }
 """An example of each kind of rule, by its first key."""
+_MAX_EXPECTED: Final = 20_000
 _PARTS: Final = ("column", "sheet", "line", "format")
 _OMISSIONS: Final = ("authorisations", "voided")
 _DATE_ORDERS: Final = ("month-first", "day-first")
@@ -250,6 +251,8 @@ def _flatten(raw: object, path: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     items = raw if isinstance(raw, list) else [raw]
     if (not items and path[0] not in ("ignore", "watch")) or raw == {}:
         raise InputError(f"{quote(key)}: is empty; remove it, or give it a value")
+    if len(items) > _MAX_EXPECTED and "expect" in path:
+        raise InputError(f"{quote(key)}: has more than {_MAX_EXPECTED:,} values; use watch instead")
     for item in items:
         is_factor = path[0] == "unit" and isinstance(item, float)
         if isinstance(item, DottedThousands) or not (isinstance(item, str | int) or is_factor):
@@ -272,9 +275,9 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
         raise InputError(f"expected a rule such as {RULES[kind]}")
     match kind:
         case "expect" | "same":
-            _append_once(mapping.declared.setdefault(Declaration("", kind, subject), []), value)
+            mapping.declared.setdefault(Declaration("", kind, subject), []).append(value)
         case "when":
-            _append_once(mapping.declared.setdefault(_parse_when(subject, value), []), value)
+            mapping.declared.setdefault(_parse_when(subject, value), []).append(value)
         case "compare":
             _append_once(mapping.compared, parse_choice(value, COMPARABLE))
         case "column":

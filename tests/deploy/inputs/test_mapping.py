@@ -244,3 +244,14 @@ def test_strict_check_names_each_column_without_a_rule(open_table):
     table = open_table(text, "ignore.column=#2", "ignore.column=a", "keep.b=y")
     table.require_rules()
     assert table.summary().ruled_columns == ["#2", "a", "b"]
+
+
+@pytest.mark.parametrize("key", ["expect.Store", "when.sale.expect.Store"])
+def test_list_of_expected_values_has_a_limit(tmp_path, monkeypatch, key):
+    monkeypatch.setattr("deploy.inputs.tables.mapping._MAX_EXPECTED", 3)
+    path = tmp_path / "rules.toml"
+    path.write_text(f"{key} = [1, 2, 3]")
+    assert len(read_mapping([str(path)]).list_rules()) == 3
+    path.write_text(f"{key} = [1, 2, 3, 4]")
+    with pytest.raises(InputError, match="more than 3 values"):
+        read_mapping([str(path)])
