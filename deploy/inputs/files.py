@@ -23,6 +23,7 @@ OLE_SIGNATURE: Final = b"\xd0\xcf\x11\xe0"
 
 _T = TypeVar("_T")
 _CHUNK_BYTES: Final = 64 * 1024
+_CODING: Final = re.compile(rb"(?:(?:#.*|\r)?\n)??[ \t]*#.*?coding[:=][ \t]*([-\w.]+)")
 _BOMS: Final = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),  # UTF-16 LE's mark is a prefix of it
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
@@ -75,6 +76,11 @@ def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
             raise InputError("is an Excel workbook or a ZIP archive; expected a text file")
         if len(data) > max_bytes:
             raise InputError(f"is larger than the limit of {max_bytes:,} bytes")
+        if path.suffix == ".py" and (declared := _CODING.match(data)):
+            # An editor may have converted the file to UTF-8, and kept the declaration.
+            for encoding in ("utf-8", declared[1].decode()):
+                with suppress(UnicodeError, LookupError):
+                    return re.sub(r"\r\n?", "\n", data.decode(encoding))
         return re.sub(r"\r\n?", "\n", data.decode(detect_encoding(io.BytesIO(data))))
 
 

@@ -132,3 +132,13 @@ def test_randomly_edited_toml_parses_or_raises_an_input_error(examples):
             assert isinstance(schema.convert(table, Plan), Plan)
 
     check()
+
+
+@pytest.mark.parametrize(
+    ("declared", "saved"),
+    [("euc-jp", "euc-jp"), ("euc-jp", "utf-8"), ("utf-8", "cp932"), ("unknown", "cp932")],
+)
+def test_python_file_is_read_in_its_declared_encoding_if_that_fits(tmp_path, declared, saved):
+    text = f"#!/usr/bin/python3\n# -*- coding: {declared} -*-\nname = '本番ソフト'\n"
+    (tmp_path / "bank.py").write_bytes(text.encode(saved))
+    assert files.read_text(tmp_path / "bank.py") == text
