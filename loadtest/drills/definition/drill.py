@@ -319,9 +319,9 @@ def parse_readable(raw: dict[str, Any], problems: Problems, *, has_cluster: bool
     """
     raw = dict(migrate(raw))
     correct_misspelt_keys(raw, (*Drill.__struct_fields__, *ShortForm.__struct_fields__), problems)
-    for title, other in (("title", "title_ja"), ("title_ja", "title")):
-        if other in raw:  # one language is enough
-            raw.setdefault(title, raw[other])
+    if "title_ja" in raw:  # one language is enough
+        raw.setdefault("title", raw["title_ja"])
+    raw.setdefault("title_ja", raw.get("title", ""))
     steps: tuple[Step | Fault, ...] = (UNREADABLE_STEP,)
     with problems.catching():
         steps = _take_steps(raw, problems, has_cluster=has_cluster)

@@ -164,3 +164,9 @@ def test_unknown_key_is_listed_whatever_else_is_wrong(tmp_path, text):
         (path := tmp_path / "input.toml").write_text(f"zzz = 1\n{damaged}", encoding="utf-8")
         (result,) = json.loads(kessai("validate", path, "--kind", kind, "--json").stdout)
         assert "zzz" in result["message"], damaged
+
+
+def test_drill_without_a_title_is_asked_for_only_one():
+    with pytest.raises(ValueError, match="'title'") as refusal:
+        drill.from_plain({"method": ["heal"]})
+    assert "title_ja" not in str(refusal.value)
