@@ -26,7 +26,7 @@ _MAX_VALUE_CHARS: Final = 40
 _SERIAL_OR_DATE: Final = re.compile(
     r"\d{3}|\d[-/:年月時]\d|\d\.\d\d?\.\d|\d[- ]?[A-Za-z]{3}[- ]?\d|[A-Za-z]{3} \d\d?, \d"
 )
-_WEEKDAY_NAMES: Final = frozenset().union(*WEEKDAYS)
+_WEEKDAY: Final = "|".join(f"{day[0]}(曜日?)?|{day[1:]}(.*day)?" for day in WEEKDAYS)
 _SHORT_CODE: Final = re.compile(r"\d{3,4}")
 
 Proposal = dict[Declaration, list[str]]
@@ -171,7 +171,7 @@ class Proposer:
         if any(map(_may_change_daily, profile.counts)) and not self._is_code_of_kind(at):
             return []
         first, *others = set().union(*(each[at].counts for each in self._profiles.values()))
-        is_daily = re.fullmatch(r"[1-9]\d", first) or normalise(first) in _WEEKDAY_NAMES
+        is_daily = re.fullmatch(rf"[1-9]\d|{_WEEKDAY}", normalise(first))
         return [] if is_daily and not others else sorted(profile.counts)
 
     def _is_code_of_kind(self, at: int) -> bool:

@@ -1,9 +1,11 @@
 """A mapping drafted from one clean day accepts other clean days, and no changed cell."""
 
+import json
 import random
 import tomllib
 
 import pytest
+import tomlkit
 
 from deploy.inputs.tables import column_batch
 from deploy.inputs.tables.mapping import read_mapping
@@ -93,6 +95,16 @@ def change(rng, name, row):
     return rng.choice([each for each in others[name] if each != text])
 
 
+def turn_off_guesses(path, declared, renamed):
+    """Edit a draft as a user with misleading headings would, so that only declarations judge."""
+    rules = tomllib.loads(path.read_text())
+    rules["ignore"] = {"column": [name for name in rules.pop("watch") if name not in declared]}
+    text = json.dumps(rules)
+    for name, heading in renamed.items():
+        text = text.replace(f'"{name}"', f'"{heading}"')
+    path.write_text(tomlkit.dumps(json.loads(text)), encoding="utf-8")
+
+
 def is_checked(name, row):
     """Whether a cell that is read can matter. The guide's limits name those that cannot."""
     if name == "original_rrn":
@@ -110,12 +122,18 @@ def test_draft_accepts_nine_clean_days_and_no_changed_cell(run, draft, monkeypat
     rng = random.Random(seed)
     monkeypatch.setattr(column_batch, "_BATCH_CELLS", rng.randrange(50, 500))
     day, rows, declarable = write_day(rng, 0)
-    header = ",".join([*READ, *rng.sample(MISLEADING_HEADINGS, len(rows[0]) - len(READ))])
+    header = ",".join(rows[0])
+    mapping = draft(format_csv([row.values() for row in rows], header))
+    if seed % 2:
+        headings = rng.sample(MISLEADING_HEADINGS, len(rows[0]) - len(READ))
+        header = ",".join([*READ, *headings])
+        renamed = dict(zip(list(rows[0])[len(READ) :], headings, strict=True))
+        turn_off_guesses(mapping, declarable, renamed)
 
     def to_text(rows):
         return format_csv([row.values() for row in rows], header)
 
-    options = "--strict", "--map", str(draft(to_text(rows)))
+    options = "--strict", "--map", str(mapping)
     for number in range(1, 10):
         day, rows, _ = write_day(rng, number)
         done = run(day, *options, "--date", str(day.date), text=to_text(rows))
@@ -205,10 +223,10 @@ def test_column_cannot_be_both_ignored_and_declared(shop, run, rule):
 
 def test_draft_depends_on_the_values_alone_and_keeps_given_rules(shop, draft):
     cells = "JPY,777,417,a|JPY,1000,417,b|JPY,500,417,c|JPY,-300,417,d|JPY,-200,417,e"
-    for a, b, c, d in ("abcd", ("Settled Amount", "Status", "Currency", "Error Code")):
+    for a, b, c, d in ("abcd", ("Settled Amount", "Currency Rate", "Status", "Error Code")):
         rules = tomllib.loads(draft(with_cells(shop, f"{a},{b},{c},{d}", cells)).read_text())
         assert (rules["expect"], rules["same"]) == ({a: "JPY"}, {"amount": b})
-        assert (rules["ignore"], "watch" in rules) == ({"column": ["approval_code", c, d]}, False)
+        assert (rules["watch"], "ignore" in rules) == (["approval_code", a, b, c, d], False)
     given = "--map=when.refund.expect.a=JPY", "--map=same.amount=b", "--map=watch=c"
     rules = read_mapping([str(draft(with_cells(shop, "a,b,c,d", cells), *given))]).list_rules()
     assert {each.removeprefix("--map=") for each in given} <= set(rules)
