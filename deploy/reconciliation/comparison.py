@@ -16,7 +16,8 @@ from typing import Any, Final
 import msgspec
 
 from deploy.inputs.tables.declared_columns import Breach
-from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.header import list_headings
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.tables.row import Row
 from deploy.inputs.tables.summary import TableSummary
 from deploy.inputs.values import InputError, parse_choice, quote
@@ -114,11 +115,7 @@ class Reconciliation:
         sheets = [str(each) for each in self._input.unread if each.may_hold_rows]
         for part in (*sheets, *self._daily.table.list_hiding_warnings()):
             self._store(Finding(Category.UNREAD_PART, detail=part))
-        if "response_code" not in self._input.columns:
-            self._warnings.append(
-                "there is no response_code column: every row counts as approved"
-                + self._daily.describe_ignored_columns("response_code")
-            )
+        self._warn_if_absent("response_code", ": every row counts as approved")
 
     def read_previous(self, path: Path) -> None:
         """Read the messages of the file before this one, by the same rules. Raises `InputError`."""
@@ -454,22 +451,23 @@ class Reconciliation:
             self._warnings.append(
                 "if the acquirer has its own numbers for merchants, pass --no-compare-merchants"
             )
-        if Category.UNCLEAR_TIME in differences and "processed_at" not in self._input.columns:
-            self._warnings.append(
-                "there is no processed_at column, so the order of the rows is unknown"
-                + self._daily.describe_ignored_columns("processed_at")
-            )
-        if Category.ONLY_ACQUIRER in differences and "original_rrn" not in self._input.columns:
-            self._warnings.append(
-                "there is no original_rrn column, so follow-ups were found by their own RRN only"
-                + self._daily.describe_ignored_columns("original_rrn")
-            )
+        if Category.UNCLEAR_TIME in differences:
+            self._warn_if_absent("processed_at", ", so the order of the rows is unknown")
+        if Category.ONLY_ACQUIRER in differences:
+            self._warn_if_absent("original_rrn", ", so follow-ups were found by their own RRN only")
         rows = self._accounts.categories[Unlisted.OUTSIDE_PERIOD].file_rows
         if rows and not self._has_previous:
             self._warnings.append(
                 f"rows that match ledger records outside the period: {rows:,}. If the file of "
                 "that period has them too, they took effect twice: --previous checks that"
             )
+
+    def _warn_if_absent(self, column: str, consequence: str) -> None:
+        if column not in self._input.columns:
+            headings = list_headings(self._input.ignored_columns)
+            rule = format_rule(f"column.{column}", "HEADING")
+            advice = f". If it is one of {headings}, name it with {rule}" if headings else ""
+            self._warnings.append(f"there is no {column} column{consequence}{advice}")
 
     def _warn_of_left_out(self, left_out: LeftOut) -> None:
         """Point out the rows that a rule leaves out, and that may have moved money."""

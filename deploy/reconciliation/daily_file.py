@@ -18,8 +18,7 @@ from deploy.inputs import values
 from deploy.inputs.tables import vocabulary
 from deploy.inputs.tables.chunks import Chunk, find_unparsed, once_per_value, parse_column
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
-from deploy.inputs.tables.header import list_headings
-from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.tables.records import ABOVE_HEADER, FormattedCell
 from deploy.inputs.tables.seconds import add_microseconds, split_seconds
 from deploy.inputs.tables.summary import IGNORED_BY_RULE
@@ -34,15 +33,9 @@ from deploy.reconciliation.model import (
     Finding,
     LeftOut,
 )
-from deploy.reconciliation.references import Reference, parse_exact_rrn
-from deploy.reconciliation.references import parse_reference as parse_reference
-from deploy.reconciliation.references import read_as_number as read_as_number
+from deploy.reconciliation.references import Reference, parse_exact_rrn, parse_reference
 from deploy.reconciliation.times import parse_time
-from deploy.reconciliation.totals import (
-    StatedTotal,
-    find_described_label,
-    read_total,
-)
+from deploy.reconciliation.totals import StatedTotal, find_described_label, read_total
 from kessai_wire.values import JST
 
 _UTC_UNITS: Final = ("utc", "gmt", "z")
@@ -231,12 +224,6 @@ class DailyFile:
                 self._leave_out(row)
         elif _may_be_message(row):
             self.table.warn(row.line, _SKIPPED_MESSAGE, may_hide_rows=True)
-
-    def describe_ignored_columns(self, missing: str) -> str:
-        """Return a suffix for a message about a missing column, with the unrecognised headings."""
-        headings = list_headings(self.table.ignored)
-        rule = format_rule(f"column.{missing}", "HEADING")
-        return f". If it is one of {headings}, name it with {rule}" if headings else ""
 
     def _read_total(self, row: Row) -> StatedTotal | None:
         """Read a total, unless it is one of fees or payouts that the file has no rows for."""

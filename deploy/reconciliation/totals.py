@@ -82,8 +82,8 @@ _Sums = list[int]
 class StatedTotal(msgspec.Struct, frozen=True):
     """A total row or trailer. `group` has the cells that may name whose rows it adds up.
 
-    `types` has those that its label names. Only a subtotal may add up no rows at all. `subject`
-    is its label without the word for a total. With a rule, `meanings` has one item per number.
+    `types` has those that its label names. Only a subtotal may add up no rows at all.
+    With a rule, `meanings` has one item per number.
     """
 
     line: int
@@ -93,8 +93,12 @@ class StatedTotal(msgspec.Struct, frozen=True):
     types: list[str] = []
     is_subtotal: bool = False
     label: str = ""
-    subject: str = ""
     meanings: list[str] = []
+
+    @property
+    def subject(self) -> str:
+        """What a label such as `VISA total` is the total of."""
+        return _TOTAL_WORD.sub("", self.label.casefold()).strip(" :-()[]【】")
 
 
 def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
@@ -145,7 +149,6 @@ def read_total(row: Row, table: CsvTable) -> StatedTotal | None:
         types=_find_types(text),
         is_subtotal=is_subtotal,
         label=label,
-        subject=_find_subject(label),
     )
 
 
@@ -161,11 +164,6 @@ def _find_label(row: Row) -> str:
     if found := _COUNT.search(cell) or _NUMBER_IN_LABEL.search(cell):
         return cell[: found.start(1)].rstrip(" :(¥\\")
     return cell
-
-
-def _find_subject(label: str) -> str:
-    """Return what a label such as `VISA total` is the total of."""
-    return _TOTAL_WORD.sub("", label.casefold()).strip(" :-()[]【】")
 
 
 def _read_group(row: Row) -> list[str]:
@@ -193,7 +191,6 @@ def _read_described_total(row: Row, label: str, meanings: list[str]) -> StatedTo
         group=_read_group(row),
         types=_find_types(label.casefold()),
         label=label,
-        subject=_find_subject(label),
         meanings=[each for each in meanings if each != "ignore"],
     )
 

@@ -137,7 +137,7 @@ class AppliedMapping:
         self.ignored = {
             at for each in mapping.ignored_columns for at in self._locate("ignore.column", each)
         }
-        self.filtered = {each.position for each in self._filters}
+        filtered = {each.position for each in self._filters}
         self.watched = {at for each in mapping.watched for at in self._locate("watch", each)}
         self.declared = DeclaredColumns(mapping.declared, headings, found, self._locate_column)
         if both := self.ignored & self.declared.checked:
@@ -145,7 +145,7 @@ class AppliedMapping:
                 f"--map: {quote(headings[min(both)])} is both ignored and declared; "
                 "remove its ignore.column rule, or its expect and same rules"
             )
-        self.ruled = self.ignored | self.filtered | self.watched | self.declared.positions
+        self.ruled = self.ignored | filtered | self.watched | self.declared.positions
         """The positions of the columns that a filter tests, or that a rule leaves unread."""
         self.settled = self.ignored | {each.position for each in self._filters if each.keeps}
         self.settled.update(self.subtracted.values(), self.declared.positions - self.watched)

@@ -138,8 +138,8 @@ class CsvTable:
         self._rows = 0
         self._skipped.clear()
         self._warnings.clear()
-        unread_columns = self._watch_unread_columns()
-        checks: list[Callable[[ColumnBatch], None]] = [unread_columns.add] if unread_columns else []
+        unread = self._watch_unread_columns()
+        checks: list[Callable[[ColumnBatch], None]] = [unread.add] if unread.tallies else []
         if self.mapping.declared:
             checks.append(self._rules.declared.start_check(self.on_breach))
         self._batcher = Batcher(len(self.headings), checks)
@@ -183,7 +183,7 @@ class CsvTable:
                 yield row
             self._rules.check_use(self._header.record.line, self._rows, self._skipped.keys())
             self._batcher.flush()
-            self._check_unread_columns(unread_columns)
+            self._check_unread_columns(unread)
 
     def _accept(self, chunk: Chunk) -> None:
         """Count plain rows as read."""

@@ -184,13 +184,6 @@ def read_mapping(arguments: Iterable[str], base: Path = Path()) -> TableMapping:
     return mapping
 
 
-def read_mapping_file(path: Path) -> TableMapping:
-    """Read one TOML file of rules. Raises `InputError`."""
-    mapping = TableMapping()
-    _add_file(mapping, path)
-    return mapping
-
-
 def format_rule(key: str, value: object) -> str:
     """Format a rule for a message, ready to paste into a shell: `--map 'sheet=May 1'`.
 

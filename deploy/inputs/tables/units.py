@@ -53,10 +53,7 @@ _NEUTRAL: Final = (
 """The units in a title that belong to other columns, or that change nothing."""
 _NAMES_A_RATE: Final = re.compile(r"/|per|[tr]ps|秒")
 _PER_SECOND: Final = re.compile(r"(?<![a-z])[tr]ps(?![a-z])|(/ ?|per )s(ec(ond)?)?\b|/ ?秒|毎秒")
-_DAY_AND_CLOCK: Final = {
-    "time": ("date", "time"),
-    "processed_at": ("processed_at", "processed_time"),
-}
+_TIME_PARTS: Final = {"time": ("date", "time"), "processed_at": ("processed_at", "processed_time")}
 OWN_ZONE: Final = re.compile(r"(?i)(z|utc|jst|\+[\d:]+|(:\d\d:|t\d\d:)[\d.]+ ?-[\d:]+)$")
 _WORD_BREAK: Final = re.compile(r"_|-(?!\d)|(?<=[a-z])(?=[A-Z])")
 _YEN_SIGN: Final = re.compile(r"^(?:[¥\\]|jpy|jp¥)")
@@ -86,18 +83,22 @@ class StatedUnits:
         for column in self._columns:
             heading = self._headings[column.name]
             text = _separate_words(heading)
+            units = [suffix for suffix in text.split()[1:][-1:] if suffix in column.units]
             if column.numeric:
-                self._apply_stated(column, heading, _find_units_in_heading(text, column))
-            elif "utc" in column.units:
-                suffix = text.split()[1:][-1:]
-                self._apply_stated(column, heading, (e for e in suffix if e in column.units))
+                units = list(_find_units_in_heading(text, column))
+            unit = next((each for each in units if each not in _NEUTRAL), "")
+            if unit and not self._units[column.name]:
+                if unit not in column.units:
+                    advice = advise_on_unit(column, unit)
+                    raise InputError(f"{quote(heading)} names the unit {quote(unit)}; {advice}")
+                self._units[column.name] = unit
 
     def read_zones(self, scan: Callable[[str], Iterable[str]]) -> None:
         """Apply UTC to a date and its time if either heading names it. `scan` yields a column.
 
         Raises `InputError` for another zone or for two, unless each time has its own.
         """
-        for name, parts in _DAY_AND_CLOCK.items():
+        for name, parts in _TIME_PARTS.items():
             zones = {e: _zone_in_heading(self._headings[e]) for e in parts if e in self._headings}
             unit = self._units.get(name, "")
             is_elapsed = unit and not re.fullmatch(f"{ZONE_NAME}|{JAPAN_TIME}|.*:.*", unit)
@@ -112,16 +113,6 @@ class StatedUnits:
                 rules.append(format_rule(f"unit.{name}", "ZONE"))
                 where = " and ".join(quote(self._headings[part]) for part in named)
                 raise InputError(f"the time zone in {where} needs a rule: {' '.join(rules)}")
-
-    def _apply_stated(self, column: Column, heading: str, units: Iterable[str]) -> None:
-        """Give a column the first unit in a heading, unless it already has one."""
-        unit = next((each for each in units if each not in _NEUTRAL), "")
-        if not unit or self._units[column.name]:
-            return
-        if unit not in column.units:
-            advice = advise_on_unit(column, unit)
-            raise InputError(f"{quote(heading)} names the unit {quote(unit)}; {advice}")
-        self._units[column.name] = unit
 
     def read_note(self, record: Record) -> list[str]:
         """Apply or check the units in a title or comment, and describe each change.

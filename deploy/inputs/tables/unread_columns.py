@@ -70,7 +70,7 @@ class UnreadColumns:
         self._absent = set(known) - matches.keys()
         is_in_yen = "amount" in matches and _states_yen(headings[matches["amount"][0].position])
         self._meanings = list_meanings(known, matches, with_unit, is_in_yen=is_in_yen)
-        self._tallies = [
+        self.tallies = [
             ValueTally(at, headings[at], self._meanings, is_strict=is_strict) for at in unread
         ]
         self._rivals = [
@@ -80,7 +80,7 @@ class UnreadColumns:
             if other.position in unread
         ]
         self._binding_amounts = binding_amounts
-        compared = {each.position: each for each in self._tallies if not each.named}
+        compared = {each.position: each for each in self.tallies if not each.named}
         self._amounts = [
             SecondAmount(
                 matches["amount"][0].position,
@@ -91,13 +91,9 @@ class UnreadColumns:
             if at in compared
         ]
 
-    def __bool__(self) -> bool:
-        """Whether there is any column to check."""
-        return bool(self._tallies)
-
     def add(self, batch: ColumnBatch) -> None:
         """Note the next data rows."""
-        for tally in self._tallies:
+        for tally in self.tallies:
             tally.add(batch)
         for _, rival in self._rivals:
             rival.add(batch)
@@ -152,7 +148,7 @@ class UnreadColumns:
 
     def _judge_values(self) -> Iterator[Doubt]:
         """Yield the doubts about each column's values."""
-        for tally in self._tallies:
+        for tally in self.tallies:
             heading = self._headings[tally.position]
             for meaning in self._meanings:
                 cells, is_contradiction = tally.judge(meaning)

@@ -12,7 +12,7 @@ from deploy import topology
 from deploy.inputs.files import naming, read_toml
 from deploy.inputs.tables.mapping import (
     TableMapping,
-    read_mapping_file,
+    read_mapping,
 )
 from deploy.inputs.tables.summary import count_of
 from deploy.inputs.values import InputError
@@ -143,7 +143,7 @@ def _with_rows(
 
 def _read_mapping(file: Path, _: _Warn) -> _Understood:
     """Validate a file of mapping rules, and list them as they would be typed."""
-    rules = read_mapping_file(file).list_rules()
+    rules = read_mapping([str(file)]).list_rules()
     return {"rules": rules}, rules
 
 
