@@ -308,16 +308,13 @@ def _describe_expected_type(shape: inspect.Type, key: str) -> str:
 
 
 def _describe_type_mismatch(raw: object, shape: inspect.Type, key: str) -> str:
-    """Formats "expected X, not Y" for a TOML value of the wrong type."""
     found = "a table" if isinstance(raw, dict) else "a list" if isinstance(raw, list) else ""
     return f"expected {_describe_expected_type(shape, key)}, not {found or quote(raw)}"
 
 
 def _join_key_path(key: str, name: str) -> str:
-    """Appends `name` to a dotted TOML key path."""
     return f"{key}.{name}" if key else name
 
 
 def _error(key: str, reason: str) -> InvalidKeyError:
-    """Builds an `InputError` whose message starts with the TOML key, if there is one."""
     return InvalidKeyError(f"{key}: {reason}" if key else reason, key)

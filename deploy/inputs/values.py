@@ -411,7 +411,6 @@ def _resolve_zone(name: str, zone: tzinfo, text: str) -> tzinfo:
 
 
 def _parse_time_zone(name: str) -> timezone:
-    """Parse `jst`, `utc`, `z` or a UTC offset into a time zone."""
     if name == "jst":
         return JST
     offset = "+00" if name in ("z", "utc") else name
@@ -419,7 +418,6 @@ def _parse_time_zone(name: str) -> timezone:
 
 
 def _parse_decimal(text: str, expected: str) -> Decimal:
-    """Parses a user's number, which may have thousands commas, into a `Decimal`."""
     found = _match(_NUMBER, text)
     if found is None:
         raise _invalid_number(expected, text)
@@ -427,7 +425,6 @@ def _parse_decimal(text: str, expected: str) -> Decimal:
 
 
 def _decimal(digits: str) -> Decimal:
-    """Converts digits, which may have thousands commas, to a `Decimal`."""
     return Decimal(digits.replace(",", ""))
 
 
@@ -444,7 +441,6 @@ def _compile(pattern: str) -> re.Pattern[str]:
 
 
 def _fold(name: str) -> str:
-    """Normalises a name for comparison, ignoring case and separators."""
     return re.sub(r"[-_ ]", "", clean(name)).casefold()
 
 
@@ -456,5 +452,4 @@ def _invalid_number(expected: str, text: str) -> InputError:
 
 
 def _invalid(expected: str, text: str) -> InputError:
-    """Builds an `InputError` with a message of the form "expected X, not Y"."""
     return InputError(f"expected {expected}, not {quote(text)}")

@@ -470,7 +470,6 @@ class Reconciliation:
             self._warnings.append(f"there is no {column} column{consequence}{advice}")
 
     def _warn_of_left_out(self, left_out: LeftOut) -> None:
-        """Point out the rows that a rule leaves out, and that may have moved money."""
         if left_out.approved_rows:
             self._warnings.append(
                 "transactions that --map leaves out, although no response code declines them: "
@@ -479,7 +478,6 @@ class Reconciliation:
             )
 
     def _warn_of_copied_rows(self) -> None:
-        """Point out duplicates that may be copies of a row, and not second charges."""
         if copies := self._scratch.count_copied_rows():
             self._warnings.append(
                 f"rows that are identical to an earlier row: {copies:,}. If you have joined files "

@@ -384,7 +384,6 @@ def _may_be_message(row: Row) -> bool:
 
 
 def _has_reference_and_amount(row: Row) -> bool:
-    """Whether a line has a word that may be an RRN, and one that may be an amount."""
     words = _WORD_SEPARATORS.split(unicodedata.normalize("NFKC", " ".join(row.values)).upper())
     has_reference = any(re.fullmatch(_POSSIBLE_RRN, each) for each in words)
     return has_reference and any(map(_AMOUNT_WORD.fullmatch, words))
@@ -398,7 +397,6 @@ def _may_move_money(row: Row) -> bool:
 
 
 def _refuse_type(text: str) -> NoReturn:
-    """Raise the error for a type that `_find_type` does not know."""
     expected = ", ".join((*vocabulary.TYPE_WORDS, "FEE", "PAYOUT", "CHARGEBACK"))
     raise UnknownValueError(f"expected one of {expected}, not {quote(text)}", text)
 

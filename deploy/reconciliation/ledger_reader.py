@@ -170,7 +170,6 @@ class LedgerReader:
         return bool(self._database.changes())
 
     def _query(self, query: str, *values: str) -> Iterator[Any]:
-        """Run statements, and return their rows."""
         return self._database.execute(query, values)
 
 

@@ -401,7 +401,6 @@ def _compare_sums(theirs: _Rows, ours: _Rows) -> Category | None:
 
 
 def _sum_by_type(rows: _Rows) -> Counter[str]:
-    """Add up the amounts of each transaction type."""
     sums: Counter[str] = Counter()
     for row in rows:
         sums[row.type] += row.amount
@@ -445,7 +444,6 @@ def _build_finding(
 
 
 def _describe_line(row: FileRow) -> str:
-    """Say where a row is."""
     suffix = " of the previous file" if isinstance(row, PreviousRow) else ""
     return f"line {row.line}{suffix}"
 

@@ -167,7 +167,6 @@ def _find_label(row: Row) -> str:
 
 
 def _read_group(row: Row) -> list[str]:
-    """Return a total's cells in the `_GROUP_COLUMNS`."""
     group = [row[name].removeprefix("'") for name in _GROUP_COLUMNS]
     with suppress(InputError):
         group[-1] = f"{parse_date(group[-1]):%Y%m%d}"
@@ -196,7 +195,6 @@ def _read_described_total(row: Row, label: str, meanings: list[str]) -> StatedTo
 
 
 def _find_types(text: str) -> list[str]:
-    """Return the types that the text of a total names."""
     return [kind for kind, pattern in _TYPE_LABELS.items() if re.search(pattern, text)]
 
 

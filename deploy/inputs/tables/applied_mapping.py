@@ -314,7 +314,6 @@ class AppliedMapping:
                 raise InputError(f"{quote(heading)} may have a unit; {advice}")
 
     def _build_filter(self, kind: str, heading: str, values: Sequence[str]) -> _Filter:
-        """Build the filter for a heading, or for a reader's name for a column."""
         key, position = f"{kind}.{heading}", self._locate_column(kind, heading)
         spellings = {normalise(each): each for each in values}
         reason = f"{FILTERED_BY} {quote(self._headings[position])}"
@@ -350,11 +349,9 @@ def _translate_items(text: str, replacements: Mapping[str, str]) -> str:
     """Replace each item of a list that has a rule, or else each word of the item that has one."""
 
     def translate_word(word: re.Match[str]) -> str:
-        """Return a word's replacement, or the word."""
         return replacements.get(normalise_item(word[0]), word[0])
 
     def translate_item(item: re.Match[str]) -> str:
-        """Return an item's replacement, or the item with its words replaced."""
         return replacements.get(normalise_item(item[0]), re.sub(r"\S+", translate_word, item[0]))
 
     return _LIST_ITEM.sub(translate_item, text)

@@ -106,6 +106,5 @@ def read_number(text: str) -> float | None:
 
 @lru_cache(maxsize=1024)
 def _classify(type_text: str, code: str, is_negative: bool) -> RowKind:
-    """Return the kind of a row with this type, response code and sign."""
     name = find_type(type_text or ("refund" if is_negative else "sale"))
     return RowKind(name or "", is_approved=not clean(code).strip("'0."))

@@ -199,7 +199,6 @@ class CsvTable:
         return self._scan(itemgetter(column), itemgetter(column))
 
     def _scan_values(self) -> Iterator[Sequence[str]]:
-        """Yield the `values` of each row that `scan` yields."""
         return self._scan(lambda e: zip(*e.values, strict=True), lambda row: row.values)
 
     def _scan(self, parse: ChunkParser[_T] | None, convert: Callable[[Row], _T]) -> Iterator[_T]:
@@ -426,7 +425,6 @@ class CsvTable:
         return {}
 
     def _positions(self) -> list[tuple[Column, int]]:
-        """List the columns that are read, with their positions."""
         return [(each, self.found[each.name]) for each in self._columns]
 
     def _classify(
@@ -485,7 +483,6 @@ class CsvTable:
         line = rows = total = latest = 0
 
         def list_amounts(chunk: Chunk) -> list[tuple[int, str]]:
-            """List each row's line and amount."""
             return list(zip(chunk.lines, chunk.values[at], strict=True))
 
         for item in self._classify(lambda record: False, list_amounts):
@@ -499,7 +496,6 @@ class CsvTable:
         return line, total if rows > 2 else None
 
     def _row(self, record: Record, labels: Sequence[int], skipped: str = "") -> Row:
-        """Builds a `Row` whose cells are keyed by column name."""
         cells = record.cells
         named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
         named = self._rules.translate(self._rules.subtract(named, cells))
@@ -555,7 +551,6 @@ class CsvTable:
 
 
 def _refuse_breach(breach: Breach) -> NoReturn:
-    """Raise `InputError` for a row that breaks a declaration."""
     raise InputError(f"line {breach.line}: {breach.text}")
 
 

@@ -95,7 +95,6 @@ class DeclaredColumns:
         signs: dict[tuple[int, Source, RowKind], int] = {}
 
         def check(batch: ColumnBatch) -> None:
-            """Report the rows of a batch that break a rule."""
             texts: defaultdict[int, list[str]] = defaultdict(list)
             for position in self._rules:
                 for index, text in self._find_unexpected(batch, position):
@@ -169,7 +168,6 @@ class DeclaredColumns:
                         yield index, f"{found}, but {self._name(other)} is {quote(wanted[index])}"
 
     def _name(self, source: Source) -> str:
-        """Quote a column's heading."""
         position = self._found[source] if isinstance(source, str) else source
         return quote(self._headings[position] or f"#{position + 1}")
 

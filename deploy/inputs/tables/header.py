@@ -257,7 +257,6 @@ class HeaderFinder:
                 yield column, ZONED_RANK + rank, ""
 
     def _missing_required_columns(self, header: Header) -> list[Column]:
-        """Lists the required columns that a candidate header row lacks."""
         needed = (e for e in self._columns if e.required or e.name in self._mapping.columns)
         return [each for each in needed if each.name not in header.matches]
 

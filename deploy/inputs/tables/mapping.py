@@ -320,7 +320,6 @@ def _parse_when(key: str, value: str) -> Declaration:
 
 
 def _choose_once(earlier: str, value: str, choices: Iterable[str]) -> str:
-    """Return the choice that a rule names, unless an earlier rule made another."""
     choice = parse_choice(value, choices)
     if earlier not in ("", choice):
         raise InputError(f"contradicts an earlier rule, which says {earlier!r}")
@@ -357,12 +356,10 @@ def _column_name(text: str) -> str:
 
 
 def _set_once(rules: dict[str, str], key: str, value: str) -> None:
-    """Store a rule's value, unless an earlier rule gave another."""
     if rules.setdefault(key, value) != value:
         raise InputError(f"contradicts an earlier rule, which says {quote(rules[key])}")
 
 
 def _append_once(items: list[str], value: str) -> None:
-    """Append a value, unless it is already listed."""
     if value not in items:
         items.append(value)

@@ -166,7 +166,6 @@ def _label_columns(headings: Sequence[str]) -> dict[int, str]:
 
 
 def _locate(header: Header, *headings: str) -> set[int]:
-    """Return the positions of some rules' headings."""
     return {at for each in headings for at in locate_heading(each, header.record.cells)}
 
 
@@ -177,5 +176,4 @@ def _examples(header: Header, at: int) -> str:
 
 
 def _text(value: str) -> str:
-    """Format a TOML string."""
     return tomlkit.string(value).as_string()

@@ -216,5 +216,4 @@ def _to_decimal(raw: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _format_day(epoch: date, days: int) -> str:
-    """Format the date that is `days` after `epoch`."""
     return (epoch + timedelta(days=days)).isoformat()

@@ -159,7 +159,6 @@ class CsvSource:
         return self._record(line, batch.rows[index], spans_lines=following > line + 1)
 
     def _reader(self, lines: Iterable[str]) -> Iterator[list[str]]:
-        """A strict CSV reader for this source's separator."""
         return csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
 
     def _record(self, line: int, cells: list[str], *, spans_lines: bool = False) -> Record:

@@ -205,7 +205,6 @@ def _choose(sheets: Sequence[Sheet], finder: HeaderFinder, file: Path) -> Header
 
 
 def _find_header(sheet: Sheet, finder: HeaderFinder) -> Header | None:
-    """Return a sheet's header, if it has one."""
     try:
         return finder.find([sheet])[0]
     except HeaderError:

@@ -51,7 +51,6 @@ def _has_word(text: str) -> bool:
 
 
 def _normalise_label(cell: str) -> str:
-    """Normalises a cell's case, width and decoration for matching against total-row labels."""
     if len(cell) > _MAX_CHARS:
         return ""
     return _DECORATION.sub("", _COUNT.sub("", unicodedata.normalize("NFKC", cell).casefold()))

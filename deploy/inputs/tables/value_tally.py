@@ -199,7 +199,6 @@ class ValueTally:
 
 
 def _matches(pattern: str, value: str) -> bool:
-    """Whether a cell is one of a `Meaning`'s values."""
     return bool(re.fullmatch(pattern, normalise(value)))
 
 
@@ -211,7 +210,6 @@ def is_harmless(meaning: Meaning, value: str) -> bool:
 
 
 def _is_future_date(value: str) -> bool:
-    """Whether a cell is a date after today."""
     try:
         # The year 9999, which stands for never, is beyond the parser's range.
         return parse_date(value.replace("9999", "9998")) > datetime.now(JST).date()

@@ -369,7 +369,6 @@ def _find_prefix(chunk: bytes) -> bytes:
 
 
 def _count_tags(chunk: bytes, start: bytes) -> int:
-    """Count the opening tags of one name."""
     return sum(chunk.count(start + ending) for ending in (b" ", b">", b"/"))
 
 
