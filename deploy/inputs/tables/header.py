@@ -17,7 +17,10 @@ from deploy.inputs.values import InputError, did_you_mean, quote
 
 _DECORATION: Final = re.compile(r"[(\[](?:円|¥|jpy|yen|税込|jst|必須|任意)[)\]]|[-_*#\s\ufeff]")
 _WITH_UNIT: Final = re.compile(r"(.+?)[(\[【](.+)[)\]】]")
-ZONE_NAME: Final = r"(utc|gmt)[+\d:]*|\+?\d\d:?\d\d|z|[a-z]{1,2}t|[a-z]e[sd]t|[a-z]{4,}(?<!yyyy)/[a-z]{4,}|協定世界時"
+ZONE_NAME: Final = (
+    r"(utc|gmt)[+\d:]*|\+?\d\d:?\d\d|z|[a-z]{1,2}t|[a-z]e[sd]t|協定世界時"
+    "|(africa|america|asia|australia|europe|pacific|etc|us)/[a-z]+"
+)
 """A time zone in a folded heading's brackets."""
 _ZONE: Final = re.compile(
     rf"[(\[【]({ZONE_NAME})[)\]】]|(utc|gmt|[pe][sd]t|ces?t)[+\d:]*$|^utc|^gmt"
