@@ -38,6 +38,7 @@ class LoadTestReport:
     latency_plot: LatencyPlot | None
     usage_plot: UsagePlot | None
     drift: Drift | None = None
+    system_name: str = ""
 
 
 def read(folder: Path) -> LoadTestReport:
@@ -54,8 +55,10 @@ def _build(
     """Compute the report's tables and plots. Raises `EvidenceError` and `OSError`."""
     history = history_file.scan(folder)
     figures = result.figures
+    system = bundle.read_target(folder).system
     return LoadTestReport(
         folder=folder.name,
+        system_name=system.name if system else "",
         manifest=manifest,
         altered=altered,
         result=replace(result, latency_breakdown=None),

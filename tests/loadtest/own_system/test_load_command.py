@@ -1,5 +1,6 @@
 """`kessai load --system`, end to end."""
 
+import json
 import os
 from pathlib import Path
 from xml.etree import ElementTree
@@ -63,6 +64,8 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
     assert affected(result)["extra_charge"] == count_duplicates(shop) > 0
     assert "had been sent again" in done.stderr.splitlines()[-1]
     assert shop.run("report", "latest", "--out", reports / "report.html").returncode == 0
+    name = json.loads((Path(result["evidence"]) / "system.json").read_text())["name"]
+    assert f"<code>{name}</code>" in (reports / "report.html").read_text()
     assert_no_secret(Path(result["evidence"]), reports)
     assert shop.run("verify", "latest").returncode == 0
 
