@@ -449,5 +449,6 @@ def _date_column_has_times(table: CsvTable) -> bool:
     """Whether any of the first dates has a time other than midnight."""
     texts = (values.clean(row["date"]) for row in itertools.islice(table.scan(), 100))
     return any(
-        re.search(r"\d:\d\d", e) and not re.search(r"\D(0?0|12):00(:00)?( AM)?$", e) for e in texts
+        re.search(r"\d:\d\d", e) and not re.search(r"[^\d:](0?0|12):00(:00)?( AM)?$", e)
+        for e in texts
     )

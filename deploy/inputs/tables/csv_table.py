@@ -87,6 +87,7 @@ class CsvTable:
             self._finder = finder = HeaderFinder(columns, mapping)
             self._header, self.unread = open_table(path, finder, mapping)
             self._source, self.headings = self._header.source, self._header.record.cells
+            self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
             self.separator = self._source.separator
             self.found = self._column_positions()
             self._columns = [each for each in columns if each.name in self.found]
@@ -106,7 +107,6 @@ class CsvTable:
         """The columns whose unit or zone is stated. A reader adds one whose cells state it."""
         self._batcher = Batcher(len(self.headings), ())
         self.doubts: list[Doubt] = []
-        self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
         self._rows = 0
         self._skipped: defaultdict[str, Lines] = defaultdict(Lines)
