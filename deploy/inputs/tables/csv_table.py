@@ -169,7 +169,9 @@ class CsvTable:
                         self.on_note(self._row(record, labels, reason))
                     continue
                 self._check_record(record)
-                if self.separator == ",":
+                is_odd = len(record.cells) != len(self.headings)
+                is_dropped = is_odd and self._rules.leaves_out_odd_row(record.cells)
+                if self.separator == "," and not is_dropped:
                     splits.check(record)
                 row = self._row(record, labels)
                 if reason := self._rules.reason_to_filter(record):
