@@ -36,6 +36,7 @@ TIMEOUT_S: Final = 300.0
 _CLEARED_SETTINGS: Final = (
     "APT::Default-Release",
     "APT::Update::Error-Mode",
+    "APT::Update::Pre-Invoke",
     "APT::Update::Post-Invoke",
     "APT::Update::Post-Invoke-Success",
 )

@@ -94,6 +94,7 @@ def etc(tmp_path, monkeypatch):
     (tmp_path / "apt.conf").write_text(
         f'Dir::Etc "{tmp_path}/etc"; Dir::State "{tmp_path}"; Dir::Cache "{tmp_path}";\n'
         'Acquire::http::Proxy::127.0.0.1 "DIRECT"; Acquire::Retries::Delay "false";\n'
+        f'APT::Update::Pre-Invoke {{"touch {tmp_path}/hook-ran";}};\n'
         f'APT::Update::Post-Invoke {{"touch {tmp_path}/hook-ran";}};\n'
     )
     monkeypatch.setenv("APT_CONFIG", str(tmp_path / "apt.conf"))
