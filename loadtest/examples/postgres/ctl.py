@@ -2,6 +2,9 @@
 
 Each cluster has a primary and a standby. They differ only in Patroni's `synchronous_mode`.
 Nothing here promotes a standby: Patroni does.
+
+The mode is not strict, so from a failover to the repair even the synchronous cluster has one copy.
+`healthy` checks that the standby streams, and not how far it lags.
 """
 
 import secrets
@@ -48,7 +51,8 @@ def start() -> None:
             member.configure(password, is_synchronous=IS_SYNCHRONOUS[system])
             member.start()
         addresses = [f"{servers.HOST}:{servers.port_of(member.name)}" for member in members(system)]
-        dsn = f"postgresql://postgres:{password}@{','.join(addresses)}/postgres?connect_timeout=2"
+        timeouts = "connect_timeout=2&tcp_user_timeout=5000"  # the second is for a vanished host
+        dsn = f"postgresql://postgres:{password}@{','.join(addresses)}/postgres?{timeouts}"
         (servers.STATE / f"{system}.dsn").write_text(dsn)
     for system in SYSTEMS:
         servers.wait_until(partial(is_healthy, system), f"the {system} cluster")
