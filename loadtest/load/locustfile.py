@@ -253,8 +253,17 @@ def _run_task_set(task_set: TaskSet, run: Callable[[TaskSet], None] = TaskSet.ru
     run(task_set)
 
 
+def _execute_next_task(task_set: Any) -> None:
+    """Run a task, and under `kessai load -f` tell its terminal first."""
+    next_task = task_set._task_queue.popleft()
+    if terminal := getattr(gevent.getcurrent(), "scripted_terminal", None):
+        terminal.begin_task(next_task)
+    task_set.execute_task(next_task)
+
+
 # A scenario's task sets derive from Locust's classes, which have no hook for this.
 TaskSet.run = _run_task_set  # type: ignore[method-assign, misc]
+TaskSet.execute_next_task = _execute_next_task  # type: ignore[method-assign, assignment]
 
 
 pass_only_named_arguments(events.request)

@@ -59,6 +59,9 @@ class ScenarioFile(msgspec.Struct, frozen=True, omit_defaults=True):
     arguments: tuple[str, ...] = ()
     """The command line for the options that the file defines."""
 
+    may_stop_users: bool = False
+    """Whether a threshold for unsent requests decides about a user that stops early."""
+
 
 class SystemPlan(msgspec.Struct, frozen=True):
     """How the load is sent to a user's own system."""

@@ -4,9 +4,11 @@ Each terminal's tasks run in a greenlet of the terminals' asyncio process. `Term
 its request to the event loop, which sends it at the terminal's next scheduled time and resumes the
 task with the result. A scenario thus chooses what is sent, and never when.
 
-The scenario's own gevent greenlets run in between, whenever the event loop calls `poll`.
+Tasks that wait for anything else, and the scenario's own greenlets, continue whenever the event
+loop calls `poll`.
 
-Loading a scenario changes the whole process: its directory, `sleep`, `random` and SIGALRM.
+Loading a scenario changes the whole process: its directory, `time`, `threading`, `random` and
+SIGALRM.
 """
 
 from __future__ import annotations
@@ -29,37 +31,52 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NoReturn
 
-from greenlet import getcurrent, greenlet
+from greenlet import getcurrent
 
+from kessai_client.transport import monotonic_ms
 from kessai_client.validation import validate
 from loadtest.client.history import ResultRecord
 from loadtest.client.request import Request
 from loadtest.load.plan import LoadPlan, ScenarioFile
-from loadtest.load.scenario_failures import Failures
+from loadtest.load.scenario_clock import TaskClock, patch_clocks
+from loadtest.load.scenario_failures import BLOCKED_S, Blocked, Failures, is_users_file
 from loadtest.load.scenario_failures import ScenarioError as ScenarioError
-from loadtest.load.scenario_processes import check_source, read_users_modules
+from loadtest.load.scenario_processes import MasterCheck, read_users_modules
 from loadtest.load.traffic import Action, TrafficGenerator
 
-_BLOCKED_S: Final = 10
 _REMEMBERED_KEYS: Final = 64
+_YIELDS_TO_WAKE: Final = 2  # one sets a waiter's event, and the next switches to it
 
-
-class Blocked(BaseException):
-    """Interrupts a task that holds up all terminals. It passes the task's `except Exception`."""
+# A pause is a sleep or the start of a task. A few between two requests are think time, and are
+# skipped. A terminal with more may have no work, so it runs only in slices, in turn with its like.
+# Once it is clearly idle, it really sleeps, within bounds that let it notice new work.
+_FREE_PAUSES: Final = 16
+_SLICE_S: Final = 0.001
+_IDLE_AFTER_S: Final = 1.0
+_MIN_SLEEP_S: Final = 0.05
+_MAX_SLEEP_S: Final = 1.0
 
 
 class Scenario:
-    """The loaded file of a plan. Creating it and every step of its run raise `ScenarioError`."""
+    """The loaded file of a plan. Creating it and every step of its run raise `ScenarioError`.
+
+    `preparing` holds the terminals whose tasks have yet to reach their next request. `resting` has
+    an event for each of them that waits for another slice of time.
+    """
 
     def __init__(self, file: ScenarioFile, plan: LoadPlan) -> None:
         self._plan = plan
         self._failures = failures = Failures(file.path)
-        self._terminals: list[ScriptedTerminal] = []
+        self.terminals: list[ScriptedTerminal] = []
+        self.preparing: set[ScriptedTerminal] = set()
+        self.resting: deque[Any] = deque()
+        self._trimmed_at_s = 0.0
         _prepare_process(file, failures)
         # Locust can be imported only now that its patches are turned off.
         from loadtest.load import scenario_refusals, scenario_runner
 
-        scenario_runner.install_events(failures, plan)
+        master_check = MasterCheck(failures, plan.workers.count) if plan.workers else None
+        scenario_runner.install_events(failures, master_check)
         sys.path[:0] = [str(Path(file.path).parent), os.getcwd()]  # as under plain Locust
         self._exit_handlers = ExitStack()
         imported = set(sys.modules)
@@ -69,13 +86,14 @@ class Scenario:
             exec(compile(file.source, file.path, "exec", dont_inherit=True), vars(module))
             logging.basicConfig(level=logging.INFO)  # Locust's default, unless the file has its own
             classes = scenario_refusals.find_user_classes(module, file)
-            if plan.workers:
+            if master_check:
                 names = sorted(sys.modules.keys() - imported - {module.__name__})
                 modules = read_users_modules(sys.modules[name] for name in names)
-                for path, source in {file.path: file.source, **modules}.items():
-                    check_source(path, source, plan.workers.count)
+                master_check.check_sources({file.path: file.source, **modules})
             options = scenario_runner.parse_options(file, plan)
-        self._runner = scenario_runner.ScheduledRunner(classes, options, plan, failures)
+        self._runner = scenario_runner.ScheduledRunner(
+            classes, options, plan, failures, master_check
+        )
         with failures.guard(), _collect_exit_handlers(self._exit_handlers):
             self._runner.fire_init()
             scenario_refusals.check_user_classes(self._runner.user_classes, file)
@@ -88,22 +106,26 @@ class Scenario:
         till.account_prefix = f"{self._plan.tag}-"
         seeds = random.Random(f"scenario/{self._plan.seed}/{number}")
         user_class = self._classes[number]
-        terminal = ScriptedTerminal(self._failures, self._runner, user_class, till, seeds)
-        self._terminals.append(terminal)
+        terminal = ScriptedTerminal(self._failures, self._runner, user_class, till, seeds, self)
+        self.terminals.append(terminal)
         return terminal
 
     def begin(self) -> None:
         """Create the users, and tell the listeners. An `on_start` may wait for that event."""
         with self._failures.guard():
-            for terminal in self._terminals:
+            for terminal in self.terminals:
                 _run_with_alarm(terminal.create_user)
             self._runner.fire_spawning_complete()
 
     def poll(self) -> None:
-        """Run the scenario's background greenlets until all of them wait."""
+        """Run the tasks and background greenlets until all of them wait."""
         import gevent
 
-        self._runner.trim_stats()
+        if time.monotonic() - self._trimmed_at_s >= 1.0:
+            self._trimmed_at_s = time.monotonic()
+            self._runner.trim_stats()
+        if self.resting:
+            self.resting.popleft().set()
         with self._failures.guard():
             _run_with_alarm(gevent.idle)
 
@@ -114,7 +136,7 @@ class Scenario:
 
     def close(self) -> None:
         """Stop the remaining terminals, and run the last listeners, also after a failure."""
-        for terminal in self._terminals:
+        for terminal in self.terminals:
             with suppress(ScenarioError):  # the guard below raises it
                 terminal.abandon()
         with self._failures.guard(), self._exit_handlers:
@@ -131,7 +153,12 @@ class ScriptedTerminal:
         user_class: Any,
         till: TrafficGenerator,
         seeds: random.Random,
+        scenario: Scenario,
     ) -> None:
+        import gevent.hub  # a load without a scenario does not import gevent
+
+        self._gevent = gevent
+        self._scenario = scenario
         self.action: Action | None = None
         self._failures = failures
         self._runner = runner
@@ -142,14 +169,37 @@ class ScriptedTerminal:
         self._is_stopping = False
         self._stopped_at = ""
         self._sent_keys: deque[str] = deque(maxlen=_REMEMBERED_KEYS)
-        self._event_loop = getcurrent()
-        self._tasks = greenlet(lambda _: self._run_user())
+        self._result = gevent.hub.Waiter()
+        self._clock = TaskClock()
+        self._has_sent = False
+        self._pauses = 0
+        self._idle_since_s = 0.0
+        self._slice_began_s = 0.0
+        self._last_task: Any = None
+        self._tasks: Any = None
+
+    @property
+    def is_preparing(self) -> bool:
+        """Whether the task is alive, and has neither a request ready nor one in flight."""
+        return self in self._scenario.preparing
 
     def create_user(self) -> None:
-        """Create the user. The first `advance` runs its `on_start`."""
+        """Create the user, without running its `on_start`."""
         random.seed(copy(self._seeds).random())  # a copy leaves the tasks' numbers as they are
         self._user = self._user_class(self._runner.environment)
         self._runner.users.add(self._user)
+        self._tasks = self._gevent.Greenlet(self._run_user, self._user)
+        # The patches of `time` and of Locust find these on the current greenlet.
+        self._tasks.task_clock = self._clock
+        self._tasks.scripted_terminal = self
+        # Scenarios find a user's greenlet, and the user of a greenlet, where Locust keeps them.
+        self._user._greenlet = self._tasks
+        self._user._group = self._runner.user_greenlets
+        self._user._group.add(self._tasks)
+
+    def start(self) -> None:
+        """Run the user until it waits. Raises `ScenarioError`."""
+        self._run(self._tasks.start)
 
     def take_action(self) -> Action:
         """Remove and return the request that is waiting."""
@@ -158,19 +208,58 @@ class ScriptedTerminal:
         return action
 
     def advance(self, result: ResultRecord | None) -> None:
-        """Return `result` to the task, and run it to its next request. Raises `ScenarioError`."""
-        self._run(partial(self._tasks.switch, result))
+        """Return `result` to the task, and run it until it waits. Raises `ScenarioError`."""
+        self._run(partial(self._tasks.loop.run_callback, self._result.switch, result))
 
     def stop(self) -> None:
         """End the task, and run `on_stop` up to its first request. Raises `ScenarioError`."""
+        if self._is_stopping:
+            return
         self._is_stopping = True
-        if self.action and self.action.request.service and not self.action.again:
-            # It is never sent, so `on_stop` must not refund it.
-            self._till.record_decline(self.action.request)
-        self.action = None
         if self._tasks:
             self._user._state = "stopping"  # also ends a task that catches every exception
-            self._run(self._tasks.throw)
+            self._run(partial(self._tasks.kill, block=False))
+
+    def begin_task(self, task: object) -> None:
+        """Note that Locust is about to run a task."""
+        self._last_task = task
+        self._clock.reset()
+        if self._has_sent and len(self._scenario.preparing) > 1:
+            # Whoever waits for what the last task has released gets it before the next task does.
+            numbers = random.getstate()
+            for _ in range(_YIELDS_TO_WAKE):
+                self._gevent.hub.sleep()
+            random.setstate(numbers)
+        self._has_sent = False
+        self.pause(0.0)
+
+    def pause(self, seconds: float = 0.0, ref: bool = True) -> None:
+        """Replace `gevent.sleep`: go on at once, unless the terminal seems to have no work."""
+        self._pauses += 1
+        now_s = time.monotonic()
+        if self._pauses <= _FREE_PAUSES:
+            self._idle_since_s = self._slice_began_s = now_s
+            return
+        is_idle = now_s - self._idle_since_s > _IDLE_AFTER_S
+        if not is_idle and now_s - self._slice_began_s < _SLICE_S:
+            return
+        from gevent.event import Event
+
+        numbers = random.getstate()
+        if is_idle:
+            self._gevent.hub.sleep(min(max(seconds, _MIN_SLEEP_S), _MAX_SLEEP_S), ref)
+        else:
+            turn = Event()
+            self._scenario.resting.append(turn)
+            turn.wait()
+        random.setstate(numbers)
+        self._slice_began_s = time.monotonic()
+
+    def fail_as_blocked(self) -> None:
+        """Raise `ScenarioError` with the line at which the task waits."""
+        with self._failures.guard():
+            reason = f"no terminal had a request to send for {BLOCKED_S} s"
+            self._failures.add(f"{self._locate()}: Blocked: {reason}")
 
     def fail_if_stopped(self) -> None:
         """Raise `ScenarioError` if the user has stopped itself. Call it if a request remains."""
@@ -188,57 +277,84 @@ class ScriptedTerminal:
         elif self._tasks:
             self._failures.add(f"{self._locate()}: on_stop did not finish in time")
 
-    def _run_user(self) -> None:
+    def _run_user(self, user: Any) -> None:
         """Run the user until it stops."""
+        self._begin_preparing()
         try:
-            frames = self._user.run_on_schedule(self._till, self._send)
+            frames = user.run_on_schedule(self._till, self._send)
+            self._stopped_at = self._failures.locate(frames) if frames else self._locate()
+        except BaseException as problem:
+            self._failures.add_exception(problem)
         finally:
-            self._runner.users.discard(self._user)
-        self._stopped_at = self._failures.locate(frames)
+            self._runner.users.discard(user)
+            self._scenario.preparing.discard(self)
 
-    def _run(self, resume: Callable[[], object]) -> None:
-        """Run the user's code with random numbers that do not depend on the other terminals."""
+    def _begin_preparing(self) -> None:
+        """Give the user's code random numbers that do not depend on the other terminals."""
         random.seed(self._seeds.getrandbits(64))
+        self._pauses = 0
+        self._scenario.preparing.add(self)
+
+    def _run(self, wake: Callable[[], object]) -> None:
+        """Queue the task in gevent's hub, and yield to it."""
         with self._failures.guard():
-            try:
-                _run_with_alarm(resume)
-            except Blocked as problem:
-                if self._tasks:  # it waits in gevent, so the traceback lacks its line
-                    self._failures.add(f"{self._locate()}: Blocked: {problem}")
-                raise
+            wake()
+            for _ in range(1 + _YIELDS_TO_WAKE):
+                _run_with_alarm(self._gevent.hub.sleep)
+                if not self.is_preparing:
+                    break
 
     def _locate(self) -> str:
-        """Return the line at which the task is suspended."""
-        return self._failures.locate(traceback.extract_stack(self._tasks.gr_frame))
+        """Return the line that the task has reached, or between tasks that of the latest."""
+        frames = list(traceback.extract_stack(self._tasks.gr_frame))
+        if code := getattr(self._last_task, "__code__", None):
+            frames.insert(0, traceback.FrameSummary(code.co_filename, code.co_firstlineno, ""))
+        return self._failures.locate(frames)
 
     def _send(self, request: Request) -> ResultRecord:
         """Suspend the task until its request has a result."""
         if getcurrent() is not self._tasks:
-            raise RuntimeError("a terminal can send only from its own tasks")
+            reason = "a terminal can send only from its own tasks"
+            has_line = any(is_users_file(frame.filename) for frame in traceback.extract_stack())
+            location = self._failures.locate() if has_line else self._locate()
+            # A thread pool would keep the exception in a future that nobody may read.
+            self._failures.add(f"{location}: RuntimeError: {reason}")
+            raise RuntimeError(reason)
         validate(request)  # keeps card numbers and unreadable values out of the history
         key = request.key
         self.action = Action(request, again=key in self._sent_keys)
         if key:
             self._sent_keys.append(key)
+        self._has_sent = True
         return self._wait_for_result()
 
     def _wait_for_result(self) -> ResultRecord:
-        """Switch to the event loop, which switches back with the result.
+        """Wait until the event loop has sent the request, and has its result.
 
         A `gevent.Timeout` around the request may expire while the terminal waits for its turn in
         the schedule. It is held back, and raised only if the request itself took that long.
         """
-        import gevent
-
-        suspend: Callable[[], Any] = self._event_loop.switch
         expired = []
         result: ResultRecord | None = None
-        while result is None:
-            try:
-                result = suspend()
-            except gevent.Timeout as timeout:
-                expired.append(timeout)
-                suspend = gevent.get_hub().switch
+        ready_ms = monotonic_ms()
+        self._scenario.preparing.discard(self)
+        try:
+            while result is None:
+                try:
+                    result = self._result.get()
+                except self._gevent.Timeout as timeout:
+                    expired.append(timeout)
+        except BaseException:
+            if not self._is_stopping:  # the result would reach the task's next request
+                self._failures.add(f"{self._locate()}: the task was interrupted during a request")
+            if self.action and self.action.request.service and not self.action.again:
+                # It is never sent, so `on_stop` must not refund it.
+                self._till.record_decline(self.action.request)
+            self.action = None
+            raise
+        finally:
+            self._begin_preparing()
+        self._clock.waited_s += max(0.0, result.intended_ms - ready_ms) / 1000.0
         for held in expired:
             if result.heard_ms - result.intended_ms >= held.seconds * 1000.0:
                 raise held
@@ -265,6 +381,10 @@ def _prepare_process(file: ScenarioFile, failures: Failures) -> None:
     """Let a scenario find its files, keep it from blocking, and catch its background exceptions."""
     import gevent
 
+    from loadtest.load.scenario_threads import patch_threading
+
+    patch_threading()
+    patch_clocks()
     os.environ["LOCUST_SKIP_MONKEY_PATCH"] = "1"
     with suppress(OSError):  # a remote worker stays in its own directory
         os.chdir(file.directory)
@@ -302,7 +422,7 @@ def _collect_exit_handlers(handlers: ExitStack) -> Iterator[None]:
 def _without_blocking(
     sleep: Callable[..., None], cooperative_sleep: Callable[..., None]
 ) -> Callable[..., None]:
-    """Wrap a sleep function so that it is skipped in tasks, and yields in background greenlets."""
+    """Wrap a sleep function so that it is a pause in tasks, and yields in background greenlets."""
     from gevent import Greenlet
 
     def sleep_outside_tasks(*arguments: object, **keywords: object) -> None:
@@ -310,6 +430,8 @@ def _without_blocking(
         current = getcurrent()
         if current.parent is None:
             sleep(*arguments, **keywords)
+        elif terminal := getattr(current, "scripted_terminal", None):
+            terminal.pause(*arguments, **keywords)
         elif isinstance(current, Greenlet):
             cooperative_sleep(*arguments, **keywords)
 
@@ -318,7 +440,7 @@ def _without_blocking(
 
 def _run_with_alarm(step: Callable[[], object]) -> None:
     """Run the user's code, and interrupt it if it holds up the terminals for too long."""
-    signal.alarm(_BLOCKED_S)
+    signal.alarm(BLOCKED_S)
     try:
         step()
     finally:
@@ -327,4 +449,4 @@ def _run_with_alarm(step: Callable[[], object]) -> None:
 
 def _interrupt_task(*_: object) -> NoReturn:
     """Raise `Blocked` at the line that the task has reached."""
-    raise Blocked(f"a terminal ran for {_BLOCKED_S} s without sending a request")
+    raise Blocked(f"a terminal ran for {BLOCKED_S} s without sending a request")

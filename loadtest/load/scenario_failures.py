@@ -7,8 +7,11 @@ import sysconfig
 import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
+
+BLOCKED_S: Final = 10
 
 _LIBRARIES: Final = (
     sysconfig.get_path("stdlib"),
@@ -20,6 +23,10 @@ _LIBRARIES: Final = (
 
 class ScenarioError(Exception):
     """A scenario is invalid or has failed. The message names the file and line."""
+
+
+class Blocked(BaseException):
+    """Interrupts code that holds up all terminals. It passes a task's `except Exception`."""
 
 
 class Failures:
@@ -74,10 +81,12 @@ class Failures:
         return f"{own[-1].filename}:{own[-1].lineno}" if own else self._path
 
 
+@cache
 def is_users_file(path: str) -> bool:
     """Whether a file is outside Python, the installed libraries and the load generator."""
+    is_library = path.startswith(_LIBRARIES) or "/site-packages/" in path
     # gevent's compiled modules have relative paths, such as src/gevent/greenlet.py.
-    return Path(path).is_absolute() and not path.startswith(_LIBRARIES)
+    return Path(path).is_absolute() and not is_library
 
 
 def describe(problem: object) -> str:

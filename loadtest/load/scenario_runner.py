@@ -25,7 +25,7 @@ from locust.user.task import filter_tasks_by_tags
 from loadtest.load.plan import LoadPlan, ScenarioFile
 from loadtest.load.request_stats import RequestFailed, forget_old_seconds
 from loadtest.load.scenario_failures import Failures, ScenarioError, describe
-from loadtest.load.scenario_processes import NO_MASTER
+from loadtest.load.scenario_processes import MasterCheck
 from loadtest.load.scenario_refusals import NO_SHAPE
 
 _CONTROL_FLOW: Final = (StopUser, InterruptTaskSet, RescheduleTask, RescheduleTaskImmediately)
@@ -39,15 +39,16 @@ _TAG_OPTIONS: Final = frozenset({"tags", "exclude_tags"})
 class _StrictHook(EventHook):
     """An event whose listeners fail the run with their exceptions. Locust's only logs them."""
 
-    def __init__(self, failures: Failures, refusal: str) -> None:
+    def __init__(self, failures: Failures, name: str, check: MasterCheck | None) -> None:
         self._failures = failures
-        self._refusal = refusal
+        self._name = name
+        self._check = check
         self._listeners: list[Callable[..., object]] = []
 
     def add_listener(self, handler: Callable[..., object]) -> Callable[..., object]:
-        """Add a listener. Raises `ScenarioError` if the event cannot fire."""
-        if self._refusal:
-            raise ScenarioError(f"{self._failures.locate()}: {self._refusal}")
+        """Add a listener. Raises `ScenarioError` if it matters and the event cannot fire."""
+        if self._check and self._name in _DISTRIBUTED_EVENTS:
+            self._check.check_listener(handler, f"the event {self._name} cannot fire")
         self._listeners.append(handler)
         return handler
 
@@ -66,12 +67,10 @@ class _StrictHook(EventHook):
                 self._failures.add_exception(problem)
 
 
-def install_events(failures: Failures, plan: LoadPlan) -> None:
+def install_events(failures: Failures, check: MasterCheck | None) -> None:
     """Replace the hooks of `locust.events`. Call this before any listener is added."""
     for name in list(vars(locust.events)):
-        is_refused = plan.workers is not None and name in _DISTRIBUTED_EVENTS
-        refusal = f"the event {name} cannot fire: {NO_MASTER}" if is_refused else ""
-        setattr(locust.events, name, _StrictHook(failures, refusal))
+        setattr(locust.events, name, _StrictHook(failures, name, check))
 
 
 def parse_options(file: ScenarioFile, plan: LoadPlan) -> Namespace:
@@ -98,6 +97,7 @@ def parse_options(file: ScenarioFile, plan: LoadPlan) -> Namespace:
     options.headless = True
     options.host = options.host or ",".join(plan.nodes.endpoints)
     options.num_users = plan.terminals
+    options.spawn_rate = float(plan.terminals)  # they all start at once
     options.run_time = math.ceil(plan.duration_s)
     return options
 
@@ -134,11 +134,16 @@ class ScheduledRunner(LocalRunner):
     is_scheduled = True
 
     def __init__(
-        self, classes: list[Any], options: Namespace, plan: LoadPlan, failures: Failures
+        self,
+        classes: list[Any],
+        options: Namespace,
+        plan: LoadPlan,
+        failures: Failures,
+        master_check: MasterCheck | None,
     ) -> None:
         self.users: set[Any] = set()
         self._failures = failures
-        self._has_workers = plan.workers is not None
+        self._master_check = master_check
         self._failed_request = ""
         environment: Any = _Environment(
             events=locust.events, catch_exceptions=False, parsed_options=options, host=options.host
@@ -176,11 +181,11 @@ class ScheduledRunner(LocalRunner):
         """End the load, as `stop` does."""
         self.stop()
 
-    def register_message(self, *arguments: Any, **keywords: Any) -> None:
+    def register_message(self, msg_type: str, listener: Any, concurrent: bool = False) -> None:
         """Register a listener for messages, which can come only from this process."""
-        if self._has_workers:
-            self._refuse(f"messages cannot be exchanged: {NO_MASTER}")
-        super().register_message(*arguments, **keywords)
+        if self._master_check:
+            self._master_check.check_listener(listener, "messages cannot be exchanged")
+        super().register_message(msg_type, listener, concurrent)
 
     def start(self, *_: Any, **__: Any) -> NoReturn:
         """Refuse to change the number of users."""

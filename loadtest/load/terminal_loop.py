@@ -14,6 +14,7 @@ import math
 import random
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -33,14 +34,14 @@ from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
 from loadtest.load.own_system.direct import Owner, Turn
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
-from loadtest.load.scenario import Scenario, ScenarioError, ScriptedTerminal
+from loadtest.load.scenario import Scenario, ScriptedTerminal
+from loadtest.load.scenario_driver import ScenarioDriver
 from loadtest.load.schedule import ScheduleClock
 from loadtest.load.sources import Sources
 from loadtest.load.traffic import TrafficGenerator
 
 Report = Callable[[Request, ResultRecord], None]
 
-_POLL_SCENARIO_S: Final = 0.05
 _DIRECT_AT_ONCE: Final = 8
 _STOPPING_AT_ONCE: Final = 8
 """How many terminals run `on_stop` together. All at once would be a burst that nobody planned."""
@@ -102,6 +103,8 @@ class TerminalLoop:
         self._policy = RetryPolicy().with_hedging(not plan.no_hedge)
         self._sources = Sources(plan, self._connections.traffic)
         self._scenario = Scenario(plan.scenario, plan) if plan.scenario else None
+        self._driver = self._scenario and ScenarioDriver(self._scenario, self._on_scenario_error)
+        self._on_due = self._start_scripted_request if self._driver else self._start_due_request
         self.scenario_error = ""
         self.has_failed_after_load = False
         self._clock = ScheduleClock()
@@ -139,12 +142,8 @@ class TerminalLoop:
     async def run(self) -> int:
         """Send the load and drain it. Return the number of requests that were never sent."""
         plan = self._plan
-        if self._scenario:
-            self._run_scenario(self._scenario.begin)
-            for terminal in self._terminals:
-                assert terminal.scripted
-                self._run_scenario(partial(terminal.scripted.advance, None))
-            self._poll_scenario(self._scenario)
+        if self._driver:
+            await self._driver.begin(self._stopping)
         # Rounded like the requests' times, so that none appears to precede the start.
         self._begin_ms = now_ms = round(monotonic_ms(), 3)
         unix_at_zero_ms = time.time() * 1000.0 - now_ms
@@ -162,8 +161,8 @@ class TerminalLoop:
         self._write(Mark("arrivals stopped", self._stop_ms))
         self._reschedule()
         await wait_for_event(self._drained, plan.drain_s)
-        if self._scenario:
-            await self._stop_scenario(self._scenario)
+        if self._driver:
+            await self._stop_scenario(self._driver)
         if plan.finish_s:
             self._is_finishing = True
             await wait_for_event(self._drained, plan.finish_s)
@@ -174,8 +173,8 @@ class TerminalLoop:
             raise self._failure
         unsent = sum(map(self._count_unsent, self._terminals))
         self._write(Mark("drained", monotonic_ms()))
-        if self._scenario:
-            self._run_scenario(self._scenario.close, after_failure=True)
+        if self._driver:
+            self._driver.close()
         return unsent
 
     def apply(self, order: Order) -> None:
@@ -256,43 +255,65 @@ class TerminalLoop:
 
     # --- a scenario ------------------------------------------------------------------------------
 
-    def _run_scenario(self, step: Callable[[], None], *, after_failure: bool = False) -> None:
-        """Run the user's code, by default only if it has not failed. A failure stops the load."""
-        if self.scenario_error and not after_failure:
-            return
-        try:
-            step()
-        except ScenarioError as problem:
-            if not self.scenario_error:
-                self.has_failed_after_load = self._is_finishing
-            self.scenario_error = str(problem)
-            self._stop()
+    def _on_scenario_error(self, text: str) -> None:
+        if not self.scenario_error:
+            self.has_failed_after_load = self._is_finishing
+        self.scenario_error = text
+        self._stop()
 
-    def _poll_scenario(self, scenario: Scenario) -> None:
-        """Give the scenario's background greenlets a turn, now and at short intervals."""
-        self._run_scenario(scenario.poll)
-        asyncio.get_running_loop().call_later(_POLL_SCENARIO_S, self._poll_scenario, scenario)
+    def _has_left(self, index: int) -> bool:
+        assert self._driver
+        may_stop = self._plan.scenario and self._plan.scenario.may_stop_users
+        has_slots = self._due_ms(self._terminals[index].slot_ms) <= self._stop_ms
+        return self._driver.has_left(index, is_needed=has_slots and not may_stop)
 
-    async def _stop_scenario(self, scenario: Scenario) -> None:
+    def _start_scripted_request(self) -> None:
+        """Start the request that is due, once a terminal has one for that slot."""
+        assert self._driver
+        now_ms = monotonic_ms()
+        while self._next_due_ms() <= now_ms and self._has_left(self._idle[0][1]):
+            heapq.heappop(self._idle)
+        if self._next_due_ms() > now_ms or self._fill_first_slot():
+            self._start_due_request(now_ms)
+        else:
+            delay_s = self._driver.note_no_request(self._idle[0][1], has_calls=bool(self._calls))
+            self._timer = self._loop.call_later(delay_s, self._on_due)
+
+    def _fill_first_slot(self) -> bool:
+        """Return whether the first slot has a request, if need be after a swap of schedules.
+
+        A task may have no work, or wait for a lock. Another terminal then keeps up the rate.
+        """
+        first_ms, first = self._idle[0]
+        # The end of the heap has late slots, which leave the waiting terminal more time.
+        for position in range(0, -len(self._idle), -1):
+            slot_ms, other = self._idle[position]
+            ready = self._terminals[other]
+            if ready.scripted and ready.scripted.action:
+                due = self._terminals[first]
+                due.schedule, ready.schedule = ready.schedule, due.schedule
+                due.slot_ms, ready.slot_ms = ready.slot_ms, due.slot_ms
+                self._idle[position] = (slot_ms, first)
+                self._idle[0] = (first_ms, other)
+                return True
+        return False
+
+    async def _stop_scenario(self, driver: ScenarioDriver) -> None:
         """Run the `on_stop` of the free terminals, and give their requests `drain_s` in all."""
         self._is_finishing = True
-        self._run_scenario(scenario.end_arrivals, after_failure=True)
-        indexes = iter(range(len(self._terminals)))
-        stopping = [self._spawn(self._stop_terminals(indexes)) for _ in range(_STOPPING_AT_ONCE)]
+        driver.end_arrivals()
+        indexes = deque(() if self._is_abandoned else range(len(self._terminals)))
+        stop = partial(driver.stop_terminals, indexes, self._send_unscheduled)
+        stopping = [self._spawn(stop()) for _ in range(_STOPPING_AT_ONCE)]
         await asyncio.wait(stopping, timeout=self._plan.drain_s)
 
-    async def _stop_terminals(self, indexes: Iterator[int]) -> None:
-        """Stop one terminal after another, and send the requests of each `on_stop` at once."""
-        for index in indexes:
-            terminal = self._terminals[index]
-            scripted = terminal.scripted
-            if not scripted or not scripted.action or self._is_abandoned:
-                continue
-            self._run_scenario(scripted.stop)
-            while scripted.action and not self.scenario_error:
-                # These requests are not scheduled, so put back the slot that a turn takes.
-                terminal.schedule = itertools.chain([terminal.slot_ms], terminal.schedule)
-                await self._serve(self._take_turn(index, monotonic_ms()))
+    async def _send_unscheduled(self, index: int) -> None:
+        if self._is_abandoned:
+            raise asyncio.CancelledError
+        terminal = self._terminals[index]
+        # Put back the slot that a turn takes.
+        terminal.schedule = itertools.chain([terminal.slot_ms], terminal.schedule)
+        await self._serve(self._take_turn(index, monotonic_ms()))
 
     # --- the schedule ----------------------------------------------------------------------------
 
@@ -307,9 +328,7 @@ class TerminalLoop:
         turn, terminal.directly = terminal.directly, None
         if turn and not turn.is_awaited:  # it is still queued
             return
-        if (scripted := terminal.scripted) and not scripted.action:
-            if self._due_ms(terminal.slot_ms) <= self._stop_ms:
-                self._run_scenario(scripted.fail_if_stopped)
+        if terminal.scripted and self._has_left(index):
             return
         heapq.heappush(self._idle, (terminal.slot_ms, index))
         if self._idle[0][1] == index:
@@ -319,16 +338,16 @@ class TerminalLoop:
         """Look for due requests in the loop's next turn."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_soon(self._start_due_request)
+        self._timer = self._loop.call_soon(self._on_due)
 
-    def _start_due_request(self) -> None:
+    def _start_due_request(self, now_ms: float = 0.0) -> None:
         """Start the oldest request that is due, and set the timer for the next.
 
         Under sustained load, `grpc.aio` takes in one response per turn of the loop. Late requests
         therefore start in every second turn. Past the generator's limit, the backlog then stays in
         the schedule, instead of growing into unread responses, timeouts and retries.
         """
-        loop, now_ms = self._loop, monotonic_ms()
+        loop, now_ms = self._loop, now_ms or monotonic_ms()
         self._timer = None
         due_ms, room = self._next_due_ms(), _DIRECT_AT_ONCE
         while due_ms <= now_ms and room:
@@ -340,7 +359,7 @@ class TerminalLoop:
             self._timer = loop.call_soon(self._reschedule)
         elif due_ms < math.inf:
             delay_s = math.ceil(due_ms - now_ms) / 1000.0  # uvloop spins through less than 1 ms
-            self._timer = loop.call_later(delay_s, self._start_due_request)
+            self._timer = loop.call_later(delay_s, self._on_due)
         elif self._stopping.is_set() and not self._tasks and not self._direct_count:
             self._drained.set()
         if self._direct:
@@ -463,8 +482,8 @@ class TerminalLoop:
                 if not call.done and not action.again:
                     self._reverse(terminal, call, traffic.after_slip(call.request))
                 terminal.free_at_ms = monotonic_ms()
-                if terminal.scripted:
-                    self._run_scenario(partial(terminal.scripted.advance, call.last))
+                if self._driver:
+                    self._driver.advance(turn.index, call.last)
                 self._schedule_next(turn.index)
 
         if action.companion:

@@ -2,16 +2,24 @@
 
 import pytest
 
-from loadtest.load.scenario_failures import ScenarioError
-from loadtest.load.scenario_processes import check_source
+from loadtest.client import request
+from loadtest.load.scenario_failures import Failures, ScenarioError
+from loadtest.load.scenario_processes import MasterCheck, read_users_modules
 
 MASTER = "isinstance(environment.runner, MasterRunner)"
 WORKER = "isinstance(environment.runner, runners.WorkerRunner)"
+HELPERS = """
+ROWS, NOTES = [], []
+def gate(): assert ROWS and not state.has_failed and count() < 5
+def watch(environment): gate()
+def describe(environment): print(NOTES)
+"""
 
 
 def check(body, processes=2):
     lines = "".join(f"    {line}\n" for line in body.splitlines())
-    check_source("shop.py", f"def listener(environment):\n{lines}", processes)
+    sources = {"shop.py": f"def count(environment):\n{lines}", "helpers.py": HELPERS}
+    MasterCheck(Failures("shop.py"), processes).check_sources(sources)
 
 
 @pytest.mark.parametrize(
@@ -25,6 +33,15 @@ def check(body, processes=2):
         "if isinstance(runner, (MasterRunner, WorkerRunner)): gate()",
         "if environment.parsed_options.master: gate()",
         "assert environment.stats.total.num_failures < 10",
+        f"if {MASTER}: environment.process_exit_code = 1",
+        f"if {MASTER}: sys.exit(1)",
+        f"if {MASTER}: gevent.spawn(watch, environment)",
+        f"if {MASTER}: state.has_failed = True",
+        f"if {MASTER}: limit = 1\nassert limit",
+        f"if {WORKER}: ROWS.append(1)",
+        "total = environment.stats.total\nif total.fail_ratio: raise ValueError",
+        "return environment.stats.total.num_failures",
+        "print(judge(environment.stats))",
         "judge(environment.runner.stats)",
         "judge(environment.stats); environment.stats.reset_all()",
         "judge(arguments['environment'].stats)",
@@ -51,6 +68,36 @@ def test_gate_that_would_be_skipped_or_partial_is_refused_with_its_line(body):
 )
 def test_code_that_works_in_every_process_is_accepted(body):
     check(body)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        f"if {MASTER}: environment.role = 'master'",
+        f"if {MASTER}: NOTES.append(1); describe(environment)",
+        f"if {MASTER}: name = 'master'; print(name)\ngate()",
+        "logging.info('%s', round(environment.stats.total.fail_ratio)); gate()",
+        "total = environment.stats.total\nfile.write(str(total.num_requests))",
+    ],
+)
+def test_code_that_cannot_decide_the_result_only_warns(body, caplog):
+    check(body)
+    assert "shop.py:2: " in caplog.text
+
+
+def test_listener_that_needs_a_master_is_refused_only_if_it_can_decide():
+    source = "def greet(): print('hello')\ndef gate(): assert False"
+    listeners = {}
+    exec(compile(source, "shop.py", "exec"), listeners)
+    master_check = MasterCheck(Failures("shop.py"), 2)
+    master_check.check_listener(listeners["greet"], "cannot fire")
+    master_check.check_sources({"shop.py": source})
+    with pytest.raises(ScenarioError, match="cannot fire"):
+        master_check.check_listener(listeners["gate"], "cannot fire")
+
+
+def test_kessais_modules_are_not_the_users():
+    assert read_users_modules([request]) == {}
 
 
 def test_single_worker_has_all_the_statistics():
