@@ -173,6 +173,9 @@ def load(
         check_connections(connections, traffic.profile.terminals, workers.count if workers else 1)
         plan = _plan(traffic, sending.seed, script, workers)
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge, connections=connections or 1)
+        if plan.scenario and limits.max_unsent:
+            scenario = msgspec.structs.replace(plan.scenario, may_stop_users=True)
+            plan = msgspec.structs.replace(plan, scenario=scenario)
         plan = target.prepare(plan, criteria, log)
         result = _run(target, plan, criteria, options, log)
         _report(result, traffic, plan, junit, as_json=as_json)
