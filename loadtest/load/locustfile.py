@@ -263,7 +263,7 @@ def _execute_next_task(task_set: Any) -> None:
 
 # A scenario's task sets derive from Locust's classes, which have no hook for this.
 TaskSet.run = _run_task_set  # type: ignore[method-assign, misc]
-TaskSet.execute_next_task = _execute_next_task  # type: ignore[method-assign, assignment]
+TaskSet.execute_next_task = _execute_next_task  # type: ignore[method-assign]
 
 
 pass_only_named_arguments(events.request)
