@@ -11,7 +11,7 @@ from loadtest.review.cells import Amount, Cell, Row, Table, comparison_mark, mod
 from loadtest.review.changes import BreakEven, Change
 from loadtest.review.costs import Cost
 from loadtest.review.decision import Decision
-from loadtest.review.purchases import AUTOMATIC_FAILOVER, STANDBY
+from loadtest.review.purchases import AUTOMATIC_FAILOVER, REPLACEMENT, STANDBY
 from loadtest.review.summary import Review
 from loadtest.review.words import joined, text
 from loadtest.review.worth import Worth
@@ -24,7 +24,7 @@ from loadtest.review.yearly_cells import (
 )
 
 
-def changes(review: Review, decision: Decision) -> Table:
+def changes(review: Review, decision: Decision, *, for_spreadsheet: bool = False) -> Table:
     """Build the table of the purchases in their order. Its last column is the break-even."""
     value_head = "net_gain" if decision.business.has_costs else "price_per_hour"
     savings = ("saved_downtime", "saved_reduced", "saved_payments")
@@ -35,11 +35,16 @@ def changes(review: Review, decision: Decision) -> Table:
         each.change: [Cell(_needed_for(each), each.change), _break_even_cell(each.break_even)]
         for each in decision.changes
     }
+    worths = dict(decision.purchases)
+    if for_spreadsheet:  # programs look these rows up by name, even if there is nothing to buy
+        worths |= {each.change: each.worth for each in decision.changes}
+        worths |= {REPLACEMENT: decision.remainder} if decision.remainder else {}
     rows = []
-    for change, worth in decision.purchases.items():
+    for change, worth in worths.items():
         cells = [*_worth_cells(worth, decision, mark), *needs.get(change, blank)]
         subtitle = None if worth.cost.yearly_yen is None else _list_items(worth.cost)
-        rows.append(Row(text(f"change_{change}"), cells, subtitle))
+        title = "remainder" if for_spreadsheet and change == REPLACEMENT else f"change_{change}"
+        rows.append(Row(text(title), cells, subtitle))
     if rows and (total := decision.designs[review.design].worth):
         cells = [*_worth_cells(total, decision, mark), *blank]
         rows.append(Row(text("total"), cells, text("against", review.design, decision.old_system)))
@@ -97,6 +102,7 @@ def _list_items(cost: Cost) -> BilingualText:
     items = [
         text(f"{'many' if abs(count) > 1 else 'one'}_{key}", count)
         for key, count in cost.items.items()
+        if count
     ]
     items += [text(f"upgraded_{key}") for key in cost.upgrades]
     return joined(items) if items else text("no_equipment")

@@ -63,7 +63,8 @@ def write(
     first_tables = overview.list_tables(review, estimates, decision)
     notes = [*conclusion.conclusion(review, estimates, decision), words.provenance(review)]
     notes += [*words.warnings(review), *(note for each in first_tables for note in each.notes)]
-    whole = overview.designs(review, estimates, decision), change_table.changes(review, decision)
+    changes = change_table.changes(review, decision, for_spreadsheet=True)
+    whole = overview.designs(review, estimates, decision), changes
     spreadsheet.write(folder / SPREADSHEET, whole, language, notes)
     return estimates, decision
 

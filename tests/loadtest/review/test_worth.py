@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 from deploy.bilingual import same
 from deploy.inputs.values import InputError
 from loadtest.availability.assumptions import YEAR_S, Business, Prices, Targets, load_assumptions
-from loadtest.review import change_table, markdown, modelled, overview, spreadsheet
+from loadtest.review import change_table, markdown, modelled, overview, page, spreadsheet
 from loadtest.review.cells import ENGLISH, Cell, Row, Table
 from loadtest.review.conclusion import conclusion
 from loadtest.review.decision import decide
@@ -243,3 +243,15 @@ def test_users_text_stays_text(tmp_path, name):
     tokens = MarkdownIt().enable("table").parse("\n".join(markdown.format_table(table)))
     texts = [[(e.type, e.content) for e in each.children] for each in tokens if each.children]
     assert texts.count([("text", name)]) == 2
+
+
+@pytest.mark.parametrize(("old", "old_prices"), [(OLD, {"server": 1}), ("renewed-2node", {})])
+def test_spreadsheet_has_every_released_row(review, tmp_path, old, old_prices):
+    assumed = replace(FEW_EVENTS, prices=PRICES, topology={old: {"prices": old_prices}})
+    page.write(review, replace(assumed, business=replace(COSTS, old_system=old)), tmp_path)
+    lines = csv.DictReader((tmp_path / page.SPREADSHEET).read_text("utf-8-sig").splitlines())
+    gains = {e["row"]: float(e["value"]) for e in lines if e["column"] == "Net gain a year"}
+    total = gains.pop("Total")
+    changes = {"Third node", "Second switch", "Identical standby", "Automatic failover"}
+    assert gains.keys() == {*changes, "Shared and other"}
+    assert sum(gains.values()) == pytest.approx(total)
