@@ -67,7 +67,8 @@ def _explain(decision: Decision) -> BilingualText:
     sentences = [text("in_order", text("the_present_system" if decision.old_system else "bare"))]
     if {STANDBY, AUTOMATIC_FAILOVER} <= decision.purchases.keys():
         sentences.append(text("needs_standby"))
-    if left_out := [text(f"change_{change}") for change in decision.not_recommended]:
+    if decision.not_recommended and not decision.partial_renewal:
+        left_out = (text(f"change_{change}") for change in decision.not_recommended)
         sentences.append(text("not_recommended", joined(left_out)))
     for change in decision.changes:
         if change.needed_for and change.worth.net_gain and change.worth.net_gain.value < 0:

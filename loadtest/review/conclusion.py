@@ -12,7 +12,7 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.review import words
 from loadtest.review.changes import list_candidates
 from loadtest.review.decision import Decision
-from loadtest.review.ranges import Case, YearlyFigures
+from loadtest.review.ranges import Case
 from loadtest.review.summary import Review
 from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
@@ -33,6 +33,8 @@ def conclusion(
 
 def subject(review: Review, decision: Decision) -> str:
     """Return the design that the conclusion is about: the one under review, unless another wins."""
+    if decision.partial_renewal:
+        return decision.old_system
     return (
         review.design
         if review.design in decision.chosen or not decision.chosen
@@ -77,21 +79,20 @@ def _choice(review: Review, decision: Decision) -> BilingualText:
         is_certain = all(each.status is TargetStatus.MISSED for each in decision.designs.values())
         verdict = text("none_meets" if is_certain else "none_shown")
         return text("misses", verdict, called, words.name_targets(missed))
+    currency = decision.business.currency
+    if bought := decision.partial_renewal:
+        names = joined(text("quoted", text(f"change_{change}")) for change in bought)
+        extra = sum(worth.cost.yearly_yen or 0 for worth in bought.values())
+        gain = sum(worth.net_gain.value for worth in bought.values() if worth.net_gain)
+        return text("keep_and_add", names, format_money(extra, currency), _gain(gain, currency))
     choice = text("keep") if decision.chosen == (decision.old_system,) else text("choose", called)
     if design.targets:
         choice = text("for_targets", choice)
     if any(decision.designs[each].cost.unpriced for each in decision.chosen):
         return text("sentence", choice)
-    currency = decision.business.currency
     price = format_money(design.cost.yearly_yen or 0, currency)
     if design.worth and design.worth.net_gain:
         return text("price_and_gain", choice, price, _gain(design.worth.net_gain.value, currency))
-    if name == decision.old_system and decision.purchases:
-        change, first = next(iter(decision.purchases.items()))
-        if first.net_gain and first.net_gain.value > 0:  # no whole design pays, but one change does
-            extra = format_money(first.cost.yearly_yen or 0, currency)
-            choice = text("keep_and_add", text(f"change_{change}"))
-            return text("price_and_gain", choice, extra, _gain(first.net_gain.value, currency))
     return text("price_only", choice, price)
 
 
@@ -120,23 +121,30 @@ def _conditions(
         return text("if_doubled" if case.factor > 1 else "if_halved", assumption(case.input))
 
     found = decision.recommendation
-    changing = Case(found.input, found.factor) if found and not found.holds else None
-    if found and changing:
+    changing = None
+    worths = {text("the_choice"): decision.designs[name].worth} if decision.chosen else {}
+    if bought := decision.partial_renewal:
+        # Name a purchase that would stop paying, or else a further one that would start to.
+        worths = {
+            text("quoted", text(f"change_{change}")): worth
+            for change, worth in decision.purchases.items()
+            if worth.net_gain and (worth.net_gain.value > 0) == (change in bought)
+        }
+    # Without targets, the order of the whole designs has no bearing on a partial renewal.
+    if found and not found.holds and (decision.designs[name].targets or not bought):
+        changing = Case(found.input, found.factor)
         other = text("none_meets")
         if found.becomes:
             other = text("choose", _describe(review, decision, found.becomes))
         yield text("then", suppose(changing), other)
-    worth = decision.designs[name].worth
-    if decision.chosen and worth and worth.net_gain:
-        yearly = YearlyFigures(estimates, decision.business)
-        for case in yearly.rank_cases(decision.largest_influence):
-            gain = yearly.harm(old, case) - yearly.harm(name, case) - (worth.cost.yearly_yen or 0)
-            if gain * worth.net_gain.value < 0:
-                condition = text("in_that_case") if case == changing else suppose(case)
-                yield text("reverses", condition, _gain(gain, decision.business.currency))
-                return
+    for called, worth in worths.items():
+        if worth and worth.reversal:
+            case, gain = worth.reversal
+            condition = text("in_that_case") if case == changing else suppose(case)
+            yield text("reverses", condition, called, _gain(gain, decision.business.currency))
+            return
     if decision.largest_influence and not changing:
-        if decision.chosen:
+        if decision.chosen and not bought:
             yield text("keeping_holds" if name == old else "holds")
         yield text("largest_influence", assumption(decision.largest_influence))
 

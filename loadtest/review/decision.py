@@ -34,6 +34,7 @@ from loadtest.review.yearly import measurements
 
 _RESPONSE: Final = "operator.response_s"
 """The one assumption that affects more than the yearly figures: it is part of a manual RTO."""
+_VISIBLY_MORE: Final = 1.01  # gains are shown with two digits
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +90,27 @@ class Decision:
     def chosen(self) -> tuple[str, ...]:
         """The recommended designs."""
         return self.recommendation.designs if self.recommendation else ()
+
+    @property
+    def partial_renewal(self) -> dict[str, Worth]:
+        """The first few purchases, if stopping after them gains more than any whole design."""
+        if not (self.chosen and self.old_system):
+            return {}
+        choice = self.designs[self.chosen[0]]
+        if choice.targets and self.old_system not in self.chosen:  # they may miss a target
+            return {}
+        best = choice.worth.net_gain.value if choice.worth and choice.worth.net_gain else 0
+        total = 0.0
+        count = 0
+        rows = list(self.purchases.items())
+        for position, (_, worth) in enumerate(rows[:-1], 1):
+            if not worth.net_gain:
+                break
+            total += worth.net_gain.value
+            if total > best * _VISIBLY_MORE:
+                best = total
+                count = position
+        return dict(rows[:count])
 
 
 def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> Decision:

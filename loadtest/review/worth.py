@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from loadtest.review.costs import Cost
-from loadtest.review.ranges import Range, YearlyFigures
+from loadtest.review.ranges import Case, Range, YearlyFigures
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,7 +15,8 @@ class Worth:
 
     `net_gain` is the value of the savings less the cost. It needs the centre's cost of downtime or
     of a lost payment. `price_per_hour` is the cost of each hour of downtime saved, if any is saved
-    in every case. Both are None unless every item has a price.
+    in every case. Both are None unless every item has a price. `reversal` is a case in which the
+    net gain has the other sign, and its value then.
     """
 
     cost: Cost
@@ -24,6 +25,7 @@ class Worth:
     net_gain: Range | None
     price_per_hour: Range | None
     saved_reduced_service_s: Range
+    reversal: tuple[Case, float] | None
 
 
 def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> Worth:
@@ -35,15 +37,20 @@ def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> 
             lambda case: read(yearly.at(before, case)) - read(yearly.at(after, case))
         )
 
+    def gain(case: Case) -> float:
+        return yearly.harm(before, case) - yearly.harm(after, case) - price
+
+    price = cost.yearly_yen or 0
     downtime = saved("downtime_s")
-    net_gain = price_per_hour = None
+    net_gain = price_per_hour = reversal = None
     if not cost.unpriced:
-        price = cost.yearly_yen or 0
         if yearly.business.has_costs:
-            net_gain = yearly.range_of(
-                lambda case: yearly.harm(before, case) - yearly.harm(after, case) - price
-            )
+            net_gain = yearly.range_of(gain)
+            cases = yearly.rank_cases(yearly.find_largest_influence(gain))
+            opposite = ((case, gain(case)) for case in cases if gain(case) * gain(Case()) < 0)
+            reversal = next(opposite, None)
         if downtime.low > 0 and cost.yearly_yen is not None:
             price_per_hour = downtime.map(lambda seconds: price * 3600 / seconds)
+    payments = saved("lost_payments")
     reduced = saved("reduced_service_s")
-    return Worth(cost, downtime, saved("lost_payments"), net_gain, price_per_hour, reduced)
+    return Worth(cost, downtime, payments, net_gain, price_per_hour, reduced, reversal)

@@ -25,6 +25,7 @@ OLD = "legacy-2node"
 NEW = "renewed-3node"
 CHANGES = ("third_node", "second_switch", "synchronous_standby", "automatic_failover")
 QUIET = replace(load_assumptions().with_tables(NO_EVENTS), prices=PRICES)
+RTO = Targets(rto_s=60, overlapping_failures=False)
 PRICE_LISTS = st.fixed_dictionaries(dict.fromkeys(PRICES.by_item(), st.integers(0, 10**7)))
 
 
@@ -96,11 +97,10 @@ def test_price_of_reduced_service_agrees_with_a_calculation_by_hand(given_share,
     assert standby.net_gain.value == pytest.approx(cost - standby.cost.yearly_yen, abs=5000)
 
 
-@pytest.mark.parametrize("targets", [Targets(), Targets(rto_s=60, overlapping_failures=False)])
 @pytest.mark.parametrize(("per_year", "is_reversed"), [(0.2, True), (2, False)])
-def test_conclusion_says_if_a_yes_or_no_reverses_it(targets, per_year, is_reversed):
+def test_conclusion_says_if_a_yes_or_no_reverses_it(per_year, is_reversed):
     tables = {"switch": {"per_year": per_year}, "reduced_service": {"share": 0}}
-    arguments = decided(tables, targets=targets)
+    arguments = decided(tables, targets=RTO)
     worth = arguments[2].designs[NEW].worth
     # With a failover, the outage ends with the operator or the repair, whichever comes first.
     assert worth.saved_downtime_s.low == pytest.approx(per_year / (1 / 1800 + 1 / 14_400), rel=0.02)
@@ -134,7 +134,7 @@ def test_change_that_the_choice_lacks_comes_last_unless_it_is_the_best_one(is_wa
 
 
 def test_table_names_a_change_that_the_choice_lacks():
-    review, _, decision = decided({"site": {"per_year": 1}})
+    review, _, decision = decided({"site": {"per_year": 1}}, targets=RTO)
     assert "chosen design: Third node." in change_table.changes(review, decision).notes[0].en
 
 
@@ -142,4 +142,18 @@ def test_table_names_a_change_that_the_choice_lacks():
 def test_conclusion_names_a_change_that_pays_although_no_design_does(per_year, pays):
     first = conclusion(*decided({"switch": {"per_year": per_year}}))[0].en
     assert first.startswith("Keep the present system")
-    assert ("buy “Second switch”: it costs ¥200,000" in first) == pays
+    assert ("buy only “Second switch”: that costs ¥200,000" in first) == pays
+
+
+@pytest.mark.parametrize(("targets", "is_partial"), [(Targets(), True), (RTO, False)])
+def test_purchase_that_beats_the_best_design_is_chosen_unless_a_target_forbids(targets, is_partial):
+    arguments = decided({"switch": {"per_year": 0.2}}, targets=targets)
+    assert OLD not in arguments[2].chosen
+    assert ("buy only “Second switch”:" in conclusion(*arguments)[0].en) == is_partial
+
+
+@pytest.mark.parametrize(("per_year", "is_reversed"), [(0.02, True), (0.2, False)])
+def test_conclusion_says_if_a_yes_or_no_reverses_a_single_purchase(per_year, is_reversed):
+    tables = {"switch": {"per_year": per_year}, "reduced_service": {"share": 0}}
+    condition = conclusion(*decided(tables))[1].en
+    assert ("network fault, “Second switch” has a net loss" in condition) == is_reversed
