@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from itertools import combinations
 from statistics import fmean
 from typing import Final
@@ -112,6 +113,14 @@ def estimate(
     name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
 ) -> Estimate:
     """Solve the Markov model for a topology's yearly downtime and lost payments."""
+    _, add_ranges = estimate_in_stages(name, topology, assumptions, measured)
+    return add_ranges()
+
+
+def estimate_in_stages(
+    name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
+) -> tuple[Estimate, Callable[[], Estimate]]:
+    """Return an estimate without its ranges, which are slow, and a function that adds them."""
     inputs = assumptions.inputs()
     rules = _rules(topology)
     scenarios: dict[str, tuple[str, ...]] = {f"failover.{kind}_s": (kind,) for kind in measured}
@@ -157,13 +166,17 @@ def estimate(
         modelled_only=is_majority_layout(topology),
         unprotected_site_losses=model.unprotected_site_losses(counts),
     )
-    if not result.usable:  # its sensitivities would be meaningless, and take minutes to solve
-        return result
-    variations = model.vary(values)
-    reversals = [_reverse_network_failover(topology, values)] if NETWORK_FAILOVER in inputs else []
-    return msgspec.structs.replace(
-        result, sensitivity=_rank(variations), variations=variations, reversals=reversals
-    )
+
+    def add_ranges() -> Estimate:
+        if not result.usable:  # its sensitivities would be meaningless, and take minutes to solve
+            return result
+        variations = model.vary(values)
+        reversals = [_reverse_network_failover(rules, values)] if NETWORK_FAILOVER in inputs else []
+        return msgspec.structs.replace(
+            result, sensitivity=_rank(variations), variations=variations, reversals=reversals
+        )
+
+    return result, add_ranges
 
 
 def fails_over_by_itself(topology: Topology) -> bool:
@@ -173,12 +186,13 @@ def fails_over_by_itself(topology: Topology) -> bool:
     return is_in_sync and (is_automatic or bool(topology.postgres))
 
 
-def _reverse_network_failover(topology: Topology, values: Values) -> Variation:
+def _reverse_network_failover(rules: Rules, values: Values) -> Variation:
     """Solve a second chain, in which operators do the opposite after a network fault."""
-    fails_over = not topology.operators.network_failures
-    operators = msgspec.structs.replace(topology.operators, network_failures=fails_over)
-    model = Model(_rules(msgspec.structs.replace(topology, operators=operators)), values)
-    return Variation(NETWORK_FAILOVER, float(fails_over), *model.figures(values))
+    fails_over = not rules.topology.operators.network_failures
+    operators = msgspec.structs.replace(rules.topology.operators, network_failures=fails_over)
+    opposite = copy(rules)  # shares the cached reactions, which do not depend on operators
+    opposite.topology = msgspec.structs.replace(rules.topology, operators=operators)
+    return Variation(NETWORK_FAILOVER, float(fails_over), *Model(opposite, values).figures(values))
 
 
 def _missing_shares(topology: Topology) -> dict[str, float]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Hashable, Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from typing import ClassVar
@@ -128,6 +128,7 @@ class QuorumLogRules(Rules):
     def __init__(self, topology: Topology) -> None:
         super().__init__(topology)
         self._ids = [ReplicaId(str(index), "disk") for index in range(len(topology.nodes))]
+        self._elections: dict[Hashable, State | None] = {}
 
     def timeouts_s(self) -> dict[str, float]:
         """Return the eviction timeout for a follower, if a site has no majority without one."""
@@ -138,7 +139,14 @@ class QuorumLogRules(Rules):
 
     def _recover(self, state: State, network: Connectivity) -> State:
         """Elect a leader, or fail over to the standby site if the coordinators agree."""
-        state = self._lead(state, network, self._configuration(state), leader_index(state)) or state
+        # Many combinations of faults look the same from the active site.
+        site = state.active
+        view = (site, state.servers, tuple(network.visible(site)), network.has_etcd(site))
+        if view not in self._elections:
+            current = self._configuration(state)
+            self._elections[view] = self._lead(state, network, current, leader_index(state))
+        if elected := self._elections[view]:
+            state = elected._replace(faults=state.faults, stale=state.stale)
         if not state.serving and self._coordinators_agree(state, network):
             switched = self._switch(state, network, force=False)
             if switched and switched.serving:

@@ -16,13 +16,18 @@ MAINTENANCE: Final = ("maintenance", "standby_maintenance")
 
 
 class Failure(NamedTuple):
-    """An event at `weight` times the rate of its kind. `after` is before the cluster reacts."""
+    """An event at `weight` times the rate of its kind."""
 
     kind: str
     weight: float
-    after: State
     place: str = ""
     servers: tuple[Server, ...] = ()
+
+    def strike(self, state: State) -> State:
+        """Return the state after this failure, before the cluster reacts."""
+        if self.servers:
+            return state.with_down(self.servers, "node" if self.kind == "rack" else self.kind)
+        return state.with_fault(Fault(self.kind, self.place))
 
 
 class Transition(NamedTuple):
@@ -51,15 +56,15 @@ def failures(topology: Topology, state: State) -> Iterator[Failure]:
         up = [each for each in state.servers if each.site == site.name and not each.down]
         for server, count in Counter(up).items():
             for kind in ("node", "maintenance") if healthy else ("node",):
-                yield Failure(kind, count, state.with_down([server], kind), site.name, (server,))
+                yield Failure(kind, count, site.name, (server,))
         if size := min(2, len(up)):
             for group, count in Counter(combinations(up, size)).items():
                 share = count / comb(len(up), size)
-                yield Failure("rack", share, state.with_down(group, "node"), site.name, group)
+                yield Failure("rack", share, site.name, group)
     for fault, installed in _working_components(topology, state).items():
         working = installed - state.faults.count(fault)
         if working > 0 and (healthy or fault.kind not in MAINTENANCE):
-            yield Failure(fault.kind, working, state.with_fault(fault), fault.place)
+            yield Failure(fault.kind, working, fault.place)
 
 
 def _working_components(topology: Topology, state: State) -> Counter[Fault]:
@@ -77,7 +82,8 @@ def _working_components(topology: Topology, state: State) -> Counter[Fault]:
 
 def fail(rules: Rules, state: State, failure: Failure) -> Transition:
     """Return the model's transition for one failure: next state, rate, pause and data loss."""
-    target = rules.react(failure.after)
+    after = failure.strike(state)
+    target = rules.react(after)
     pause = _failover_kind(state, failure, target) if target.serving else ""
     transition = Transition(target, f"{failure.kind}.per_year", failure.weight, pause)
     if _is_unprotected_site_loss(rules, state, failure):
@@ -87,7 +93,7 @@ def fail(rules: Rules, state: State, failure: Failure) -> Transition:
         # While another site remains, the forced failover to it counts the loss.
         no_copy = all(Fault("disaster", site.name) in target.faults for site in sites)
         return transition._replace(stale="backup" if no_copy else "")
-    disks = _disks_holding_last_copies(failure.after)
+    disks = _disks_holding_last_copies(after)
     if disks is None or _disks_holding_last_copies(state) is not None:
         return transition
     standby = rules.standby(state)

@@ -6,7 +6,7 @@ the design. So the purchases add up, even where two changes prevent the same out
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -16,7 +16,7 @@ from deploy.topology import Site, Topology
 from deploy.topology.derived import resized
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.comparison import fails_over_alike
-from loadtest.availability.estimate import Estimate, estimate, fails_over_by_itself
+from loadtest.availability.estimate import Estimate, estimate_in_stages, fails_over_by_itself
 from loadtest.availability.measurements import Measurement
 from loadtest.review.costs import Cost, count_items, price
 from loadtest.review.ranges import Case, YearlyFigures
@@ -63,9 +63,11 @@ class Design:
             AUTOMATIC_FAILOVER: fails_over_by_itself(self.topology),
         }[change]
 
-    def solve(self) -> Estimate:
-        """Return the yearly figures."""
-        return self.solved or estimate("", self.topology, self.assumptions, self.measured)
+    def solve(self) -> tuple[Estimate, Callable[[], Estimate]]:
+        """Return the yearly figures, and a function that returns them with their ranges."""
+        if solved := self.solved:
+            return solved, lambda: solved
+        return estimate_in_stages("", self.topology, self.assumptions, self.measured)
 
 
 class Renewal:
@@ -86,7 +88,8 @@ class Renewal:
         business = self._new.assumptions.business
         bought: dict[str, Worth] = {}
         present = self._old
-        solved = present.solve()
+        _, add_ranges = present.solve()
+        before = add_ranges()
         while left := [change for change in purchases if change not in bought]:
             offers = {
                 change: self.build({*bought, change}) if len(left) > 1 else self._new
@@ -94,18 +97,23 @@ class Renewal:
                 # Coordinators never promote a lagging standby.
                 if not (change == AUTOMATIC_FAILOVER and STANDBY in left)
             }
-            estimates = {change: design.solve() for change, design in offers.items()}
-            yearly = YearlyFigures({"present": solved, **estimates}, business)
-            costs = {change: self._price(change, present, offers[change]) for change in offers}
-            totals = {change: yearly.harm(change, Case()) for change in offers}
+            preferred = [change for change in offers if not (bought and change in unwanted)]
+            stages = {change: offers[change].solve() for change in preferred or offers}
+            yearly = YearlyFigures(
+                {change: quick for change, (quick, _) in stages.items()}, business
+            )
+            costs = {change: self._price(change, present, offers[change]) for change in stages}
+            totals = {change: yearly.harm(change, Case()) for change in stages}
             if business.has_costs:
                 for change, cost in costs.items():
                     totals[change] += cost.yearly_yen or 0
-            preferred = [change for change in offers if not (bought and change in unwanted)]
-            best = min(preferred or offers, key=totals.__getitem__)
-            bought[best] = assess_worth(costs[best], "present", best, yearly)
+            best = min(totals, key=totals.__getitem__)
+            _, add_ranges = stages[best]
+            after = add_ranges()
+            yearly = YearlyFigures({"before": before, "after": after}, business)
+            bought[best] = assess_worth(costs[best], "before", "after", yearly)
             present = offers[best]
-            solved = estimates[best]
+            before = after
         return bought
 
     def build(self, bought: set[str]) -> Design:

@@ -34,7 +34,7 @@ def sequences(rules, state, depth):
         return
     for failure in failures(rules.topology, state):
         if failure.kind in KINDS:
-            after = rules.react(failure.after)
+            after = rules.react(failure.strike(state))
             for rest in sequences(rules, after, depth - 1):
                 yield [(failure, after), *rest]
 

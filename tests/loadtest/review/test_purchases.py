@@ -37,7 +37,7 @@ def centres(draw):
 
 
 def yearly_total(topology, assumed):
-    found = Design(topology, assumed, {}).solve()
+    found, _ = Design(topology, assumed, {}).solve()
     hours = (found.downtime_s + found.reduced_service_s * 6 / 7) / 3600
     price = sum(n * getattr(assumed.prices, item) for item, n in count_items(topology).items())
     lost = found.lost_payments * assumed.business.lost_payment
