@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from deploy.topology import Site, Topology
-from deploy.topology.derived import resized
+from deploy.topology.derived import resized, with_manual_failover
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.comparison import fails_over_alike
 from loadtest.availability.estimate import Estimate, estimate_in_stages, fails_over_by_itself
@@ -145,6 +145,8 @@ class Renewal:
         topology = replace(
             base.topology, sites=sites, copies_min=copies_min, postgres=rest.topology.postgres
         )
+        if base is self._new and source(AUTOMATIC_FAILOVER) is self._old:
+            topology = with_manual_failover(topology)  # a first standby does not include it
         measured = {
             scenario: times
             for design in (self._old, self._new)

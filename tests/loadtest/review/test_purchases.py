@@ -157,3 +157,10 @@ def test_conclusion_says_if_a_yes_or_no_reverses_a_single_purchase(per_year, is_
     tables = {"switch": {"per_year": per_year}, "reduced_service": {"share": 0}}
     condition = conclusion(*decided(tables))[1].en
     assert ("network fault, “Second switch” has a net loss" in condition) == is_reversed
+
+
+def test_first_standby_leaves_automatic_failover_its_own_gain():
+    assumed = QUIET.with_tables({"site": {"per_year": 0.1}})
+    old, new = (Design(find(name), assumed, {}) for name in ("one-site-3node", NEW))
+    saved_s = Renewal(old, new, CHANGES).rank()["automatic_failover"].saved_downtime_s.value
+    assert saved_s == pytest.approx(0.1 / (1 / 1800 + 1 / 14_400), rel=0.02)
