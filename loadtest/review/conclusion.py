@@ -84,7 +84,7 @@ def _choice(review: Review, decision: Decision) -> BilingualText:
         names = joined(text("quoted", text(f"change_{change}")) for change in bought)
         extra = sum(worth.cost.yearly_yen or 0 for worth in bought.values())
         gain = sum(worth.net_gain.value for worth in bought.values() if worth.net_gain)
-        return text("keep_and_add", names, format_money(extra, currency), _gain(gain, currency))
+        return text("buy_only", names, format_money(extra, currency), _gain(gain, currency))
     choice = text("keep") if decision.chosen == (decision.old_system,) else text("choose", called)
     if design.targets:
         choice = text("for_targets", choice)

@@ -141,15 +141,15 @@ def test_table_names_a_change_that_the_choice_lacks():
 @pytest.mark.parametrize(("per_year", "pays"), [(0.02, True), (0.001, False)])
 def test_conclusion_names_a_change_that_pays_although_no_design_does(per_year, pays):
     first = conclusion(*decided({"switch": {"per_year": per_year}}))[0].en
-    assert first.startswith("Keep the present system")
-    assert ("buy only “Second switch”: that costs ¥200,000" in first) == pays
+    assert first.startswith("Keep the present system") != pays
+    assert ("Buy only “Second switch”: the extra cost is ¥200,000" in first) == pays
 
 
 @pytest.mark.parametrize(("targets", "is_partial"), [(Targets(), True), (RTO, False)])
 def test_purchase_that_beats_the_best_design_is_chosen_unless_a_target_forbids(targets, is_partial):
     arguments = decided({"switch": {"per_year": 0.2}}, targets=targets)
     assert OLD not in arguments[2].chosen
-    assert ("buy only “Second switch”:" in conclusion(*arguments)[0].en) == is_partial
+    assert ("Buy only “Second switch”:" in conclusion(*arguments)[0].en) == is_partial
 
 
 @pytest.mark.parametrize(("per_year", "is_reversed"), [(0.02, True), (0.2, False)])
