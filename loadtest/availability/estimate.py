@@ -142,15 +142,14 @@ def estimate_in_stages(
     model = Model(rules, values)
     shares, counts = model.chain.solve(values)
     by_cause = model.downtime_by_cause(values)
-    downtime_s = model.downtime_s(values)
-    lost_payments = model.lost_payments(counts, values)
+    downtime_s, lost_payments, single_copy_s, reduced_s, weighted_s = model.figures(values)
     result = Estimate(
         name=name,
         downtime_s=downtime_s,
         availability=1 - downtime_s / YEAR_S,
         planned_stop_s=by_cause.get(("planned_stop",), 0.0),
-        reduced_service_s=model.reduced_service_s(shares),
-        weighted_reduced_service_s=model.weighted_reduced_service_s(shares, values),
+        reduced_service_s=reduced_s,
+        weighted_reduced_service_s=weighted_s,
         lost_payments=lost_payments,
         omitted_s=model.chain.omitted(shares) * YEAR_S,
         contributors=[
@@ -162,7 +161,7 @@ def estimate_in_stages(
         inputs=inputs,
         loss_events=model.loss_events(counts, values),
         lost_by_disk_loss=model.lost_payments(counts * model.needs_disk_loss, values),
-        single_copy_s=model.single_copy_s(shares),
+        single_copy_s=single_copy_s,
         modelled_only=is_majority_layout(topology),
         unprotected_site_losses=model.unprotected_site_losses(counts),
     )
@@ -270,10 +269,6 @@ class Model:
         """Return the seconds per year spent on a standby site that lacks some payment services."""
         return float(shares[self._reduced].sum()) * YEAR_S
 
-    def weighted_reduced_service_s(self, shares: Vector, values: Values) -> float:
-        """Return the downtime that would turn away as many payments as reduced service does."""
-        return self.reduced_service_s(shares) * min(1.0, values.get(MISSING_SHARE, 0.0))
-
     def single_copy_s(self, shares: Vector) -> float:
         """Return the seconds per year spent serving payments with only one in-sync server."""
         return float(shares[self._alone].sum()) * YEAR_S
@@ -317,7 +312,7 @@ class Model:
             self.lost_payments(counts, values),
             self.single_copy_s(shares),
             self.reduced_service_s(shares),
-            self.weighted_reduced_service_s(shares, values),
+            self.reduced_service_s(shares) * min(1.0, values.get(MISSING_SHARE, 0.0)),
         )
 
 

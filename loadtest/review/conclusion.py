@@ -35,11 +35,8 @@ def subject(review: Review, decision: Decision) -> str:
     """Return the design that the conclusion is about: the one under review, unless another wins."""
     if decision.partial_renewal:
         return decision.old_system
-    return (
-        review.design
-        if review.design in decision.chosen or not decision.chosen
-        else decision.chosen[0]
-    )
+    chosen = decision.chosen or (review.design,)
+    return review.design if review.design in chosen else chosen[0]
 
 
 def tone(review: Review, decision: Decision) -> Ruling:

@@ -41,7 +41,7 @@ def count_items(topology: Topology) -> dict[str, int]:
 def price(counts: Mapping[str, int], assumptions: Assumptions) -> Cost:
     """Add up the prices of the items."""
     items = {key: count for key, count in counts.items() if count > 0}
-    known = {key: yen for key in items if (yen := getattr(assumptions.prices, key)) is not None}
+    known = {key: yen for key, yen in assumptions.prices.by_item().items() if key in items}
     total = sum(items[key] * yen for key, yen in known.items()) if known else None
     sources = dict.fromkeys(assumptions.sources.get(f"prices.{key}") for key in known)
     unpriced = tuple(key for key in items if key not in known)
