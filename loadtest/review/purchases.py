@@ -174,6 +174,8 @@ class Renewal:
         owned, had, has = (count_items(design.topology) for design in (self._old, before, after))
         old, new = (design.assumptions.prices.by_item() for design in (self._old, self._new))
         items = {key: has[key] - had[key] for key in has if has[key] != had[key]}
+        if change == AUTOMATIC_FAILOVER:
+            items.setdefault("witness", 0)  # it needs a price, even if the old model has one
         upgrades = tuple(
             key
             for key, count in owned.items()
@@ -182,8 +184,6 @@ class Renewal:
         )
         unpriced = [key for key in items if key not in new]
         unpriced += [key for key in upgrades if key not in old or key not in new]
-        if change == AUTOMATIC_FAILOVER and "witness" not in new:
-            unpriced.append("witness")  # the old model's witness does not make it free
         total = None
         if new and not unpriced:
             total = sum(count * new[key] for key, count in items.items())
