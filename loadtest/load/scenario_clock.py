@@ -50,8 +50,7 @@ class TaskClock:
         if not self._read_at or place in self._read_at:
             self.reset()
             self._waited_before_s = self.waited_s
-        if self.waited_s == self._waited_before_s:
-            self._read_at.add(place)
+        self._read_at.add(place)
         return self.waited_s - self._waited_before_s
 
 

@@ -1,9 +1,11 @@
 """A scenario's threads, waits and clocks work as under Locust, or fail the run with their line."""
 
 import subprocess
+import sys
 
 import pytest
 
+from loadtest.load.scenario_clock import TaskClock
 from tests.loadtest.load.test_load import load_command
 from tests.waiting import LIMIT_S
 
@@ -148,6 +150,23 @@ def run(cli_harness):
         return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
 
     return run
+
+
+def test_deadline_that_a_loop_checks_after_each_request_arrives():
+    clock = TaskClock()
+    omitted_s = [clock.omitted_s(sys._getframe())]
+    for _ in range(3):
+        clock.waited_s += 1
+        omitted_s.append(clock.omitted_s(sys._getframe()))
+    assert omitted_s == [0, 1, 0, 0]
+
+
+def test_timing_inside_a_loop_omits_each_wait():
+    clock = TaskClock()
+    for _ in range(3):
+        before_s = clock.omitted_s(sys._getframe())
+        clock.waited_s += 1
+        assert clock.omitted_s(sys._getframe()) - before_s == 1
 
 
 @pytest.mark.soak(ci=True)
