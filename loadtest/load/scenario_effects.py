@@ -2,7 +2,7 @@
 
 It can if it asserts, raises, sets the exit code, ends the run or sends. It also can through a
 function that it uses, or through a value that it leaves for such code. Names are matched by their
-spelling alone, so a doubt counts as yes.
+spelling alone, so a doubt counts as yes. So does any use of an unknown library.
 """
 
 from __future__ import annotations
@@ -10,19 +10,27 @@ from __future__ import annotations
 import ast
 import builtins
 import inspect
+import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 _DECISIVE_NAMES: Final = frozenset(
     {"process_exit_code", "exit", "_exit", "quit", "stop", "kill", "fire", "measure", "log_error"}
-    | {"raise_for_status", "check_call", "pay", "send", "send_message"}
+    | {"raise_for_status", "check_call", "check_output", "check_returncode", "abort", "fail"}
+    | {"pay", "send", "send_message"}
     | {"tasks", "weight", "fixed_count", "merchant", "user_classes"}
 )
 _OUTPUT_FUNCTIONS: Final = frozenset({"print", "debug", "info", "warning", "error"})
 _MUTATORS: Final = frozenset(
     {"append", "appendleft", "extend", "insert", "add", "update", "setdefault", "set"}
     | {"put", "put_nowait", "pop", "remove", "discard", "clear", "release"}
+)
+# These decide a result only through the names above.
+_KNOWN_LIBRARIES: Final = frozenset(
+    {"locust", "gevent", "requests", "flask", "psutil", "prometheus_client", "loadtest"}
+    | sys.stdlib_module_names
 )
 _RUN_OBJECTS: Final = frozenset({"env", "environment", "runner", "stats"})
 _NAMED: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
@@ -39,6 +47,9 @@ class Effects:
         self._readers: dict[str, set[ast.AST]] = defaultdict(set)
         self._globals: set[str] = set()
         self._aliases: dict[str, str] = {}
+        self._known_imports: set[str] = set()
+        self._unknown_imports: set[str] = set()
+        self._modules = {Path(path.removesuffix("/__init__.py")).stem for path in trees}
         for tree in trees.values():
             self._index(tree.body)
 
@@ -90,9 +101,8 @@ class Effects:
                     self._definitions[node.name].append(node)
                 elif isinstance(node, ast.Global):
                     self._globals.update(node.names)
-                elif isinstance(node, ast.alias):
-                    self._globals.add(node.asname or node.name)
-                    self._aliases[node.asname or node.name] = node.name
+                elif isinstance(node, ast.Import | ast.ImportFrom):
+                    self._index_import(node)
                 elif is_global and isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
                     self._globals.add(node.id)
                     if isinstance(scope, ast.Assign):  # such as a list of gates
@@ -100,6 +110,17 @@ class Effects:
             for node in walk_without_output(scope):
                 if not isinstance(getattr(node, "ctx", None), ast.Store) and last_name(node):
                     self._readers[last_name(node)].add(scope)
+
+    def _index_import(self, statement: ast.Import | ast.ImportFrom) -> None:
+        for alias in statement.names:
+            name = _bound_name(alias)
+            self._globals.add(name)
+            self._aliases[name] = alias.name
+            parts = (getattr(statement, "module", None) or alias.name).split(".")
+            if parts[0] in _KNOWN_LIBRARIES:
+                self._known_imports.add(name)
+            elif self._modules.isdisjoint({parts[-1], alias.name}):
+                self._unknown_imports.add(name)
 
     def _find_callees(self, piece: ast.AST) -> Iterator[ast.AST]:
         for node in _walk_body(piece):
@@ -111,21 +132,28 @@ class Effects:
         match node:
             case ast.Assert() | ast.Raise() | ast.Constant(value="process_exit_code"):
                 return True
-            case ast.Call(func=ast.Name(id=name), args=arguments, keywords=keywords):
-                if name in _DECISIVE_NAMES:
+            case ast.alias():  # importing a module may add its listeners
+                return _bound_name(node) in self._unknown_imports
+            case ast.Name(id=name):
+                return name in self._unknown_imports
+            case ast.keyword(arg="check", value=value):  # of `subprocess.run`
+                return ast.unparse(value) != "False"
+            case ast.Call(func=function):
+                name = self._aliases.get(last_name(function), last_name(function))
+                if name in _DECISIVE_NAMES or name.startswith("assert"):
                     return True
-                # A library's function that is given the run may judge it.
-                is_known = self._aliases.get(name, name) in self._definitions
-                is_harmless = name in vars(builtins) or name.startswith(("print_", "spawn"))
-                given = map(last_name, [*arguments, *(keyword.value for keyword in keywords)])
-                return not (is_known or is_harmless or _RUN_OBJECTS.isdisjoint(given))
+                owner = ast.unparse(function).partition(".")[0]
+                is_known = name in self._definitions or owner in self._known_imports
+                return not is_known and _may_judge_run(node)
         return isinstance(node, ast.Attribute) and node.attr in _DECISIVE_NAMES
 
     def _find_readers(self, node: ast.AST, piece: ast.AST) -> set[ast.AST]:
         """Return the scopes that read what a node of `piece` changes."""
         if isinstance(node, ast.Attribute) and node.attr in _MUTATORS:
             changed: ast.AST = node.value
-        elif isinstance(getattr(node, "ctx", None), ast.Store):
+        elif isinstance(node, ast.Call) and last_name(node.func) == "setattr" and node.args[1:]:
+            changed = node.args[1]
+        elif isinstance(getattr(node, "ctx", None), ast.Store | ast.Del):
             changed = node
         else:
             return set()
@@ -144,8 +172,10 @@ def walk_without_output(node: ast.AST) -> Iterator[ast.AST]:
     if isinstance(node, ast.Call) and last_name(node.func) in _OUTPUT_FUNCTIONS:
         # A function whose result is printed may still judge its arguments.
         for inner in ast.walk(node):
-            is_call = isinstance(inner, ast.Call) and isinstance(inner.func, ast.Name)
-            if is_call and last_name(vars(inner)["func"]) not in vars(builtins):
+            if not isinstance(inner, ast.Call):
+                continue
+            is_function = isinstance(inner.func, ast.Name) and inner.func.id not in vars(builtins)
+            if is_function or _may_judge_run(inner):
                 yield from ast.walk(inner)
         return
     yield node
@@ -159,6 +189,19 @@ def last_name(node: ast.AST) -> str:
         case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Constant(value=str(name)):
             return name
     return ""
+
+
+def _bound_name(alias: ast.alias) -> str:
+    return alias.asname or alias.name.partition(".")[0]
+
+
+def _may_judge_run(call: ast.Call) -> bool:
+    """Whether a call is given the run, other than to print, keep or pass it on."""
+    name = last_name(call.func)
+    if name in _OUTPUT_FUNCTIONS | _MUTATORS or name in vars(builtins):
+        return False
+    given = map(last_name, [*call.args, *(keyword.value for keyword in call.keywords)])
+    return not name.startswith(("print_", "spawn", "write")) and not _RUN_OBJECTS.isdisjoint(given)
 
 
 def _walk_body(piece: ast.AST) -> Iterator[ast.AST]:

@@ -9,7 +9,12 @@ from loadtest.load.scenario_processes import MasterCheck, read_users_modules
 MASTER = "isinstance(environment.runner, MasterRunner)"
 WORKER = "isinstance(environment.runner, runners.WorkerRunner)"
 HELPERS = """
+import json, requests, shop, slo.gates
+from locust.stats import get_stats_summary
+from slo import Budget as Allowance
+from sys import exit as leave
 ROWS, NOTES = [], []
+BUDGET = Allowance()
 def gate(): assert ROWS and not state.has_failed and count() < 5
 def watch(environment): gate()
 def describe(environment): print(NOTES)
@@ -39,6 +44,17 @@ def check(body, processes=2):
         f"if {MASTER}: state.has_failed = True",
         f"if {MASTER}: limit = 1\nassert limit",
         f"if {WORKER}: ROWS.append(1)",
+        f"if {WORKER}: del ROWS[::2]",
+        f"if {MASTER}: setattr(state, 'has_failed', True)",
+        f"if {MASTER}: leave(1)",
+        f"if {MASTER}: lib.judge(environment)",
+        f"if {MASTER}: gevent.spawn(slo.gates.follow, environment)",
+        f"if {MASTER}: events.quitting.add_listener(slo.gates.judge)",
+        f"if {MASTER}: import gates",
+        f"if {MASTER}: subprocess.run(['./reconcile'], check=True)",
+        "BUDGET.spend(environment.stats.total.fail_ratio)",
+        "TestCase().assertLess(environment.stats.total.fail_ratio, 0.01)",
+        "print(lib.judge(environment.stats))",
         "total = environment.stats.total\nif total.fail_ratio: raise ValueError",
         "return environment.stats.total.num_failures",
         "print(judge(environment.stats))",
@@ -77,6 +93,12 @@ def test_code_that_works_in_every_process_is_accepted(body):
         f"if {MASTER}: NOTES.append(1); describe(environment)",
         f"if {MASTER}: name = 'master'; print(name)\ngate()",
         "logging.info('%s', round(environment.stats.total.fail_ratio)); gate()",
+        f"if {MASTER}: import csv, helpers; helpers.describe(environment)",
+        f"if {MASTER}: gevent.spawn(describe, environment); log.info('%s', environment.runner)",
+        f"if {MASTER}: subprocess.run(['./notify'], check=False)",
+        "stats = environment.stats.serialize_stats(); requests.post(URL, json.dumps(stats))",
+        "print(get_stats_summary(environment.stats))",
+        "print('{}'.format(environment.stats.total.get_response_time_percentile(0.9))); gate()",
         "total = environment.stats.total\nfile.write(str(total.num_requests))",
     ],
 )
