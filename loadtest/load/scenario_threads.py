@@ -10,6 +10,7 @@ from __future__ import annotations
 import _thread
 import concurrent.futures.thread
 import math
+import os
 import queue
 import threading
 import time
@@ -121,6 +122,8 @@ def patch_threading() -> None:
     vars(queue).update(SimpleQueue=vars(queue)["_PySimpleQueue"])
     # `submit` holds this while it waits for other locks.
     vars(concurrent.futures.thread).update(_global_shutdown_lock=_Lock())
+    # From Python 3.13, a child process fails an assertion if its greenlet has no thread object.
+    os.register_at_fork(before=threading.current_thread)
 
 
 def _can_yield() -> bool:
