@@ -53,6 +53,7 @@ _YIELDS_TO_WAKE: Final = 2  # one sets a waiter's event, and the next switches t
 _FREE_PAUSES: Final = 16
 _SLICE_S: Final = 0.001
 _IDLE_AFTER_S: Final = 1.0
+_IDLE_AFTER_SLICES: Final = 10  # among many terminals, the wait for one slice can take that long
 _MIN_SLEEP_S: Final = 0.05
 _MAX_SLEEP_S: Final = 1.0
 
@@ -173,6 +174,7 @@ class ScriptedTerminal:
         self._clock = TaskClock()
         self._has_sent = False
         self._pauses = 0
+        self._slices = 0
         self._idle_since_s = 0.0
         self._slice_began_s = 0.0
         self._last_task: Any = None
@@ -240,7 +242,7 @@ class ScriptedTerminal:
         if self._pauses <= _FREE_PAUSES:
             self._idle_since_s = self._slice_began_s = now_s
             return
-        is_idle = now_s - self._idle_since_s > _IDLE_AFTER_S
+        is_idle = self._slices >= _IDLE_AFTER_SLICES and now_s - self._idle_since_s > _IDLE_AFTER_S
         if not is_idle and now_s - self._slice_began_s < _SLICE_S:
             return
         from gevent.event import Event
@@ -248,10 +250,11 @@ class ScriptedTerminal:
         numbers = random.getstate()
         if is_idle:
             self._gevent.hub.sleep(min(max(seconds, _MIN_SLEEP_S), _MAX_SLEEP_S), ref)
-        else:
-            turn = Event()
-            self._scenario.resting.append(turn)
-            turn.wait()
+        # Even after a sleep: hundreds that woke at will would leave the event loop no time.
+        turn = Event()
+        self._scenario.resting.append(turn)
+        turn.wait()
+        self._slices += 1
         random.setstate(numbers)
         self._slice_began_s = time.monotonic()
 
@@ -293,6 +296,7 @@ class ScriptedTerminal:
         """Give the user's code random numbers that do not depend on the other terminals."""
         random.seed(self._seeds.getrandbits(64))
         self._pauses = 0
+        self._slices = 0
         self._scenario.preparing.add(self)
 
     def _run(self, wake: Callable[[], object]) -> None:

@@ -197,3 +197,19 @@ def test_scenario_that_cannot_send_fails_with_its_line(name, run):
 def test_max_unsent_decides_about_users_that_stop(limit, status, run):
     done = run(STALL, "--terminals=20", "--rate=60", f"--max-unsent={limit}")
     assert done.returncode == status, done.stderr
+
+
+CROWD = """
+def serve(self):
+    self.sale()
+    seen.append(self)
+class Idle(Terminal):
+    weight = 19
+    tasks = [lambda self: None]
+"""
+
+
+@pytest.mark.soak
+def test_hundreds_of_users_without_work_hold_up_nobody(run):
+    done = run(CROWD, "--terminals=1000", "--duration=4")
+    assert done.returncode == 0, done.stderr
