@@ -105,6 +105,7 @@ class TerminalLoop:
         self._scenario = Scenario(plan.scenario, plan) if plan.scenario else None
         self._driver = self._scenario and ScenarioDriver(self._scenario, self._on_scenario_error)
         self._on_due = self._start_scripted_request if self._driver else self._start_due_request
+        self._search_steps = itertools.count(1)
         self.scenario_error = ""
         self.has_failed_after_load = False
         self._clock = ScheduleClock()
@@ -285,8 +286,10 @@ class TerminalLoop:
         A task may have no work, or wait for a lock. Another terminal then keeps up the rate.
         """
         first_ms, first = self._idle[0]
-        # The end of the heap has late slots, which leave the waiting terminal more time.
-        for position in range(0, -len(self._idle), -1):
+        # Each search goes on where the last ended, or one terminal would get every spare slot.
+        count = len(self._idle)
+        for step in itertools.chain([0], itertools.islice(self._search_steps, count)):
+            position = -step % count
             slot_ms, other = self._idle[position]
             ready = self._terminals[other]
             if ready.scripted and ready.scripted.action:

@@ -213,3 +213,10 @@ class Idle(Terminal):
 def test_hundreds_of_users_without_work_hold_up_nobody(run):
     done = run(CROWD, "--terminals=1000", "--duration=4")
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.soak
+def test_spare_slots_are_shared_among_the_users_with_work(run):
+    check = "def check(): assert max(map(seen.count, seen)) <= len(seen) / 4"
+    done = run(CROWD + check, "--terminals=200", "--duration=3")
+    assert done.returncode == 0, done.stderr
