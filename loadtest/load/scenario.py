@@ -185,6 +185,11 @@ class ScriptedTerminal:
         """Whether the task is alive, and has neither a request ready nor one in flight."""
         return self in self._scenario.preparing
 
+    @property
+    def may_lack_work(self) -> bool:
+        """Whether the task has paused too often since its last request for mere think time."""
+        return self._pauses > _FREE_PAUSES
+
     def create_user(self) -> None:
         """Create the user, without running its `on_start`."""
         random.seed(copy(self._seeds).random())  # a copy leaves the tasks' numbers as they are
@@ -239,7 +244,7 @@ class ScriptedTerminal:
         """Replace `gevent.sleep`: go on at once, unless the terminal seems to have no work."""
         self._pauses += 1
         now_s = time.monotonic()
-        if self._pauses <= _FREE_PAUSES:
+        if not self.may_lack_work:
             self._idle_since_s = self._slice_began_s = now_s
             return
         is_idle = self._slices >= _IDLE_AFTER_SLICES and now_s - self._idle_since_s > _IDLE_AFTER_S

@@ -44,11 +44,13 @@ class ScenarioDriver:
         count = len(waiting)
         changed_at_s = time.monotonic()
         while waiting and not stopping.is_set():
-            if len(waiting) != count:
-                count = len(waiting)
+            # Terminals that seldom have work would keep getting ready for minutes.
+            starting = sum(not scripted.may_lack_work for scripted in waiting)
+            if starting != count:
+                count = starting
                 changed_at_s = time.monotonic()
             waited_s = time.monotonic() - changed_at_s
-            if waited_s > _SETTLE_S and count < len(self._scripted):
+            if waited_s > _SETTLE_S and len(waiting) < len(self._scripted):
                 return
             if waited_s > BLOCKED_S:
                 self._run_scenario(self._scripted[0].fail_as_blocked)
