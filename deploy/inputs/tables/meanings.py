@@ -60,12 +60,21 @@ _PAYMENT: Final = (
 _LATER_STAGE: Final = "精算|settlement|clearing"
 """A sale that has not reached such a stage may still have succeeded."""
 OWN_STATUS: Final = (
-    f"({_PAYMENT})?{_STATUS}|.*(transaction|payment)({_STATUS}|state)|txn?state|承認(区分|可否)"
+    f"({_PAYMENT})?{_STATUS}|(?!3ds).*(transaction|payment)({_STATUS}|state)"
+    "|txn?state|承認(区分|可否)"
 )
 """The headings of the payment's own result."""
 BARE_STATE: Final = "state"
 """This heading may also be part of an address."""
 _PAYMENT_STATUS: Final = f"{OWN_STATUS}|({_LATER_STAGE}){_STATUS}"
+ABOUT_PAYMENT: Final = (
+    f"({_PAYMENT}|{_LATER_STAGE}|{_STATUS}|gateway|processor|processing|acquirer|issuer|bank|psp"
+    "|provider|host|network|card|charge|capture|sale|purchase|order|approval|final|state|response"
+    "|reason|message|text|description|ゲートウェイ|カード(会社)?|与信|請求|課金|注文|応答|理由)+"
+)
+"""The headings that name nothing but a payment, who handles it, and its result."""
+SIDE_EFFECT: Final = "hook|receipt|mail|address|avs|cv[cv]|3ds|dcc|offer|レシート|通知|住所|認証"
+"""Parts of headings under which even `approved` and `declined` are not said of the payment."""
 _YES: Final = "1|true|yes|y|はい|あり|有"
 _NO: Final = r"[¥\\]?0+(\.0+)?円?|false|no?|none|null|n/a|-|いいえ|なし|無|通常|正常|"
 _SETTLED: Final = "settled|cleared|captured|(売上)?確定"
@@ -92,7 +101,7 @@ _RESULT: Final = Meaning(
     name="a result",
     headings=_PAYMENT_STATUS,
     # A webhook or a receipt can be `ok` or `done` too, so such words mark no result.
-    markers="approved|承認(済み?)?|settled|paid|売上確定|(取引|決済)完了",
+    markers="approved|承認(済み?)?|authori[sz]ed|captured|settled|paid|売上確定|(取引|決済)完了",
     adverse=_FAILURE,
     harmless=f"{_SUCCESS}|{_UNDOING}|",
     column="response_code",
@@ -217,7 +226,8 @@ WORDS: Final = re.compile(
     "|".join(
         (_FAILURE, _UNDOING, _SERVICE.adverse, *_UNITS.values(), "utc|gmt", _SERVICE.markers, "-")
     )
-    + "".join(f"|{each.markers}" for each in (_RESULT, *_OF_PAYMENTS))
+    + "".join(f"|{each.markers}" for each in _OF_PAYMENTS)
+    + f"|{SUCCESS_WORDS}"
 )
 """The values that are worth counting under any heading."""
 

@@ -14,9 +14,11 @@ from deploy.inputs.tables.column_batch import ColumnBatch, RowKind
 from deploy.inputs.tables.header import fold
 from deploy.inputs.tables.mapping import normalise
 from deploy.inputs.tables.meanings import (
+    ABOUT_PAYMENT,
     BARE_STATE,
     NOTHING,
     OWN_STATUS,
+    SIDE_EFFECT,
     SUCCESS_WORDS,
     WORDS,
     Meaning,
@@ -37,6 +39,7 @@ _MAX_WORDS: Final = 1000
 _OTHER_VALUES: Final = "..."
 _DIGIT: Final = re.compile("[0-9]")
 _SERIAL: Final = re.compile(r"\W{0,3}(?=[A-Z]{0,5}\d)[\dA-Z/:-]{5,}\W*")
+_FAILED_PAYMENT: Final = re.compile("declined|否認|(取引|決済)失敗|payment.?fail", re.IGNORECASE)
 _ALTERNATIVES: Final = re.compile(r"\b([a-z])[a-z]* ?(?:/| or ) ?([a-z])")
 
 Cell = tuple[str, RowKind]
@@ -111,7 +114,8 @@ class ValueTally:
         is_named = meaning in self.named
         is_marked = any(_matches(meaning.markers, value) for value, _ in self.counts)
         if meaning.is_result and (failed := self._find_failures(meaning)):
-            return failed, is_named or is_marked or self._is_own_status()
+            is_own = is_marked or self._is_own_status() or self._is_of_payment(failed, meaning)
+            return failed, is_named or (is_own and not re.search(SIDE_EFFECT, self.name))
         if meaning.is_direction and (reversed_sales := self._find_reversed_sales()):
             return reversed_sales, True
         cells = [e for e in self.counts if e[1].is_approved]
@@ -146,6 +150,15 @@ class ValueTally:
             return bool(re.fullmatch(OWN_STATUS, self.name))
         known = (e for e in self.counts if _matches(SUCCESS_WORDS, e[0]) or mentions_failure(e[0]))
         return 2 * self._count(known) >= self._filled
+
+    def _is_of_payment(self, failed: Sequence[Cell], meaning: Meaning) -> bool:
+        if not any(_matches(SUCCESS_WORDS, value) for value, _ in self.counts):
+            bare = self._count(e for e in self.counts if _matches(meaning.adverse, e[0]))
+            # Beside `JP`, `NG` is a country. Beside a reversal, `timeout` is the reason for it.
+            if bare < self._filled or all(kind.is_credit for _, kind in failed):
+                return False
+        has_payment_word = any(_FAILED_PAYMENT.search(value) for value, _ in failed)
+        return has_payment_word or _matches(ABOUT_PAYMENT, self.name)
 
     def _find_failures(self, meaning: Meaning) -> list[Cell]:
         """Return the cells of approved rows that report a failure, if only of a receipt.

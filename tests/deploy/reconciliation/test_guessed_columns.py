@@ -29,6 +29,7 @@ def reconcile(day, run):
         "Gateway Result|APPROVED|DECLINED - NO FUNDS|APPROVED|APPROVED",
         "Status|SETTLED_OK|SETTLE_FAILED_NO_FUNDS|SETTLED_OK|SETTLED_OK",
         "Status|paid_out|Failed: no response|paid_out|paid_out",
+        "Reason||timeout||",
         "Order|paid|failed|paid|paid",
         "State|FAILED|FAILED|FAILED|COMPLETED",
         "Settled Amount|7770|10000|5000|5000",
