@@ -241,14 +241,16 @@ class AppliedMapping:
                 reason = reason or rule.reason
         return reason
 
-    def leaves_out_odd_row(self, cells: Sequence[str]) -> bool:
-        """Whether a filter leaves out a row with too few or too many cells, such as a trailer.
+    def skips_first_cell(self, cells: Sequence[str]) -> bool:
+        """Whether a `skip` rule names a row's label, which no stray separator can have shifted."""
+        at = next((at for at, cell in enumerate(cells) if cell), 0)
+        rules = (rule for rule in self._filters if rule.position == at and not rule.keeps)
+        return at != self._found.get(AMOUNT.name) and any(e.leaves_out(cells[at]) for e in rules)
 
-        A cell that was cut off or shifted fails any `keep` rule, so there it proves nothing.
-        """
+    def leaves_out_short_row(self, cells: Sequence[str]) -> bool:
+        """Whether a filter leaves out a trailer. Its last cell may fail `keep` by being cut off."""
         return any(
-            rule.position < len(cells) - 1 < len(self._headings) - 1
-            or (cells[rule.position] and not rule.keeps)
+            rule.position < len(cells) - 1 or (cells[rule.position] and not rule.keeps)
             for rule in self._filters
             if rule.position < len(cells) and rule.leaves_out(cells[rule.position])
         )

@@ -169,9 +169,7 @@ class CsvTable:
                         self.on_note(self._row(record, labels, reason))
                     continue
                 self._check_record(record)
-                is_odd = len(record.cells) != len(self.headings)
-                is_dropped = is_odd and self._rules.leaves_out_odd_row(record.cells)
-                if self.separator == "," and not is_dropped:
+                if self.separator == "," and not self._rules.skips_first_cell(record.cells):
                     splits.check(record)
                 row = self._row(record, labels)
                 if reason := self._rules.reason_to_filter(record):
@@ -516,9 +514,9 @@ class CsvTable:
                     self.warn(line, f"{name}: a ditto mark is read as text; write the value")
         if not self.separator:
             self._check_worksheet_cells(record)
-        elif any(cells[self._most :]) or len(cells) < self._least:
-            if self._rules.leaves_out_odd_row(cells):
-                return
+        elif (any(cells[self._most :]) and not self._rules.skips_first_cell(cells)) or (
+            len(cells) < self._least and not self._rules.leaves_out_short_row(cells)
+        ):
             hint = f"put quotes around a value that contains {self.separator!r}"
             if len(cells) <= self._most:
                 hint = f"if it is not data, {self._advise_on_line(record)} or with a skip rule"

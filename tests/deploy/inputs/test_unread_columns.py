@@ -279,3 +279,15 @@ def test_charged_amount_must_not_differ_unless_it_is_a_fee(daily, heading):
     assert daily(heading, "1200|5900|980|200").unread
     assert not daily(heading, "1200|5400|980|-200").warnings
     assert not daily(heading, "39|175|32|0").warnings
+
+
+@pytest.mark.parametrize(
+    ("headings", "cells", "rule"),
+    [
+        ("memo,store", "a,Ginza|b,TEST,Ginza", "skip.store=TEST"),
+        ("store,memo,note", "Ginza|Ginza|Ginza|800,Ginza", "keep.store=Ginza"),
+    ],
+)
+def test_filter_does_not_drop_a_shifted_row(replay, headings, cells, rule):
+    with pytest.raises(InputError, match="quote"):
+        replay(headings, cells, rule)
