@@ -57,10 +57,15 @@ def draft_mapping(
     if read is not None:
         found = {name: at for name, at in found.items() if name in read}
     lines = [f"# A mapping for {quote(path.name)}. See {doc_path('input.md')}#rules.", ""]
-    lines.append("# The heading from which each column is read.")
+    # A rule would choose between rival headings, and so turn off their comparison.
+    times = [e for name in ("date", "time") for e in header.matches.get(name, ()) if e.rank]
+    guessed = {each.position for each in times} | {found.get("amount") if clean_day else None}
+    guessed -= _locate(header, *mapping.columns.values())
+    lines.append("# The heading from which each column is read. A known one needs no rule.")
     for column in columns:
         if (at := found.get(column.name)) is not None:
-            lines.append(f"column.{column.name} = {_text(labels[at])}  # {_examples(header, at)}")
+            rule = f"column.{column.name} = {_text(labels[at])}  # {_examples(header, at)}"
+            lines.append(f"# {rule}" if at in guessed else rule)
         else:
             note = "  # required" if column.required or column.expected else ""
             lines.append(f'# column.{column.name} = "HEADING"{note}')
@@ -77,7 +82,7 @@ def draft_mapping(
     }
     if clean_day is None:
         lines += _format_other_rules(mapping)
-        watched |= {at for at in notes if read is not None and labels[at] not in doubts}
+        watched |= {at for at in notes if read is not None and labels[at] not in doubts} - guessed
     else:
         declarations, ignored_columns = _declare(clean_day, labels, notes.keys() - watched)
         lines += declarations

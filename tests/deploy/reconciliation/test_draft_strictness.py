@@ -5,6 +5,10 @@ from collections import Counter
 
 import pytest
 
+from deploy.inputs.tables.csv_table import CsvTable
+from deploy.inputs.tables.mapping import read_mapping
+from deploy.inputs.values import InputError
+from loadtest.load.replay.rows import COLUMNS
 from node.ledger.commands import Type
 from tests.deploy.reconciliation.trading_day import HEADER, format_csv
 
@@ -95,3 +99,19 @@ def test_user_can_allow_a_value_in_a_watched_column(day, export, run, draft):
     text = export(["Status"], ["Pending", *["Paid"] * 4])
     assert run(day, *rules, text=text).exit_code == 1
     assert run(day, *rules, "--map=expect.Status=Pending", text=text).exit_code == 0
+
+
+def test_draft_hides_no_rival_amount_that_appears_later(day, export, run, draft):
+    clean, later = export([], range(5)), export(["決済金額"], [777, 1500, 500, 900, 300])
+    assert run(day, f"--map={draft(clean)}", text=later).exit_code == 1
+    chosen = draft(clean, "--map=column.amount=amount")
+    assert run(day, f"--map={chosen}", text=later).exit_code == 0
+
+
+def test_draft_hides_no_rival_time_in_a_replay(draft, tmp_path):
+    text = "売上時刻,処理時刻,amount\n10:00:00,10:00:00,100\n{},10:00:05,200"
+    rules = read_mapping([str(draft(text.format("10:00:05")))])
+    later = tmp_path / "later.csv"
+    later.write_text(text.format("10:00:00"), encoding="utf-8")
+    with pytest.raises(InputError, match="may be the time"):
+        list(CsvTable(later, COLUMNS, rules))
