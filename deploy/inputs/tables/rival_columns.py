@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from typing import Final
 
@@ -10,6 +11,7 @@ from deploy.inputs.tables.mapping import normalise
 from deploy.inputs.tables.summary import Lines
 from deploy.inputs.values import quote
 
+_FOREIGN: Final = re.compile("(?!jpy|yen|392)[a-z0-9]{3}", re.IGNORECASE)
 _TRIAL_CELLS: Final = 1000
 _LEAST_NET_SHARE: Final = 0.5
 
@@ -52,7 +54,8 @@ class SecondAmount:
     One that does not vary with the sales is no amount of theirs, but a flag, a date or a total.
     """
 
-    def __init__(self, read: int, position: int, *, is_settled: bool) -> None:
+    def __init__(self, read: int, position: int, currency: int | None, *, is_settled: bool) -> None:
+        self._currency = None if is_settled else currency
         self._read, self.position, self.is_settled = read, position, is_settled
         self._equal: Counter[RowKind] = Counter()
         self._differing: defaultdict[tuple[RowKind, bool], Lines] = defaultdict(Lines)
@@ -69,6 +72,9 @@ class SecondAmount:
         theirs, written = batch.values[self.position], batch.values[self._read]
         if self._is_dropped() or not (self.is_settled or any(theirs)):
             return
+        if self._currency is not None:  # a bill in the cardholder's currency cannot be compared
+            bills = zip(theirs, batch.values[self._currency], strict=True)
+            theirs = ["" if _FOREIGN.fullmatch(unit) else text for text, unit in bills]
         rows = zip(batch.lines, batch.kinds, theirs, written, batch["amount"], strict=True)
         for line, kind, text, cell, amount in rows:
             if not ((text or self.is_settled) and kind.type and kind.is_approved):

@@ -81,10 +81,12 @@ class UnreadColumns:
         ]
         self._binding_amounts = binding_amounts
         compared = {each.position: each for each in self.tallies if not each.named}
+        names = {fold(heading): at for at, heading in enumerate(headings)}
         self._amounts = [
             SecondAmount(
                 matches["amount"][0].position,
                 at,
+                _find_currency(compared[at].name, names),
                 is_settled=bool(re.fullmatch(SETTLED_AMOUNT, compared[at].name)),
             )
             for at in second_amounts
@@ -193,6 +195,12 @@ def _advise(heading: str, remedies: Iterable[str]) -> str:
     """Join the remedies for a contradiction, and end with the one that changes no row."""
     last = f"disregard the column with {format_rule('ignore.column', heading)}"
     return ", or ".join([*remedies, last])
+
+
+def _find_currency(amount: str, names: Mapping[str, int]) -> int | None:
+    stem = re.sub("amount|amt|金?額", "", amount)
+    endings = "currency", "currencycode", "ccy", "通貨", "通貨コード"
+    return next((names[stem + each] for each in endings if stem + each in names), None)
 
 
 def _states_yen(heading: str) -> bool:

@@ -291,3 +291,9 @@ def test_charged_amount_must_not_differ_unless_it_is_a_fee(daily, heading):
 def test_filter_does_not_drop_a_shifted_row(replay, headings, cells, rule):
     with pytest.raises(InputError, match="quote"):
         replay(headings, cells, rule)
+
+
+@pytest.mark.parametrize("headings", ["Billing Amount,Billing Currency", "請求金額,請求通貨"])
+def test_bill_in_another_currency_is_no_overcharge(daily, headings):
+    assert not daily(headings, "1200,JPY|49800,KRW|980,JPY|200,JPY").unread
+    assert daily(headings, "1200,JPY|49800,KRW|1980,JPY|200,JPY").unread
