@@ -190,7 +190,6 @@ def _coerce_struct(
 
 
 def _coerce_union(raw: object, shape: inspect.UnionType, key: str) -> object:
-    """Converts a raw TOML value to the matching member of a union type."""
     options = [each for each in shape.types if not isinstance(each, inspect.NoneType)]
     if raw is None or (isinstance(raw, str) and inspect.StrType() in options):
         return raw
@@ -212,7 +211,6 @@ def _coerce_union(raw: object, shape: inspect.UnionType, key: str) -> object:
 
 
 def _coerce_scalar(raw: object, declared: inspect.Type, key: str) -> object:
-    """Converts a raw TOML value to a declared scalar type, such as a number or a date."""
     shape = declared
     if isinstance(shape, inspect.Metadata):
         if isinstance(raw, str) and shape.extra and "parse" in shape.extra:
@@ -287,7 +285,6 @@ def _choices(shape: inspect.EnumType | inspect.LiteralType) -> dict[str, object]
 
 
 def _describe_expected_type(shape: inspect.Type, key: str) -> str:
-    """Describes in words the type that a TOML key expects, for an error message."""
     match shape:
         case inspect.Metadata():
             described = (shape.extra_json_schema or {}).get("description")

@@ -124,7 +124,6 @@ def _syntax(text: str) -> str:
 
 
 def _check_nesting_depth(text: str) -> None:
-    """Raises `InputError` if TOML text nests brackets or dotted keys too deeply."""
     line, brackets, dots = 1, 0, 0
     for mark in re.findall(r"[][{}.,=\n]", _syntax(text)):
         line += mark == "\n"
@@ -135,7 +134,6 @@ def _check_nesting_depth(text: str) -> None:
 
 
 def _explain_syntax_error(message: str, text: str) -> str:
-    """Rewrites a TOML parser error to give the line number, the line and a hint."""
     reason, _, position = message.rpartition(" (at ")
     found = re.match(r"line (\d+)", position)
     number = int(found[1]) if found else text.rstrip().count("\n") + 1
@@ -149,7 +147,6 @@ def _explain_syntax_error(message: str, text: str) -> str:
 
 
 def _syntax_error_hint(reason: str, line: str) -> str:
-    """Returns advice on how to fix a TOML syntax error in `line`."""
     if reason.startswith(("Cannot", "Duplicate")):
         return "define each key and table only once"
     for pattern, hint in _HINTS:

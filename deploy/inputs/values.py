@@ -445,7 +445,6 @@ def _fold(name: str) -> str:
 
 
 def _invalid_number(expected: str, text: str) -> InputError:
-    """The error for an invalid number, with a hint for common mistakes."""
     hint = next((hint for pattern, hint in _NUMBER_HINTS if _match(pattern, text)), "")
     has_marks = _match(r"\D*(\d{1,3}([. ]\d{3})+(,\d+)?|\d+,(\d\d?|\d{4,}))\D*", text)
     return (DecimalMarkError if has_marks else InputError)(f"{_invalid(expected, text)}{hint}")

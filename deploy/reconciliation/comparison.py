@@ -229,7 +229,6 @@ class Reconciliation:
         self._scratch.query("INSERT INTO finding VALUES (?, ?)", finding.category.value, document)
 
     def _list_differences(self) -> set[Category]:
-        """Return the categories that prevent agreement so far."""
         return {each for each, total in self._totals.items() if total.count and each.is_difference}
 
     def _read_file(self) -> Iterator[tuple[Any, ...]]:
@@ -278,7 +277,6 @@ class Reconciliation:
         return names | {"merchant"} if traits.compares_merchants else names
 
     def _require_messages(self) -> None:
-        """Raise `InputError` if the file has no row that can be compared."""
         if self._scratch.ask("SELECT EXISTS (SELECT 1 FROM file)"):
             return
         if first := next(self.read_findings(Category.UNREADABLE_ROW), None):
@@ -330,7 +328,6 @@ class Reconciliation:
         return compared, [each for each in others if each not in declared]
 
     def _choose_acquirer(self, given: str, configured: Collection[str], known: list[str]) -> str:
-        """Return the acquirer whose file this is. Raises `InputError` if that is in doubt."""
         in_ledger = (
             name for (name,) in self._scratch.query("SELECT DISTINCT acquirer FROM ledger")
         )
@@ -361,7 +358,6 @@ class Reconciliation:
         return name
 
     def _describe_owners(self) -> str:
-        """Name each acquirer whose payments the file has, with its number of rows."""
         known = self._scratch.count_known_rows()
         return ", ".join(f"{name} ({rows:,})" for name, rows in known.items())
 

@@ -319,7 +319,6 @@ class DailyFile:
         ]
 
     def _require_same_sign(self, row: Row, kind: str, *, is_negative: bool) -> None:
-        """Raise `InputError` if an earlier row of this type has the other sign."""
         was_negative, line = self._first_signs.setdefault(kind, (is_negative, row.line))
         if was_negative != is_negative:
             raise row.error(

@@ -91,7 +91,6 @@ def format_text(summary: Summary, read_findings: ReadFindings) -> Iterator[str]:
 
 
 def _describe_result(summary: Summary) -> str:
-    """State in one line whether the two sides agree."""
     counts = {category: total.count for category, total in summary.totals.items()}
     different = sum(n for c, n in counts.items() if c.is_difference and c.noun == "payment")
     payments = count_of(summary.payments, "payment")
@@ -119,7 +118,6 @@ def _describe_result(summary: Summary) -> str:
 
 
 def _describe_columns(summary: Summary) -> str:
-    """Name every column that was compared, and every other column and sheet."""
     compared = ", ".join(map(quote, summary.compared_columns))
     parts = (each.place for each in summary.input.unread if not each.may_hold_rows)
     others = ", ".join((*map(quote, summary.uncompared_columns), *parts))
@@ -127,7 +125,6 @@ def _describe_columns(summary: Summary) -> str:
 
 
 def _format_accounts(accounts: Accounts) -> Iterator[str]:
-    """Yield a table of where the rows and records went, and of what was read."""
     tallies = [
         (name, tally)
         for name, tally in accounts.categories.items()
@@ -140,7 +137,6 @@ def _format_accounts(accounts: Accounts) -> Iterator[str]:
 
 
 def _describe_inputs(summary: Summary) -> Iterator[str]:
-    """Yield the lines that say what was compared, and what was not."""
     rows, columns, *others = summary.input.describe()
     yield f"File:     {rows}"
     yield from (f"          {each}" for each in (columns, *others))
@@ -178,7 +174,6 @@ def write_csv(file: IO[str], read_findings: ReadFindings) -> None:
 
 
 def _describe_period(period: Period) -> str:
-    """Describe which ledger records the file was expected to have."""
     days = [
         f"{day // 10_000}-{day // 100 % 100:02}-{day % 100:02}" for day in period.business_dates
     ]

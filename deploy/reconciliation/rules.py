@@ -305,7 +305,6 @@ class _Payment:
         return len(booked) > max(recorded, 1) or len(set(booked)) < len(booked)
 
     def _compare_unsold(self) -> Category | None:
-        """Compare a payment for which the ledger has no sale."""
         standing, unanswered = self.standing, {row.type for row in self._queued}
         if not standing or not unanswered.isdisjoint(UNDOING_TYPES):
             return None
@@ -322,7 +321,6 @@ class _Payment:
         return Category.UNCLEAR_TIME, "the charge stands if it came after its reversal"
 
     def _check_merchants(self) -> _Verdict | None:
-        """List a payment that the acquirer has booked for another merchant."""
         if not self._traits.compares_merchants or not self._ledger:
             return None
         ours = self._ledger[0].merchant
@@ -461,6 +459,5 @@ def _describe_row(row: FileRow | LedgerRow) -> str:
 
 
 def _join_rows(rows: Sequence[str]) -> str:
-    """Join the descriptions of a payment's first few rows."""
     more = [f"{len(rows) - _DETAILED_ROWS:,} more"] if len(rows) > _DETAILED_ROWS else []
     return " + ".join([*rows[:_DETAILED_ROWS], *more]) or "nothing"

@@ -379,7 +379,6 @@ def _explains_zero(sums: _Sums, total: StatedTotal) -> bool:
 
 
 def _describe_wrong_total(total: StatedTotal, whole: _Sums) -> Finding:
-    """Build the finding for a total, with what the whole file has."""
     count, gross, net = whole[:3]
     stated = " and ".join(f"{each:,}" for each in total.numbers[:_SHOWN_NUMBERS])
     detail = (

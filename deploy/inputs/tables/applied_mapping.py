@@ -328,7 +328,6 @@ class AppliedMapping:
         return self._locate_one(kind, heading)
 
     def _locate_one(self, kind: str, heading: str) -> int:
-        """Return the only position of a rule's heading. Raises `InputError`."""
         position, *others = self._locate(kind, heading)
         if others:
             raise InputError(
@@ -392,7 +391,6 @@ def _convert_to_yen(text: str, factor: Decimal) -> str:
 
 
 def _describe_units(column: Column) -> str:
-    """Say which units a rule may give to a column."""
     if column.name == AMOUNT.name:
         return f"expected one of {', '.join(YEN_PER_UNIT)}, or the yen in one unit, such as 1000"
     if not column.units:

@@ -320,7 +320,6 @@ class CsvTable:
         }
 
     def _watch_unread_columns(self) -> UnreadColumns:
-        """Start the check of the columns that are neither read nor settled by a rule."""
         used = {*self.found.values(), *self._rules.settled}
         unread = [at for at, each in enumerate(self.headings) if each and at not in used]
         amounts = unread if self._for_comparison else []
@@ -350,7 +349,6 @@ class CsvTable:
             raise InputError(f"a column that is not read contradicts the rows: {doubts}")
 
     def _advise_on_line(self, record: Record) -> str:
-        """Name the rule that leaves out a line, and the amount that the line may hold."""
         loss = describe_loss([read_number(self._row(record, ())["amount"])])
         return f"leave out {loss} with {format_rule('ignore.line', record.line)}"
 

@@ -130,7 +130,6 @@ class DeclaredColumns:
             yield from ((index, texts[cell]) for index, cell in enumerate(cells) if cell in texts)
 
     def _describe_unexpected(self, position: int, value: str, rules: _Rules) -> str:
-        """Say what a cell holds, what it may hold, and how to allow it."""
         allowed = [quote(each) for each in islice(rules.values.values(), _SHOWN_VALUES)]
         if len(rules.values) > _SHOWN_VALUES:
             allowed.append(f"{len(rules.values) - _SHOWN_VALUES:,} more")

@@ -213,7 +213,6 @@ def normalise_item(text: str) -> str:
 
 
 def _value_key(column: str, text: str) -> str:
-    """Return the key of the rule that replaces a text in a column."""
     return f"value.{column}.{text}" if text else f"default.{column}"
 
 
@@ -223,7 +222,6 @@ def _split_rule(rule: str) -> tuple[str, str, str]:
 
 
 def _add_file(mapping: TableMapping, path: Path) -> None:
-    """Add the rules of a TOML file."""
     table = files.read_toml(path)
     with files.naming(path):
         rules = list(_flatten(table, ()))
@@ -307,7 +305,6 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
 
 
 def _parse_when(key: str, value: str) -> Declaration:
-    """Parse what follows `when.` in a key."""
     kind, _, rest = key.partition(".")
     rule, _, subject = rest.partition(".")
     rule, subject = normalise(rule), subject.strip()
@@ -327,7 +324,6 @@ def _choose_once(earlier: str, value: str, choices: Iterable[str]) -> str:
 
 
 def _parse_total(text: str) -> str:
-    """Check and normalise the value of a `total` rule."""
     meanings = normalise(text)
     for each in meanings.split(","):
         if not re.fullmatch(r"count(\+[0-9]{1,3})?|amount|ignore", each):
@@ -339,7 +335,6 @@ def _parse_total(text: str) -> str:
 
 
 def _add_ignored(mapping: TableMapping, part: str, value: str) -> None:
-    """Add an `ignore` rule for one of `_PARTS`."""
     if part == "line":
         if (line := parse_integer(value)) < 1:
             raise InputError("lines are counted from 1")

@@ -140,7 +140,6 @@ def _declare(
 
 
 def _format_rule(key: Sequence[str], values: Sequence[str]) -> str:
-    """Format one line of TOML, with a list if the key has several values."""
     texts = ", ".join(map(_text, values))
     return f"{tomlkit.key(key).as_string()} = {f'[{texts}]' if len(values) > 1 else texts}"
 

@@ -126,7 +126,6 @@ def _is_same_number(first: str, second: str) -> bool:
 
 
 def _may_be_net(number: float, *amounts: str) -> bool:
-    """Whether a number may be what is left of an amount after fees."""
     gross = (abs(read_number(each) or 0) for each in amounts)
     return any(_LEAST_NET_SHARE * each <= abs(number) <= each for each in gross)
 

@@ -163,5 +163,4 @@ class RowKinds:
 
 
 def _without_merged(cells: Sequence[str]) -> list[tuple[int, str]]:
-    """List the positions and texts of the cells that have a value of their own."""
     return [(at, each) for at, each in enumerate(cells) if each and type(each) is not MergedCell]

@@ -163,7 +163,6 @@ def _may_be_same_day(first: Header, second: Header) -> bool:
 
 
 def _sample_days(header: Header, name: str) -> set[date]:
-    """Return the dates in a column of the first rows."""
     days = set()
     for cell in header.sample(header.matches[name][0].position):
         with suppress(InputError):  # either order of day and month tells days apart
@@ -252,7 +251,6 @@ def _join(sheets: Sequence[Sheet], finder: HeaderFinder) -> Header:
 
 
 def _find_sheet(sheets: Sequence[Sheet], name: str) -> Sheet:
-    """Return the sheet with a name, in any case or width. Raises `InputError`."""
     for sheet in sorted(sheets, key=lambda each: each.name != name):
         if normalise(sheet.name) == normalise(name):
             return sheet

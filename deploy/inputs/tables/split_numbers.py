@@ -120,7 +120,6 @@ def find_split_rows(values: Columns, at: int) -> list[int]:
 
 
 def _looks_split(cells: Sequence[str], at: int) -> bool:
-    """Whether two adjacent cells look like one number split at a thousands comma."""
     return _has_later_group(cells, at) and bool(_FIRST_GROUP.fullmatch(to_ascii(cells[at])))
 
 

@@ -149,7 +149,6 @@ class UnreadColumns:
                 yield Doubt(rival.position, heading, text, is_contradiction)
 
     def _judge_values(self) -> Iterator[Doubt]:
-        """Yield the doubts about each column's values."""
         for tally in self.tallies:
             heading = self._headings[tally.position]
             for meaning in self._meanings:

@@ -104,7 +104,6 @@ class _Workbook:
         return sorted(merges)
 
     def _read_setting(self, element: Element, related: dict[str, tuple[str, str]]) -> None:
-        """Read one of the top elements of the workbook's main part."""
         match local_name(element.tag):
             case "workbookPr" if element.get("date1904") in _TRUE:
                 self.epoch = date(1904, 1, 1)
@@ -139,7 +138,6 @@ class _Workbook:
         return {str(number): formats[codes.get(each, "")] for number, each in enumerate(ids)}
 
     def _check_sizes(self, archive: Archive) -> None:
-        """Raise `InputError` if the sheets or shared texts are too many or too large."""
         if len(self.sheets) > MAX_SHEETS:
             raise InputError(f"has more than {MAX_SHEETS} sheets")
         if sum(archive.size(part) for _, part, _ in self.sheets) > xlsx_archive.MAX_SHEET_BYTES:
@@ -373,5 +371,4 @@ def _count_tags(chunk: bytes, start: bytes) -> int:
 
 
 def _too_many(sheet: str, limit: int, what: str) -> InputError:
-    """Build the error for a limit that a workbook exceeds in this sheet."""
     return InputError(f"has more than {limit:,} {what} (sheet {quote(sheet)}); {USE_CSV}")
