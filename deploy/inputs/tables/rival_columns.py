@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter, defaultdict
 from typing import Final
@@ -54,7 +55,10 @@ class SecondAmount:
     One that does not vary with the sales is no amount of theirs, but a flag, a date or a total.
     """
 
-    def __init__(self, read: int, position: int, currency: int | None, *, is_settled: bool) -> None:
+    def __init__(
+        self, read: int, position: int, currency: int | None, tip: int | None, *, is_settled: bool
+    ) -> None:
+        self._tip = None if is_settled else tip
         self._currency = None if is_settled else currency
         self._read, self.position, self.is_settled = read, position, is_settled
         self._equal: Counter[RowKind] = Counter()
@@ -75,6 +79,8 @@ class SecondAmount:
         if self._currency is not None:  # a bill in the cardholder's currency cannot be compared
             bills = zip(theirs, batch.values[self._currency], strict=True)
             theirs = ["" if _FOREIGN.fullmatch(unit) else text for text, unit in bills]
+        if self._tip is not None:
+            theirs = list(map(_without_tip, theirs, written, batch.values[self._tip]))
         rows = zip(batch.lines, batch.kinds, theirs, written, batch["amount"], strict=True)
         for line, kind, text, cell, amount in rows:
             if not ((text or self.is_settled) and kind.type and kind.is_approved):
@@ -123,6 +129,11 @@ def _is_same_number(first: str, second: str) -> bool:
     """Whether two cells hold one number, apart from its sign and format."""
     one, other = read_number(first), read_number(second)
     return one is not None and other is not None and abs(one) == abs(other)
+
+
+def _without_tip(total: str, amount: str, tip: str) -> str:
+    paid, price, extra = (abs(read_number(cell) or 0) for cell in (total, amount, tip))
+    return amount if extra and math.isclose(paid, price + extra) else total
 
 
 def _may_be_net(number: float, *amounts: str) -> bool:

@@ -82,11 +82,13 @@ class UnreadColumns:
         self._binding_amounts = binding_amounts
         compared = {each.position: each for each in self.tallies if not each.named}
         names = {fold(heading): at for at, heading in enumerate(headings)}
+        tip = next((at for e, at in names.items() if re.match("tip|gratuity|チップ", e)), None)
         self._amounts = [
             SecondAmount(
                 matches["amount"][0].position,
                 at,
                 _find_currency(compared[at].name, names),
+                tip,
                 is_settled=bool(re.fullmatch(SETTLED_AMOUNT, compared[at].name)),
             )
             for at in second_amounts

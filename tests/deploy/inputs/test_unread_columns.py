@@ -297,3 +297,8 @@ def test_filter_does_not_drop_a_shifted_row(replay, headings, cells, rule):
 def test_bill_in_another_currency_is_no_overcharge(daily, headings):
     assert not daily(headings, "1200,JPY|49800,KRW|980,JPY|200,JPY").unread
     assert daily(headings, "1200,JPY|49800,KRW|1980,JPY|200,JPY").unread
+
+
+def test_stated_tip_is_no_overcharge(daily):
+    assert not daily("Total Charged,Tip", "1200,|5900,500|980,0|200,").unread
+    assert daily("Total Charged,Tip", "1200,|5900,400|980,0|200,").unread
