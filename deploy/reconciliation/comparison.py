@@ -395,7 +395,6 @@ class Reconciliation:
             yield report_unclear_row(payment, row) or agreed, [row], ()
 
     def _count_other_records(self, acquirer: str, ledger: LedgerSide) -> None:
-        """Count the card records of the period that cannot be in this file."""
         tallies = self._accounts.categories
         self._accounts.read.add(ledger.read)
         tallies[Unlisted.OTHER_MERCHANT].add(ledger.other_merchants)

@@ -198,7 +198,6 @@ def _balance_of(record: CardRecord) -> int:
 
 
 def _split_by_size(values: Iterable[object], max_bytes: int) -> Iterator[list[object]]:
-    """Divide values into lists whose JSON has at most `max_bytes`."""
     batch: list[object] = []
     size = 0
     for value in values:

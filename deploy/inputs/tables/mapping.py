@@ -233,7 +233,6 @@ def _add_file(mapping: TableMapping, path: Path) -> None:
 
 
 def _flatten(raw: object, path: tuple[str, ...]) -> Iterator[tuple[str, str]]:
-    """Yield the dotted key and text of each value in a TOML table."""
     key = ".".join(path)
     if isinstance(raw, dict) and (raw or not path):
         for name, each in raw.items():

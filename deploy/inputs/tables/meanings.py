@@ -249,7 +249,6 @@ def mentions_undoing(value: str) -> bool:
 
 
 def _list_words(value: str) -> list[str]:
-    """Split a cell at separators, and where its case or script changes."""
     return [word.casefold() for word in _WORD.findall(unicodedata.normalize("NFKC", value))]
 
 

@@ -160,7 +160,6 @@ class _Section:
                 self._texts[-1] += token
 
     def _remove_sign(self) -> None:
-        """Remove the marks with which the section shows a number as negative."""
         for at in (0, -1):
             self._texts[at] = _SIGNS.sub("", self._texts[at])
 

@@ -121,7 +121,6 @@ class SecondAmount:
         return ""
 
     def _is_dropped(self) -> bool:
-        """Whether the column has shown that it holds something else."""
         return self._other_sales - self._equal_sales >= _TRIAL_CELLS
 
 

@@ -110,7 +110,6 @@ class RowKinds:
         self._previous = last
 
     def _is_trailer(self, record_type: str) -> bool:
-        """Whether a cell in the column of record types closes the file."""
         code = normalise(record_type)
         return code != self._first_type and bool(_TRAILER_WORDS.fullmatch(code))
 

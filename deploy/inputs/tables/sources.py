@@ -231,7 +231,6 @@ def _describe_rows(sheet: Sheet, header: Header) -> str:
 
 
 def _has_rows(sheet: Sheet, header: Header) -> bool:
-    """Whether `header` is on this sheet, and has anything below it."""
     return header.source is sheet and sheet.sample[-1].line > header.record.line
 
 

@@ -200,7 +200,6 @@ class StatedUnits:
         return not (self._is_settled or self._units[column.name])
 
     def _apply_unit(self, record: Record, column: Column, unit: str) -> str:
-        """Apply a note's unit to the numeric column, and describe any change."""
         if unit in column.units and self._is_open(column):
             self._units[column.name] = unit
             return f"{column.name} is read in {quote(unit)}" if _scale(column, unit) != 1 else ""
@@ -213,7 +212,6 @@ class StatedUnits:
         )
 
     def _apply_zone(self, record: Record, zone: str) -> str:
-        """Apply a title's time zone to the column of times, and describe the change."""
         column = next(
             (e for e in self._columns if "utc" in e.units and e.name in self._units), None
         )

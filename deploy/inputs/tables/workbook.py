@@ -299,7 +299,6 @@ class _CellReader:
         return form.show_text(xlsx_archive.unescape(raw))
 
     def _convert_iso_date(self, raw: str, form: NumberFormat) -> str:
-        """Convert a date or time that is stored as text, as in Strict Open XML."""
         start = datetime.combine(self._book.epoch, time())
         try:
             moment = datetime.fromisoformat(raw if "-" in raw[:5] else f"{start.date()}T{raw}")

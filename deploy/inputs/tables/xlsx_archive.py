@@ -116,7 +116,6 @@ class Archive:
         yield from _prune(holder, depth, is_open=False)
 
     def _chunks(self, part: str, size: int) -> Iterator[bytes]:
-        """Yield a part's decompressed bytes."""
         info = self._parts[part.lower()]
         if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
             raise zipfile.BadZipFile  # other methods are decompressed without a limit on memory
@@ -214,7 +213,6 @@ def _doctype_guard() -> expat.XMLParserType:
 
 
 def _too_long(part: str) -> InputError:
-    """Build the error for a row or text that would take too much memory."""
     return InputError(
         f"its part {quote(part)} has a row or text of more than {MAX_ELEMENT_BYTES:,} bytes"
     )
