@@ -138,7 +138,7 @@ class DeclaredColumns:
             remedy = f"it to {quote(rules.key)} in the mapping file"
         return (
             f"{self._name(position)} is {quote(value)}, not {' or '.join(allowed)} "
-            f"(if that is right, add {remedy})"
+            f"(if it means the same, add {remedy})"
         )
 
     def _find_unequal(

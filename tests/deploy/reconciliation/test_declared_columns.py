@@ -192,7 +192,7 @@ def test_row_that_breaks_a_rule_is_a_finding(shop, run, listed, rules, clean, wr
 
 def test_finding_names_the_rule_that_allows_the_value(shop, run):
     text, rule = with_cells(shop, "c", "A|A|B|A|A"), "expect.c=B"
-    assert f"line 4: 'c' is 'B', not 'A' (if that is right, add --map {rule}, " in (
+    assert f"line 4: 'c' is 'B', not 'A' (if it means the same, add --map {rule}, " in (
         run(shop, "--map=expect.c=A", text=text).stdout
     )
     assert run(shop, "--map=expect.c=A", f"--map={rule}", text=text).exit_code == 0
