@@ -51,6 +51,7 @@ class FakeSettlementApi:
     nonces: list[int] = field(default_factory=list)
     contents: dict[str, bytes] = field(default_factory=dict)
     endpoints: tuple[str, ...] = ()
+    _bound: tuple[str, ...] = ()  # a test may replace the `endpoints` that the nodes advertise
     _servers: list[grpc.Server] = field(default_factory=list)
     _held_ports: list[socket.socket] = field(default_factory=list)
 
@@ -64,7 +65,7 @@ class FakeSettlementApi:
             endpoints.append(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
             server.start()
             self._servers.append(server)
-        self.endpoints = tuple(endpoints)
+        self.endpoints = self._bound = tuple(endpoints)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -82,7 +83,7 @@ class FakeSettlementApi:
         holder = socket.socket()
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # connections in TIME_WAIT
         self._held_ports.append(holder)
-        until(lambda: _try_bind(holder, self.endpoints[node_index]), "its listener has closed")
+        until(lambda: _try_bind(holder, self._bound[node_index]), "its listener has closed")
 
     def drain(self, node_index, grace_s):
         """Start to stop a node, which may finish its calls in flight for `grace_s`."""
