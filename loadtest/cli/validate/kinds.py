@@ -24,6 +24,7 @@ from deploy.inputs.tables.vocabulary import AMOUNT, SERVICE
 from deploy.inputs.values import InputError, clean
 from deploy.merchants import registry_file
 from deploy.reconciliation import daily_file
+from deploy.reconciliation.references import parse_reference
 from loadtest.availability import assumptions
 from loadtest.load.rate_table import RATE
 from loadtest.load.times import TIME_COLUMNS
@@ -135,7 +136,7 @@ def _is_daily(file: Path, mapping: TableMapping) -> bool:
         return True
     if has_type and has_code and first is not None:
         with suppress(InputError):  # a spreadsheet may have shortened it
-            return bool(daily_file.parse_reference(first["rrn"]))
+            return bool(parse_reference(first["rrn"]))
     return has_code and not _has_header(file, [replace(TIME_COLUMNS[0], required=True)], mapping)
 
 
