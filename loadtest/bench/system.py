@@ -19,6 +19,7 @@ import psutil
 
 from deploy.environment import child_environment
 from loadtest.bench import system_clients as clients
+from loadtest.bench.usage import read_cpu_s
 from loadtest.client import history_file
 from loadtest.client.history import Result
 from loadtest.stress.closed_loop import BenchError
@@ -103,11 +104,11 @@ def measure(case: Case, server: clients.Server, warm_up_s: float, seconds: float
         with _running(case, folder, server) as parent:
             time.sleep(warm_up_s + (case.own_s or 0.0))
             processes = [parent, *parent.children(recursive=True)]
-            before_s = [_read_cpu_s(process) for process in processes]
+            before_s = [read_cpu_s(process) for process in processes]
             from_s, earlier = time.monotonic(), server.answered
             time.sleep(seconds)
             to_s, count = time.monotonic(), server.answered - earlier
-            used_s = [_read_cpu_s(p) - s for p, s in zip(processes, before_s, strict=True)]
+            used_s = [read_cpu_s(p) - s for p, s in zip(processes, before_s, strict=True)]
             memory = sum(process.memory_full_info().pss for process in processes)
             time.sleep(0.1)  # for the last results to reach the history
         added_ms = []
@@ -127,11 +128,6 @@ def measure(case: Case, server: clients.Server, warm_up_s: float, seconds: float
         memory_mib=memory / 2**20,
         added_p50_ms=median(added_ms) if added_ms else None,
     )
-
-
-def _read_cpu_s(process: psutil.Process) -> float:
-    times = process.cpu_times()
-    return times.user + times.system
 
 
 @contextmanager

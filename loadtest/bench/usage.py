@@ -32,14 +32,14 @@ def _cpu_s(processes: Parts, trees: Parts) -> dict[str, float]:
     try:
         return {
             part: sum(read(psutil.Process(pid)) for pid in pids)
-            for parts, read in ((processes, _own_s), (trees, _tree_s))
+            for parts, read in ((processes, read_cpu_s), (trees, _tree_s))
             for part, pids in parts.items()
         }
     except psutil.NoSuchProcess as error:
         raise BenchError(f"process {error.pid} exited during the measurement") from error
 
 
-def _own_s(process: psutil.Process) -> float:
+def read_cpu_s(process: psutil.Process) -> float:
     """Return a process's user and system CPU seconds."""
     times = process.cpu_times()
     return times.user + times.system
@@ -50,6 +50,6 @@ def _tree_s(process: psutil.Process) -> float:
     total = 0.0
     for child in process.children():
         with suppress(psutil.NoSuchProcess):
-            total += _own_s(child)
+            total += read_cpu_s(child)
     times = process.cpu_times()
     return total + times.user + times.system + times.children_user + times.children_system

@@ -146,7 +146,8 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
         )
 
     designs = {name: assess(name) for name in names}
-    candidates = {name: designs[name] for name in names if name in list_candidates(review, old)}
+    listed = list_candidates(review, old)
+    candidates = {name: designs[name] for name in names if name in listed}
     # A fault that stops every design alike has no bearing on the choice.
     influence = yearly.find_largest_influence(
         lambda case: yearly.harm(review.design, case) - (yearly.harm(old, case) if old else 0)

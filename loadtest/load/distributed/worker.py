@@ -89,7 +89,7 @@ class Worker:
     def _run_or_report(self) -> None:
         try:
             self._run()
-        except Exception as problem:
+        except Exception as problem:  # the master must hear of any failure, or it would wait
             self._runner.send_message(messages.FAILED, str(problem))
             self._environment.process_exit_code = 1
             if not isinstance(problem, GeneratorFailed):

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from deploy.inputs.values import InputError
-from loadtest.client.system import Payment
+from loadtest.client.system import Outcome, Payment
 from loadtest.evidence.charges import SystemFile
 from loadtest.load.own_system.calls import (
     ADVICE,
@@ -253,7 +253,7 @@ class ConnectionPool:
 
     def finish(self, lease: Lease, result: CallResult | InputError, hangs_up: bool = False) -> None:
         """Keep a call's connection, unless the outcome is unknown or its terminal `hangs_up`."""
-        if isinstance(result, InputError) or result.outcome is NO_REPLY.outcome:
+        if isinstance(result, InputError) or result.outcome is Outcome.UNKNOWN:
             self._failures += 1
             self.discard(lease, is_hanging=result is NO_REPLY)
             return

@@ -99,6 +99,7 @@ class SystemTraffic(TrafficGenerator):
         self._prepares = not (plan.situations or self._originals)
         self._prepared = self._pay() if self._prepares else None
 
+    # An `Ordinary` has every field of an `Action`, and is cheaper to build than a subclass.
     def next(self) -> Action | Ordinary:  # type: ignore[override]
         """Return the next step of a situation, one that has become due, or a new request."""
         if action := self._prepared or next(self._actions, None):
