@@ -7,7 +7,6 @@ import fcntl
 import hashlib
 import re
 import shutil
-import subprocess
 import sys
 import sysconfig
 import tempfile
@@ -19,6 +18,7 @@ from typing import Final, NamedTuple
 
 from coordinator.runtime.installation import BUILD_FILE, DOCS, PACKAGED_DOCS
 from deploy.clusters import ClusterError
+from deploy.clusters.subprocesses import run_or_raise
 from deploy.local import etcd
 from deploy.local.tools import wheels
 from deploy.local.tools.tool import TOOLS
@@ -232,7 +232,4 @@ def _run(*command: str | Path, cwd: Path | None = None) -> str:
     """Runs a build tool and returns its output. Raises `ClusterError`."""
     if not shutil.which(command[0]):
         raise ClusterError(f"building the package needs {command[0]}, which is not installed")
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise ClusterError(f"{command[0]} failed: {done.stderr.strip()}")
-    return done.stdout.strip()
+    return run_or_raise(command, f"{command[0]} failed", cwd=cwd).strip()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import itertools
 import os
-import subprocess
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
@@ -22,6 +21,7 @@ from docker.types import EndpointConfig, IPAMConfig, IPAMPool
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, TERMINALS, Ability, Cut, Impairment, Loss
+from deploy.clusters.subprocesses import run_or_raise
 from deploy.local.docker import engine
 from deploy.local.docker.compose import ETCD, PYTHON, addresses, mounts, refuse_acquirers
 from deploy.local.network.network import has_dropped, match_fraction, ruleset
@@ -139,15 +139,9 @@ class DockerCluster(ProcessCluster):
         where = self._enter(name)
         if where is None:
             return
-        done = subprocess.run(
-            [*where, *nft.command(nft.find()), "-f", "-"],
-            input=ruleset(self._drop_rules_of(name, self._impairments)),
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if done.returncode:
-            raise ClusterError(f"the network of {name} cannot be changed: {done.stderr}")
+        command = [*where, *nft.command(nft.find()), "-f", "-"]
+        rules = ruleset(self._drop_rules_of(name, self._impairments))
+        run_or_raise(command, f"the network of {name} cannot be changed", input=rules)
 
     def impairment_hit(self, impairment: Impairment) -> bool:
         """Whether an injected network fault has dropped a packet in any container."""

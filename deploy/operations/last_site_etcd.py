@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -21,6 +20,7 @@ from coordinator.tls.identity import CertificateError
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Cluster
+from deploy.clusters.subprocesses import run_or_raise
 from deploy.environment import child_environment
 from deploy.topology import EtcdMember, Topology
 
@@ -80,16 +80,11 @@ def _restore_options(topology: Topology, member: EtcdMember) -> list[str]:
 
 def _restore(etcdutl: Path, database: Path, data: Path, options: Sequence[str]) -> None:
     """Create the data directory `data` from a database file. Raises `ClusterError`."""
-    done = subprocess.run(
+    run_or_raise(
         [etcdutl, "snapshot", "restore", database, f"--data-dir={data}", *options],
-        capture_output=True,
-        text=True,
+        lambda log: ClusterError(f"etcdutl cannot restore {database}: {log.splitlines()[-1]}"),
         env=child_environment(),
-        check=False,
     )
-    if done.returncode:
-        reason = done.stderr.strip().rpartition("\n")[2]
-        raise ClusterError(f"etcdutl cannot restore {database}: {reason}")
 
 
 def retire(cluster: Cluster, member: EtcdMember) -> None:

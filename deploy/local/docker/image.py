@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Callable
 from importlib import import_module
@@ -16,6 +15,7 @@ import docker
 from docker.errors import DockerException, ImageNotFound
 
 from deploy.clusters import ClusterError
+from deploy.clusters.subprocesses import run_or_raise
 from deploy.download_policy import REFUSAL, is_offline, without_credentials
 from deploy.local import etcd
 from deploy.local.docker.engine import FOLDER
@@ -129,9 +129,11 @@ def _bootstrap_base_image(client: docker.DockerClient, report: Callable[[str], N
     with tempfile.TemporaryDirectory(dir=FOLDER) as work:
         archive = Path(work) / "base.tar"
         make = [str(_mmdebstrap(report=report)), "--variant=minbase", "--include=python3", suite]
-        done = subprocess.run([*make, str(archive)], capture_output=True, text=True, check=False)
-        if done.returncode:
-            reason = without_credentials(done.stderr).strip()[-500:]
-            raise ClusterError(f"cannot build a base image: {reason}\nInstead, {_BASE_ADVICE}")
+        run_or_raise(
+            [*make, archive],
+            lambda reason: ClusterError(
+                f"cannot build a base image: {reason[-500:]}\nInstead, {_BASE_ADVICE}"
+            ),
+        )
         client.api.import_image_from_file(str(archive), repository="kessai-debian", tag=suite)
     return name

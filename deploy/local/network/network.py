@@ -16,6 +16,7 @@ from typing import Final
 from coordinator.runtime.addresses import split_address
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Cut, Delay, Impairment, Loss, SwitchDown, SwitchLoss
+from deploy.clusters.subprocesses import run_or_raise
 from deploy.local.network import delay
 from deploy.local.network.layout import MANAGEMENT, Layout, Link
 from deploy.local.network.namespaces import inside
@@ -309,10 +310,7 @@ def _links_up(host: str) -> set[str]:
 
 def _output(command: Sequence[str]) -> str:
     """Runs a network inspection command and returns its output. Raises `ClusterError`."""
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise ClusterError(f"cannot inspect the network: {done.stderr.strip() or done.returncode}")
-    return done.stdout
+    return run_or_raise(command, "cannot inspect the network")
 
 
 # Translating faults to kernel rules - -------------------------------------------------------------

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import secrets
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cached_property
@@ -18,6 +17,7 @@ from deploy.clusters import ClusterError, database
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.clusters.subprocesses import run_or_raise
 from deploy.clusters.waiting import wait_for_process
 from deploy.environment import child_environment
 from deploy.local.netns import NetnsCluster
@@ -300,16 +300,9 @@ class PatroniCluster(PostgresCluster):
     def _create_database(self) -> None:
         """Creates the ledger's PostgreSQL database through `psql`."""
         dsn = f"{self.topology.database_dsn} dbname=postgres user={patroni.SUPERUSER}"
-        done = subprocess.run(
-            self._postgres.command("psql", "-Xwq", "--set=ON_ERROR_STOP=1", dsn),
-            input=_CREATE_DATABASE.format(role=LOCAL_ROLE, password=self._password()),
-            env=child_environment(),
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if done.returncode:
-            raise ClusterError(f"cannot create the database: {done.stderr.strip()}")
+        command = self._postgres.command("psql", "-Xwq", "--set=ON_ERROR_STOP=1", dsn)
+        script = _CREATE_DATABASE.format(role=LOCAL_ROLE, password=self._password())
+        run_or_raise(command, "cannot create the database", input=script, env=child_environment())
 
     def _password(self) -> str:
         """The password of all roles and of Patroni's API, generated on first use."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import operator
 import platform
 import re
-import subprocess
 import sys
 from collections.abc import Callable, Collection
 from importlib.util import find_spec
@@ -14,7 +13,8 @@ from typing import Final
 
 from coordinator.runtime.installation import install_command
 from deploy.clusters import ClusterError
-from deploy.download_policy import REFUSAL, is_offline, without_credentials
+from deploy.clusters.subprocesses import run_or_raise
+from deploy.download_policy import REFUSAL, is_offline
 from deploy.packages import lock_file_entries
 
 PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13", "3.14")
@@ -67,6 +67,4 @@ def pip_install(pinned: str, target: Path, *options: str) -> None:
         *("--no-input", "--disable-pip-version-check", *options),
         *("--no-user", "--target", str(target), "-r", "/dev/stdin"),
     ]
-    done = subprocess.run(command, input=pinned, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise ClusterError(f"{failure}: {without_credentials(done.stderr.strip())}")
+    run_or_raise(command, failure, input=pinned)

@@ -1,7 +1,6 @@
 """A PostgreSQL server of an example: its files and its processes."""
 
 import signal
-import subprocess
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +9,7 @@ import click
 import psutil
 
 from deploy.clusters.clock import Clock
+from deploy.clusters.subprocesses import run_or_raise
 from deploy.environment import child_environment
 from deploy.local import postmasters
 from deploy.local.postgres import programs
@@ -61,14 +61,9 @@ def wait_while(condition: Callable[[], object]) -> None:
 
 def run_as_postgres(*command: str | Path, query: str = "") -> str:
     """Run a command as the user who owns PostgreSQL's files, and return its output."""
-    done = subprocess.run(
+    return run_or_raise(
         programs.find().wrap(*command),
+        lambda reason: click.ClickException(f"{command[0]} failed: {reason}"),
         input=query,
         env=child_environment(),
-        capture_output=True,
-        text=True,
-        check=False,
     )
-    if done.returncode:
-        raise click.ClickException(f"{command[0]} failed: {done.stderr}")
-    return done.stdout
