@@ -16,7 +16,7 @@ def wait_for_process(
     timeout_s: float,
     poll_interval_s: float,
     exit_check_interval_s: float = 0.0,
-    error: type[ClusterError] = ClusterError,
+    error: type[Exception] = ClusterError,
     clock: Clock | None = None,
 ) -> None:
     """Polls `is_ready` until it is truthy. Raises `error` if the process exits or time runs out.

@@ -7,13 +7,14 @@ ours nor a process group covers them.
 from __future__ import annotations
 
 import signal
-import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import psutil
+
+from deploy.clusters.clock import Clock
 
 DATABASE: Final = "database"
 """The directory, within a node's data directory, of the server beside it."""
@@ -57,11 +58,8 @@ def kill(folder: Path) -> None:
     send([child for each in servers for child in descendants(each)], signal.SIGKILL)
     send(servers, signal.SIGQUIT)
     send(servers, signal.SIGCONT)
-    deadline = time.monotonic() + _EXIT_TIMEOUT_S
-    while servers and time.monotonic() < deadline:
-        time.sleep(0.02)
-        servers = find(folder)
-    send(servers, signal.SIGKILL)
+    if servers and not Clock().wait(lambda: not find(folder), _EXIT_TIMEOUT_S, every_s=0.02):
+        send(find(folder), signal.SIGKILL)
 
 
 def send(processes: Iterable[psutil.Process], number: signal.Signals) -> None:

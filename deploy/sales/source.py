@@ -18,6 +18,7 @@ import msgspec
 
 from coordinator.tls.connections import Credentials
 from deploy.clusters import ClusterError
+from deploy.clusters.clock import Clock
 from deploy.clusters.node_client import (
     OPTIONS,
     WRITER,
@@ -237,8 +238,8 @@ class SalesSource:
 
 def _catches_up(control: Control, index: int, deadline: float) -> bool:
     """Wait until a node has applied a given log entry; return False if the deadline passes."""
-    while index and control.status(_CONFIRM_TIMEOUT_S).applied_index < index:
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(_CATCH_UP_POLL_S)
-    return True
+    return not index or Clock().wait(
+        lambda: control.status(_CONFIRM_TIMEOUT_S).applied_index >= index,
+        deadline - time.monotonic(),
+        _CATCH_UP_POLL_S,
+    )

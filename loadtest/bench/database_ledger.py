@@ -5,13 +5,13 @@ The real ledger rules produce the rows, which are streamed into COPY.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
 import msgspec
 
+from deploy.clusters.clock import Clock
 from deploy.local.postgres.patroni import SUPERUSER
 from deploy.topology import Topology
 from loadtest.runs.preload import log
@@ -83,12 +83,11 @@ def _without_indexes(connection: Connection) -> Iterator[None]:
 
 def _checkpoint(dsn: str) -> None:
     """Wait until the ledger's tables reach a PostgreSQL server, then run CHECKPOINT on it."""
-    deadline = time.monotonic() + _REPLAY_TIMEOUT_S
     with connect(dsn, primary=False) as connection:
-        while connection.execute(HAS_META).fetchone() != (True,):
-            if time.monotonic() > deadline:
-                raise BenchError("a standby did not replay the preloaded ledger")
-            time.sleep(0.5)
+        if not Clock().wait(
+            lambda: connection.execute(HAS_META).fetchone() == (True,), _REPLAY_TIMEOUT_S, 0.5
+        ):
+            raise BenchError("a standby did not replay the preloaded ledger")
         connection.execute("CHECKPOINT")
 
 

@@ -6,7 +6,6 @@ import random
 import shutil
 import signal
 import socket
-import time
 from collections.abc import Callable, Sequence
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import Final
 import click
 import psutil
 
+from deploy.clusters.waiting import wait_for_process
 from deploy.environment import child_environment
 from deploy.local import postmasters
 from deploy.local.program import Program, describe_first_exit, recorded
@@ -92,13 +92,14 @@ def delete_state() -> None:
 
 def wait_until(is_done: Callable[[], object], awaited: str) -> None:
     """Poll until `is_done` returns a true value. Fail if a server exits, or after two minutes."""
-    deadline = time.monotonic() + _WAIT_LIMIT_S
-    while not is_done():
-        if failure := describe_first_exit(recorded(STATE), awaited):
-            raise click.ClickException(failure)
-        if time.monotonic() > deadline:
-            raise click.ClickException(f"waited {_WAIT_LIMIT_S} s in vain for {awaited}")
-        time.sleep(_POLL_INTERVAL_S)
+    wait_for_process(
+        is_done,
+        describe_exit=lambda: describe_first_exit(recorded(STATE), awaited),
+        timeout_message=f"waited {_WAIT_LIMIT_S} s in vain for {awaited}",
+        timeout_s=_WAIT_LIMIT_S,
+        poll_interval_s=_POLL_INTERVAL_S,
+        error=click.ClickException,
+    )
 
 
 def request(name: str, method: str, path: str) -> bytes | None:
