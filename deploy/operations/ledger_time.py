@@ -10,8 +10,7 @@ from node.ledger.commands import CORRECTION_FORMAT
 from node.ledger.services import AUTHORISATION_LIFE_MS
 from node.timestamps import MAX_CLOCK_AHEAD_MS
 
-_DAY_MS: Final = 86_400_000
-_UNITS_MS: Final = {"days": _DAY_MS, "h": 3_600_000, "min": 60_000}
+_UNITS_MS: Final = {"days": 86_400_000, "h": 3_600_000, "min": 60_000}
 
 
 def differs(skew_ms: int) -> bool:
