@@ -95,8 +95,11 @@ def test_a_drill_passes_in_containers(drill: str) -> None:
     It uses this machine's Docker engine, or one that the test starts.
     """
     asked = ["drill", "run", drill, "--on", "docker", "--rate", "60"]
+    earlier = set(STATE.glob(f"evidence/*-{drill}"))
     done = subprocess.run([*KESSAI, *asked], cwd=PROJECT, check=False)
-    assert done.returncode == 0
+    # A drill that aborts keeps its folder too, but prints no verdict line to name it.
+    kept = ", ".join(map(str, set(STATE.glob(f"evidence/*-{drill}")) - earlier))
+    assert done.returncode == 0, f"evidence: {kept or 'none, the drill did not begin'}"
 
 
 @pytest.fixture
