@@ -30,11 +30,11 @@ from deploy.clusters.waiting import wait_for_process
 from deploy.environment import child_environment
 from deploy.local import etcd, observe
 from deploy.local.acquirers import acquirer_command
-from deploy.local.bit_flip import BitFlip, flip_random_bit
 from deploy.local.etcd_record import EtcdRecord
 from deploy.local.etcd_startup import EtcdStartup
 from deploy.local.folder import Folder
 from deploy.local.migrations import EtcdPeerMigration
+from deploy.local.node_faults import NodeFaults
 from deploy.local.ports import check_free
 from deploy.local.program import (
     ClusterWatchdog,
@@ -43,7 +43,6 @@ from deploy.local.program import (
     describe_first_exit,
     end_all,
 )
-from deploy.local.tools import faketime
 from deploy.operations.damage import (
     DiskFull,
     full_disks_first,
@@ -124,7 +123,7 @@ class ProcessCluster(LiveCluster):
         self._command, self._coordinator_command = command, watcher
         self._report = report
         self._programs: dict[str, Program] = {}
-        self._flips: dict[str, BitFlip] = {}
+        self._faults = NodeFaults(self._folder, report)
         self._set_topology(with_certificates(topology, root))
         self._etcd_record = EtcdRecord(self._folder.etcd_record(topology), report)
         self._watchdog: ClusterWatchdog | None = None
@@ -164,7 +163,7 @@ class ProcessCluster(LiveCluster):
             self._prepare(in_use=bool(before))
             self.choose_etcd(self._etcd)  # download tools before starting any process
             if Ability.CLOCK in self.abilities:
-                _ = self._faketime_library
+                _ = self._faults.faketime_library
             check_free(self._addresses(before))
             if self._owned and self._watchdog is None:
                 self._watchdog = ClusterWatchdog(self.root)
@@ -356,26 +355,15 @@ class ProcessCluster(LiveCluster):
 
     def set_disk(self, node: str, fault: DiskFault | None) -> None:
         """Injects a disk fault by writing the file that the node's storage polls for faults."""
-        if Ability.DISK_FAULTS not in self.abilities:
-            self._lacks(Ability.DISK_FAULTS)
-        file = self._folder.disk_fault(self._node(node))
-        if fault is None:
-            file.unlink(missing_ok=True)
-        else:
-            self._folder.write(file, msgspec.json.encode(fault))
+        self._faults.set_disk(self._node(node, needs=Ability.DISK_FAULTS), fault)
 
     def corrupt_disk(self, node: str, rng: random.Random) -> str:
         """Flips one random bit in a node's database, and returns a description of that bit."""
-        if Ability.CORRUPT not in self.abilities:
-            self._lacks(Ability.CORRUPT)
-        flip = self._flips[node] = flip_random_bit(self._folder.data(self._node(node)), rng)
-        return str(flip)
+        return self._faults.corrupt_disk(self._node(node, needs=Ability.CORRUPT), rng)
 
     def set_clock(self, node: str, offset_s: int) -> None:
         """Shifts a node's wall clock through libfaketime. Takes effect within two seconds."""
-        if Ability.CLOCK not in self.abilities:
-            self._lacks(Ability.CLOCK)
-        self._folder.write(self._folder.clock(self._node(node)), faketime.moved_by(offset_s))
+        self._faults.set_clock(self._node(node, needs=Ability.CLOCK), offset_s)
 
     def disk_fault_hit(self, node: str) -> bool:
         """Whether the node's log shows that the injected disk fault has affected its I/O."""
@@ -383,7 +371,7 @@ class ProcessCluster(LiveCluster):
 
     def corruption(self, node: str) -> Corruption | None:
         """Reports whether the bit error injected into a node's database is still present."""
-        return self._flips[node].state() if node in self._flips else None
+        return self._faults.corruption(node)
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool:
         """Whether the node reports a wall clock that is `offset_s` off ours, as injected."""
@@ -434,13 +422,10 @@ class ProcessCluster(LiveCluster):
             running=next((Path(each[0]) for each in commands if _is_etcd(each)), None),
         )
 
-    @cached_property
-    def _faketime_library(self) -> Path:
-        """Returns the path of libfaketime, which shifts a node's clock in drills."""
-        return faketime.find(report=self._report)
-
-    def _node(self, name: str) -> str:
-        """Returns `name` after checking that it names a node. Raises `ClusterError`."""
+    def _node(self, name: str, needs: Ability | None = None) -> str:
+        """Returns `name` if it names a node and `needs` is supported. Raises `ClusterError`."""
+        if needs is not None and needs not in self.abilities:
+            self._lacks(needs)
         if name not in self._nodes:
             raise ClusterError(f"{name!r} is not a node; expected one of {', '.join(self._nodes)}")
         return name
@@ -482,10 +467,7 @@ class ProcessCluster(LiveCluster):
         else:
             command = self._command(settings)
             if Ability.CLOCK in self.abilities:
-                clock = self._folder.clock(name)
-                if not clock.exists():
-                    self.set_clock(name, 0)
-                command = [*faketime.under(self._faketime_library, clock), *command]
+                command = [*self._faults.prepare_clock(name), *command]
         program, environment = self._programs[name], self._environment()
         # These nodes share a disk, and a temporary cluster has no operator to release a reserve.
         environment.setdefault(ballast.LIMIT_VARIABLE, str(0 if self._owned else ballast.SMALL_MIB))

@@ -7,7 +7,7 @@ import pytest
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Corruption
-from deploy.local.bit_flip import flip_random_bit
+from deploy.local.node_faults import flip_random_bit
 from loadtest.drills.definition import drill
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.faults.corruption import CorruptDisk

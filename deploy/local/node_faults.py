@@ -1,16 +1,63 @@
-"""Flips one bit in a node's database file, as failing storage does, and tracks that bit."""
+"""Injects disk and clock faults into local nodes, through their files."""
 
 from __future__ import annotations
 
 import os
 import random
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
+
+import msgspec
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Corruption
+from deploy.local.folder import Folder
+from deploy.local.tools import faketime
 from node.storage.database import DATABASE
+from node.storage.faults import DiskFault
 from node.storage.recovery import DISK
+
+
+class NodeFaults:
+    """The faults of the nodes in `folder`. `report` is told about a download of libfaketime."""
+
+    def __init__(self, folder: Folder, report: Callable[[str], None]) -> None:
+        self._folder = folder
+        self._report = report
+        self._flips: dict[str, BitFlip] = {}
+
+    def set_disk(self, node: str, fault: DiskFault | None) -> None:
+        """Write or remove the file that the node's storage polls for faults."""
+        if fault is None:
+            self._folder.disk_fault(node).unlink(missing_ok=True)
+        else:
+            self._folder.write(self._folder.disk_fault(node), msgspec.json.encode(fault))
+
+    def corrupt_disk(self, node: str, rng: random.Random) -> str:
+        """Flip a bit in the node's database, remember it, and return its description."""
+        self._flips[node] = flip_random_bit(self._folder.data(node), rng)
+        return str(self._flips[node])
+
+    def corruption(self, node: str) -> Corruption | None:
+        """Return the state of the node's last flipped bit; None if there was none."""
+        return self._flips[node].state() if node in self._flips else None
+
+    def set_clock(self, node: str, offset_s: int) -> None:
+        """Write the offset that libfaketime reads."""
+        self._folder.write(self._folder.clock(node), faketime.moved_by(offset_s))
+
+    def prepare_clock(self, node: str) -> Sequence[str]:
+        """Return the command prefix that fakes the node's clock. An offset survives a restart."""
+        if not self._folder.clock(node).exists():
+            self.set_clock(node, 0)
+        return faketime.under(self.faketime_library, self._folder.clock(node))
+
+    @cached_property
+    def faketime_library(self) -> Path:
+        """The path of libfaketime, which is downloaded if necessary."""
+        return faketime.find(report=self._report)
 
 
 @dataclass(frozen=True, slots=True)
