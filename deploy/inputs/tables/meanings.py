@@ -67,12 +67,12 @@ OWN_STATUS: Final = (
 BARE_STATE: Final = "state"
 """This heading may also be part of an address."""
 _PAYMENT_STATUS: Final = f"{OWN_STATUS}|({_LATER_STAGE}){_STATUS}"
-ABOUT_PAYMENT: Final = (
-    f"({_PAYMENT}|{_LATER_STAGE}|{_STATUS}|gateway|processor|processing|acquirer|issuer|bank|psp"
-    "|provider|host|network|card|charge|capture|sale|purchase|order|approval|final|state|response"
-    "|reason|message|text|description|ゲートウェイ|カード(会社)?|与信|請求|課金|注文|応答|理由)+"
+OTHER_WORK: Final = (
+    "callback|postback|notif|sms|push|print|deliver|ship|fulfil|(?<!a)sync(?!h)|export|upload|^erp"
+    "|crm|loyalty|(?<!end)point|coupon|verif|authenticat|threed|(?<!^e)check(?!out)|fraud|risk"
+    "|token|signature|メール|印字|印刷|領収書|配信|[配発]送|同期|ポイント|クーポン|チェック|本人"
 )
-"""The headings that name nothing but a payment, who handles it, and its result."""
+"""Parts of headings under which a plain `failed` is not said of the payment."""
 SIDE_EFFECT: Final = "hook|receipt|mail|address|avs|cv[cv]|3ds|dcc|offer|レシート|通知|住所|認証"
 """Parts of headings under which even `approved` and `declined` are not said of the payment."""
 _YES: Final = "1|true|yes|y|はい|あり|有"

@@ -14,9 +14,9 @@ from deploy.inputs.tables.column_batch import ColumnBatch, RowKind
 from deploy.inputs.tables.header import fold
 from deploy.inputs.tables.mapping import normalise
 from deploy.inputs.tables.meanings import (
-    ABOUT_PAYMENT,
     BARE_STATE,
     NOTHING,
+    OTHER_WORK,
     OWN_STATUS,
     SIDE_EFFECT,
     SUCCESS_WORDS,
@@ -158,7 +158,7 @@ class ValueTally:
             if bare < self._filled or all(kind.is_credit for _, kind in failed):
                 return False
         has_payment_word = any(_FAILED_PAYMENT.search(value) for value, _ in failed)
-        return has_payment_word or _matches(ABOUT_PAYMENT, self.name)
+        return has_payment_word or not re.search(OTHER_WORK, self.name)
 
     def _find_failures(self, meaning: Meaning) -> list[Cell]:
         """Return the cells of approved rows that report a failure, if only of a receipt.
