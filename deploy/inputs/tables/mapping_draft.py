@@ -120,7 +120,7 @@ def _declare(
     # Only the user may allow what stops a run without a mapping.
     unread = unread - {doubt.position for doubt in table.doubts if doubt.is_contradiction}
     # `watch` alone would make a second amount binding, although it differs on this clean day.
-    ignored = unread & {doubt.position for doubt in table.doubts if doubt.is_about_amount}
+    ignored = unread & {doubt.position for doubt in table.doubts if doubt.may_differ}
     # TOML allows a key only once, so the new rules are merged with the given ones.
     declared = {key: list(values) for key, values in mapping.declared.items()}
     for at, rules in proposer.propose(sorted(unread)):

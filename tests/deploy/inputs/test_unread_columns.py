@@ -134,6 +134,11 @@ def test_rival_that_disagrees_is_reported_until_a_rule_chooses(replay):
         ("any", "sent|failed|sent|", "|DECLINED||"),
         ("Gateway Result", "success|success||", "success|failed||"),
         ("processor_response", "OK|OK||", "OK|ERROR||"),
+        ("Stripe Status", "success|success||", "success|failed||"),
+        ("Checkout.com", "OK|OK||", "OK|ERROR||"),
+        ("Async Result", "|||", "|failed||"),
+        ("GMO結果", "成功|成功||", "成功|失敗||"),
+        ("Callback", "ok|failed||", "ok|payment_failed||"),
         ("与信結果", "成功|成功||", "成功|失敗||"),
         ("State", "CA|NG|NY|", "|DECLINED||"),
         ("approved", "t|t|t|t", "t|f|t|t"),
@@ -251,6 +256,10 @@ def test_doubts_do_not_depend_on_the_size_of_a_batch(daily, monkeypatch, seed):
         ("Address Check", "approved|declined"),
         ("3DS Transaction Status", "success|failed"),
         ("Order Sync Result", "success|failed"),
+        ("SMS", "ok|failed"),
+        ("Loyalty Points", "done|error"),
+        ("Postcode Check", "ok|failed"),
+        ("メール送信", "成功|失敗"),
         ("DCC Offer", "accepted|declined"),
         ("レシート印字", "完了|印字エラー"),
     ],
@@ -302,3 +311,22 @@ def test_bill_in_another_currency_is_no_overcharge(daily, headings):
 def test_stated_tip_is_no_overcharge(daily):
     assert not daily("Total Charged,Tip", "1200,|5900,500|980,0|200,").unread
     assert daily("Total Charged,Tip", "1200,|5900,400|980,0|200,").unread
+
+
+@pytest.mark.parametrize("heading", ["Amount Paid", "Charge Amount"])
+@pytest.mark.parametrize(
+    ("explained", "wrong"),
+    [
+        pytest.param("1200|5400|980|1200", "1200|5900|980|1200", id="refund shows its sale"),
+        pytest.param("1200|5400|980|1000", "1200|5400|980|-1000", id="refund shows the rest"),
+        pytest.param("1000|5400|980|200", "900|5400|980|200", id="sale less its refund"),
+        pytest.param("1000|5400|980|", "1200|5200|980|", id="only its own refund"),
+        pytest.param("1000|5400|980|0", "1400|5400|980|0", id="never plus its refund"),
+        pytest.param("1200|36.00|980|200", "1200|540|980|200", id="bill in dollars"),
+        pytest.param("1200|35.99|980|200", "1200|5000.00|980|200", id="yen with decimals"),
+    ],
+)
+def test_charge_that_a_refund_or_currency_explains_only_warns(daily, heading, explained, wrong):
+    summary = daily(heading, explained)
+    assert (summary.unread, list(summary.doubts)) == ([], [heading])
+    assert daily(heading, wrong).unread

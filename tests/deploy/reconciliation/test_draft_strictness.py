@@ -115,3 +115,10 @@ def test_draft_hides_no_rival_time_in_a_replay(draft, tmp_path):
     later.write_text(text.format("10:00:00"), encoding="utf-8")
     with pytest.raises(InputError, match="may be the time"):
         list(CsvTable(later, COLUMNS, rules))
+
+
+def test_draft_from_a_charge_net_of_its_refund_still_finds_an_overcharge(day, export, run, draft):
+    clean = export(["Amount Paid"], ["777", "700", "500", "900", "300"])
+    assert run(day, text=clean).exit_code == 0
+    wrong = export(["Amount Paid"], ["777", "1500", "500", "900", "300"])
+    assert run(day, f"--map={draft(clean)}", text=wrong).exit_code == 1
