@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 __all__ = ["Commands", "Outcome", "Payment", "Reply", "System"]
 
@@ -124,18 +124,6 @@ class System:
         """
         raise NotImplementedError
 
-    def refund(self, payment: Payment) -> Outcome | Reply:
-        """Give back an amount of the sale `original_id`. Optional, and always retried."""
-        raise NotImplementedError
-
-    def authorise(self, payment: Payment) -> Outcome | Reply:
-        """Reserve an amount, which books nothing. Optional."""
-        raise NotImplementedError
-
-    def capture(self, payment: Payment) -> Outcome | Reply:
-        """Charge an amount of the authorisation `original_id`. Optional, and always retried."""
-        raise NotImplementedError
-
     def charges(self, prefix: str) -> Iterable[tuple[str, int]]:
         """List the id and amount of every booking whose id starts with `prefix`.
 
@@ -144,12 +132,26 @@ class System:
         """
         raise NotImplementedError
 
-    def look_up(self, payment_id: str) -> Iterable[int]:
-        """List the amount of every booking with this id, for a system that cannot have `charges`.
-
-        Kessai asks for each id that it has sent. List nothing for an id that is not found.
-        """
-        raise NotImplementedError
-
     def close(self) -> None:
         """Release the connection. Optional."""
+
+    if TYPE_CHECKING:  # at run time, these would hide the methods of a second base class
+
+        def refund(self, payment: Payment) -> Outcome | Reply:
+            """Give back an amount of the sale `original_id`. Optional, and always retried."""
+            raise NotImplementedError
+
+        def authorise(self, payment: Payment) -> Outcome | Reply:
+            """Reserve an amount, which books nothing. Optional."""
+            raise NotImplementedError
+
+        def capture(self, payment: Payment) -> Outcome | Reply:
+            """Charge an amount of the authorisation `original_id`. Optional, and always retried."""
+            raise NotImplementedError
+
+        def look_up(self, payment_id: str) -> Iterable[int]:
+            """List the amount of every booking with this id, in place of `charges`.
+
+            Kessai asks for each id that it has sent. List nothing for an id that is not found.
+            """
+            raise NotImplementedError

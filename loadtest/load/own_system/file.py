@@ -6,6 +6,7 @@ never part of the evidence. Messages that are passed on name the exception's typ
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import inspect
 import math
@@ -165,8 +166,21 @@ def _check_spelling(system: type[System]) -> None:
 
 
 def _defines(system: type[System], name: str) -> bool:
-    method = getattr(system, name)
-    return callable(method) and method is not getattr(System, name)
+    method = getattr(system, name, None)
+    return callable(method) and method is not getattr(System, name, None)
+
+
+def _uses_itself(system: type[System], name: str) -> bool:
+    """Whether the files of the class and its bases use this attribute, as in `self.retries`."""
+    owners = {"self", "cls", "type(self)", "self.__class__"}
+    owners.update(base.__name__ for base in system.__mro__)
+    for base in system.__mro__:
+        with suppress(OSError, SyntaxError, TypeError, ValueError):  # a base may have no source
+            for node in ast.walk(ast.parse(Path(inspect.getfile(base)).read_bytes())):
+                is_named = isinstance(node, ast.Attribute) and node.attr == name
+                if is_named and ast.unparse(node).removesuffix(f".{name}") in owners:
+                    return True
+    return False
 
 
 def _read_connection(system: type[System]) -> Literal["pool", "terminal"]:
@@ -179,7 +193,8 @@ def _read_connection(system: type[System]) -> Literal["pool", "terminal"]:
         return "pool"
     if declared == "terminal":
         return "terminal"
-    if len(declared) <= len("per_terminals") and (hint := did_you_mean(declared, _OWNERS)):
+    hint = did_you_mean(declared, _OWNERS) if len(declared) <= len("per_terminals") else ""
+    if hint and not _uses_itself(system, "connection"):
         raise InputError(f'connection: expected "pool" or "terminal"{hint}')
     return "pool"
 
@@ -187,10 +202,13 @@ def _read_connection(system: type[System]) -> Literal["pool", "terminal"]:
 def _read_retries(system: type[System]) -> int:
     """Return how often a terminal retries. Raises `InputError` for a wrong number.
 
-    An object, such as a library's retry policy, is the user's own.
+    An object, such as a library's retry policy, is the user's own. So is a number that the class
+    uses itself: retries that its real terminals never send could be charged twice.
     """
-    declared: object = getattr(system, "retries", 0)
+    declared: object = getattr(system, "retries", None)
     if system.on_unknown == "retry" or not isinstance(declared, int | float | str):
+        return 0
+    if _uses_itself(system, "retries"):
         return 0
     if type(declared) is not int or not 0 <= declared <= _MAX_RETRIES:
         raise InputError(f"retries: expected a whole number from 0 to {_MAX_RETRIES}")

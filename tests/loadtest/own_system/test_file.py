@@ -245,6 +245,11 @@ def test_time_of_the_users_own_is_allowed_beside_the_declared_one(shop):
         ("connection = 'terminal'\non_unknown = 'give up'\nretries = 2", "terminal", 2),
         ("connection = 'host=127.0.0.1 dbname=terminal'\nretries = 2", "pool", 0),
         ("on_unknown = 'give up'\nconnection = None\nretries = object()", "pool", 0),
+        ("on_unknown = 'give up'\nretries = 3\ndef dial(self): range(self.retries)", "pool", 0),
+        ("on_unknown = 'give up'\nretries = -1\ndef dial(self): type(self).retries", "pool", 0),
+        ("on_unknown = 'give up'\nretries = 3\ndef dial(self): self.http.retries", "pool", 3),
+        ("connection = 'pooled'\ndef dial(self): print(self.connection)", "pool", 0),
+        ("connection = 'terminal'\ndef close(self): self.connection.close()", "terminal", 0),
     ],
 )
 def test_connection_and_retries_are_read_and_the_users_own_attributes_left_alone(
@@ -268,3 +273,27 @@ def test_connection_and_retries_are_read_and_the_users_own_attributes_left_alone
 def test_wrong_connection_retries_or_active_is_refused(shop, in_process, members, words):
     with pytest.raises(InputError, match=words):
         load_system(shop.write(members))
+
+
+CLIENT = """
+class Client:
+    retries = 3
+    def send(self): return self.retries
+    refund = authorise = capture = look_up = send
+"""
+WITH_CLIENT = """
+from bank_client import Client
+from loadtest.client.system import System
+class Bank(System, Client):
+    on_unknown = "give up"
+    def pay(self, payment): pass
+"""
+
+
+def test_members_of_a_second_base_class_stay_its_own(shop):
+    (shop.folder / "bank_client.py").write_text(CLIENT)
+    shop.path.write_text(WITH_CLIENT)
+    file, system = load_system(shop.path)
+    bank = system()
+    assert [bank.refund(), bank.authorise(), bank.capture(), bank.look_up()] == [3] * 4
+    assert file.retries == 0
