@@ -72,6 +72,7 @@ class Scenario:
         self.preparing: set[ScriptedTerminal] = set()
         self.resting: deque[Any] = deque()
         self._trimmed_at_s = 0.0
+        self._stuck = ""
         _prepare_process(file, failures)
         # Locust can be imported only now that its patches are turned off.
         from loadtest.load import scenario_refusals, scenario_runner
@@ -131,7 +132,11 @@ class Scenario:
             _run_with_alarm(gevent.idle)
 
     def end_arrivals(self) -> None:
-        """Tell the listeners that the test is about to stop."""
+        """Tell the listeners that the test is about to stop, and note a class that is stuck."""
+        # The others took its turns, so nothing else shows that its part of the load is missing.
+        working = {terminal.user_class for terminal in self.terminals if not terminal.is_stuck}
+        stuck = (terminal for terminal in self.terminals if terminal.user_class not in working)
+        self._stuck = next((terminal.describe_wait() for terminal in stuck), "")
         with self._failures.guard():
             self._runner.fire_test_stopping()
 
@@ -142,6 +147,8 @@ class Scenario:
                 terminal.abandon()
         with self._failures.guard(), self._exit_handlers:
             self._runner.finish()
+            if self._stuck:
+                self._failures.add(self._stuck)
 
 
 class ScriptedTerminal:
@@ -165,7 +172,7 @@ class ScriptedTerminal:
         self._runner = runner
         self._till = till
         self._seeds = seeds
-        self._user_class = user_class
+        self.user_class = user_class
         self._user: Any = None
         self._is_stopping = False
         self._stopped_at = ""
@@ -173,8 +180,10 @@ class ScriptedTerminal:
         self._result = gevent.hub.Waiter()
         self._clock = TaskClock()
         self._has_sent = False
+        self._has_ever_sent = False
         self._pauses = 0
         self._slices = 0
+        self._ran_at_s = 0.0
         self._idle_since_s = 0.0
         self._slice_began_s = 0.0
         self._last_task: Any = None
@@ -190,10 +199,23 @@ class ScriptedTerminal:
         """Whether the task has paused too often since its last request for mere think time."""
         return self._pauses > _FREE_PAUSES
 
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the task has never had a request, and has long been in one wait."""
+        is_waiting = self.is_preparing and not (self._has_ever_sent or self.may_lack_work)
+        return is_waiting and time.monotonic() - self._ran_at_s > BLOCKED_S
+
+    def describe_wait(self) -> str:
+        """Return the failure of a class whose terminals are all stuck."""
+        return (
+            f"{self._locate()}: Blocked: {self.user_class.__name__} sent nothing, and has waited "
+            f"for over {BLOCKED_S} s; if it may have no work, wait with a shorter timeout"
+        )
+
     def create_user(self) -> None:
         """Create the user, without running its `on_start`."""
         random.seed(copy(self._seeds).random())  # a copy leaves the tasks' numbers as they are
-        self._user = self._user_class(self._runner.environment)
+        self._user = self.user_class(self._runner.environment)
         self._runner.users.add(self._user)
         self._tasks = self._gevent.Greenlet(self._run_user, self._user)
         # The patches of `time` and of Locust find these on the current greenlet.
@@ -206,6 +228,7 @@ class ScriptedTerminal:
 
     def start(self) -> None:
         """Run the user until it waits. Raises `ScenarioError`."""
+        self._ran_at_s = time.monotonic()
         self._run(self._tasks.start)
 
     def take_action(self) -> Action:
@@ -243,7 +266,7 @@ class ScriptedTerminal:
     def pause(self, seconds: float = 0.0, ref: bool = True) -> None:
         """Replace `gevent.sleep`: go on at once, unless the terminal seems to have no work."""
         self._pauses += 1
-        now_s = time.monotonic()
+        now_s = self._ran_at_s = time.monotonic()
         if not self.may_lack_work:
             self._idle_since_s = self._slice_began_s = now_s
             return
@@ -334,7 +357,7 @@ class ScriptedTerminal:
         self.action = Action(request, again=key in self._sent_keys)
         if key:
             self._sent_keys.append(key)
-        self._has_sent = True
+        self._has_sent = self._has_ever_sent = True
         return self._wait_for_result()
 
     def _wait_for_result(self) -> ResultRecord:
