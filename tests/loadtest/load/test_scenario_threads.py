@@ -1,10 +1,14 @@
 """A scenario's threads, waits and clocks work as under Locust, or fail the run with their line."""
 
+import json
+import pickle
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
+from loadtest.load import scenario_clock
 from loadtest.load.scenario_clock import TaskClock
 from tests.loadtest.load.test_load import load_command
 from tests.waiting import LIMIT_S
@@ -169,6 +173,25 @@ def test_timing_inside_a_loop_omits_each_wait():
         assert clock.omitted_s(sys._getframe()) - before_s == 1
 
 
+@pytest.mark.parametrize(("name", "second"), [("time", 1.0), ("time_ns", 10**9)])
+def test_timestamps_are_true_and_their_difference_omits_the_wait(monkeypatch, name, second):
+    clock = TaskClock()
+    times = iter([100 * second, 105 * second, 110 * second])
+    module = SimpleNamespace(**vars(scenario_clock.time) | {name: lambda: next(times)})
+    monkeypatch.setattr(scenario_clock, "time", module)
+    monkeypatch.setattr(scenario_clock, "getcurrent", lambda: SimpleNamespace(task_clock=clock))
+    scenario_clock.patch_clocks()
+    read = getattr(module, name)
+    start = read()
+    clock.waited_s += 4
+    middle = read()
+    clock.waited_s += 3
+    end = read()
+    assert end == json.loads(json.dumps(end)) == pickle.loads(pickle.dumps(end)) == 110 * second
+    assert end - 60 * second == 50 * second
+    assert [middle - start, end - middle, end - start] == [second, 2 * second, 3 * second]
+
+
 @pytest.mark.soak(ci=True)
 def test_each_terminal_is_a_thread_of_its_own(run):
     done = run(IDENTITY)
@@ -197,6 +220,26 @@ def test_scenario_that_cannot_send_fails_with_its_line(name, run):
 def test_max_unsent_decides_about_users_that_stop(limit, status, run):
     done = run(STALL, "--terminals=20", "--rate=60", f"--max-unsent={limit}")
     assert done.returncode == status, done.stderr
+
+
+@pytest.mark.soak
+def test_class_that_waits_throughout_fails_with_its_line(run):
+    source = "class Stuck(Terminal): tasks = [lambda self: threading.Event().wait()]"
+    done = run(source, "--duration=11", "--rate=4")
+    assert done.returncode == 1, done.stderr
+    assert f"shop.py:{len(HEAD.splitlines()) + 1}: " in done.stderr
+
+
+SELDOM = """
+class Idle(Terminal): tasks = [lambda self: threading.Event().wait(1)]
+class Done(Terminal): tasks = [lambda self: (Shop.sale(self), threading.Event().wait())]
+"""
+
+
+@pytest.mark.soak
+def test_class_that_looks_for_work_or_has_sent_may_wait(run):
+    done = run(SELDOM, "--duration=12", "--rate=4")
+    assert done.returncode == 0, done.stderr
 
 
 CROWD = """
