@@ -31,7 +31,7 @@ from loadtest.review.store import REPORTS
 from loadtest.review.summary import NOISE_MS, Outcome, Review
 from loadtest.review.yearly import anchor
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 PAGE: Final = "review.html"
 DOCUMENT: Final = "review.json"
 MARKDOWN: Final = "decision.md"

@@ -218,6 +218,7 @@ def test_capacity_of_an_earlier_format_stays_a_lower_bound_when_saved_again(tmp_
     shutil.copy(Path(__file__).with_name("format1") / RESULTS, tmp_path)
     ReviewStore(tmp_path).save()
     document = json.loads(review(tmp_path, "--no-run", "--json").stdout)
+    assert document["format"] == 2
     systems = document["review"]["systems"].values()
     assert [each["capacity_limits"] for each in systems if each["capacity"]] == [[None]]
     html = (tmp_path / "review.html").read_text()
