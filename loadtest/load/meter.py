@@ -39,10 +39,12 @@ class Tick(msgspec.Struct, frozen=True):
     busy_ms: float = 0.0
     """The sum of the intervals so far in which the loop never slept."""
 
-    def queued_ms(self, busy_before_ms: float, lag_ms: float) -> float:
-        """Return an asynchronous call's wait for its turns; 0 if its lag already explains that."""
+    def held_ms(self, busy_before_ms: float, lag_ms: float, blocked_s: float) -> float:
+        """Return how long an asynchronous call was blocked, or waited beyond its lag for turns."""
         busy_ms = self.busy_ms - busy_before_ms
-        return min(busy_ms, _MAX_CLIENT_TURNS * lag_ms) if busy_ms > LOOP_TURNS * lag_ms else 0.0
+        if busy_ms <= LOOP_TURNS * lag_ms:
+            return 1e3 * blocked_s
+        return max(1e3 * blocked_s, min(busy_ms, _MAX_CLIENT_TURNS * lag_ms))
 
     def peak_ms(self, from_ms: float, to_ms: float) -> float:
         """Return the longest lag in a period, at whose end this was the latest measurement."""

@@ -29,6 +29,7 @@ from kessai_client.transport import AsyncChannelPool, AsyncSender, monotonic_ms
 from loadtest.client.batch import send_batch
 from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Unsent
 from loadtest.client.request import Request
+from loadtest.evidence.interference import BEHIND_MS
 from loadtest.load.background_calls import RetryTurns
 from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
@@ -74,6 +75,7 @@ class _Terminal:
     free_at_ms: float = -math.inf
     scripted: ScriptedTerminal | None = None
     directly: Turn | None = None
+    withdrawn: int = 0
 
 
 class TerminalLoop:
@@ -97,7 +99,15 @@ class TerminalLoop:
         self._report = report
         self._meter = Meter(plan.worker_index, write)
         write_all = write_all or (lambda lines: list(map(write, lines)))
-        owner = Owner(write, write_all, self._meter, self._on_approved, self._start, self._fail)
+        owner = Owner(
+            write,
+            write_all,
+            self._meter,
+            self._on_approved,
+            self._start,
+            self._fail,
+            self._take_upcoming,
+        )
         self._connections = choose_destination(plan, channels, owner)
         self._direct = self._connections.direct
         self._policy = RetryPolicy().with_hedging(not plan.no_hedge)
@@ -207,7 +217,7 @@ class TerminalLoop:
         if self._direct:
             self._direct.record()
         return self._meter.take_progress(
-            waiting=len(self._calls) + self._direct_count,
+            waiting=len(self._calls) + (self._direct.unrecorded if self._direct else 0),
             unknown=sum(each.last is not None for each in self._calls),
             blocked_ms=self._connections.take_blocked_ms(),
         )
@@ -217,8 +227,8 @@ class TerminalLoop:
         return asyncio.get_running_loop()  # which makes a system call
 
     @property
-    def _direct_count(self) -> int:
-        return self._direct.unrecorded if self._direct else 0
+    def _has_direct_calls(self) -> bool:
+        return bool(self._direct and (self._direct.unrecorded or self._direct.upcoming))
 
     def _fail(self, failure: BaseException) -> None:
         """End the load, as when its history cannot be written."""
@@ -229,10 +239,15 @@ class TerminalLoop:
         """Schedule no more requests. Those that are late or in flight continue."""
         self._stop_ms = min(self._stop_ms, monotonic_ms())
         self._stopping.set()
+        if self._direct:
+            for turn in self._direct.withdraw(self._stop_ms):
+                self._schedule_next(turn.index)
 
     def _abandon_calls(self) -> None:
         """End the open calls with an unknown outcome, and start no others."""
         if self._direct:
+            for turn in self._direct.withdraw(-math.inf):
+                self._terminals[turn.index].withdrawn += 1
             for turn in self._direct.abandon():
                 call = self._create_call(turn)
                 call.begin()
@@ -250,7 +265,7 @@ class TerminalLoop:
         """Record and return how many of a terminal's requests were due but never sent."""
         slots_ms = itertools.chain([terminal.slot_ms], terminal.schedule)
         due = itertools.takewhile(lambda slot_ms: self._due_ms(slot_ms) <= self._stop_ms, slots_ms)
-        if unsent := sum(1 for _ in due):
+        if unsent := terminal.withdrawn + sum(1 for _ in due):
             self._write(Unsent(terminal.traffic.terminal, unsent))
         return unsent
 
@@ -363,7 +378,7 @@ class TerminalLoop:
         elif due_ms < math.inf:
             delay_s = math.ceil(due_ms - now_ms) / 1000.0  # uvloop spins through less than 1 ms
             self._timer = loop.call_later(delay_s, self._on_due)
-        elif self._stopping.is_set() and not self._tasks and not self._direct_count:
+        elif self._stopping.is_set() and not self._tasks and not self._has_direct_calls:
             self._drained.set()
         if self._direct:
             self._direct.start()
@@ -385,6 +400,25 @@ class TerminalLoop:
         except Exception as failure:  # the event loop would only log it
             self._fail(failure)
         return False
+
+    def _take_upcoming(self, until_ms: float, count: int) -> list[Turn]:
+        """Take the free terminals' requests among the next `count`, unless the load is behind."""
+        turns: list[Turn] = []
+        queued: list[int] = []
+        from_ms = monotonic_ms() - BEHIND_MS
+        try:
+            while len(queued) < count and from_ms < (due_ms := self._next_due_ms()) < until_ms:
+                queued.append(index := heapq.heappop(self._idle)[1])
+                if not (terminal := self._terminals[index]).directly:
+                    terminal.directly = self._take_turn(index, due_ms)
+                    turns.append(terminal.directly)
+        except Exception as failure:  # the event loop would only log it
+            self._fail(failure)
+        for index in queued:
+            heapq.heappush(self._idle, (self._terminals[index].slot_ms, index))
+        if turns:
+            self._reschedule()
+        return turns
 
     def _start(self, turn: Turn) -> None:
         self._spawn(self._serve(turn))

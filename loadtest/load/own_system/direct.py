@@ -6,15 +6,18 @@ Nearly every payment finds an idle connection and is approved. Any other result 
 Waking the event loop costs more than the rest of a payment. A connection therefore notes the time
 of an approval and leaves it in a queue, unless its terminal or its connection is needed at once.
 Approvals are then recorded several at a time, which keeps that code in the processor's caches.
+For the same reason, the next requests are built together, shortly before they are due.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -37,11 +40,14 @@ _SWEEP_MS: Final = 100.0
 _BATCH: Final = 32
 """Recording this many holds up the schedule for a millisecond or two."""
 
+_REFILL_MS: Final = 2.0
+"""More requests are built this long before the last upcoming one is due."""
+
 _NO_TICK: Final = Tick(0.0)
 
 
 class Turn(msgspec.Struct):
-    """A request that is due. Its terminal, the one at `index`, could send it from `ready_ms`."""
+    """A scheduled request. Its terminal, the one at `index`, could send it from `ready_ms`."""
 
     index: int
     call_id: str
@@ -65,6 +71,7 @@ class Owner(NamedTuple):
     on_approved: Callable[[Turn, ResultRecord], None]
     hand_over: Callable[[Turn], object]
     on_failure: Callable[[Exception], None]
+    take_upcoming: Callable[[float, int], list[Turn]]
 
 
 class _Flight(msgspec.Struct, eq=False):
@@ -90,6 +97,8 @@ class DirectCalls:
 
     def __init__(self, pool: ConnectionPool, file: SystemFile, owner: Owner) -> None:
         self.handed_over: dict[str, tuple[CallResult | InputError, float]] = {}
+        self.upcoming: list[Turn] = []  # the latest first
+        self._timer: asyncio.Handle | None = None
         self._pool = pool
         self._blocking = pool.code.blocking
         self._file = file
@@ -100,7 +109,7 @@ class DirectCalls:
         self._ended: deque[tuple[_Flight, CallResult | InputError, float]] = deque()
         self._approved: list[tuple[_Flight, CallResult, float]] = []
         self._ready: list[tuple[Lease, Call]] = []
-        self._has_timer = self._is_waking = False
+        self._is_sweeping = self._is_waking = False
         pool.reclaim = self._collect
 
     @property
@@ -135,8 +144,8 @@ class DirectCalls:
             turn, action, intent, lease, self._blocking.total_s, self._owner.meter.tick.busy_ms
         )
         self._open[flight] = None
-        if not self._has_timer:
-            self._has_timer, self._loop = True, asyncio.get_running_loop()
+        if not self._is_sweeping:
+            self._is_sweeping, self._loop = True, asyncio.get_running_loop()
             self._loop.call_later(min(_SWEEP_MS / 1e3, self._file.timeout_s), self._sweep)
         on_result = partial(self._on_result, flight)
         self._ready.append((lease, Call(action.method, action.payment, on_result)))
@@ -168,6 +177,12 @@ class DirectCalls:
         except Exception as problem:  # the event loop would only log it
             self._owner.on_failure(problem)
 
+    def withdraw(self, after_ms: float) -> list[Turn]:
+        """Remove and return the upcoming requests that are due after a time."""
+        withdrawn = [turn for turn in self.upcoming if turn.due_ms > after_ms]
+        del self.upcoming[: len(withdrawn)]
+        return withdrawn
+
     def abandon(self) -> list[Turn]:
         """Close the connections of the attempts without a result, and return their requests."""
         self.record()
@@ -175,6 +190,21 @@ class DirectCalls:
         for flight in flights:
             self._pool.discard(flight.lease)
         return [flight.turn for flight in flights]
+
+    def _send_upcoming(self) -> None:
+        """Send the upcoming requests that are due, and set the timer for the next."""
+        upcoming, now_ms = self.upcoming, time.monotonic() * 1e3
+        try:
+            while upcoming and upcoming[-1].due_ms <= now_ms:
+                if not self.send(turn := upcoming.pop()):
+                    self._owner.hand_over(turn)
+                    break  # a connection may be free by the loop's next turn
+        except Exception as problem:  # the event loop would only log it
+            self._owner.on_failure(problem)
+        if upcoming:
+            delay_s = math.ceil(upcoming[-1].due_ms - now_ms) / 1e3
+            self._timer = self._loop.call_later(delay_s, self._send_upcoming)
+        self.start()
 
     def _on_result(self, flight: _Flight, result: CallResult | InputError) -> None:
         """Queue a result, and wake the loop if it cannot wait. Runs on any thread."""
@@ -202,9 +232,8 @@ class DirectCalls:
                 self._owner.hand_over(flight.turn)
 
     def _sweep(self) -> None:
-        """Record the approvals, end the overdue attempts, and return while any are in flight."""
+        """End the overdue attempts, record the approvals, and take the upcoming requests."""
         wait_ms, now_ms = _SWEEP_MS, time.monotonic() * 1e3
-        self._has_timer = bool(self.unrecorded)
         self._owner.meter.lag.peak_ms(0.0)  # it ticks only while somebody reads it
         for flight in self._open:
             allowed_s = self._file.timeout_s + self._blocking.total_s - flight.blocked_s
@@ -212,17 +241,25 @@ class DirectCalls:
                 wait_ms = min(wait_ms, left_ms + 1)
                 break
             self._ended.append((flight, NO_REPLY, 0.0))  # behind its reply, if that has come
-        if self._has_timer:
-            self._loop.call_later(min(wait_ms / 1e3, self._file.timeout_s), self._sweep)
         self.record()
+        if turns := self._owner.take_upcoming(now_ms + _SWEEP_MS, _BATCH - len(self.upcoming)):
+            self.upcoming += turns
+            self.upcoming.sort(key=attrgetter("due_ms"), reverse=True)
+            left_ms = turns[-1].due_ms - time.monotonic() * 1e3
+            wait_ms = min(wait_ms, max(_REFILL_MS, left_ms - _REFILL_MS))
+            if self._timer:
+                self._timer.cancel()
+            self._send_upcoming()
+        self._is_sweeping = bool(self.unrecorded or self.upcoming)
+        if self._is_sweeping:
+            self._loop.call_later(min(wait_ms / 1e3, self._file.timeout_s), self._sweep)
 
     def _to_record(self, flight: _Flight, result: CallResult, blocked_s: float) -> ResultRecord:
         intent, exchange = flight.intent, None
         lag_ms = flight.tick.peak_ms(intent.written_ms, flight.heard_ms)
-        held_ms = flight.tick.queued_ms(flight.busy_ms, lag_ms) if self._pool.is_asynchronous else 0
+        held_ms = flight.tick.held_ms(flight.busy_ms, lag_ms, blocked_s)
         if blocked_s:  # a short block can fall between two measurements of the lag
             lag_ms = max(lag_ms, 1e3 * blocked_s / LOOP_TURNS)
-            held_ms = max(held_ms, 1e3 * blocked_s)
         if intent.again or result.reference or result.note or held_ms:
             references = (result.reference,) if result.reference else ()
             exchange = Exchange(

@@ -142,10 +142,10 @@ class SystemConnections:
         else:
             result = await attempt.call(method, payment)
         attempt.blocked_s = self._pool.code.blocking.total_s - blocked_before_s
-        if self._pool.is_asynchronous and result.outcome is Outcome.APPROVED:
+        if result.outcome is Outcome.APPROVED:
             tick = self._meter.tick
-            queued_ms = tick.queued_ms(before.busy_ms, tick.peak_ms(before.at_ms, call.now_ms()))
-            attempt.blocked_s = max(attempt.blocked_s, queued_ms / 1000)
+            lag_ms = tick.peak_ms(before.at_ms, call.now_ms())
+            attempt.blocked_s = tick.held_ms(before.busy_ms, lag_ms, attempt.blocked_s) / 1000
         traffic = self._traffic[payment.terminal]
         is_original = request.type in (Type.SALE, Type.AUTHORISE) and not _is_deliberate_repeat(
             call

@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import heapq
 import itertools
+import random
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -93,17 +94,13 @@ class SystemTraffic(TrafficGenerator):
         self._situations = self._list_situations()
         self._actions: Iterator[Action] = iter(())
         self._repeat: Request | None = None
-        self._template = self.request(Service.CREDIT, Type.SALE, 0, "none")
-        self._stan = 0  # which the template has taken
-        # The next request is built early, unless the time decides what it is.
-        self._prepares = not (plan.situations or self._originals)
-        self._prepared = self._pay() if self._prepares else None
+        # Apart from the amounts' generator, so that a seed gives the same sales in every release.
+        self._choices = random.Random(f"choices/{seed}/{number}")
 
     # An `Ordinary` has every field of an `Action`, and is cheaper to build than a subclass.
     def next(self) -> Action | Ordinary:  # type: ignore[override]
         """Return the next step of a situation, one that has become due, or a new request."""
-        if action := self._prepared or next(self._actions, None):
-            self._prepared = None
+        if action := next(self._actions, None):
             return action
         if self._repeat:
             return self._pay()
@@ -125,8 +122,6 @@ class SystemTraffic(TrafficGenerator):
         """Note an approval that `DirectCalls` has recorded."""
         if not (sent.again or sent.request.original_key):
             self.record_original(sent.request, reference)
-        if self._prepares:
-            self._prepared = self._pay()
 
     def _to_ordinary(self, request: Request, again: bool = False) -> Ordinary:
         key = request.key
@@ -154,8 +149,8 @@ class SystemTraffic(TrafficGenerator):
 
     def _create(self, kind: Type, memo: str = "", amount: int = 0) -> Request:
         amount = amount or self._amount(Service.CREDIT, kind)
-        stan = self._take_stan()
-        return replace(self._template, stan=stan, type=kind, amount_minor=amount, memo=memo)
+        request = self.request(Service.CREDIT, kind, amount, "none")
+        return replace(request, memo=memo) if memo else request
 
     def _is_approved(self, request: Request) -> bool:
         return self._latest is not None and self._latest[0] is request
@@ -165,7 +160,7 @@ class SystemTraffic(TrafficGenerator):
         repeat, self._repeat = self._repeat, None
         if repeat and self._is_approved(repeat):  # a declined one might rightly be charged now
             return Action(repeat, again=True) if repeat.memo else self._to_ordinary(repeat, True)
-        place = bisect.bisect(self._cumulative, self._random.random() * self._cumulative[-1])
+        place = bisect.bisect(self._cumulative, self._choices.random() * self._cumulative[-1])
         self._share = self._mix[place]
         kind = self._kinds[place]
         if kind in FOLLOWS:
@@ -176,9 +171,9 @@ class SystemTraffic(TrafficGenerator):
                 follow_up = self.follow(original, kind, original.amount_minor)
                 return self._to_ordinary(replace(follow_up, target=reference))
             kind = FOLLOWS[kind]
-        overlaps = self._random.random() < self._plan.overlapped_share
+        overlaps = self._choices.random() < self._plan.overlapped_share
         request = self._create(kind, Situation.OVERLAPPING_REPEAT.memo if overlaps else "")
-        if self._random.random() < self._plan.repeated_share:
+        if self._choices.random() < self._plan.repeated_share:
             self._repeat = request
         return Action(request) if overlaps else self._to_ordinary(request)
 

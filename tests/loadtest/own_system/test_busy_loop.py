@@ -39,4 +39,4 @@ async def test_loop_that_has_slept_was_not_busy():
 
 @pytest.mark.parametrize(("busy_ms", "expected_ms"), [(50, 0), (300, 300), (9_000, 500)])
 def test_busy_time_counts_only_for_as_many_turns_as_a_client_can_need(busy_ms, expected_ms):
-    assert meter.Tick(0, busy_ms=100 + busy_ms).queued_ms(100, lag_ms=10) == expected_ms
+    assert meter.Tick(0, busy_ms=100 + busy_ms).held_ms(100, 10, blocked_s=0) == expected_ms

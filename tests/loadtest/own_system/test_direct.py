@@ -1,5 +1,8 @@
 """A first attempt that is sent directly leaves the same history as any other."""
 
+import asyncio
+import heapq
+import math
 import sys
 
 import pytest
@@ -7,9 +10,10 @@ from msgspec.structs import replace
 
 from kessai_client.records import Exchange
 from loadtest.client.history import Intent, Result, ResultRecord, gathered
+from loadtest.load import terminal_loop
 from loadtest.load.own_system import direct, terminals
 from loadtest.load.own_system.file import load_system
-from loadtest.load.plan import NO_NODES, LoadPlan, SystemPlan
+from loadtest.load.plan import NO_NODES, LoadPlan, Stop, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
 from tests.loadtest.own_system.shop import TAG
 
@@ -31,14 +35,14 @@ def run(shop, in_process, monkeypatch):
     monkeypatch.setattr(terminals, "redirect_streams", lambda path: None)
     monkeypatch.setattr(sys, "stdout", sys.stdout)
 
-    async def run(members, write=lambda line: None, max_connections=0, **changes):
+    async def run(members, write=lambda line: None, max_connections=0, unsent=0, **changes):
         system = SystemPlan(load_system(shop.write(members))[0], "", 0.2, max_connections)
         plan = LoadPlan("run", NO_NODES, "", 500, 8, 1, TAG, 20270101, 0.199, 60, constant=True)
         lines = []
         plan = replace(plan, system=system, **changes)
         loop = TerminalLoop(plan, None, lambda e: write(e) or lines.append(e), lambda *_: None)
         await loop.connect()
-        assert await loop.run() == 0
+        assert await loop.run() == unsent
         return gathered(lines)
 
     return run
@@ -87,6 +91,57 @@ async def test_attempt_in_flight_at_the_end_is_recorded_as_unknown(run, monkeypa
     members = "timeout_s = 60\nasync def pay(self, _): await __import__('asyncio').Future()"
     ((_, last),) = (await run(members, rate=1, drain_s=0.01)).calls()
     assert last.result is Result.UNKNOWN
+
+
+@pytest.fixture
+def taken(monkeypatch):
+    """The requests that are built early: all that remain, however slow the machine is."""
+    take, turns = TerminalLoop._take_upcoming, []
+
+    def take_all(loop, until_ms, count):
+        turns.extend(new := take(loop, math.inf, count))
+        return new
+
+    monkeypatch.setattr(terminal_loop, "BEHIND_MS", math.inf)
+    monkeypatch.setattr(direct, "_SWEEP_MS", 1)
+    monkeypatch.setattr(TerminalLoop, "_take_upcoming", take_all)
+    return turns
+
+
+async def test_request_that_is_built_early_is_sent_once_and_not_before_it_is_due(run, taken):
+    history = await run(VARIED.format(kind=""), terminals=100)
+    assert taken
+    assert len(history.intents) == len({each.ask for each in history.intents}) == 100
+    assert all(each.written_ms >= each.intended_ms for each in history.intents)
+
+
+async def test_stop_withdraws_the_requests_that_are_not_due_yet(run, taken, monkeypatch):
+    take = TerminalLoop._take_upcoming
+
+    def take_and_stop(loop, *limits):
+        asyncio.get_running_loop().call_soon(loop.apply, Stop())
+        return take(loop, *limits)
+
+    monkeypatch.setattr(TerminalLoop, "_take_upcoming", take_and_stop)
+    history = await run("", rate=0.01, duration_s=1000)
+    assert len(taken) >= 7
+    assert len(history.intents) == 1
+
+
+async def test_request_that_is_built_but_never_sent_is_counted(run, taken, monkeypatch):
+    monkeypatch.setattr(LoadPlan, "finish_s", 0)
+    monkeypatch.setattr(direct.DirectCalls, "_send_upcoming", lambda _: None)
+    # Only the first request is sent on time. The sweep that follows it takes the other.
+    monkeypatch.setattr(TerminalLoop, "_start_due_request", send_only_the_first)
+    await run("", rate=10, drain_s=0.01, unsent=1)
+    assert len(taken) == 1
+
+
+def send_only_the_first(loop):
+    if not loop._terminals[0].sent:
+        due_ms = loop._next_due_ms()
+        loop._send(heapq.heappop(loop._idle)[1], due_ms)
+        loop._direct.start()
 
 
 @pytest.mark.parametrize("kind", [Intent, ResultRecord])

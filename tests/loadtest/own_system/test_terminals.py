@@ -161,6 +161,13 @@ async def test_call_that_is_open_at_the_end_of_the_drain_gets_its_timeout(pay_on
     assert (await pay_once(members, drain_s=0.001)).result is Result.OK
 
 
+def test_seed_gives_the_amounts_that_it_gave_in_the_first_release_with_own_systems():
+    plan = SystemPlan(system_file(), "", repeated_share=0.5, overlapped_share=0.5)
+    traffic = SystemTraffic(plan, SALES, seed=1, number=0, tag=TAG, business_date=20270101)
+    amounts = [traffic.next().request.amount_minor for _ in range(6)]
+    assert amounts == [3609, 4733, 4254, 7978, 1354, 13023]
+
+
 def test_only_approved_sales_are_repeated():
     plan = SystemPlan(system_file(), "", repeated_share=1.0)
     traffic = SystemTraffic(plan, SALES, seed=1, number=0, tag=TAG, business_date=20270101)
