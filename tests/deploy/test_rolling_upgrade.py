@@ -1,4 +1,4 @@
-"""A rolling upgrade from 0.4.0, while terminals pay with that release's client."""
+"""A rolling upgrade from an earlier release, while terminals pay with that release's client."""
 
 import json
 import os
@@ -17,9 +17,11 @@ from tests.deploy.small import leading
 from tests.postgres_server import PostgresServer
 from tests.waiting import until
 
-pytestmark = pytest.mark.soak
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.parametrize("commit", ["a154f67", "87e0d9d"], ids=["0.4.0", "0.5.0"]),
+]
 
-RELEASE = "a154f67"
 TERMINALS = ("T1", "T2", "T3")
 
 
@@ -70,10 +72,10 @@ def paying_without_loss(checkout, cluster, release):
     checkout.shell("./kessai audit --full; ./kessai down")
 
 
-def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(checkout):
+def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(checkout, commit):
     topology = (checkout.root / "deploy/topologies/renewed-3node.toml").read_text()
     (checkout.root / "own.toml").write_text(topology)
-    release = install_release(checkout, RELEASE)
+    release = install_release(checkout, commit)
     checkout.shell("./kessai up -t own.toml")
     cluster = checkout.cluster()
     with paying_without_loss(checkout, cluster, release) as run:
@@ -99,8 +101,8 @@ def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(ch
         await_healthy(cluster)
 
 
-def test_nodes_on_postgres_lose_nothing_in_an_upgrade(checkout, tmp_path):
-    release = install_release(checkout, RELEASE)
+def test_nodes_on_postgres_lose_nothing_in_an_upgrade(checkout, tmp_path, commit):
+    release = install_release(checkout, commit)
     with PostgresServer(tmp_path / "postgres") as server:
         (checkout.root / "own.toml").write_text(checkout.one_site(server))
         checkout.shell("./kessai up -t own.toml")
