@@ -2,11 +2,13 @@
 
 import html
 import json
+import re
 from xml.etree import ElementTree
 
 import pytest
 from click.testing import CliRunner
 
+from deploy.state import PROJECT
 from loadtest.cli.drill.commands import run
 from loadtest.verdicts.situation_text import LESSONS
 from tests.loadtest.own_system.bank import BUGS, TWINS, UNKNOWN, Bank, serving
@@ -45,6 +47,16 @@ def test_sound_system_passes_without_a_confirmation(shop, twin):
     with serving(Bank(twin), shop.path, TWINS[twin], reply_s=0.02):
         done = retries(shop)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("column", "status"), [("id", 1), ("id UNIQUE ON CONFLICT IGNORE", 0)])
+def test_system_in_the_readme_charges_twice_unless_its_ids_are_unique(shop, column, status):
+    (source,) = re.findall(r"(?s)```python\n(.*?)```", (PROJECT / "README.md").read_text())
+    shop.path.write_text(source.replace("(id, amount)", f"({column}, amount)"))
+    done = retries(shop)
+    assert done.returncode == status, done.stdout + done.stderr
+    assert ("wrong a retry overlaps its first request" in done.stderr) == bool(status)
 
 
 @pytest.mark.soak
