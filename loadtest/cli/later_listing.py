@@ -27,6 +27,7 @@ from loadtest.reports.junit import load_junit_xml
 from loadtest.reports.later_listing import conclude
 from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.own_system.later_listing import list_later
+from loadtest.runs.own_system.probe import sharing_start_up
 from loadtest.verdicts.checks import check_finding
 
 LISTINGS = STATE / "listings"
@@ -43,7 +44,7 @@ def verify_system(run: Path, path: Path, junit: Path | None, *, as_json: bool) -
     began_s = time.monotonic()
     command = shlex.join([COMMAND, "verify", run.resolve().name, "--system", str(path)])
     try:
-        with interrupt_on_signals():
+        with interrupt_on_signals(), sharing_start_up():
             system = OwnSystem.load(path)
             result, folder = list_later(run, system, LISTINGS, command, progress_printer(as_json))
     except KeyboardInterrupt:

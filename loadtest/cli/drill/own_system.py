@@ -27,6 +27,7 @@ from loadtest.drills.steps.base import describe_step
 from loadtest.load.own_system.offer import check_mix, list_methods
 from loadtest.load.own_system.traffic import SALES
 from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.runs.own_system.probe import sharing_start_up
 from loadtest.runs.progress import ProgressReporter
 
 _CLUSTER_OPTIONS: Final = {
@@ -42,6 +43,7 @@ class SystemDrills:
 
     def __init__(self, path: Path, options: SafetyOptions) -> None:
         refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
+        click.get_current_context().with_resource(sharing_start_up())
         self._system = OwnSystem.load(path)
         self._file = self._system.file
         self._options = options

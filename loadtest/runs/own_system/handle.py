@@ -88,6 +88,7 @@ class OwnSystem:
             )
         return SystemPlan(self.file, str(log), max_connections=connections or 0)
 
+    @probe.sharing_start_up()
     def try_out(
         self,
         say: Callable[[str], None],

@@ -54,6 +54,7 @@ from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.load.own_system.file import UserCodeFailed
 from loadtest.load.own_system.provoker import LOST
 from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.runs.own_system.probe import sharing_start_up
 from loadtest.runs.seal import write_json
 
 TRIAL_LOST: Final = "the trial payment from before the drill has lost its right charge"
@@ -67,6 +68,7 @@ _Digest = tuple[int, int]
 """The number of a list's rows and the sum of their hashes, which ignore the order."""
 
 
+@sharing_start_up()
 def save_charges(
     system: OwnSystem,
     folder: Path,

@@ -1,21 +1,18 @@
 """Runs a user's code outside the load, one job per process.
 
 In a process of its own, that code can hang, exit, print or patch the standard library without harm
-to the command. The job arrives on standard input, and the process ends when that closes, so it
-cannot outlive the command.
+to the command.
 """
 
 from __future__ import annotations
 
+import gc
 import math
 import numbers
-import os
-import signal
-import subprocess
 import sys
-import threading
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from contextvars import ContextVar
 from decimal import Decimal
 from itertools import islice
 from pathlib import Path
@@ -38,6 +35,7 @@ from loadtest.load.own_system.file import (
 from loadtest.load.own_system.pool import Lease, open_pool
 from loadtest.load.own_system.threads import call_on_thread
 from loadtest.runs.own_system import trial
+from loadtest.runs.own_system.fork_server import ForkServer, serve
 from loadtest.runs.own_system.instance import Instance
 
 _MAX_ID_LENGTH: Final = 64
@@ -45,6 +43,7 @@ _MAX_AMOUNT: Final = 2**63
 _BATCH_ROWS: Final = 1_000
 # Kessai's packages go last, as in a wheel, so that they hide none of the user's libraries.
 _MAIN: Final = f"import sys; sys.path.append(sys.argv.pop()); import {__name__} as m; m.main()"
+_SERVER: Final[ContextVar[ForkServer]] = ContextVar("fork server")
 
 
 class Job(msgspec.Struct, frozen=True, tag_field="job", tag=True):
@@ -112,27 +111,31 @@ class _Failure(msgspec.Struct, frozen=True):
     is_exception: bool
 
 
+@contextmanager
+def sharing_start_up() -> Iterator[ForkServer]:
+    """Start Python only once for all jobs in this block. Each still gets a process of its own."""
+    if outer := _SERVER.get(None):
+        yield outer
+        return
+    server = ForkServer([sys.executable, "-P", "-c", _MAIN, str(PROJECT)])
+    token = _SERVER.set(server)
+    try:
+        yield server
+    finally:
+        _SERVER.reset(token)
+        server.close()
+
+
 def run(job: Job, within_s: float) -> Answer:
     """Run a job in a child process, whose output goes to standard error. Raises `InputError`."""
-    command = [sys.executable, "-P", "-c", _MAIN, str(PROJECT)]
-    with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
-    ) as child:
-        assert child.stdin is not None
-        assert child.stdout is not None
-        timer = threading.Timer(within_s, _kill_group, [child.pid])
-        try:
-            timer.start()
-            child.stdin.write(msgspec.json.encode(job) + b"\n")
-            child.stdin.flush()
-            line = child.stdout.readline()
-            is_late = not line and child.wait() == -signal.SIGKILL
-        finally:
-            timer.cancel()
-            _kill_group(child.pid)
-    if not line.endswith(b"\n"):
-        how = f"did not return within {within_s:.0f} s" if is_late else "ended its process"
-        raise InputError(f"{job.path}: {_describe(job)} {how}")
+    subject = f"{job.path}: {_describe(job)}"
+    try:
+        with sharing_start_up() as server:
+            line = server.ask(msgspec.json.encode(job), within_s)
+    except TimeoutError:
+        raise InputError(f"{subject} did not return within {within_s:.0f} s") from None
+    if not line:
+        raise InputError(f"{subject} ended its process")
     answer, failure = msgspec.json.decode(line, type=tuple[Answer | None, _Failure | None])
     if failure:
         raise (UserCodeFailed if failure.is_exception else InputError)(failure.message)
@@ -146,38 +149,23 @@ def _describe(job: Job) -> str:
     return activities.get(type(job), "loading the file")
 
 
-def _kill_group(leader: int) -> None:
-    """Kill the child process and whatever the user's code has started."""
-    with suppress(ProcessLookupError):
-        os.killpg(leader, signal.SIGKILL)
-
-
 # --- in the child process ------------------------------------------------------------------------
 
 
 def main() -> None:
-    """Do the job on standard input, and answer on standard output."""
-    jobs = open(os.dup(0), "rb")  # noqa: SIM115
-    answers = open(os.dup(1), "wb")  # noqa: SIM115
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    os.dup2(2, 1)
-    sys.stdout = sys.stderr  # which is not buffered
-    job = msgspec.json.decode(jobs.readline(), type=Job | Trial | Repeat | ListCharges)
+    """Do the jobs on standard input, and answer on standard output."""
+    gc.freeze()  # a collection after a fork would copy every page
+    serve(_answer)
 
-    def end_with_parent() -> None:
-        """Wait until the command has ended."""
-        jobs.read()
-        _kill_group(os.getpid())
 
-    threading.Thread(target=end_with_parent, daemon=True).start()
+def _answer(request: bytes) -> bytes:
+    job = msgspec.json.decode(request, type=Job | Trial | Repeat | ListCharges)
     result: tuple[Answer | None, _Failure | None]
     try:
         result = _do(job), None
     except (InputError, OSError) as problem:
         result = None, _Failure(str(problem), isinstance(problem, UserCodeFailed))
-    answers.write(msgspec.json.encode(result) + b"\n")
-    answers.flush()
-    os._exit(0)  # the user's threads may never end
+    return msgspec.json.encode(result)
 
 
 def _do(job: Job) -> Answer:
