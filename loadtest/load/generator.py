@@ -20,6 +20,7 @@ import msgspec
 from deploy.environment import child_environment
 from loadtest.client.history_file import read
 from loadtest.client.request import Request
+from loadtest.load import locust_main
 from loadtest.load.own_system.environment import wrap_environment
 from loadtest.load.plan import (
     ChangeRate,
@@ -58,10 +59,10 @@ def web_page(endpoints: Sequence[str], port: int, arguments: Sequence[str]) -> l
     return [*_locust_command("locustfile.py"), "--host", ",".join(endpoints), *page, *arguments]
 
 
-def worker_command(workers: Workers) -> list[str]:
-    """The command that starts one Locust worker."""
+def worker_command(workers: Workers, main: str = "locust") -> list[str]:
+    """The command that starts one Locust worker, by running the module `main`."""
     master = (f"--master-host={workers.host}", f"--master-port={workers.port}")
-    return [*_locust_command("planned.py"), "--worker", *master]
+    return [*_locust_command("planned.py", main), "--worker", *master]
 
 
 def _master_options(workers: Workers) -> list[str]:
@@ -72,14 +73,14 @@ def _master_options(workers: Workers) -> list[str]:
     ]
 
 
-def _locust_command(file: str) -> list[str]:
+def _locust_command(file: str, main: str = "locust") -> list[str]:
     """Return the command that runs Locust with a locustfile of this package.
 
     Locust splits `-f` at commas, and has no escape. A folder with a comma in its path is therefore
     passed as an open descriptor, which works from any directory and leaves no file behind.
     """
     folder = Path(__file__).parent
-    locust = [sys.executable, "-m", "locust", "-f"]
+    locust = [sys.executable, "-m", main, "-f"]
     if "," in str(folder):
         return ["/bin/sh", "-c", 'exec "$@" 9<"$0"', str(folder), *locust, f"/dev/fd/9/{file}"]
     return [*locust, str(folder / file)]
@@ -148,7 +149,7 @@ class Generator:
             options = [*options, *_master_options(plan.workers)]
             self._day_s += 2 * WORKER_WAIT_S  # to connect, and to fetch a replay
         command = [
-            *(*_locust_command("planned.py"), "--plan", str(plan_file)),
+            *(*_locust_command("planned.py", locust_main.__name__), "--plan", str(plan_file)),
             *("--headless", "--users", users, "--spawn-rate", users),  # all at once
             *("--only-summary", "--loglevel", "WARNING", "--exit-code-on-error", "0", *options),
         ]

@@ -195,7 +195,7 @@ def test_load_generator_exits_when_its_parent_process_is_killed(
     left = [
         each
         for each in psutil.process_iter(["cmdline"])
-        if {"locust", mine} <= set(each.info["cmdline"] or ())
+        if {"--plan", mine} <= set(each.info["cmdline"] or ())
     ]
     _, alive = psutil.wait_procs(left, timeout=LIMIT_S)
     assert not alive
