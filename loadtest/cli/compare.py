@@ -16,11 +16,11 @@ from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.local.open import Kind, choose, enter
 from deploy.state import PROJECT, STATE
 from deploy.topology import find as find_topology
-from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.drill.exit_status import DrillCommand
 from loadtest.cli.drill.options import PagePath, rate_option, repeat_option, seed_option
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import show_markdown
+from loadtest.cli.watch import keep_open, start_live_page, watch_option
 from loadtest.client.request import JST
 from loadtest.compare.runner import (
     ClusterDrillRunner,

@@ -5,27 +5,22 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
-import click
 from starlette.applications import Starlette
 from starlette.routing import Route
 
-from deploy.cli.console import PORT, console_command, is_port_free
-from deploy.state import PROJECT
+from deploy.cli.console import console_command
 from deploy.topology import Topology
 from deploy.web import server
 from deploy.web.app import Tab, build_app
-from deploy.web.server import HOST, Page
+from deploy.web.server import Page
 from loadtest.reports import live
 
-_PORT_VARIABLE: Final = "KESSAI_CONSOLE"
 _DRILL_EVERY_S: Final = 0.5
 
 
@@ -70,43 +65,6 @@ def _is_running(pid: int) -> bool:
         os.kill(pid, 0)
         return True
     return False
-
-
-watch_option = click.option(
-    "--watch",
-    is_flag=True,
-    help="Also serve a live page; at a terminal it stays open until Ctrl-C.",
-)
-
-
-def start_live_page() -> None:
-    """Serve the live drill page from a child process that exits with this one.
-
-    Call it before entering a network namespace. Later calls, also in child processes, do nothing.
-    """
-    if _PORT_VARIABLE in os.environ:
-        return
-    port = next(filter(is_port_free, range(PORT, PORT + 100)))
-    command = [sys.executable, "-m", "loadtest.cli.console", str(port), str(os.getpid())]
-    nowhere = subprocess.DEVNULL
-    beside = subprocess.Popen(
-        command, cwd=PROJECT, stdout=nowhere, stderr=nowhere, start_new_session=True
-    )
-    while is_port_free(port):
-        if beside.poll() is not None:
-            raise click.ClickException(f"the page could not be opened: {' '.join(command)}")
-        time.sleep(0.1)
-    os.environ[_PORT_VARIABLE] = str(port)
-    click.echo(f"Live page: http://{HOST}:{port}{live.PATH}", err=True)
-
-
-def keep_open() -> None:
-    """Keep the live page open by blocking until Ctrl-C, if standard input is a TTY."""
-    if sys.stdin.isatty():
-        click.echo("the page stays until Ctrl-C", err=True)
-        with suppress(KeyboardInterrupt):
-            while True:
-                time.sleep(1)
 
 
 if __name__ == "__main__":

@@ -8,8 +8,6 @@ from typing import Any, Final
 
 import click
 
-from loadtest.cli.mutants import mutants
-
 _RENAMED_MUTANTS: Final = {"forgets-keys": "replay-applied-twice"}
 
 Callback = Callable[..., None]
@@ -38,6 +36,8 @@ def _forward_planted(
                     raise click.UsageError(f"{selector} and --write need --planted")
                 callback(**values)
                 return
+            from loadtest.cli.mutants import mutants  # slow to import
+
             context = click.get_current_context()
             given = {
                 name: value

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 import click
 from rich.cells import cell_len, set_cell_size
 from rich.console import Console
-from rich.markdown import Markdown
 from rich.table import Table
 from rich.text import Text
 
@@ -16,15 +16,12 @@ from deploy.cli.terminal import plain_console
 from deploy.inputs.tables.summary import count_of
 from deploy.state import COMMAND
 from loadtest.checkers import Finding, Harm, Verdict, count_harm
-from loadtest.drills.runner import DrillResult
-from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import OUTSIDE_SHARE
-from loadtest.gate.result import LoadResult
 from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
@@ -42,6 +39,11 @@ from loadtest.verdicts.text import (
     describe_listing,
     label_check,
 )
+
+if TYPE_CHECKING:
+    from loadtest.drills.runner import DrillResult
+    from loadtest.drills.verdict.result import DrillVerdict
+    from loadtest.gate.result import LoadResult
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
@@ -85,6 +87,8 @@ def _is_given(flag: str) -> bool:
 
 def show_markdown(lines: Sequence[str]) -> None:
     """Renders Markdown on standard output."""
+    from rich.markdown import Markdown  # slow to import
+
     console = plain_console()
     console.width = max(console.width, _WIDTH)
     console.print(Markdown("\n".join(lines)))

@@ -9,10 +9,7 @@ import tempfile
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import Final
-
-import docker
-from docker.errors import DockerException, ImageNotFound
+from typing import TYPE_CHECKING, Final
 
 from deploy.clusters import ClusterError
 from deploy.clusters.subprocesses import run_or_raise
@@ -23,6 +20,9 @@ from deploy.local.tools import wheels
 from deploy.local.tools.apt import AptFailed, release
 from deploy.local.tools.tool import Tool
 from deploy.state import PROJECT
+
+if TYPE_CHECKING:
+    import docker
 
 PACKAGES: Final = frozenset(
     {"aetcd", "apsw", "cffi", "cryptography", "googleapis-common-protos", "grpcio"}
@@ -46,6 +46,8 @@ _mmdebstrap: Final = Tool(
 
 def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
     """Builds Kessai's Docker image unless cached, and returns its tag. Raises `ClusterError`."""
+    from docker.errors import DockerException, ImageNotFound  # slow to import
+
     binary = etcd.find(report=report)
     name = f"kessai:{_digest(binary)}"
     try:
@@ -119,6 +121,8 @@ def _digest(etcd: Path) -> str:
 
 def _bootstrap_base_image(client: docker.DockerClient, report: Callable[[str], None]) -> str:
     """Builds a minimal Docker base image with Python from apt packages."""
+    from docker.errors import ImageNotFound  # slow to import
+
     suite = _distribution_codename()
     name = f"kessai-debian:{suite}"
     try:

@@ -21,7 +21,6 @@ from deploy.state import STATE
 from deploy.topology import DEFAULT
 from deploy.topology import find as find_topology
 from deploy.topology.derived import OLD_SYSTEM
-from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
 from loadtest.cli.drill.batch import (
     drill_junit_option,
@@ -62,6 +61,7 @@ from loadtest.cli.output import (
 )
 from loadtest.cli.system_option import system_option
 from loadtest.cli.verdict_status import EXIT_CODES
+from loadtest.cli.watch import keep_open, start_live_page, watch_option
 from loadtest.drills.control.load_control import terminals_for_capacity
 from loadtest.drills.definition.aged import require_preloadable
 from loadtest.drills.definition.drill import Drill, find

@@ -25,7 +25,6 @@ from deploy.state import STATE
 from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import Topology
 from deploy.topology import find as find_topology
-from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.drill.execution import localize_title, make_strict, run_and_print, runs_as_json
 from loadtest.cli.drill.exit_status import DrillCommand
 from loadtest.cli.drill.hosts import HostDrills
@@ -35,6 +34,7 @@ from loadtest.cli.load_options import strict_option
 from loadtest.cli.output import verbose_option
 from loadtest.cli.params import refuse_options
 from loadtest.cli.verdict_status import EXIT_CODES
+from loadtest.cli.watch import keep_open, start_live_page, watch_option
 from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.definition.drill import Drill, Load, load
 from loadtest.drills.faults import Fault

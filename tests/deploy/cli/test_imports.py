@@ -12,10 +12,21 @@ UNUSED = {
 }
 
 
+def list_imports(*commands):
+    program = f"import kessai, sys; [kessai.main.commands[name] for name in {commands}]"
+    command = [sys.executable, "-c", f"{program}; print(*sys.modules)"]
+    return set(subprocess.check_output(command, text=True).split())
+
+
 @pytest.mark.soak(ci=True)
 def test_status_and_pay_import_nothing_that_starts_or_runs_a_node():
-    program = "import kessai, sys; [kessai.main.commands[name] for name in ('status', 'pay')]"
-    command = [sys.executable, "-c", f"{program}; print(*sys.modules)"]
-    imported = set(subprocess.check_output(command, text=True).split())
+    imported = list_imports("status", "pay")
     assert {"deploy.cli.status", "deploy.cli.pay"} <= imported
     assert imported & UNUSED == set()
+
+
+@pytest.mark.soak(ci=True)
+def test_load_and_drill_import_no_docker_web_server_or_simulator():
+    imported = list_imports("load", "drill")
+    assert {"loadtest.cli.load", "loadtest.cli.drill.commands"} <= imported
+    assert imported & {"docker", "markdown_it", "uvicorn", "loadtest.simulator"} == set()

@@ -1,0 +1,57 @@
+"""The option `--watch`, which serves the live drill page beside a command."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from typing import Final
+
+import click
+
+from deploy.state import PROJECT
+
+_PORT_VARIABLE: Final = "KESSAI_CONSOLE"
+
+watch_option = click.option(
+    "--watch",
+    is_flag=True,
+    help="Also serve a live page; at a terminal it stays open until Ctrl-C.",
+)
+
+
+def start_live_page() -> None:
+    """Serve the live drill page from a child process that exits with this one.
+
+    Call it before entering a network namespace. Later calls, also in child processes, do nothing.
+    """
+    # The web server is slow to import.
+    from deploy.cli.console import PORT, is_port_free
+    from deploy.web.server import HOST
+    from loadtest.reports import live
+
+    if _PORT_VARIABLE in os.environ:
+        return
+    port = next(filter(is_port_free, range(PORT, PORT + 100)))
+    command = [sys.executable, "-m", "loadtest.cli.console", str(port), str(os.getpid())]
+    nowhere = subprocess.DEVNULL
+    beside = subprocess.Popen(
+        command, cwd=PROJECT, stdout=nowhere, stderr=nowhere, start_new_session=True
+    )
+    while is_port_free(port):
+        if beside.poll() is not None:
+            raise click.ClickException(f"the page could not be opened: {' '.join(command)}")
+        time.sleep(0.1)
+    os.environ[_PORT_VARIABLE] = str(port)
+    click.echo(f"Live page: http://{HOST}:{port}{live.PATH}", err=True)
+
+
+def keep_open() -> None:
+    """Keep the live page open by blocking until Ctrl-C, if standard input is a TTY."""
+    if sys.stdin.isatty():
+        click.echo("the page stays until Ctrl-C", err=True)
+        with suppress(KeyboardInterrupt):
+            while True:
+                time.sleep(1)
