@@ -5,8 +5,8 @@ import threading
 import time
 from collections import defaultdict
 from contextlib import contextmanager, nullcontext
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count
+from socketserver import StreamRequestHandler, ThreadingTCPServer
 
 from loadtest.evidence.situations import Situation
 
@@ -160,8 +160,8 @@ class Bank:
 
 CLIENT = """\
 import json
+import socket
 from dataclasses import asdict
-from http.client import HTTPConnection
 
 from loadtest.client.system import Commands, Outcome, Reply, System
 
@@ -171,12 +171,12 @@ class Client(System):
     settle_s = 0.1
 
     def __init__(self):
-        self.http = HTTPConnection("127.0.0.1", {port}, timeout=30)
-        self.http.connect()
+        self.socket = socket.create_connection(("127.0.0.1", {port}), timeout=30)
+        self.replies = self.socket.makefile("rb")
 
     def ask(self, method, body):
-        self.http.request("POST", f"/{{method}}", json.dumps(body).encode())
-        return json.load(self.http.getresponse())
+        self.socket.sendall(json.dumps([method, body]).encode() + b"\\n")
+        return json.loads(self.replies.readline())
 
     def send(self, method, payment):
         outcome, reference = self.ask(method, asdict(payment))
@@ -201,40 +201,32 @@ class Client(System):
         return self.ask("charges", prefix)
 
     def close(self):
-        self.http.close()
+        self.replies.close()
+        self.socket.close()
 """
 
 
 @contextmanager
 def serving(bank, path, policy="retry", reply_s=0.0):
-    """Serve a bank over HTTP on loopback, and write its system file to `path`."""
+    """Serve a bank with lines of JSON on loopback, and write its system file to `path`."""
 
-    class Handler(BaseHTTPRequestHandler):
-        protocol_version = "HTTP/1.1"
-        wbufsize = -1
+    class Handler(StreamRequestHandler):
+        def handle(self):
+            number = bank.connect()
+            for method, body in map(json.loads, self.rfile):
+                is_list = method == "charges"
+                result = bank.charges(body) if is_list else bank.handle(number, method, body)
+                if reply_s:
+                    time.sleep(reply_s)
+                self.wfile.write(json.dumps(result).encode() + b"\n")
 
-        def setup(self):
-            super().setup()
-            self.number = bank.connect()
-
-        def do_POST(self):
-            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            method = self.path[1:]
-            is_list = method == "charges"
-            result = bank.charges(body) if is_list else bank.handle(self.number, method, body)
-            time.sleep(reply_s)
-            content = json.dumps(result).encode()
-            self.send_response_only(200)
-            self.send_header("Content-Length", len(content))
-            self.end_headers()
-            self.wfile.write(content)
-
-    class Server(ThreadingHTTPServer):
+    class Server(ThreadingTCPServer):
+        daemon_threads = True
         request_queue_size = 256
 
     with Server(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        path.write_text(CLIENT.format(policy=policy, port=server.server_port))
+        threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()
+        path.write_text(CLIENT.format(policy=policy, port=server.server_address[1]))
         try:
             yield
         finally:

@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from itertools import count
 
 import pytest
 
@@ -20,7 +21,7 @@ from loadtest.load.plan import NO_NODES, LoadPlan, Stop, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
 from tests.loadtest.own_system.bank import serving
 from tests.loadtest.own_system.shop import PREFIX, TAG
-from tests.waiting import until_async
+from tests.waiting import LIMIT_S
 
 PAYMENTS = 700
 
@@ -72,11 +73,19 @@ def provoke(tmp_path, in_process, monkeypatch):
 
 
 async def send(plan):
-    lines, results = [], []
-    loop = TerminalLoop(plan, None, lines.append, lambda *_: results.append(None))
+    lines = []
+    results = count(1)
+    enough = asyncio.Future()
+
+    def count_result(*_):
+        if next(results) == PAYMENTS:
+            enough.set_result(None)
+
+    loop = TerminalLoop(plan, None, lines.append, count_result)
     await loop.connect()
     running = asyncio.ensure_future(loop.run())
-    await until_async(lambda: len(results) >= PAYMENTS or running.done())
+    async with asyncio.timeout(LIMIT_S):
+        await asyncio.wait([enough, running], return_when=asyncio.FIRST_COMPLETED)
     loop.apply(Stop())
     await running
     return gathered(lines)
