@@ -72,10 +72,9 @@ load = { rate = 20, terminals = 20, constant = true }
 thresholds = { max_downtime_ms = 30000 }
 """
 
-_MAIN = (
-    "import sys, pathlib, deploy.state; deploy.state.STATE = pathlib.Path(sys.argv[1]); "
-    "import kessai; kessai.main(sys.argv[2:])"
-)
+_SET_STATE = "import sys, pathlib, deploy.state; deploy.state.STATE = pathlib.Path(sys.argv[1])"
+_SET_PATIENCE = "from loadtest.runs.own_system import handle; handle._PATIENCE_S = 1"
+_MAIN = "import kessai; kessai.main(sys.argv[2:])"
 
 
 class Shop:
@@ -86,6 +85,11 @@ class Shop:
         self.state = folder / "state"
         self.path = self.write()
         self.drill = self.write_drill()
+        self._set_up = [_SET_STATE]
+
+    def shorten_patience(self):
+        """Wait only briefly for late bookings, which a shop never makes."""
+        self._set_up.append(_SET_PATIENCE)
 
     def write(self, members="", name="shop"):
         """Write the file, with `members` added to the end of its class."""
@@ -100,7 +104,8 @@ class Shop:
         return path
 
     def command(self, *arguments):
-        return [sys.executable, "-c", _MAIN, str(self.state), *map(str, arguments)]
+        program = "; ".join([*self._set_up, _MAIN])
+        return [sys.executable, "-c", program, str(self.state), *map(str, arguments)]
 
     def run(self, *arguments, **options):
         return subprocess.run(
