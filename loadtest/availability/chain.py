@@ -39,9 +39,10 @@ class Chain:
         self._sources = np.array(self._explore(rules, values), dtype=int)
         self._targets = np.array([self._index[each.target] for each in self.transitions], dtype=int)
         self._weights = np.array([each.weight for each in self.transitions])
-        self._drivers, self._driver_of = np.unique(
+        drivers, self._driver_of = np.unique(
             [each.driver for each in self.transitions], return_inverse=True
         )
+        self._drivers: list[str] = drivers.tolist()
         self._group_of = np.array(_group_by_longest_fault(self.states, values))
         self._solutions: dict[bytes, tuple[Vector, Vector]] = {}
 
@@ -128,8 +129,11 @@ class Chain:
             return visits
         step = flows.reshape(count, count) / totals[:, None] + np.eye(count)
         for _ in range(_SQUARINGS):
+            before = step.tobytes()
             step = step @ step
             step /= step.sum(axis=1, keepdims=True)
+            if step.tobytes() == before:
+                break
         return np.asarray(visits * (step[0] / totals)[group_of])
 
 

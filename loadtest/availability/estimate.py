@@ -234,7 +234,8 @@ class Model:
         self.chain = chain = Chain(rules, values)
         missing = _missing_shares(rules.topology)
         self._reduced = np.array([missing[s.active] > 0 and not _is_down(s) for s in chain.states])
-        self._outages = _outages_by_cause(chain)
+        self._outages = {why: np.array(where) for why, where in _outages_by_cause(chain).items()}
+        self._outages_by_shares: dict[bytes, dict[tuple[str, ...], float]] = {}
         pauses = np.array([each.pause for each in chain.transitions])
         self._pauses = {str(kind): pauses == kind for kind in sorted(set(pauses) - {""})}
         planned = [f"{kind}.per_year" for kind in MAINTENANCE]
@@ -253,13 +254,21 @@ class Model:
     def downtime_by_cause(self, values: Values) -> dict[tuple[str, ...], float]:
         """Seconds per year in which no payment settles."""
         shares, counts = self.chain.solve(values)
-        found = {why: float(shares[where].sum()) * YEAR_S for why, where in self._outages.items()}
+        found = self._outages_s(shares)
         for kind, chosen in self._pauses.items():
             crash_s = values[f"failover.{kind}_s"]
             silent = float(counts[chosen & self._unplanned].sum()) * min(1, values["silent.share"])
             extra_s = max(0.0, values[f"silent.{kind}_s"] - crash_s) if kind in SILENT else 0.0
             found[f"failover.{kind}",] = float(counts[chosen].sum()) * crash_s + silent * extra_s
         return found
+
+    def _outages_s(self, shares: Vector) -> dict[tuple[str, ...], float]:
+        """Return the seconds per year in the outage states of each cause."""
+        if (key := shares.tobytes()) not in self._outages_by_shares:  # many inputs change no share
+            self._outages_by_shares[key] = {
+                why: float(shares[where].sum()) * YEAR_S for why, where in self._outages.items()
+            }
+        return dict(self._outages_by_shares[key])
 
     def downtime_s(self, values: Values) -> float:
         """Return the expected downtime in seconds per year, over all causes."""
@@ -299,6 +308,8 @@ class Model:
         """Halve and then double each input in turn, and list those that change any figure."""
         found = []
         for key, value in values.items():
+            if not value:
+                continue
             halved, doubled = (self.figures({**values, key: value * by}) for by in (0.5, 2))
             if halved != doubled:
                 found += [Variation(key, 0.5, *halved), Variation(key, 2, *doubled)]
@@ -307,12 +318,13 @@ class Model:
     def figures(self, values: Values) -> tuple[float, float, float, float, float]:
         """Return the figures of a `Variation`."""
         shares, counts = self.chain.solve(values)
+        reduced_s = self.reduced_service_s(shares)
         return (
             self.downtime_s(values),
             self.lost_payments(counts, values),
             self.single_copy_s(shares),
-            self.reduced_service_s(shares),
-            self.reduced_service_s(shares) * min(1.0, values.get(MISSING_SHARE, 0.0)),
+            reduced_s,
+            reduced_s * min(1.0, values.get(MISSING_SHARE, 0.0)),
         )
 
 
