@@ -325,11 +325,11 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def at(self, place: str) -> tuple[str, ...]:
         """List the nodes, etcd members and coordinators in a failure domain. Raises `KeyError`."""
-        if place not in self.places():
-            raise KeyError(place)
         found = [node.name for site in self.sites if site.name == place for node in site.nodes]
         found += [member.name for member in self.etcd if member.place == place]
         found += [each.name for each in self.coordinators if each.place == place]
+        if not found and place not in self.places():
+            raise KeyError(place)
         return tuple(found)
 
     def site(self, name: str) -> Site:

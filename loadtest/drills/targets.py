@@ -104,9 +104,10 @@ def find(roles: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
     """Resolve fault target roles, such as `leader`, to distinct names. Raises `NoTarget`."""
     found: dict[str, None] = {}
     for role in roles:
-        for name in _resolve_role(role, snapshot):
-            found[name] = None
-            snapshot = replace(snapshot, down=snapshot.down | within(name, snapshot.topology))
+        if found:
+            taken = (within(name, snapshot.topology) for name in found)
+            snapshot = replace(snapshot, down=snapshot.down.union(*taken))
+        found.update(dict.fromkeys(_resolve_role(role, snapshot)))
     return tuple(found)
 
 
