@@ -14,6 +14,13 @@ from tests.test_docs import DOCS, anchors
 
 pytestmark = pytest.mark.soak(ci=True)
 
+# All searches share one page, because loading it with its index takes far longer than a search.
+FIRST_RESULTS = """queries => queries.map(query => {
+    document.querySelector("ul.search").replaceChildren();
+    Search.query(query);
+    return document.querySelector("ul.search a")?.getAttribute("href") ?? "";
+})"""
+
 
 @pytest.fixture(scope="module")
 def website(tmp_path_factory):
@@ -91,7 +98,6 @@ def test_command_reference_has_visible_commands_and_no_path_of_the_checkout(webs
 
 def test_search_for_an_alarms_code_finds_its_runbook_first(website, tmp_path):
     requested = []
-    found = {}
     with browser() as chromium:
         tab = chromium.new_page(offline=True)
         tab.set_default_timeout(LONG_MS)
@@ -106,9 +112,10 @@ def test_search_for_an_alarms_code_finds_its_runbook_first(website, tmp_path):
         first.click()
         tab.wait_for_url("**/docs/operations/node-lost.html*")
         tab.screenshot(path=tmp_path / "runbook.png")
-        for code in ALARM_TYPES:
-            tab.goto(f"{website.as_uri()}/search.html?q={code}")
-            found[code] = urlsplit(first.get_attribute("href")).path
+        tab.goto(f"{website.as_uri()}/search.html?q=node-unreachable")
+        first.wait_for()
+        links = tab.evaluate(FIRST_RESULTS, list(ALARM_TYPES))
+    found = {code: urlsplit(link).path for code, link in zip(ALARM_TYPES, links, strict=True)}
     assert found == {
         code: f"docs/operations/{alarm.runbook}.html" for code, alarm in ALARM_TYPES.items()
     }
