@@ -84,7 +84,11 @@ def write_tests(tmp_path, monkeypatch):
     """Make jobs run in an empty project, and return a function that adds a test file to it."""
     monkeypatch.setattr(soak, "PROJECT", tmp_path)
     monkeypatch.setenv("CI", "true")  # pytest then prints whole messages in its summary
-    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -q\nmarkers = soak")
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # they take most of a run's time
+    (tmp_path / "conftest.py").write_text(
+        "def pytest_addoption(parser): parser.addoption('--hypothesis-seed')"
+    )
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -q -p xdist\nmarkers = soak")
 
     def write(name, source):
         path = tmp_path / "tests" / name
