@@ -399,7 +399,8 @@ class Walk(RuleBasedStateMachine):
         if not why_unavailable(world.etcd.configuration, there):
             world.slow_disks.add(leader)
             world.propose(leader)
-            world.run_until(lambda: leader not in world.serving(), 60_000)
+            # A disk counts as hung only after seconds, so tick once for each heartbeat.
+            world.run_until(lambda: leader not in world.serving(), 60_000, QUICK.heartbeat_ms)
             self._settle_one(world)
 
     def _settle_one(self, world: SimulatedCluster) -> str:

@@ -589,12 +589,14 @@ class SimulatedCluster:
             self.tick(ms=step_ms)
             self.settle()
 
-    def run_until(self, reached: Callable[[], bool], limit_ms: float = 30_000) -> None:
+    def run_until(
+        self, reached: Callable[[], bool], limit_ms: float = 30_000, step_ms: float = 10.0
+    ) -> None:
         """Let time pass until `reached`; fails when it takes longer than the limit."""
         end = self.now + limit_ms
         while not reached():
             assert self.now < end, "it never happened"
-            self.run(10)
+            self.run(step_ms, step_ms)
 
     def serving(self) -> list[str]:
         """Return the names of the live nodes that are serving as leader."""
