@@ -71,6 +71,9 @@ PRIVATE_ADDRESS: Final = re.compile(
 )
 TEXT: Final = frozenset({".py", ".toml", ".proto", ".md", ".txt", ".json", ".yml", ".sh", ""})
 VAGUE_NAMES: Final = frozenset({"utils", "util", "helpers", "misc", "common", "shared"})
+BRANCH_TYPES: Final = frozenset(
+    kind for kind in vars(ast).values() if isinstance(kind, type) and getattr(kind, "_fields", ())
+) - {ast.Name, ast.Constant}
 
 
 def sources() -> Iterator[Path]:
@@ -86,6 +89,13 @@ def sources() -> Iterator[Path]:
 def parsed(path: Path) -> ast.Module:
     """Return the file's syntax tree."""
     return ast.parse(path.read_bytes())
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _free_trees() -> Iterator[None]:
+    """Spare later tests a million nodes in every full garbage collection."""
+    yield
+    parsed.cache_clear()
 
 
 def module(path: Path) -> str:
@@ -105,6 +115,18 @@ def statements(tree: ast.AST) -> Iterator[ast.AST]:
         for node in getattr(tree, field, ()):
             yield node
             yield from statements(node)
+
+
+def branches(tree: ast.AST) -> list[ast.AST]:
+    """Return the nodes at every depth but names and constants, much faster than `ast.walk`."""
+    found = [tree]
+    for node in found:
+        for value in vars(node).values():
+            if type(value) in BRANCH_TYPES:
+                found.append(value)
+            elif type(value) is list:
+                found += [each for each in value if type(each) in BRANCH_TYPES]
+    return found
 
 
 def imports(path: Path) -> Iterator[tuple[int, str]]:
@@ -195,7 +217,7 @@ def hides_condition(loop: ast.For | ast.AsyncFor) -> bool:
 
 def dense_forms(tree: ast.AST, *, is_per_payment: bool = False) -> Iterator[tuple[int, str]]:
     """Yield the line of each form that saves space but is easy to misread, with its remedy."""
-    for node in ast.walk(tree):
+    for node in branches(tree):
         match node:
             case ast.Call() if is_long_positional_constructor(node) and not is_per_payment:
                 yield node.lineno, "pass the fields by keyword"
@@ -282,6 +304,12 @@ def test_statement_scan_enters_every_kind_of_block() -> None:
     assert found == list("abcde")
 
 
+def test_branch_scan_finds_every_node_that_can_contain_another() -> None:
+    tree = parsed(ROOT / "tests/house.py")
+    nodes = {each for each in ast.walk(tree) if not isinstance(each, ast.Name | ast.Constant)}
+    assert set(branches(tree)) == {each for each in nodes if each._fields}
+
+
 def test_no_module_has_a_generic_name() -> None:
     vague = [
         str(path.relative_to(ROOT))
@@ -324,7 +352,7 @@ def test_pure_modules_take_time_and_randomness_as_arguments() -> None:
         for line, name in imports(path):
             if name.partition(".")[0] in IMPURE_IMPORTS:
                 found.append(f"{location(path, line)}: imports {name}")
-        for node in ast.walk(parsed(path)):
+        for node in branches(parsed(path)):
             if isinstance(node, ast.Call):
                 called = node.func
                 name = called.id if isinstance(called, ast.Name) else getattr(called, "attr", "")
@@ -354,8 +382,8 @@ def test_no_test_is_skipped() -> None:
     found = [
         f"{location(path, node.lineno)}: {node.attr}"
         for path in sorted((ROOT / "tests").rglob("*.py"))
-        if re.search("|".join(marks), path.read_text())
-        for node in ast.walk(parsed(path))
+        if re.search(rf"\.\s*({'|'.join(marks)})\b", path.read_text())
+        for node in branches(parsed(path))
         if isinstance(node, ast.Attribute) and node.attr in marks
     ]
     assert not found, "\n".join(found)
