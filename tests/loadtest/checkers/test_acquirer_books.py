@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from kessai_client.wire import encode
-from loadtest.checkers import Finding, Verdict, run_checkers
+from loadtest.checkers import Finding, Verdict, checkers, run_checker, run_checkers
 from loadtest.checkers.acquirer_books import Kind, find_discrepancies
 from loadtest.client.history import Intent
 from loadtest.client.request import Request
@@ -29,6 +29,10 @@ def valid(tmp_path_factory: pytest.TempPathFactory) -> Evidence:
 
 def findings(evidence: Evidence) -> dict[str, Finding]:
     return {each.checker: each for each in run_checkers(evidence)}
+
+
+def finding(checker: str, evidence: Evidence) -> Finding:
+    return run_checker(checkers()[checker], evidence)
 
 
 def entries_of(evidence: Evidence) -> tuple[BookEntry, ...]:
@@ -63,7 +67,7 @@ def find_sale(evidence: Evidence) -> tuple[Record, BookEntry]:
 
 def problems(evidence: Evidence) -> set[tuple[Kind, str, int]]:
     found = find_discrepancies(evidence)
-    assert (findings(evidence)["acquirer_books"].verdict is Verdict.FAIL) == bool(found)
+    assert (finding("acquirer_books", evidence).verdict is Verdict.FAIL) == bool(found)
     return {(each.kind, each.rrn, each.amount_minor) for each in found}
 
 
@@ -168,11 +172,11 @@ def test_pending_payment_fails_only_the_acquirer_checker(tmp_path: Path) -> None
     receipt = sample.commit(routed(settle_command(encode(request))))
     evidence = sample.evidence(tmp_path)
     assert problems(evidence) == {(Kind.UNDELIVERED, receipt.rrn, request.amount_minor)}
-    assert {findings(evidence)[name].verdict for name in LEDGER_CHECKERS} == {Verdict.PASS}
-    assert findings(with_ledger(evidence, outbox=()))["double_effect"].verdict is Verdict.FAIL
+    assert {finding(name, evidence).verdict for name in LEDGER_CHECKERS} == {Verdict.PASS}
+    assert finding("double_effect", with_ledger(evidence, outbox=())).verdict is Verdict.FAIL
     one: Ledger = dataclasses.replace(evidence.ledgers[0], outbox=())
     diverged = dataclasses.replace(evidence, ledgers=(one, *evidence.ledgers[1:]))
-    assert findings(diverged)["divergence"].verdict is Verdict.FAIL
+    assert finding("divergence", diverged).verdict is Verdict.FAIL
 
 
 def test_checker_does_not_pass_without_books_or_approvals(valid: Evidence) -> None:
@@ -206,7 +210,7 @@ def test_acquirer_for_a_brand_wins_over_one_for_all_brands() -> None:
 def test_approval_outside_its_result_entry_is_a_double_effect(valid: Evidence, shift: int) -> None:
     sale, _ = find_sale(valid)
     changed = with_record(valid, sale, index=sale.index + shift)
-    assert findings(changed)["double_effect"].verdict is Verdict.FAIL
+    assert finding("double_effect", changed).verdict is Verdict.FAIL
 
 
 def test_result_whose_payment_was_never_logged_is_a_double_effect(valid: Evidence) -> None:
@@ -215,7 +219,7 @@ def test_result_whose_payment_was_never_logged_is_a_double_effect(valid: Evidenc
         replace(entry, commands=tuple(each for each in entry.commands if each.key != sale.key))
         for entry in valid.ledgers[0].entries
     )
-    assert findings(with_ledger(valid, entries=entries))["double_effect"].verdict is Verdict.FAIL
+    assert finding("double_effect", with_ledger(valid, entries=entries)).verdict is Verdict.FAIL
 
 
 def test_result_whose_pending_entry_was_pruned_is_accepted(valid: Evidence) -> None:
@@ -224,4 +228,4 @@ def test_result_whose_pending_entry_was_pruned_is_accepted(valid: Evidence) -> N
     kept = ledger.entries[sale.index - 1 :]
     assert kept[0].commands[0].type == RESOLVE_TYPE
     pruned = with_ledger(valid, entries=kept, meta=replace(ledger.meta, prune_index=sale.index - 1))
-    assert findings(pruned)["double_effect"].problems == ()
+    assert finding("double_effect", pruned).problems == ()

@@ -17,6 +17,7 @@ from loadtest.checkers import (
     CheckResult,
     Finding,
     Verdict,
+    checkers,
     combine_verdicts,
     run_checker,
     run_checkers,
@@ -56,6 +57,10 @@ def folder(generated: Path, tmp_path: Path) -> Path:
 
 def findings_by_checker(given: Evidence) -> dict[str, Finding]:
     return {finding.checker: finding for finding in run_checkers(given)}
+
+
+def finding_of(checker: str, given: Evidence) -> Finding:
+    return run_checker(checkers()[checker], given)
 
 
 def alter_all_ledgers(folder: Path, change: Change) -> Evidence:
@@ -145,7 +150,7 @@ def test_correct_request_history_and_ledgers_pass_all_checkers(generated: Path) 
 
 def test_sale_missing_from_one_replica_is_a_lost_approval(folder: Path) -> None:
     given = alter(folder, "ledger-a2.ndjson", change_first(records(SALE), lambda line: None))
-    found = findings_by_checker(given)["lost_approval"]
+    found = finding_of("lost_approval", given)
     assert found.verdict is Verdict.FAIL
     assert len(found.problems) == 1
     assert "on a2" in found.problems[0]
@@ -170,7 +175,7 @@ def test_sale_kept_only_by_replicas_discarded_in_a_failover_is_reported_as_lost(
     left = tuple(replace(ledger, in_sync=ledger.name == "a2") for ledger in one.ledgers)
     given_up = frozenset(ledger.replica for ledger in left if not ledger.in_sync)
     given = replace(one, ledgers=left, given_up=given_up)
-    found = findings_by_checker(given)["lost_approval"]
+    found = finding_of("lost_approval", given)
     assert (found.verdict, found.affected) == (Verdict.FAIL, 1)
     assert found.affected == 1
 
@@ -220,9 +225,7 @@ def test_idempotency_key_with_two_ledger_records_is_reported_as_a_double_effect(
     path = folder / "ledger-a1.ndjson"
     twin = next(line for line in path.read_text().splitlines() if '"kind":"record"' in line)
     path.write_text(path.read_text().replace(twin, f"{twin}\n{twin}"))
-    found = findings_by_checker(alter(folder, "ledger-a1.ndjson", lambda line: line))[
-        "double_effect"
-    ]
+    found = finding_of("double_effect", alter(folder, "ledger-a1.ndjson", lambda line: line))
     assert found.verdict is Verdict.FAIL
     assert "2 records" in " ".join(found.problems)
 
@@ -230,14 +233,14 @@ def test_idempotency_key_with_two_ledger_records_is_reported_as_a_double_effect(
 def test_reissued_reference_number_of_a_lost_payment_is_a_double_effect(folder: Path) -> None:
     """The checkers fail a run in which two payments got the same reference number."""
     evidence = bundle.read(folder)
-    assert findings_by_checker(evidence)["double_effect"].verdict is Verdict.PASS
+    assert finding_of("double_effect", evidence).verdict is Verdict.PASS
     heard = evidence.history.heard
     line = next(each for each in heard if each.reply and each.reply.approval_code)
     lost = msgspec.structs.replace(line, reply=msgspec.structs.replace(line.reply, key="lost"))
     # Only the ledger knows the number's second owner, whose response never arrived.
     others = tuple(each for each in heard if each.key != line.key)
     history = replace(evidence.history, heard=(lost, *others))
-    found = findings_by_checker(replace(evidence, history=history))["double_effect"]
+    found = finding_of("double_effect", replace(evidence, history=history))
     assert (found.verdict, found.affected) == (Verdict.FAIL, 1)
     assert line.reply.rrn in found.problems[0]
 
@@ -252,7 +255,7 @@ def test_double_effect_checker_reports_a_transaction_that_no_terminal_sent(folde
         return None if line.get("key") in asked else line
 
     given = alter(folder, "history-0.ndjson", forget)
-    found = findings_by_checker(given)["double_effect"]
+    found = finding_of("double_effect", given)
     assert [asked[0] in words for words in found.problems] == [True] * 3
 
 
@@ -311,7 +314,7 @@ def test_replay_checker_fails_if_a_retry_gets_a_different_response(
             return line | {"reply": line["reply"] | change}
         return line
 
-    found = findings_by_checker(alter(folder, "history-0.ndjson", lie))["wrong_replay"]
+    found = finding_of("wrong_replay", alter(folder, "history-0.ndjson", lie))
     assert found.verdict is Verdict.FAIL
     assert all(changed[0] in words for words in found.problems)
 
@@ -344,7 +347,7 @@ def test_inquiry_that_misses_an_earlier_acknowledged_payment_is_a_stale_read(
             return line if before else line | {"sent_ms": 0.0}
         return line
 
-    found = findings_by_checker(alter(folder, "history-0.ndjson", forget))["stale_read"]
+    found = finding_of("stale_read", alter(folder, "history-0.ndjson", forget))
     assert found.verdict is (Verdict.FAIL if before else Verdict.PASS)
     assert found.affected == before
     assert all(told["key"] in words for words in found.problems)
@@ -367,7 +370,7 @@ def test_not_found_error_for_an_acknowledged_payment_is_a_stale_read(folder: Pat
             return line | {"result": "refused", "code": "NOT_FOUND"}
         return line
 
-    found = findings_by_checker(alter(folder, "history-0.ndjson", refuse))["stale_read"]
+    found = finding_of("stale_read", alter(folder, "history-0.ndjson", refuse))
     assert found.verdict is Verdict.FAIL
     assert changed[0] in found.problems[0]
 
@@ -393,7 +396,7 @@ def test_conservation_checker_fails_if_a_ledger_total_is_off_by_one(
     """The checker that balances the books fails if one stored ledger total is off by one."""
     given = alter_all_ledgers(folder, change_first(of_kind(kind), plus(column)))
     assert failed_checkers(given) == {"conservation"}
-    assert len(findings_by_checker(given)["conservation"].problems) == 3
+    assert len(finding_of("conservation", given).problems) == 3
 
 
 @pytest.mark.parametrize(
@@ -432,7 +435,7 @@ def test_double_coupon_redemption_or_excess_refund_fails_conservation(
     folder: Path, change: Change, words: str
 ) -> None:
     """The checker that balances the books reports a coupon used twice or an excessive refund."""
-    found = findings_by_checker(alter_all_ledgers(folder, change))["conservation"]
+    found = finding_of("conservation", alter_all_ledgers(folder, change))
     assert words in " ".join(found.problems)
 
 
@@ -444,7 +447,7 @@ def test_different_hash_at_one_log_index_is_a_divergence(folder: Path) -> None:
         folder, "ledger-a2.ndjson", change_first(of_kind("entry", index=40), to(hash="00" * 32))
     )
     assert failed_checkers(given) == {"divergence"}
-    problems = findings_by_checker(given)["divergence"].problems
+    problems = finding_of("divergence", given).problems
     assert len(problems) == 2
     assert "from index 40 on" in problems[0]
 
@@ -506,7 +509,7 @@ def test_divergence_in_pruned_entries_is_detected_by_the_final_chain_hash(folder
     given = alter(
         folder, "ledger-a2.ndjson", change_first(of_kind("meta"), to(chain_hash="00" * 32))
     )
-    found = findings_by_checker(given)["divergence"]
+    found = finding_of("divergence", given)
     assert found.verdict is Verdict.FAIL
     assert [words for words in found.problems if "a1 and a2 differ at index" in words]
 
@@ -519,7 +522,7 @@ def test_divergence_checker_returns_unknown_if_replica_logs_do_not_overlap(folde
     for node in ("a1", "a2"):
         prune(folder, node, 400)
     make_lagging(folder, "a3", 400)
-    found = findings_by_checker(bundle.read(folder))["divergence"]
+    found = finding_of("divergence", bundle.read(folder))
     assert found.verdict is Verdict.UNKNOWN
     assert "nothing in common" in found.problems[0]
 
@@ -591,7 +594,7 @@ def test_checkers_return_unknown_if_an_in_sync_ledger_is_missing(folder: Path) -
     assert {found.verdict for found in findings.values()} == {Verdict.UNKNOWN}
     assert findings["lost_approval"].notes == ("in sync, but not examined: a3/disk-a3",)
     everything = alter(folder, "ledger-a1.ndjson", change_first(records(SALE), lambda line: None))
-    assert findings_by_checker(everything)["lost_approval"].verdict is Verdict.FAIL
+    assert finding_of("lost_approval", everything).verdict is Verdict.FAIL
 
 
 # --- running the checkers -------------------------------------------------------------------------
@@ -648,7 +651,7 @@ def conservation_after(folder, *requests):
         submit(generated, request, turn, again=False)
     assert not generated.refused
     folder.mkdir()
-    return findings_by_checker(bundle.read(generated.write(folder)))["conservation"]
+    return finding_of("conservation", bundle.read(generated.write(folder)))
 
 
 def payment(stan, service, kind, **fields):

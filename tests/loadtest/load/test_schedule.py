@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from itertools import islice, pairwise, takewhile
 
 import pytest
@@ -22,10 +23,11 @@ def test_arrival_counts_match_the_rate_in_every_interval_of_a_profile(name: str)
         own = arrivals(seed=1, terminal=terminal, terminals=20, rate=profile.rate)
         comes = (tempo.when(at_ms) / 1000 for at_ms in own)
         starts += takewhile(lambda at_s: at_s < profile.duration_s, comes)
+    starts.sort()
     part_s = profile.duration_s / len(profile.shape)
     for begins_s, share in profile.tempo:
         wanted = share * profile.rate * part_s
-        came = sum(begins_s <= at_s < begins_s + part_s for at_s in starts)
+        came = bisect_left(starts, begins_s + part_s) - bisect_left(starts, begins_s)
         assert abs(came - wanted) <= 5 * math.sqrt(wanted)  # five standard deviations
     assert len(starts) == pytest.approx(profile.requests, rel=0.05)
 
