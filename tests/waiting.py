@@ -18,12 +18,18 @@ TIMED: Final = os.environ.get("KESSAI_TIMED") == "1"
 """On an idle machine: use the shipped timings, and check the documented time limits too."""
 
 
+def _next_pause_s(deadline: float, shortest_s: float) -> float:
+    """Return a tenth of the time waited so far, within limits: polling takes CPU from the work."""
+    waited_s = time.monotonic() - (deadline - LIMIT_S)
+    return min(max(shortest_s, waited_s / 10), 10 * shortest_s)
+
+
 def until(look: Callable[[], T | None], what: str = "it happens") -> T:
     """Poll `look` until it returns a true value, and return that. `what` names the condition."""
     deadline = time.monotonic() + LIMIT_S
     while not (found := look()):
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.01)
+        time.sleep(_next_pause_s(deadline, 0.01))
     return found
 
 
@@ -39,4 +45,4 @@ async def until_async(
         if found:
             return found
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        await asyncio.sleep(0.002)
+        await asyncio.sleep(_next_pause_s(deadline, 0.002))
