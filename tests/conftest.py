@@ -46,6 +46,14 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems() -> Generator[None, object, object]:
+    """Let one worker at a time run Hypothesis's scan of the source, which the first one caches."""
+    with Path(__file__).open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        return (yield)
+
+
 def pytest_collection_finish() -> None:
     """Exclude the imported modules and collected tests from later garbage collections."""
     gc.freeze()
