@@ -4,6 +4,7 @@ import csv
 from functools import cache
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -17,12 +18,21 @@ from tests.loadtest.sample_evidence import NODES
 _sample = cache(generate_acquired_sample)
 
 
+@cache
+def _intact_files(actions):
+    with TemporaryDirectory() as name:
+        folder = _sample(actions).write(Path(name))
+        return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
 def write_damaged_evidence(folder: Path, seed: int) -> Path:
     random = Random(seed)
     # Several tests use the first seeds. The rarest damage needs the larger sample.
     actions = 100 if seed < 6 else 200
     sample = _sample(actions)
-    sample.write(folder)
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, content in _intact_files(actions).items():
+        (folder / name).write_bytes(content)
     history = msgspec.to_builtins(list(_with_timeouts(sample.history, actions, random)))
     _write(folder / "history-0.ndjson", _damage(history, random))
     for node in NODES:
@@ -75,16 +85,23 @@ def _with_timeouts(lines, actions, random):
 
 def _damage(rows, random):
     """Drop or repeat some rows, or give them one field of another row of their kind."""
+
+    @cache
+    def positions_of(kind):
+        return [position for position, row in enumerate(rows) if row.get("kind") == kind]
+
     for _ in range(random.choice([0, 2, 30, 150])):
         position = random.randrange(2, len(rows))
         row = rows[position]
         action = random.random()
         if action < 0.1:
             del rows[position]
+            positions_of.cache_clear()
         elif action < 0.2:
             rows.insert(random.randrange(2, len(rows)), row)
+            positions_of.cache_clear()
         else:
-            other = random.choice([each for each in rows if each.get("kind") == row.get("kind")])
+            other = rows[random.choice(positions_of(row.get("kind")))]
             name = random.choice(list(other))
             rows[position] = row | {name: "OTHER" if name == "merchant" else other[name]}
     return rows
