@@ -8,7 +8,7 @@ import random
 import shutil
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
-from functools import partial
+from functools import cache, partial
 
 import pytest
 
@@ -120,6 +120,8 @@ class Operator:
     def __init__(self, cluster, seed):
         self.cluster = cluster
         self.harness = cluster.harness
+        # Each check reads all objects again, but equal bytes need to be decrypted only once.
+        self.harness.decryptor.decrypt = cache(self.harness.decryptor.decrypt)
         self.rng = random.Random(seed)
         self.sales = []
         self.at_risk = set()
