@@ -17,10 +17,10 @@ import struct
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Executor, Future
-from contextvars import Context
+from contextvars import Context, copy_context
 from functools import partial
 from heapq import heappop, heappush
-from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple, Unpack
+from typing import Any, ClassVar, Final, ParamSpec, TypeVar, TypeVarTuple, Unpack
 
 import msgspec
 
@@ -40,11 +40,58 @@ class Event(msgspec.Struct):
     """A cancellable callback scheduled in virtual time."""
 
     run: Callable[[], None]
-    cancelled: bool = False
+    is_dropped: bool = False
+    loop: ClassVar[None] = None  # it runs outside every process
 
     def cancel(self) -> None:
         """Cancel the callback. Has no effect if it has already run."""
-        self.cancelled = True
+        self.is_dropped = True
+
+
+class _Handle(msgspec.Struct, eq=False):
+    """A process's scheduled callback: both an event of the timeline and asyncio's handle for it.
+
+    Most events are of this kind, and asyncio's own handles cost several times as much.
+    """
+
+    loop: VirtualLoop
+    callback: Callable[..., object] | None
+    args: tuple[object, ...]
+    context: Context
+    due_s: float | None = None  # set for a timer
+    is_dropped: bool = False
+
+    def run(self) -> None:
+        """Run the callback, or hold it back while the process is paused."""
+        loop, callback = self.loop, self.callback
+        if callback is None or not loop.alive:
+            return
+        if loop.paused:
+            loop.enter(self.run)  # it may be cancelled meanwhile
+            return
+        try:
+            self.context.run(callback, *self.args)
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as problem:
+            message = f"Exception in callback {getattr(callback, '__qualname__', callback)}"
+            loop.call_exception_handler({"message": message, "exception": problem})
+
+    def cancel(self) -> None:
+        """Cancel the callback. Has no effect if it has already run."""
+        self.callback = None
+        self.args = ()
+        # The garbage collector may cancel a dead process's timer, which must not change the trace.
+        if self.due_s is not None and self.loop.alive:
+            self.is_dropped = True
+
+    def cancelled(self) -> bool:
+        """Whether `cancel` was called."""
+        return self.callback is None
+
+    def when(self) -> float | None:
+        """Return when a timer is due, on its process's clock."""
+        return self.due_s
 
 
 class Timeline:
@@ -54,8 +101,8 @@ class Timeline:
         self.now = 0.0
         self.events = 0
         """How many events have happened."""
-        self._heap: list[tuple[float, int, Event]] = []
-        self._ready: deque[Event] = deque()  # scheduled for the current instant, during it
+        self._heap: list[tuple[float, int, Event | _Handle]] = []
+        self._ready: deque[Event | _Handle] = deque()  # scheduled for this instant, during it
         self._order = 0
         self._halted = False
         self._failure: Exception | None = None
@@ -67,36 +114,50 @@ class Timeline:
         Ties run in FIFO order.
         """
         event = Event(run)
+        self.schedule(when_ms, event)
+        return event
+
+    def after(self, ms: float, run: Callable[[], None]) -> Event:
+        """Schedule a callback after a delay in virtual milliseconds."""
+        event = Event(run)
+        self.schedule(self.now + ms, event)
+        return event
+
+    def schedule(self, when_ms: float, event: Event | _Handle) -> None:
+        """Queue an existing event, as `at` does."""
         if when_ms <= self.now:
             self._ready.append(event)
         else:
             self._order += 1
             heappush(self._heap, (when_ms, self._order, event))
-        return event
-
-    def after(self, ms: float, run: Callable[[], None]) -> Event:
-        """Schedule a callback after a delay in virtual milliseconds."""
-        return self.at(self.now + ms, run)
 
     def run(self, until_ms: float) -> None:
         """Run all events due by `until_ms` and advance `now` to that time.
 
         An exception, `halt` or `fail` stops early and leaves `now` at the current event.
         """
-        heap = self._heap
-        while self.now <= until_ms and not self._halted:
-            if heap and heap[0][0] <= (self.now if self._ready else until_ms):
-                when, _, event = heappop(heap)
-            elif self._ready:
-                when, event = self.now, self._ready.popleft()
-            else:
-                break
-            if event.cancelled:
-                continue
-            self.now = when
-            self.events += 1
-            self._trace.update(_PACK(when))
-            event.run()
+        heap, ready = self._heap, self._ready
+        outer: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
+        running = outer
+        try:
+            while self.now <= until_ms and not self._halted:
+                if heap and heap[0][0] <= (self.now if ready else until_ms):
+                    when, _, event = heappop(heap)
+                elif ready:
+                    when, event = self.now, ready.popleft()
+                else:
+                    break
+                if event.is_dropped:
+                    continue
+                self.now = when
+                self.events += 1
+                self._trace.update(_PACK(when))
+                if event.loop is not running:  # setting it costs a system call in Python 3.11
+                    running = event.loop
+                    asyncio._set_running_loop(running)
+                event.run()
+        finally:
+            asyncio._set_running_loop(outer)
         if self._failure is not None:
             raise self._failure
         if not self._halted:
@@ -220,10 +281,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
         """Schedule `callback` after everything that is already due."""
-        handle = asyncio.Handle(callback, args, self, context)
+        handle = _Handle(self, callback, args, copy_context() if context is None else context)
         if self.alive:
-            self._timeline.at(self._timeline.now, partial(self._run_handle, handle))
-        return handle
+            self._timeline.schedule(self._timeline.now, handle)
+        return handle  # type: ignore[return-value]
 
     call_soon_threadsafe = call_soon
 
@@ -235,7 +296,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
         """Schedule `callback` in `delay` seconds of this process's clock."""
-        return self.call_at(self.time() + delay, callback, *args, context=context)
+        return self._start_timer(self.time() + delay, callback, args, context)
 
     def call_at(
         self,
@@ -245,20 +306,20 @@ class VirtualLoop(asyncio.BaseEventLoop):
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
         """Schedule `callback` for when this process's clock shows `when`."""
-        timer = _Timer(when, callback, args, self, context)
+        return self._start_timer(when, callback, args, context)
+
+    def _start_timer(
+        self,
+        when: float,
+        callback: Callable[..., object],
+        args: tuple[object, ...],
+        context: Context | None,
+    ) -> asyncio.TimerHandle:
+        timer = _Handle(self, callback, args, copy_context() if context is None else context, when)
         if self.alive:
             at_ms = self._began_ms + (when - self._zero_s) * 1000 / self._rate
-            timer.event = self._timeline.at(at_ms, partial(self._run_handle, timer))
-        return timer
-
-    def _run_handle(self, handle: asyncio.Handle) -> None:
-        """Run a due callback, or hold it back while the process is paused."""
-        if handle.cancelled():
-            return
-        if self.paused:
-            self._held.append(partial(self._run_handle, handle))  # it may be cancelled meanwhile
-        else:
-            self.enter(handle._run)
+            self._timeline.schedule(at_ms, timer)
+        return timer  # type: ignore[return-value]
 
     def create_future(self) -> asyncio.Future[Any]:
         """Create a future attached to this loop."""
@@ -312,18 +373,6 @@ class VirtualLoop(asyncio.BaseEventLoop):
             defect = UnhandledError(f"{self.name}: {context.get('message')}: {problem!r}")
             defect.__cause__ = problem
             self._timeline.fail(defect)
-
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Cancel the timeline event of a cancelled asyncio timer."""
-        if self.alive and isinstance(handle, _Timer):
-            handle.event.cancel()
-
-
-class _Timer(asyncio.TimerHandle):
-    """A timer handle linked to its timeline event, so that both are cancelled together."""
-
-    __slots__ = ("event",)
-    event: Event
 
 
 class _VirtualExecutor(Executor):

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
+import msgspec
+
 from loadtest.simulator.events import EventKind, EventSink
 from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
 
@@ -95,7 +97,7 @@ class Network:
         # Always draw, so that cutting a link does not shift its random sequence.
         lost, late, repeated = rng.random(), rng.random(), rng.random()
         delay = self._latency_ms(rng.random(), late, profile)
-        arrive = self._make_delivery(source, target, receive, refused)
+        arrive = _Delivery(self, link, self.hosts[source].loop, receive, refused).arrive
         if link in self.cut:
             if (
                 not stream
@@ -112,36 +114,6 @@ class Network:
             again = self._latency_ms(rng.random(), late, profile)
             self.emit(EventKind.REPEATED, f"{source}>{target}", what)
             self.timeline.after(delay + again, arrive)
-
-    def _make_delivery(
-        self,
-        source: str,
-        target: str,
-        receive: Callable[[], None],
-        refused: Callable[[], None] | None,
-    ) -> Callable[[], None]:
-        """Return a callback that delivers a message, or reports a refused connection."""
-        sender_loop = self.hosts[source].loop
-
-        def arrive() -> None:
-            """Deliver the message unless its link is cut; refuse it if the target is down."""
-            if (source, target) in self.cut:
-                return  # the link was cut while the message was in flight
-            loop = self.hosts[target].loop
-            if loop is not None:
-                loop.enter(receive)
-            elif refused is not None and (target, source) not in self.cut:
-                self.timeline.after(self.profile.min_ms, report_refusal)
-
-        def report_refusal() -> None:
-            """Notify the sender of a refused connection, if the target is still down."""
-            sender = self.hosts[source].loop
-            if sender is not sender_loop or sender is None or refused is None:
-                return  # the sender has exited, and its connection with it
-            if self.hosts[target].loop is None:
-                sender.enter(refused)
-
-        return arrive
 
     @staticmethod
     def _latency_ms(share: float, late: float, profile: LinkProfile) -> float:
@@ -183,3 +155,34 @@ class Network:
     def recover(self) -> None:
         """Reset every link to the default profile."""
         self.special.clear()
+
+
+class _Delivery(msgspec.Struct):
+    """A message in flight, with the callbacks of `Network.send`."""
+
+    network: Network
+    link: tuple[str, str]
+    sender_loop: VirtualLoop | None
+    receive: Callable[[], None]
+    refused: Callable[[], None] | None
+
+    def arrive(self) -> None:
+        """Deliver the message unless its link is cut; refuse it if the target is down."""
+        network = self.network
+        if self.link in network.cut:
+            return  # the link was cut while the message was in flight
+        source, target = self.link
+        loop = network.hosts[target].loop
+        if loop is not None:
+            loop.enter(self.receive)
+        elif self.refused is not None and (target, source) not in network.cut:
+            network.timeline.after(network.profile.min_ms, self._report_refusal)
+
+    def _report_refusal(self) -> None:
+        """Notify the sender of a refused connection, if the target is still down."""
+        source, target = self.link
+        sender = self.network.hosts[source].loop
+        if sender is not self.sender_loop or sender is None or self.refused is None:
+            return  # the sender has exited, and its connection with it
+        if self.network.hosts[target].loop is None:
+            sender.enter(self.refused)

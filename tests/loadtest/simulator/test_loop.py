@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from loadtest.simulator.loop import Timeline, VirtualLoop
+from loadtest.simulator.loop import Timeline, UnhandledError, VirtualLoop
 
 
 class Harness:
@@ -101,3 +101,40 @@ def test_kill_closes_a_coroutine_that_was_passed_to_an_unstarted_task() -> None:
     sim.loop.create_task(asyncio.wait_for(inner, 2))
     sim.loop.kill()
     assert inspect.getcoroutinestate(inner) == inspect.CORO_CLOSED
+
+
+def test_callback_that_is_cancelled_during_a_pause_never_runs() -> None:
+    sim = Harness()
+    sim.loop.pause()
+    handles = [sim.loop.call_soon(sim.record, "soon"), sim.loop.call_later(1, sim.record, "timer")]
+    sim.timeline.run(2_000)
+    for handle in handles:
+        assert not handle.cancelled()
+        handle.cancel()
+        assert handle.cancelled()
+    sim.loop.wake()
+    sim.timeline.run(3_000)
+    assert sim.seen == []
+
+
+def test_loop_is_the_running_one_only_during_its_own_callbacks() -> None:
+    sim, seen = Harness(), []
+    other = VirtualLoop("q", sim.timeline, random.Random(2))
+
+    def record_loop() -> None:
+        seen.append(asyncio._get_running_loop())
+
+    sim.loop.call_soon(record_loop)
+    sim.timeline.after(0, record_loop)
+    other.call_soon(record_loop)
+    sim.loop.call_soon(record_loop)
+    sim.timeline.run(1)
+    record_loop()
+    assert seen == [sim.loop, None, other, sim.loop, None]
+
+
+def test_exception_in_a_callback_fails_the_run() -> None:
+    sim = Harness()
+    sim.loop.call_soon(divmod, 1, 0)
+    with pytest.raises(UnhandledError, match="divmod: ZeroDivisionError"):
+        sim.timeline.run(1)
