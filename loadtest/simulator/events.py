@@ -228,8 +228,10 @@ def summarise(replica: Replica) -> ReplicaSummary:
             sent = role.move.requested_at is not None
             switch = ProtocolPoint.SWITCH_SENT if sent else ProtocolPoint.SWITCH_DRAINING
             move = switch if role.move.site else ProtocolPoint.DRAINING
-    ends = state.promised, state.commit, state.applied, state.log.last_index
-    return ReplicaSummary(role.role, epoch, phase, change, move, *ends)
+    last = state.log.last_index
+    return ReplicaSummary(
+        role.role, epoch, phase, change, move, state.promised, state.commit, state.applied, last
+    )
 
 
 _POINT_BY_EVENT: Final = {
@@ -338,5 +340,5 @@ def _output_points(step: Step, found: list[ProtocolPoint]) -> None:
         found.append(ProtocolPoint.SNAPSHOT_FETCHING)
     if output.prune:
         found.append(ProtocolPoint.PRUNING)
-    if any(isinstance(request, Campaign) for request in output.etcd_requests):
+    if output.etcd_requests and any(isinstance(each, Campaign) for each in output.etcd_requests):
         found.append(ProtocolPoint.CAMPAIGN)

@@ -45,12 +45,15 @@ def check(replica: Replica, *, chain: bool = True) -> None:
             f"applied {state.applied} <= asked {state.apply_requested} <= commit {state.commit} "
             f"<= last {last_index}",
         )
-    _require(
-        log.base_index <= state.applied or log.base_index == 0, "the window starts above applied"
-    )
-    _require(state.durable_index <= last_index, "durable beyond the log's end")
-    _require(state.writes_persisted <= state.writes_issued, "persisted what was never issued")
-    _require(log.last.epoch <= state.promised, "the log's epoch is above the promised one")
+    # These run after every step, where even the calls to `_require` would be noticeable.
+    if log.base_index > state.applied and log.base_index != 0:
+        raise Violation("replica", "the window starts above applied")
+    if state.durable_index > last_index:
+        raise Violation("replica", "durable beyond the log's end")
+    if state.writes_persisted > state.writes_issued:
+        raise Violation("replica", "persisted what was never issued")
+    if log.last.epoch > state.promised:
+        raise Violation("replica", "the log's epoch is above the promised one")
     if chain:
         tail = max(log.base_index, last_index - 4)
         end = log.between(tail + 1, last_index)
@@ -66,7 +69,7 @@ def check(replica: Replica, *, chain: bool = True) -> None:
         for peer in role.peers.values():
             if peer.match > last_index:
                 raise Violation("replica", f"{peer.node} matched beyond the log's end")
-    if isinstance(role, Takeover):
+    elif isinstance(role, Takeover):
         _require(role.epoch == state.promised, "a takeover that promised another epoch")
 
 
@@ -123,6 +126,8 @@ class InvariantChecker:
     @property
     def last_committed(self) -> int:
         """The highest index any leader has committed."""
+        if self.highest in self.committed:  # unless a forced failover has lost it
+            return self.highest
         return max(self.committed, default=0)
 
     def record_read(self, name: str, incarnation: int, read: int) -> None:
@@ -302,11 +307,12 @@ class InvariantChecker:
             if self.leaders.get(role.epoch) != (name, incarnation):
                 self._check_new_leader(name, incarnation, role, replica, disk)
             self._check_pending_change(name, role)
-        if isinstance(role, Leader) and output.apply and output.apply[-1].epoch != role.epoch:
-            last = output.apply[-1]
-            raise Violation(
-                "T7", f"{name} leads {role.epoch} and commits up to {last.index}, of {last.epoch}"
-            )
+            if output.apply and output.apply[-1].epoch != role.epoch:
+                last = output.apply[-1]
+                raise Violation(
+                    "T7",
+                    f"{name} leads {role.epoch} and commits up to {last.index}, of {last.epoch}",
+                )
         for entry in output.apply:
             if entry.hash in self.given_up:
                 if not isinstance(role, Leader) or role.epoch < self.promoted_at:

@@ -91,6 +91,8 @@ class FaultScheduler:
         if not self._waiting:
             return
         passing = points_reached(observed)
+        if not passing:
+            return
         now = self._world.timeline.now
         for each in [each for each in self._waiting if each.trigger.point in passing]:
             each.left -= now >= each.trigger.since_ms

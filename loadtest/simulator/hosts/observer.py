@@ -19,6 +19,8 @@ from node.replication.log import Entry
 
 OnStep = Callable[["ObservedReplica", Input, ReplicaSummary, ReplicaSummary, Output], None]
 
+_CONFIGURATION_INPUTS = (GuardPassed, ConfigurationSeen)
+
 
 class ObservedReplica(Replica):
     """The real replica state machine, with an `on_step` callback after every step."""
@@ -58,9 +60,9 @@ def check_step(
         if isinstance(replica.role, Leader):
             _check_leader(sim, node, replica, replica.role, output)
         invariants.check_step(node, incarnation, replica, disk.entries, output, disk.promised)
-        if isinstance(replica.role, Leader) and output.apply:
+        if output.apply and isinstance(replica.role, Leader):
             _check_commit(sim, node, replica.role, output.apply[-1].index)
-        if isinstance(input, GuardPassed | ConfigurationSeen):
+        if isinstance(input, _CONFIGURATION_INPUTS):
             _check_configuration(sim)
     except Violation as violation:
         sim.report_violation(violation.invariant, violation.words)
