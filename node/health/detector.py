@@ -149,7 +149,7 @@ class SlowNodeDetector:
 
         `spare_cpu` is the result of a recent CPU probe on this node, or 0.
         """
-        peaks = [link.peak_ms for link in self._measured_links(now) if link.peak_ms is not None]
+        peaks = [peak for link in self._measured_links(now) if (peak := link.peak_ms) is not None]
         return HealthReport(
             *self.links[peer].next_header(now),
             disk_ms=_round_up(self._disk.peak),

@@ -26,6 +26,7 @@ class Window:
         self._outliers = outliers
         self._summarise = summarise
         self._values: deque[float] = deque(maxlen=count)
+        self._ascending: list[float] = []  # the values are read far more often than they change
         self._samples: list[float] = []
         self._started_at: float | None = None
 
@@ -34,11 +35,13 @@ class Window:
         self._samples.append(sample)
         if self._started_at is None or now - self._started_at >= self._interval_ms:
             self._values.append(self._summarise(self._samples))
+            self._ascending = sorted(self._values)
             self._samples, self._started_at = [], now
 
     def clear(self) -> None:
         """Empty the sliding window of measurements."""
         self._values.clear()
+        self._ascending.clear()
         self._samples.clear()
 
     @property
@@ -53,18 +56,18 @@ class Window:
         It is the lowest measurement after dropping the outliers.
         """
         is_full = len(self._values) == self._values.maxlen
-        return sorted(self._values)[self._outliers] if is_full else 0.0
+        return self._ascending[self._outliers] if is_full else 0.0
 
     @property
     def peak(self) -> float | None:
         """The highest per-interval measurement in the sliding window; None without data."""
-        return max(self._values, default=None)
+        return self._ascending[-1] if self._ascending else None
 
     @property
     def recurring(self) -> float:
         """The highest measurement in the sliding window, without outliers; 0 if too few."""
-        values = sorted(self._values, reverse=True)
-        return values[self._outliers] if len(values) > self._outliers else 0.0
+        values = self._ascending
+        return values[-1 - self._outliers] if len(values) > self._outliers else 0.0
 
     @property
     def mean(self) -> float:

@@ -71,7 +71,7 @@ class Log:
 
     def holds(self, index: int) -> bool:
         """Whether the entry at `index` is in memory, including the base entry."""
-        return self.base_index <= index <= self.last_index
+        return self._entries[0].index <= index <= self._entries[-1].index
 
     def at(self, index: int) -> Entry:
         """The entry at `index`. Raises `IndexError` where the log does not hold it."""
@@ -81,7 +81,10 @@ class Log:
 
     def matches(self, index: int, epoch: int, chain: bytes) -> bool:
         """Whether the entry at `index` has this epoch and hash, so all earlier ones match too."""
-        return self.holds(index) and self.at(index).epoch == epoch and self.at(index).hash == chain
+        if not self.holds(index):
+            return False
+        entry = self.at(index)
+        return entry.epoch == epoch and entry.hash == chain
 
     def matching_prefix_length(self, entries: Sequence[Entry]) -> int:
         """The number of leading `entries` that the log already contains."""
