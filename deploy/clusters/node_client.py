@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
+from functools import cache
 from typing import Any, Final
 
 import grpc
@@ -25,6 +26,8 @@ from node.ledger.tables import Table
 
 WRITER: Final = "writer"
 """The role of every node of the PostgreSQL engine."""
+
+_SCALARS: Final = frozenset({str, int, float, bool})
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,13 +58,21 @@ def node_status(reply: control_pb2.NodeStatus) -> NodeStatus:
     return NodeStatus(**_field_values(NodeStatus, reply))
 
 
-def _field_values(kind: type[Any], reply: Any) -> dict[str, Any]:
+def _field_values(kind: type, reply: Any) -> dict[str, Any]:
     """Returns a protobuf message's values as keyword arguments for the dataclass `kind`.
 
     Bytes become hex strings, and lists become tuples.
     """
-    names = (each.name for each in fields(kind) if each.name != "clock_skew_ms")
-    return {name: _from_protobuf_value(getattr(reply, name)) for name in names}
+    values = {name: getattr(reply, name) for name in _sent_fields(kind)}
+    for name, value in values.items():
+        if type(value) not in _SCALARS:
+            values[name] = _from_protobuf_value(value)
+    return values
+
+
+@cache
+def _sent_fields(kind: type) -> tuple[str, ...]:
+    return tuple(each.name for each in fields(kind) if each.name != "clock_skew_ms")
 
 
 def _from_protobuf_value(value: Any) -> Any:

@@ -193,8 +193,12 @@ class SimulatedCluster(Cluster):
         loop, process = self.world.nodes[node].loop, self.world.nodes[node].running
         if loop is not None and process is not None and not loop.paused:
             loop.enter(lambda: found.append(node_status(process.engine.status())))
+        if not found:
+            return None
         skew_ms = round(self.world.nodes[node].clock_error_ms)
-        return replace(found[0], clock_skew_ms=skew_ms) if found else None
+        if found[0].clock_skew_ms == skew_ms:
+            return found[0]
+        return replace(found[0], clock_skew_ms=skew_ms)
 
     def view(self) -> ClusterStatus:
         """Return the cluster's status, as reported by the nodes and stored in etcd."""
