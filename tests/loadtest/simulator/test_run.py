@@ -37,12 +37,6 @@ def test_no_simulation_starts_after_the_time_limit(monkeypatch: pytest.MonkeyPat
     assert len(list(run.run_many(itertools.count(1), jobs=1, minutes=1))) == 5
 
 
-@pytest.mark.soak
-def test_parallel_and_serial_runs_produce_the_same_traces() -> None:
-    one, two = (list(run.run_many(range(9), jobs=jobs)) for jobs in (1, 2))
-    assert [original.trace for original in one] == [original.trace for original in two]
-
-
 def test_simulator_exception_is_reported_as_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     """A crash of the simulator itself is reported as a failed run that names the exception."""
 

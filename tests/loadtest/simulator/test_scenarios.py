@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
+from functools import cache
 from itertools import pairwise
 
 import pytest
@@ -38,6 +39,13 @@ from node.settings import Limits
 SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
 
 
+@cache
+def run_in_this_process(seed: int) -> RunResult:
+    """Simulate `seed` once for all tests that patch nothing."""
+    (result,) = run.run_many([seed], jobs=1)
+    return result
+
+
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "seed",
@@ -48,12 +56,18 @@ SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
 )
 def test_simulation_of_each_fault_profile_recovers_without_violation(seed: int) -> None:
     """Simulations with random faults recover, approve payments and pass every consistency check."""
-    outcome = run_plan(generate_plan(seed))
+    outcome = run_in_this_process(seed)
     assert outcome.violation is None
     assert not outcome.excused
     assert {str(finding.verdict) for finding in outcome.findings} == {"pass"}
     assert all(finding.looked_at for finding in outcome.findings)
     assert outcome.counts["ok"] > 0
+
+
+@pytest.mark.soak
+def test_parallel_and_serial_runs_produce_the_same_traces() -> None:
+    serial = [run_in_this_process(seed).trace for seed in range(9)]
+    assert [result.trace for result in run.run_many(range(9), jobs=2)] == serial
 
 
 @pytest.mark.soak(ci=True)
