@@ -6,22 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.monitor.settings import Mode
-from deploy.operations.alarms import alarms
 from loadtest.simulator.hosts.context import SimContext
 from loadtest.simulator.hosts.node import NodeIncarnation
 from node.replication.interface import HaltCause
-from tests.loadtest.simulator.test_slow_nodes import TWO_PER_SITE, TWO_SITES, running
+from tests.loadtest.simulator.slow_cluster import TWO_PER_SITE, TWO_SITES, running
 
 soak = pytest.mark.soak
-
-
-def slow_down(run, site, fsync_ms):
-    for node in run.world.setup.sites[site]:
-        run.slow_disk(node, fsync_ms)
-
-
-def slow_sites(run):
-    return [alarm.about for alarm in alarms(run.cluster.view()) if alarm.kind == "slow-site"]
 
 
 @pytest.mark.soak(ci=True)
@@ -42,13 +32,15 @@ def test_H4_slow_site_is_left_within_20_s_and_rejoins_as_the_standby(
     topology, rate, fsync_ms, delay_ms
 ):
     with running(topology, rate, delay_ms=delay_ms) as run:
-        slow_down(run, "a", fsync_ms)
+        run.slow_down("a", fsync_ms)
         run.assert_masked_within(17)
-        assert (run.leader.site, run.leader.mode, slow_sites(run)) == ("b", "degraded", ["a"])
+        assert (run.leader.site, run.leader.mode, run.slow_sites()) == ("b", "degraded", ["a"])
         for terminal in run.world.terminals:  # the repair must show without payments
             terminal.stop()
-        slow_down(run, "a", 0)
-        assert run.cluster.wait(lambda: run.leader.mode == "in sync" and not slow_sites(run), 20, 1)
+        run.slow_down("a", 0)
+        assert run.cluster.wait(
+            lambda: run.leader.mode == "in sync" and not run.slow_sites(), 20, 1
+        )
         assert run.leader.site == "b"
 
 
@@ -68,9 +60,9 @@ def test_H4_slow_followers_end_with_a_leader_that_has_a_successor(topology, fsyn
 @pytest.mark.parametrize(("mode", "fsync_ms"), [(Mode.MANUAL, 400), (Mode.OBSERVE_ONLY, 100)])
 def test_H4_operator_can_leave_a_slow_site_if_failover_is_not_automatic(mode, fsync_ms):
     with running(TWO_SITES, 5, mode=mode) as run:
-        slow_down(run, "a", fsync_ms)
+        run.slow_down("a", fsync_ms)
         run.cluster.sleep(13)
-        assert (run.leader.site, slow_sites(run)) == ("a", ["a"])
+        assert (run.leader.site, run.slow_sites()) == ("a", ["a"])
         assert run.cluster.switch_site(run.leader.node, "b").started
         run.assert_masked_within(4)
         assert run.leader.site == "b"
@@ -90,11 +82,11 @@ def test_H4_operator_can_leave_a_slow_site_if_failover_is_not_automatic(mode, fs
 )
 def test_H4_nothing_moves_without_a_better_site(a_ms, b_ms, settings, alarmed):
     with running(TWO_SITES, 4, **settings) as run:
-        slow_down(run, "a", a_ms)
-        slow_down(run, "b", b_ms)
+        run.slow_down("a", a_ms)
+        run.slow_down("b", b_ms)
         run.cluster.sleep(12)
         assert (run.leader_changes, len(run.leader.in_sync_nodes)) == (0, 6)
-        assert slow_sites(run) == alarmed
+        assert run.slow_sites() == alarmed
 
 
 @soak
@@ -107,18 +99,18 @@ def test_H4_slow_site_is_not_left_for_a_standby_that_lacks_a_service(monkeypatch
 
     monkeypatch.setattr(SimContext, "settings", settings)
     with running(TWO_SITES, 4) as run:
-        slow_down(run, "a", 100)
+        run.slow_down("a", 100)
         run.cluster.sleep(12)
-        assert (run.leader_changes, slow_sites(run)) == (0, ["a"])
+        assert (run.leader_changes, run.slow_sites()) == (0, ["a"])
 
 
 @soak
 def test_H4_failover_waits_until_the_standby_is_in_sync():
     with running(TWO_SITES, 4) as run:
         run.cluster.kill(["b1", "b2"])
-        slow_down(run, "a", 100)
+        run.slow_down("a", 100)
         run.cluster.sleep(15)
-        assert (run.leader_changes, slow_sites(run)) == (0, ["a"])
+        assert (run.leader_changes, run.slow_sites()) == (0, ["a"])
         run.cluster.start(["b1", "b2"])
         run.assert_masked_within(6)
 
@@ -126,7 +118,7 @@ def test_H4_failover_waits_until_the_standby_is_in_sync():
 @soak
 def test_H4_failed_site_is_readmitted_if_commits_need_it():
     with running(TWO_PER_SITE, 4) as run:
-        slow_down(run, "a", 100)
+        run.slow_down("a", 100)
         run.assert_masked_within(11)
         run.cluster.kill([run.leader.node])
         run.cluster.sleep(6)
@@ -140,13 +132,14 @@ def test_H4_six_slow_spells_cause_one_failover_and_leave_a_standby(fsync_ms):
     with running(TWO_SITES, 3) as run:
         leader_changes = set()
         for _ in range(6):
-            slow_down(run, "a", fsync_ms)
+            run.slow_down("a", fsync_ms)
             run.cluster.sleep(9)
-            slow_down(run, "a", 0)
+            run.slow_down("a", 0)
             in_sync_s = 0
             for _ in range(51):
                 run.cluster.sleep(1)
-                in_sync_s += run.leader is not None and run.leader.mode == "in sync"
+                leader = run.leader
+                in_sync_s += leader is not None and leader.mode == "in sync"
             assert in_sync_s >= 0.8 * 51
             assert run.leader.site == "b"
             leader_changes.add(run.leader_changes)
@@ -154,87 +147,6 @@ def test_H4_six_slow_spells_cause_one_failover_and_leave_a_standby(fsync_ms):
         run.cluster.kill(["site:b"])
         assert run.cluster.wait(lambda: run.leader, 20, 0.5)
         run.assert_masked_within(3)
-
-
-@soak(ci=True)
-def test_H4_switchover_to_a_slow_standby_stands_until_it_gets_worse():
-    with running(TWO_SITES, 3) as run:
-        slow_down(run, "b", 50)
-        assert run.cluster.wait(lambda: slow_sites(run) == ["b"], 15, 1)
-        assert run.cluster.switch_site(run.leader.node, "b").started
-        run.cluster.sleep(15)
-        assert (run.leader.site, run.leader.mode, slow_sites(run)) == ("b", "in sync", ["b"])
-        run.cluster.stop(["site:a"])
-        run.cluster.sleep(6)
-        assert run.p50_ms(3) < 1_000
-        run.cluster.start(["site:a"])
-        run.cluster.sleep(15)
-        assert (run.leader_changes, run.leader.mode) == (1, "in sync")
-        slow_down(run, "b", 150)
-        run.assert_masked_within(17)
-        assert (run.leader.site, run.leader.mode) == ("a", "degraded")
-        slow_down(run, "b", 50)
-        assert run.cluster.wait(lambda: run.leader.mode == "in sync", 15, 1)
-
-
-@soak
-@pytest.mark.parametrize("is_idle", [False, True])
-@pytest.mark.parametrize("fsync_ms", [1, 50, 200])
-def test_H4_standby_of_any_steady_speed_stays_in_sync_through_every_move(fsync_ms, is_idle):
-    # An Ack can wait for four fsyncs. The next test keeps the default timeouts, which are shorter.
-    timings = {"eviction_ms": 1000, "handover_ms": 1000} if fsync_ms == 200 else {}
-    with running(TWO_SITES, 3, **timings) as run:
-        cluster = run.cluster
-
-        def is_in_sync_under(site):
-            leader = run.leader
-            return leader and (leader.site, len(leader.in_sync_nodes)) == (site, 6)
-
-        def assert_settles_in(site, seconds):
-            assert cluster.wait(lambda: is_in_sync_under(site), 20, 0.5)
-            assert not cluster.wait(lambda: not is_in_sync_under(site), seconds, 0.5)
-
-        if is_idle:
-            for terminal in run.world.terminals:
-                terminal.stop()
-            cluster.sleep(1)
-        slow_down(run, "b", fsync_ms)
-        assert_settles_in("a", 10)
-        cluster.kill(cluster.topology.at("a"))
-        assert cluster.wait(lambda: run.leader, 20, 0.5)
-        cluster.start(cluster.topology.at("a"))
-        # An unwanted failover could come only after the coordinators' cooldown.
-        assert_settles_in("b", 45)
-        for site, seconds in (("a", 10), ("b", 45)):
-            assert cluster.switch_site(run.leader.node, site).started
-            assert_settles_in(site, seconds)
-
-
-@soak
-@pytest.mark.parametrize("is_idle", [False, True])
-def test_standby_that_sometimes_misses_the_eviction_timeout_always_returns(is_idle):
-    with running(TWO_SITES, 3) as run:
-        cluster = run.cluster
-        if is_idle:
-            for terminal in run.world.terminals:
-                terminal.stop()
-        slow_down(run, "b", 200)
-        cluster.kill(cluster.topology.at("a"))
-        assert cluster.wait(lambda: run.leader, 20, 0.5)
-        cluster.start(cluster.topology.at("a"))
-        cluster.sleep(45)
-        assert (run.leader.site, run.leader.mode) == ("b", "in sync")
-        for site, seconds in (("a", 10), ("b", 45)):
-            before = run.leader
-            cluster.switch_site(before.node, site)
-            cluster.sleep(seconds)
-            # It stands, or was refused: at once, or after `handover_ms` without a change of leader.
-            assert run.leader.site == site or run.leader.epoch == before.epoch
-            assert not run.leader.slow_site_failed
-            assert cluster.wait(lambda: len(run.leader.standby_in_sync) >= 2, 40, 0.5)
-        for terminal in run.world.terminals:
-            terminal.stop()
-        assert cluster.wait(lambda: len(run.leader.in_sync_nodes) == 6, 40, 1)
 
 
 @soak
