@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from types import CodeType, FrameType
 from typing import Any, Final
 
@@ -24,7 +24,7 @@ _OWN_PACKAGES: Final = ("kessai_client.", "loadtest.client.")
 class _Timestamp:
     """A true time. `omitted` has the waits before it and before its task's other readings."""
 
-    omitted: dict[float, float]
+    omitted: Mapping[float, float] = {}  # `statistics` builds its results in its input's type
 
     def __sub__(self: Any, other: Any) -> Any:
         if isinstance(other, int | float) and other in self.omitted:

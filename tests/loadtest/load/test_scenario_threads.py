@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import statistics
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -189,6 +190,7 @@ def test_timestamps_are_true_and_their_difference_omits_the_wait(monkeypatch, na
     end = read()
     assert end == json.loads(json.dumps(end)) == pickle.loads(pickle.dumps(end)) == 110 * second
     assert end - 60 * second == 50 * second
+    assert statistics.mean([start, end]) - start == 5 * second
     assert [middle - start, end - middle, end - start] == [second, 2 * second, 3 * second]
 
 
