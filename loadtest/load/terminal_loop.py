@@ -130,6 +130,7 @@ class TerminalLoop:
         self._timer: asyncio.Handle | None = None
         self._begin_ms: float | None = None
         self._stop_ms = math.inf
+        self._taken_until_ms = -math.inf
         self._is_finishing = False
         self._is_abandoned = False
         self._dates_closed = 0
@@ -199,7 +200,9 @@ class TerminalLoop:
                 threading.Thread(target=send_batch, args=arguments, daemon=True).start()
                 return
             case ChangeRate(times):
-                elapsed_ms = 0.0 if self._begin_ms is None else monotonic_ms() - self._begin_ms
+                # Requests that are already built keep their times.
+                from_ms = max(monotonic_ms(), self._taken_until_ms)
+                elapsed_ms = 0.0 if self._begin_ms is None else from_ms - self._begin_ms
                 self._clock.change(elapsed_ms, times)
                 self._reschedule()
             case RollOver():
@@ -417,6 +420,7 @@ class TerminalLoop:
         for index in queued:
             heapq.heappush(self._idle, (self._terminals[index].slot_ms, index))
         if turns:
+            self._taken_until_ms = max(self._taken_until_ms, turns[-1].due_ms)
             self._reschedule()
         return turns
 

@@ -13,7 +13,7 @@ from loadtest.client.history import Intent, Result, ResultRecord, gathered
 from loadtest.load import terminal_loop
 from loadtest.load.own_system import direct, terminals
 from loadtest.load.own_system.file import load_system
-from loadtest.load.plan import NO_NODES, LoadPlan, Stop, SystemPlan
+from loadtest.load.plan import NO_NODES, ChangeRate, LoadPlan, Stop, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
 from tests.loadtest.own_system.shop import TAG
 
@@ -126,6 +126,22 @@ async def test_stop_withdraws_the_requests_that_are_not_due_yet(run, taken, monk
     history = await run("", rate=0.01, duration_s=1000)
     assert len(taken) >= 7
     assert len(history.intents) == 1
+
+
+async def test_rate_changes_after_the_requests_that_are_already_built(run, taken, monkeypatch):
+    take, gaps_ms = TerminalLoop._take_upcoming, []
+
+    def take_and_slow_down(loop, until_ms, count):
+        turns = take(loop, until_ms, 3)
+        if turns and not gaps_ms:
+            loop.apply(ChangeRate(0.5))
+            gaps_ms.append(loop._next_due_ms() - turns[-1].due_ms)
+            asyncio.get_running_loop().call_soon(loop.apply, Stop())
+        return turns
+
+    monkeypatch.setattr(TerminalLoop, "_take_upcoming", take_and_slow_down)
+    await run("", rate=0.01, duration_s=1000)
+    assert gaps_ms == [pytest.approx(200_000)]
 
 
 async def test_request_that_is_built_but_never_sent_is_counted(run, taken, monkeypatch):
