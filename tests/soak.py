@@ -24,7 +24,8 @@ from tests.soak_shards import CI_SHARD, SHARDS
 
 PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest")
-_TWO_WORKERS: Final = ("-n", "2", "--dist", "loadfile")
+# Many soak tests mostly wait for a drill or a server, so it takes five workers to fill two cores.
+_WORKERS: Final = ("-n", "5", "--dist", "loadfile", "--no-loadscope-reorder")
 _PASSED: Final = re.compile(r"(\d+) passed")
 _NOT_PASSED: Final = re.compile(r"^(?:FAILED|ERROR) \S+\.py\b.*", re.MULTILINE)
 _PROGRESS: Final = ("-p", "tests.soak_progress", "-o", "console_output_style=classic")
@@ -52,7 +53,7 @@ def property_tests(first: int) -> Iterator[Job]:
     """Yield stateful property test jobs, each with a new seed."""
     for seed in itertools.count(first):
         tests = ("tests/node/replication/test_stateful.py", f"--hypothesis-seed={seed}")
-        yield Job("property tests", ("env", "KESSAI_WALK=100", *_PYTEST, *_TWO_WORKERS, *tests))
+        yield Job("property tests", ("env", "KESSAI_WALK=100", *_PYTEST, "-n", "2", *tests))
 
 
 def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
@@ -67,7 +68,7 @@ def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
 
 def long_tests(seed: int, *selection: str, is_parallel: bool = False) -> Job:
     """Return a job that runs the `soak` tests which the pytest arguments in `selection` choose."""
-    workers = _TWO_WORKERS if is_parallel else ("-n", "0")
+    workers = _WORKERS if is_parallel else ("-n", "0")
     options = ("-m", "soak", "--continue-on-collection-errors", f"--hypothesis-seed={seed}")
     return Job("long tests", (*_PYTEST, *_PROGRESS, *workers, *options, *selection))
 

@@ -91,6 +91,12 @@ _IN_ORDER: Final = (
 SHARDS: Final = dict(enumerate(_IN_ORDER, 1))
 
 
+_SLOW_FILES: Final = re.compile(
+    r"tests/(loadtest/(examples|gate|load|own_system|simulator)/|test_docs_website)"
+)
+"""These start first, so that a parallel run does not end with one worker on a long file."""
+
+
 def shard_of(test_id: str) -> int:
     """Return the number of the first shard that matches a test. The last matches every test."""
     return next(
@@ -113,3 +119,4 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     items[:] = [each for each in items if _shard_of_item(each) == config.getoption("shard")]
+    items.sort(key=lambda each: not _SLOW_FILES.match(each.nodeid))

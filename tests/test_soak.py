@@ -68,8 +68,8 @@ def test_every_pattern_of_a_shard_matches_a_file():
 @pytest.mark.parametrize(
     ("test", "workers"),
     [
-        ("node/test_new.py::test", "2"),
-        ("deploy/operations/test_fault_alarms.py::test[simulated-kill]", "2"),
+        ("node/test_new.py::test", "5"),
+        ("deploy/operations/test_fault_alarms.py::test[simulated-kill]", "5"),
         ("deploy/operations/test_fault_alarms.py::test[real-kill]", "0"),
         ("new/test_new.py::test", "0"),
     ],
