@@ -16,11 +16,10 @@ import math
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import Final, NamedTuple
-
-import msgspec
+from typing import Final, TypeGuard
 
 from deploy.inputs.values import InputError
 from kessai_client.records import Exchange
@@ -46,7 +45,8 @@ _REFILL_MS: Final = 2.0
 _NO_TICK: Final = Tick(0.0)
 
 
-class Turn(msgspec.Struct):
+@dataclass(slots=True, eq=False)
+class Turn:
     """A scheduled request. Its terminal, the one at `index`, could send it from `ready_ms`."""
 
     index: int
@@ -61,8 +61,11 @@ class Turn(msgspec.Struct):
     is_awaited: bool = False
     """Set once its terminal's next request is due."""
 
+    prepared: tuple[_Flight, Call] | None = None
 
-class Owner(NamedTuple):
+
+@dataclass(frozen=True, slots=True)
+class Owner:
     """What the terminals' loop does for `DirectCalls`."""
 
     write: Callable[[Line], None]
@@ -74,19 +77,25 @@ class Owner(NamedTuple):
     take_upcoming: Callable[[float, int], list[Turn]]
 
 
-class _Flight(msgspec.Struct, eq=False):
+@dataclass(slots=True, eq=False)
+class _Flight:
     """An attempt that is not recorded yet. `blocked_s` and `busy_ms` are totals at its start."""
 
     turn: Turn
     action: Ordinary
-    intent: Intent
-    lease: Lease
-    blocked_s: float
-    busy_ms: float
+    due_ms: float
+    intent: Intent = field(init=False)
+    lease: Lease = field(init=False)
+    blocked_s: float = 0.0
+    busy_ms: float = 0.0
     heard_ms: float = 0.0
 
     tick: Tick = _NO_TICK
     """The lag when the reply came. A later one has not delayed it, and must not excuse it."""
+
+
+def _is_approval(result: CallResult | InputError) -> TypeGuard[CallResult]:
+    return type(result) is CallResult and result.outcome is APPROVED.outcome
 
 
 class DirectCalls:
@@ -122,33 +131,34 @@ class DirectCalls:
 
         Raises `OSError`.
         """
-        action = turn.action
-        if type(action) is not Ordinary:
-            return False
-        if len(self._approved) + len(self._ended) >= _BATCH and not self._ready:
-            self.record()
+        prepared, turn.prepared = turn.prepared, None  # which would be a cycle
+        if prepared is None:
+            if len(self._approved) + len(self._ended) >= _BATCH and not self._ready:
+                self.record()
+            if (prepared := self._prepare(turn)) is None:
+                return False
+        flight, call = prepared
+        action = flight.action
         if (lease := self._pool.take_idle(action.payment.terminal)) is None:
             self._collect()
             if (lease := self._pool.take_idle(action.payment.terminal)) is None:
                 return False
-        # To microseconds. `round` takes many times as long.
         turn.sent_ms = sent_ms = (time.monotonic() * 1e6 + 0.5) // 1 / 1e3
-        due_ms = (turn.due_ms * 1e3 + 0.5) // 1 / 1e3
-        intent = Intent(turn.call_id, action.key, due_ms, sent_ms, action.request, action.again)
+        intent = Intent(
+            turn.call_id, action.key, flight.due_ms, sent_ms, action.request, action.again
+        )
         try:
             self._owner.write(intent)
         except OSError:
             self._pool.release(lease)
             raise
-        flight = _Flight(
-            turn, action, intent, lease, self._blocking.total_s, self._owner.meter.tick.busy_ms
-        )
+        flight.intent, flight.lease = intent, lease
+        flight.blocked_s, flight.busy_ms = self._blocking.total_s, self._owner.meter.tick.busy_ms
         self._open[flight] = None
         if not self._is_sweeping:
             self._is_sweeping, self._loop = True, asyncio.get_running_loop()
             self._loop.call_later(min(_SWEEP_MS / 1e3, self._file.timeout_s), self._sweep)
-        on_result = partial(self._on_result, flight)
-        self._ready.append((lease, Call(action.method, action.payment, on_result)))
+        self._ready.append((lease, call))
         return True
 
     def start(self) -> None:
@@ -191,6 +201,13 @@ class DirectCalls:
             self._pool.discard(flight.lease)
         return [flight.turn for flight in flights]
 
+    def _prepare(self, turn: Turn) -> tuple[_Flight, Call] | None:
+        if type(action := turn.action) is not Ordinary:
+            return None
+        # To microseconds. `round` takes many times as long.
+        flight = _Flight(turn, action, (turn.due_ms * 1e3 + 0.5) // 1 / 1e3)
+        return flight, Call(action.method, action.payment, partial(self._on_result, flight))
+
     def _send_upcoming(self) -> None:
         """Send the upcoming requests that are due, and set the timer for the next."""
         upcoming, now_ms = self.upcoming, time.monotonic() * 1e3
@@ -212,7 +229,7 @@ class DirectCalls:
         flight.tick = self._owner.meter.tick
         self._ended.append((flight, result, self._blocking.total_s - flight.blocked_s))
         is_needed = self._pool.waiters or flight.turn.is_awaited
-        is_approved = type(result) is CallResult and result.outcome is APPROVED.outcome
+        is_approved = result is APPROVED or _is_approval(result)
         if (is_needed or not is_approved) and not self._is_waking:
             self._is_waking = True
             call_on_loop(self._loop, self.record)
@@ -225,7 +242,7 @@ class DirectCalls:
                 continue
             del self._open[flight]
             self._pool.finish(flight.lease, result)
-            if type(result) is CallResult and result.outcome is APPROVED.outcome:
+            if result is APPROVED or _is_approval(result):
                 self._approved.append((flight, result, blocked_s))
             else:
                 self.handed_over[flight.turn.call_id] = result, flight.blocked_s
@@ -243,6 +260,8 @@ class DirectCalls:
             self._ended.append((flight, NO_REPLY, 0.0))  # behind its reply, if that has come
         self.record()
         if turns := self._owner.take_upcoming(now_ms + _SWEEP_MS, _BATCH - len(self.upcoming)):
+            for turn in turns:
+                turn.prepared = self._prepare(turn)
             self.upcoming += turns
             self.upcoming.sort(key=attrgetter("due_ms"), reverse=True)
             left_ms = turns[-1].due_ms - time.monotonic() * 1e3
