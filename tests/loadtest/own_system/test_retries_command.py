@@ -50,7 +50,7 @@ def test_sound_system_passes_without_a_confirmation(shop, twin):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("column", "status"), [("id", 1), ("id UNIQUE ON CONFLICT IGNORE", 0)])
+@pytest.mark.parametrize(("column", "status"), [("id", 1), ("id UNIQUE", 0)])
 def test_system_in_the_readme_charges_twice_unless_its_ids_are_unique(shop, column, status):
     (source,) = re.findall(r"(?s)```python\n(.*?)```", (PROJECT / "README.md").read_text())
     shop.path.write_text(source.replace("(id, amount)", f"({column}, amount)"))
