@@ -228,10 +228,8 @@ def summarise(replica: Replica) -> ReplicaSummary:
             sent = role.move.requested_at is not None
             switch = ProtocolPoint.SWITCH_SENT if sent else ProtocolPoint.SWITCH_DRAINING
             move = switch if role.move.site else ProtocolPoint.DRAINING
-    last = state.log.last_index
-    return ReplicaSummary(
-        role.role, epoch, phase, change, move, state.promised, state.commit, state.applied, last
-    )
+    ends = state.promised, state.commit, state.applied, state.log.last_index
+    return ReplicaSummary(role.role, epoch, phase, change, move, *ends)
 
 
 _POINT_BY_EVENT: Final = {

@@ -95,7 +95,7 @@ class SystemTraffic(TrafficGenerator):
         self._actions: Iterator[Action] = iter(())
         self._repeat: Request | None = None
         # Apart from the amounts' generator, so that a seed gives the same sales in every release.
-        self._choices = random.Random(f"choices/{seed}/{number}")
+        self._mix_random = random.Random(f"choices/{seed}/{number}")
 
     # An `Ordinary` has every field of an `Action`, and is cheaper to build than a subclass.
     def next(self) -> Action | Ordinary:  # type: ignore[override]
@@ -160,7 +160,7 @@ class SystemTraffic(TrafficGenerator):
         repeat, self._repeat = self._repeat, None
         if repeat and self._is_approved(repeat):  # a declined one might rightly be charged now
             return Action(repeat, again=True) if repeat.memo else self._to_ordinary(repeat, True)
-        place = bisect.bisect(self._cumulative, self._choices.random() * self._cumulative[-1])
+        place = bisect.bisect(self._cumulative, self._mix_random.random() * self._cumulative[-1])
         self._share = self._mix[place]
         kind = self._kinds[place]
         if kind in FOLLOWS:
@@ -171,9 +171,9 @@ class SystemTraffic(TrafficGenerator):
                 follow_up = self.follow(original, kind, original.amount_minor)
                 return self._to_ordinary(replace(follow_up, target=reference))
             kind = FOLLOWS[kind]
-        overlaps = self._choices.random() < self._plan.overlapped_share
+        overlaps = self._mix_random.random() < self._plan.overlapped_share
         request = self._create(kind, Situation.OVERLAPPING_REPEAT.memo if overlaps else "")
-        if self._choices.random() < self._plan.repeated_share:
+        if self._mix_random.random() < self._plan.repeated_share:
             self._repeat = request
         return Action(request) if overlaps else self._to_ordinary(request)
 
