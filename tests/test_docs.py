@@ -105,7 +105,7 @@ def test_relative_links_and_anchors_resolve(page: Path) -> None:
 
 HISTORY_PAGES = (ROOT / "CHANGELOG.md", DOCS / "upgrading.md", *DOCS.glob("upgrading/*.md"))
 # An abbreviated commit hash has a letter and a digit; a version is not part of an address.
-COMMIT = re.compile(r"(?<![\w./-])(?=\d*[a-f])(?=[a-f]*\d)(?:[\da-f]{7}|[\da-f]{40})\b")
+COMMIT = re.compile(r"(?<![\w./-])(?=\d*[a-f])(?=[a-f]*\d)[\da-f]{7,40}\b")
 # An option's value and a link are not history, nor is the release on which a figure was measured.
 VERSION = re.compile(
     r"(?<![\w.])(?<!--client )(?<!, Kessai )(?<!from-)(?<!before-)0\.\d+\.\d+(?!\.?\d)"
