@@ -56,7 +56,7 @@ def test_system_in_the_readme_charges_twice_unless_its_ids_are_unique(shop, colu
     shop.path.write_text(source.replace("(id, amount)", f"({column}, amount)"))
     done = retries(shop)
     assert done.returncode == status, done.stdout + done.stderr
-    assert ("wrong a retry overlaps its first request" in done.stderr) == bool(status)
+    assert ("wrong a retry overlaps its first request" in done.stdout) == bool(status)
 
 
 @pytest.mark.soak
