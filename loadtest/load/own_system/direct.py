@@ -229,7 +229,7 @@ class DirectCalls:
         flight.tick = self._owner.meter.tick
         self._ended.append((flight, result, self._blocking.total_s - flight.blocked_s))
         is_needed = self._pool.waiters or flight.turn.is_awaited
-        is_approved = result is APPROVED or _is_approval(result)
+        is_approved = _is_approval(result)
         if (is_needed or not is_approved) and not self._is_waking:
             self._is_waking = True
             call_on_loop(self._loop, self.record)
@@ -242,7 +242,7 @@ class DirectCalls:
                 continue
             del self._open[flight]
             self._pool.finish(flight.lease, result)
-            if result is APPROVED or _is_approval(result):
+            if _is_approval(result):
                 self._approved.append((flight, result, blocked_s))
             else:
                 self.handed_over[flight.turn.call_id] = result, flight.blocked_s

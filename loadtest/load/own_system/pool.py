@@ -27,7 +27,6 @@ from loadtest.client.system import Outcome, Payment
 from loadtest.evidence.charges import SystemFile
 from loadtest.load.own_system.calls import (
     ADVICE,
-    APPROVED,
     NO_REPLY,
     Call,
     CallResult,
@@ -254,9 +253,7 @@ class ConnectionPool:
 
     def finish(self, lease: Lease, result: CallResult | InputError, hangs_up: bool = False) -> None:
         """Keep a call's connection, unless the outcome is unknown or its terminal `hangs_up`."""
-        if result is not APPROVED and (
-            isinstance(result, InputError) or result.outcome is Outcome.UNKNOWN
-        ):
+        if isinstance(result, InputError) or result.outcome is Outcome.UNKNOWN:
             self._failures += 1
             self.discard(lease, is_hanging=result is NO_REPLY)
             return
