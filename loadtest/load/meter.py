@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import resource
 import time
 from collections.abc import Callable
 from typing import Final
-
-import msgspec
 
 from kessai_client.transport import monotonic_ms
 from loadtest.client.history import GeneratorSample, Line, Result, ResultRecord, Stall
@@ -18,46 +15,17 @@ from loadtest.evidence.metrics import quantile
 from loadtest.evidence.outcomes import is_served, is_undecided
 from loadtest.evidence.situations import is_abandoned
 from loadtest.load.plan import Progress
-from node.loop_lag import TICK_S, LoopLag
-
-_STALL_MS: Final = 50.0
-_TICK_MS: Final = 1000 * TICK_S
+from node.loop_lag import LoopLag, Tick
 
 _MAX_CLIENT_TURNS: Final = 50
 """httpx needs dozens for one call. A longer wait is the system's, however busy the loop is."""
 
 
-class Tick(msgspec.Struct, frozen=True):
-    """The event loop's lag up to one measurement. Any thread may keep it, to read it later."""
-
-    at_ms: float
-    lag_ms: float = 0.0
-
-    higher: Tick | None = None
-    """The latest earlier one with a longer lag."""
-
-    busy_ms: float = 0.0
-    """The sum of the intervals so far in which the loop never slept."""
-
-    def held_ms(self, busy_before_ms: float, lag_ms: float, blocked_s: float) -> float:
-        """Return how long an asynchronous call was blocked, or waited beyond its lag for turns."""
-        busy_ms = self.busy_ms - busy_before_ms
-        if busy_ms <= LOOP_TURNS * lag_ms:
-            return 1e3 * blocked_s
-        return max(1e3 * blocked_s, min(busy_ms, _MAX_CLIENT_TURNS * lag_ms))
-
-    def peak_ms(self, from_ms: float, to_ms: float) -> float:
-        """Return the longest lag in a period, at whose end this was the latest measurement."""
-        tick: Tick | None = self
-        peak_ms = 0.0
-        while tick and tick.at_ms >= from_ms - _TICK_MS:
-            peak_ms = tick.lag_ms
-            tick = tick.higher
-        return max(peak_ms, to_ms - self.at_ms - _TICK_MS)
-
-
-def _count_sleeps() -> int:
-    return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+def time_held_ms(busy_ms: float, lag_ms: float, blocked_s: float) -> float:
+    """Return how long an asynchronous call was blocked, or waited beyond its lag for turns."""
+    if busy_ms <= LOOP_TURNS * lag_ms:
+        return 1e3 * blocked_s
+    return max(1e3 * blocked_s, min(busy_ms, _MAX_CLIENT_TURNS * lag_ms))
 
 
 class Meter:
@@ -66,10 +34,7 @@ class Meter:
     def __init__(self, worker: int, write: Callable[[Line], None]) -> None:
         self._worker = worker
         self._write = write
-        self.lag = LoopLag(self._on_tick)
-        self.tick = Tick(monotonic_ms())
-        self.measures_saturation = False  # it costs a system call in each tick
-        self._sleeps = _count_sleeps()
+        self.lag = LoopLag(self._on_stall)
         self._is_running = False
         self._begin_ms = self._taken_ms = monotonic_ms()
         self._cpu_s = 0.0
@@ -87,26 +52,15 @@ class Meter:
         self._is_running = True
         self._begin_ms = self._taken_ms = monotonic_ms()
         self._cpu_s = time.process_time()
-        self.tick = Tick(self._begin_ms)
         self.lag.peak_ms(0.0)
 
     def stop(self) -> None:
         """Record no more stalls."""
         self._is_running = False
 
-    def _on_tick(self, lag_ms: float) -> None:
-        """Keep a lag in `tick`, and record a long one as a stall."""
-        higher: Tick | None = self.tick
-        while higher and higher.lag_ms <= lag_ms:
-            higher = higher.higher
-        now_ms = monotonic_ms()
-        busy_ms = 0.0
-        if self.measures_saturation:
-            earlier, self._sleeps = self._sleeps, _count_sleeps()
-            busy_ms = now_ms - self.tick.at_ms if earlier == self._sleeps else 0.0
-        self.tick = Tick(now_ms, lag_ms, higher, self.tick.busy_ms + busy_ms)
-        if lag_ms >= _STALL_MS and self._is_running:
-            self._write(Stall(round(monotonic_ms() - lag_ms, 3), round(lag_ms, 3)))
+    def _on_stall(self, tick: Tick) -> None:
+        if self._is_running:
+            self._write(Stall(round(tick.at_ms - tick.lag_ms, 3), round(tick.lag_ms, 3)))
 
     def count(self, request: Request, last: ResultRecord, ready_ms: float) -> None:
         """Count a response or timeout. Its terminal could have sent the request from `ready_ms`."""

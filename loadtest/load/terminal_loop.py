@@ -33,7 +33,8 @@ from loadtest.evidence.interference import BEHIND_MS
 from loadtest.load.background_calls import RetryTurns
 from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
-from loadtest.load.own_system.direct import Owner, Turn
+from loadtest.load.own_system.direct import Owner
+from loadtest.load.own_system.flights import Turn
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
 from loadtest.load.scenario import Scenario, ScriptedTerminal
 from loadtest.load.scenario_driver import ScenarioDriver
@@ -93,7 +94,7 @@ class TerminalLoop:
         report: Report,
         write_all: Callable[[Sequence[Line]], object] | None = None,
     ) -> None:
-        """`write_all` does `write` for several lines, if that is cheaper."""
+        """Any thread may call `write`. `write_all` does the same for several lines at once."""
         self._plan = plan
         self._write = write
         self._report = report
@@ -231,7 +232,7 @@ class TerminalLoop:
 
     @property
     def _has_direct_calls(self) -> bool:
-        return bool(self._direct and (self._direct.unrecorded or self._direct.upcoming))
+        return bool(self._direct and self._direct.has_requests)
 
     def _fail(self, failure: BaseException) -> None:
         """End the load, as when its history cannot be written."""

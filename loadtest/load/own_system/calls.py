@@ -138,13 +138,19 @@ class Gate:
 
 
 class Call(msgspec.Struct, eq=False):
-    """A call for a connection to make. `on_result` may run on any thread, and after the timeout."""
+    """A call for a connection to make. `on_result` may run on any thread, and after the timeout.
+
+    On a thread, `on_result` may return a call that it has reserved. Unless the thread is given
+    another call first, it makes that one at `due_s`, if `confirm` agrees.
+    """
 
     method: str
     payment: Payment
-    on_result: Callable[[CallResult | InputError], object]
+    on_result: Callable[[CallResult | InputError], Call | None]
     gate: Gate | None = None
     offset_s: float = 0.0
+    due_s: float = 0.0
+    confirm: Callable[[Connection], bool] | None = None
 
 
 class Connection(Protocol):

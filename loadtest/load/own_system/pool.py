@@ -125,8 +125,8 @@ class ConnectionPool:
     already open, so one that opens too late cannot send a payment after its reversal. Methods
     raise `InputError` for a faulty file.
 
-    Whoever uses `take_idle` may keep a connection after its call, until `reclaim` is called or
-    there are `waiters`.
+    Whoever uses `take_idle` may keep a connection after its call, unless there are `waiters`.
+    When none is idle, `reclaim` is called for as long as it reports that it has done something.
     """
 
     def __init__(
@@ -134,7 +134,7 @@ class ConnectionPool:
     ) -> None:
         self.code = code
         self.waiters = 0
-        self.reclaim: Callable[[], None] = lambda: None
+        self.reclaim: Callable[[], bool] = lambda: False
         self._connect: Callable[..., Connection] = ThreadConnection
         self.is_asynchronous = is_asynchronous(code.system)
         if self.is_asynchronous:
@@ -174,7 +174,6 @@ class ConnectionPool:
         """
         self.waiters += 1  # first, so that no call ends unnoticed after `reclaim`
         try:
-            self.reclaim()
             if lease := self.take_idle(terminal, is_spare):
                 return lease
             group = self._shared or self._groups[terminal, is_spare]
@@ -189,6 +188,8 @@ class ConnectionPool:
             group = self._groups[terminal, is_spare] = _Group(terminal, 1, is_spare)
         # The connections take turns, so that none goes stale unless there are too many.
         idle = group.idle
+        while not idle and self.reclaim():
+            pass
         while len(idle) > 1 and idle[0].idle_since_s < time.monotonic() - _MAX_IDLE_S:
             self.discard(idle.popleft())
         return idle.popleft() if idle else None
@@ -251,8 +252,17 @@ class ConnectionPool:
         self.code.check_not_stuck()
         return result
 
-    def finish(self, lease: Lease, result: CallResult | InputError, hangs_up: bool = False) -> None:
-        """Keep a call's connection, unless the outcome is unknown or its terminal `hangs_up`."""
+    def finish(
+        self,
+        lease: Lease,
+        result: CallResult | InputError,
+        hangs_up: bool = False,
+        is_kept: bool = False,
+    ) -> None:
+        """Reuse a call's connection, unless the outcome is unknown or its terminal `hangs_up`.
+
+        One that `is_kept` stays with the caller.
+        """
         if isinstance(result, InputError) or result.outcome is Outcome.UNKNOWN:
             self._failures += 1
             self.discard(lease, is_hanging=result is NO_REPLY)
@@ -260,7 +270,7 @@ class ConnectionPool:
         self._failures = 0
         if hangs_up or lease.group.is_spare:
             self.discard(lease)
-        else:
+        elif not is_kept:
             self.release(lease)
 
     def release(self, lease: Lease) -> None:

@@ -26,6 +26,7 @@ from loadtest.evidence.charges import (
 )
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
 from loadtest.evidence.situations import situation_of
+from loadtest.load.meter import time_held_ms
 from loadtest.load.own_system.attempt import Attempt
 from loadtest.load.own_system.calls import CallResult
 from loadtest.load.own_system.direct import DirectCalls, Owner
@@ -63,7 +64,7 @@ class SystemConnections:
         self._terminals = plan.own_terminals
         own_share = range(plan.worker_index, system.max_connections, self._terminals.step)
         self._pool = open_pool(system.file, len(own_share) or math.inf)
-        self._meter = owner.meter
+        self._lag = owner.meter.lag
         self._system = system
         self._file = system.file
         self._mix = plan.mix or SALES
@@ -129,7 +130,7 @@ class SystemConnections:
         method, payment = METHODS[request.type], to_payment(request, request.key, call.is_repeat)
         attempt = Attempt(self._pool, earlier) if earlier else Attempt(self._pool)
         situation = situation_of(request)
-        before = self._meter.tick
+        before = self._lag.tick
         blocked_before_s = self._pool.code.blocking.total_s
         if handed_over := self.direct.handed_over.pop(call.call_id, None):
             first, blocked_before_s = handed_over
@@ -143,9 +144,10 @@ class SystemConnections:
             result = await attempt.call(method, payment)
         attempt.blocked_s = self._pool.code.blocking.total_s - blocked_before_s
         if result.outcome is Outcome.APPROVED:
-            tick = self._meter.tick
+            tick = self._lag.tick
             lag_ms = tick.peak_ms(before.at_ms, call.now_ms())
-            attempt.blocked_s = tick.held_ms(before.busy_ms, lag_ms, attempt.blocked_s) / 1000
+            busy_ms = tick.busy_ms - before.busy_ms
+            attempt.blocked_s = time_held_ms(busy_ms, lag_ms, attempt.blocked_s) / 1000
         traffic = self._traffic[payment.terminal]
         is_original = request.type in (Type.SALE, Type.AUTHORISE) and not _is_deliberate_repeat(
             call

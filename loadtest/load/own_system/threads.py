@@ -7,8 +7,9 @@ cannot be stopped. After a timeout it is abandoned, and ends when its call retur
 from __future__ import annotations
 
 import asyncio
-import queue
 import threading
+import time
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -34,7 +35,8 @@ class ThreadConnection:
     ) -> None:
         self._code = code
         self._loop = asyncio.get_running_loop()
-        self._calls: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
+        self._calls: deque[Call | None] = deque()
+        self._bell = threading.Lock()  # a queue would raise an exception at each timeout
         self._is_closing = False
         arguments = terminal, on_opened, on_closed
         try:
@@ -44,12 +46,14 @@ class ThreadConnection:
 
     def start(self, call: Call) -> None:
         """Hand a call to the thread."""
-        self._calls.put(call)
+        self._calls.append(call)
+        self._ring()
 
     def close(self) -> None:
         """Have the thread close its instance and end, once it is free."""
         self._is_closing = True
-        self._calls.put(None)
+        self._calls.append(None)
+        self._ring()
 
     def _serve(
         self, terminal: int | None, on_opened: Callable[[str], None], on_closed: Callable[[], None]
@@ -62,19 +66,37 @@ class ThreadConnection:
             call_on_loop(self._loop, on_opened, code.log(problem))
             return
         call_on_loop(self._loop, on_opened, "")
-        while call := self._calls.get():
+        reserved = None
+        while call := self._wait_for_call(reserved):
             if call.gate:
                 call.gate.wait_on_thread(call.offset_s)
                 with call.gate.passing():
                     result = self._send(instance, call)
             else:
                 result = self._send(instance, call)
-            call.on_result(result)
+            reserved = call.on_result(result)
         try:
             instance.close()
         except BaseException as problem:
             code.log(problem)
         call_on_loop(self._loop, on_closed)
+
+    def _ring(self) -> None:
+        if self._bell.locked():
+            self._bell.release()
+
+    def _wait_for_call(self, reserved: Call | None) -> Call | None:
+        """Return the next call, or None once the connection is to close."""
+        while not self._calls:
+            if reserved is None:
+                self._bell.acquire()
+            elif (left_s := reserved.due_s - time.monotonic()) > 0.0:
+                self._bell.acquire(True, left_s)
+            elif reserved.confirm and reserved.confirm(self):
+                return reserved
+            else:
+                reserved = None
+        return self._calls.popleft()
 
     def _send(self, instance: System, call: Call) -> CallResult | InputError:
         if self._is_closing:  # this thread was starved until the timeout

@@ -9,6 +9,7 @@ from loadtest.client.system import Outcome, System
 from loadtest.evidence.delay import MeasuredDelay
 from loadtest.load import meter
 from loadtest.load.own_system.direct import DirectCalls
+from node import loop_lag
 from tests.loadtest.own_system.clients import load_one_payment
 
 
@@ -22,7 +23,7 @@ async def test_turns_of_a_saturated_loop_are_the_generators_time(monkeypatch, is
                 await asyncio.sleep(0)
             return Outcome.APPROVED
 
-    monkeypatch.setattr(meter, "_count_sleeps", lambda: 0)
+    monkeypatch.setattr(loop_lag, "_count_sleeps", lambda: 0)
     if not is_direct:
         monkeypatch.setattr(DirectCalls, "send", lambda *_: False)
     history = await load_one_payment(Client, monkeypatch)
@@ -30,13 +31,14 @@ async def test_turns_of_a_saturated_loop_are_the_generators_time(monkeypatch, is
 
 
 async def test_loop_that_has_slept_was_not_busy():
-    measuring = meter.Meter(0, lambda line: None)
+    measuring = loop_lag.LoopLag()
     measuring.measures_saturation = True
+    measuring.peak_ms(0)
     time.sleep(0.02)  # noqa: ASYNC251
-    measuring._on_tick(1)
+    measuring._measure()
     assert measuring.tick.busy_ms == 0
 
 
 @pytest.mark.parametrize(("busy_ms", "expected_ms"), [(50, 0), (300, 300), (9_000, 500)])
 def test_busy_time_counts_only_for_as_many_turns_as_a_client_can_need(busy_ms, expected_ms):
-    assert meter.Tick(0, busy_ms=100 + busy_ms).held_ms(100, 10, blocked_s=0) == expected_ms
+    assert meter.time_held_ms(busy_ms, 10, blocked_s=0) == expected_ms
