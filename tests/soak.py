@@ -17,6 +17,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -24,8 +25,10 @@ from tests.soak_shards import CI_SHARD, SHARDS
 
 PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest")
-# Many soak tests mostly wait for a drill or a server, so it takes five workers to fill two cores.
-_WORKERS: Final = ("-n", "5", "--dist", "loadfile", "--no-loadscope-reorder")
+# Many soak tests mostly wait for a drill or a server, so there are more workers than cores.
+_WORKERS: Final = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder")
+_SERIAL: Final = ("-n", "0")
+_SIMULATED: Final = "tests/loadtest/simulator"
 _PASSED: Final = re.compile(r"(\d+) passed")
 _NOT_PASSED: Final = re.compile(r"^(?:FAILED|ERROR) \S+\.py\b.*", re.MULTILINE)
 _PROGRESS: Final = ("-p", "tests.soak_progress", "-o", "console_output_style=classic")
@@ -34,11 +37,15 @@ FIXED_SEED: Final = 1
 
 
 class Job(NamedTuple):
-    """A command, with a label for the summary. `runs` is its size if it is not a pytest run."""
+    """A command, with a label for the summary. `runs` is its size if it is not a pytest run.
+
+    The jobs `beside` it run one after another at a low priority, in the time that it leaves idle.
+    """
 
     label: str
     command: tuple[str, ...]
     runs: int = 0
+    beside: tuple[Job, ...] = ()
 
 
 def simulations(first: int, runs: int, *options: str) -> Iterator[Job]:
@@ -66,19 +73,23 @@ def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
     )
 
 
-def long_tests(seed: int, *selection: str, is_parallel: bool = False) -> Job:
+def long_tests(seed: int, *selection: str, workers: tuple[str, ...] = _SERIAL) -> Job:
     """Return a job that runs the `soak` tests which the pytest arguments in `selection` choose."""
-    workers = _WORKERS if is_parallel else ("-n", "0")
     options = ("-m", "soak", "--continue-on-collection-errors", f"--hypothesis-seed={seed}")
     return Job("long tests", (*_PYTEST, *_PROGRESS, *workers, *options, *selection))
 
 
 def shard_jobs(number: int) -> Iterator[Job]:
     """Yield the jobs of one shard, with fixed seeds."""
-    if number == CI_SHARD:
-        yield from map(next, _seeded_jobs(FIXED_SEED))
     selection = ("-p", "tests.soak_shards", f"--shard={number}")
-    yield long_tests(FIXED_SEED, *selection, is_parallel=SHARDS[number].is_parallel)
+    workers = _WORKERS if SHARDS[number].is_parallel else _SERIAL
+    if number != CI_SHARD:
+        yield long_tests(FIXED_SEED, *selection, workers=workers)
+        return
+    # What runs in virtual time can wait for the processor, unlike a test with real servers.
+    simulated = long_tests(FIXED_SEED, *selection, _SIMULATED, workers=("-n2", "--dist=worksteal"))
+    others = long_tests(FIXED_SEED, *selection, f"--ignore={_SIMULATED}", workers=workers)
+    yield others._replace(beside=(*map(next, _seeded_jobs(FIXED_SEED)), simulated))
 
 
 def random_jobs(minutes: float) -> Iterator[Job]:
@@ -97,15 +108,27 @@ def random_jobs(minutes: float) -> Iterator[Job]:
         yield next(kind)
 
 
-def _run(job: Job) -> tuple[int, str]:
-    """Run a job, print its output as it comes, and return its exit status and that output."""
+def _run(job: Job, began: float, *prefix: str) -> tuple[Job, int, str]:
+    """Run a job, print its output as it comes, and return it with its exit status and output."""
+    command = shlex.join(job.command)
+    print(f"{(time.monotonic() - began) / 60:5.1f} min  {command}", flush=True)
     lines = []
-    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen(job.command, cwd=PROJECT, errors="replace", **pipes) as process:
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}
+    with subprocess.Popen([*prefix, *job.command], cwd=PROJECT, **pipes) as process:
         for line in process.stdout:
             print(line, end="", flush=True)
             lines.append(line)
-    return process.returncode, "".join(lines)
+    if process.returncode:
+        print(f"\nFAILED; reproduce with: {command}", flush=True)
+    return job, process.returncode, "".join(lines)
+
+
+def _run_each(jobs: Iterable[Job], began: float) -> Iterator[tuple[Job, int, str]]:
+    """Run each job with those beside it, and yield their results once all of them have ended."""
+    for job in jobs:
+        with ThreadPool(1) as thread:  # after Ctrl-C, an executor would wait for its job
+            beside = [thread.apply_async(_run, (each, began, "nice")) for each in job.beside]
+            yield from [_run(job, began), *(each.get() for each in beside)]
 
 
 def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
@@ -113,13 +136,9 @@ def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
     began = time.monotonic()
     passed: Counter[str] = Counter()
     failures: list[str] = []
-    for job in jobs:
-        command = shlex.join(job.command)
-        print(f"{(time.monotonic() - began) / 60:5.1f} min  {command}", flush=True)
-        status, output = _run(job)
+    for job, status, output in _run_each(jobs, began):
         if status:
-            print(f"\nFAILED; reproduce with: {command}", flush=True)
-            failures.append(f"exit status {status}: {command}")
+            failures.append(f"exit status {status}: {shlex.join(job.command)}")
             failures += _NOT_PASSED.findall(output)
             if stop_at_failure:
                 break

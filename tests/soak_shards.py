@@ -92,7 +92,7 @@ SHARDS: Final = dict(enumerate(_IN_ORDER, 1))
 
 
 _SLOW_FILES: Final = re.compile(
-    r"tests/(loadtest/(examples|gate|load|own_system|simulator)/|test_docs_website)"
+    r"tests/(loadtest/(examples|gate|load|own_system|simulator)/|test_docs_website|node/storage/)"
 )
 """These start first, so that a parallel run does not end with one worker on a long file."""
 

@@ -37,6 +37,20 @@ def test_soak_run_prints_each_failure_with_the_command_to_reproduce_it(stop, fai
     assert capsys.readouterr().out.count("the cause\n\nFAILED; reproduce with: ") == failures
 
 
+@pytest.mark.parametrize(("own", "other"), [(PASSING, FAILING), (FAILING, PASSING)])
+def test_soak_run_fails_if_either_of_two_concurrent_jobs_fails(own, other):
+    assert run_jobs([own._replace(beside=(other, PASSING))], stop_at_failure=False) == 1
+
+
+def test_jobs_beside_another_are_counted(capsys):
+    assert run_jobs([PASSING._replace(beside=(PASSING, PASSING))], stop_at_failure=False) == 0
+    assert "9 passed, 0 failed" in capsys.readouterr().out
+
+
+def with_those_beside(jobs):
+    return [each for first in jobs for each in (first, *first.beside)]
+
+
 def selected_jobs(monkeypatch, *arguments):
     monkeypatch.setattr(soak, "run_jobs", lambda jobs, stop_at_failure: list(jobs))
     monkeypatch.setattr(sys, "argv", ["soak", *arguments])
@@ -68,8 +82,8 @@ def test_every_pattern_of_a_shard_matches_a_file():
 @pytest.mark.parametrize(
     ("test", "workers"),
     [
-        ("node/test_new.py::test", "5"),
-        ("deploy/operations/test_fault_alarms.py::test[simulated-kill]", "5"),
+        ("node/test_new.py::test", "4"),
+        ("deploy/operations/test_fault_alarms.py::test[simulated-kill]", "4"),
         ("deploy/operations/test_fault_alarms.py::test[real-kill]", "0"),
         ("new/test_new.py::test", "0"),
     ],
@@ -105,11 +119,18 @@ def test_each_soak_test_of_a_new_file_is_in_exactly_one_shard(write_tests, tmp_p
         "@pytest.mark.soak\ndef test_plain(): pass\n"
         "def test_quick(): pass\n"
     )
-    for name in ("node/test_a.py", "deploy/hosts/test_b.py", "new/test_c.py"):
+    for name in (
+        "node/test_a.py",
+        "deploy/hosts/test_b.py",
+        "new/test_c.py",
+        "loadtest/simulator/test_d.py",
+    ):
         write_tests(name, source)
     found = []
-    for number in SHARDS:
-        *_, tests = shard_jobs(number)
+    jobs = [(number, each) for number in SHARDS for each in with_those_beside(shard_jobs(number))]
+    for number, tests in jobs:
+        if tests.label != "long tests":
+            continue
         command = [*tests.command, "--collect-only"]
         output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
         found += [(*each, number) for each in re.findall(r"test_(\w)\.py::test_(\w+)", output)]
@@ -120,6 +141,8 @@ def test_each_soak_test_of_a_new_file_is_in_exactly_one_shard(write_tests, tmp_p
         ("b", "plain", shard_of("tests/deploy/hosts/")),
         ("c", "marked", CI_SHARD),
         ("c", "plain", max(SHARDS)),
+        ("d", "marked", CI_SHARD),
+        ("d", "plain", CI_SHARD),
     ]
 
 
@@ -145,7 +168,7 @@ def test_shard_reports_a_failure_at_once_goes_on_and_lists_it_last(write_tests, 
 
 def test_fixed_and_random_soak_runs_simulate_plain_with_acquirers_and_with_retention():
     for jobs in (shard_jobs(CI_SHARD), itertools.islice(random_jobs(minutes=60), 5)):
-        options = [each.command[3] for each in jobs if "sim" in each.command]
+        options = [each.command[3] for each in with_those_beside(jobs) if "sim" in each.command]
         assert options == ["--seeds", "--acquirers", "--retention"]
 
 
