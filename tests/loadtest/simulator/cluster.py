@@ -101,7 +101,7 @@ class SimulatedCluster(Cluster):
         """Start the named processes, or the whole cluster, and wait until they respond."""
         if not names:
             self.world.begin()
-            self._wait_for("a leader", lambda: leader_of(self.statuses()), wait_s)
+            self._wait_for("a leader", self.leader_status, wait_s)
             return
         chosen = self._resolve_names(names)
         self._etcd_up |= chosen & set(self._etcd)
@@ -186,6 +186,15 @@ class SimulatedCluster(Cluster):
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
         """Return each node's status by name; None for a node that is down or paused."""
         return {name: self._node_status(name) for name in self.world.nodes}
+
+    def leader_status(self) -> NodeStatus | None:
+        """Return the serving leader's status. It is polled, so it builds none for other nodes."""
+        serving = [
+            name
+            for name, node in self.world.nodes.items()
+            if node.running is not None and node.running.engine.is_serving()
+        ]
+        return leader_of({name: self._node_status(name) for name in serving})
 
     def _node_status(self, node: str) -> NodeStatus | None:
         """Return a node's status, or None if it is down or paused."""

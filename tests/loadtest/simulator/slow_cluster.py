@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from coordinator.monitor.settings import Mode
 from deploy.clusters.interface import SITE, Delay
-from deploy.clusters.node_client import leader_of
 from deploy.operations.alarms import alarms
 from deploy.topology import find
 from loadtest.client.history import ResultRecord
@@ -36,7 +35,7 @@ class Scenario:
 
     @property
     def leader(self):
-        return leader_of(self.cluster.statuses())
+        return self.cluster.leader_status()
 
     @property
     def leader_changes(self) -> int:
