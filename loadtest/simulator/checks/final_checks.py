@@ -8,14 +8,16 @@ The loss report need not list a record that its source has archived.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from dataclasses import replace
 from typing import Final
+
+import msgspec
 
 from coordinator.configuration import ReplicaId
 from loadtest.client.history import History, ResultRecord
 from loadtest.evidence.bundle import to_ledger
-from loadtest.evidence.ledger import Archive, Audit, Evidence
+from loadtest.evidence.ledger import Archive, Audit, Evidence, Ledger
 from loadtest.simulator.hosts.operators import STOPPED
 from loadtest.simulator.world import World
 from node.ledger.commands import Type, decode_batch
@@ -41,22 +43,35 @@ def collect_evidence(world: World) -> Evidence:
     given_up = configuration.given_up if configuration else frozenset[ReplicaId]()
     incarnations = [node.running for node in world.nodes.values() if node.running is not None]
     contents_by_replica = {process.me: process.store.copy_contents() for process in incarnations}
-    in_sync = {replica.node for replica in contents_by_replica if replica in counted}
+    # Replicas mostly end with the same bytes, which need only one export and one audit.
+    exported: dict[Hashable, Ledger] = {}
+    audited: dict[Hashable, Audit] = {}
+    ledgers, audits = [], []
+    for replica, frozen in contents_by_replica.items():
+        data = _replicated_data(frozen)
+        if data not in exported:
+            exported[data] = to_ledger(export_lines(frozen, replica.node), (), str(replica))
+        ledger = exported[data]
+        meta = msgspec.structs.replace(ledger.meta, node=replica.node, disk_id=frozen.meta.disk_id)
+        ledgers.append(replace(ledger, meta=meta, in_sync=replica in counted))
+        if replica in counted:
+            if data not in audited:
+                audited[data] = _audit(replica.node, frozen)
+            audits.append(msgspec.structs.replace(audited[data], node=replica.node))
     return Evidence(
         history=without_settlements(world.history, settlements(world.invariants.given_up.values())),
-        ledgers=tuple(
-            to_ledger(export_lines(picture, replica.node), in_sync, str(replica))
-            for replica, picture in contents_by_replica.items()
-        ),
-        audits=tuple(
-            _audit(replica.node, picture)
-            for replica, picture in contents_by_replica.items()
-            if replica in counted
-        ),
+        ledgers=tuple(ledgers),
+        audits=tuple(audits),
         missing=tuple(str(replica) for replica in sorted(counted - contents_by_replica.keys())),
         given_up=frozenset(map(str, given_up)),
         archive=_export_archive(world),
     )
+
+
+def _replicated_data(frozen: FrozenLedger) -> Hashable:
+    """Return all that an export or an audit reads of a replica, except its disk's id."""
+    rows = tuple(tuple(frozen.rows.scan(table)) for table in Table)
+    return frozen.meta.cluster_id, frozen.meta.base, frozen.last, tuple(frozen.entries()), rows
 
 
 def _export_archive(world: World) -> Archive | None:

@@ -103,6 +103,14 @@ def test_record_missing_from_one_replica_fails_checkers_and_audit(world: World) 
 
 
 @pytest.mark.soak(ci=True)
+def test_entry_changed_on_one_replica_fails_only_its_audit(world: World) -> None:
+    entry, _ = last_approved_batch(world)
+    world.nodes["a2"].disk.entries[entry.index - 1] = msgspec.structs.replace(entry, payload=b"")
+    audits = final_checks.collect_evidence(world).audits
+    assert [audit.node for audit in audits if audit.problem] == ["a2"]
+
+
+@pytest.mark.soak(ci=True)
 def test_checkers_return_unknown_when_an_in_sync_replica_is_down(world: World) -> None:
     world.nodes["a2"].crash()
     assert final_checks.why_not_converged(world) == "a2 does not run"
