@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -172,7 +171,7 @@ def test_M2_leader_that_sends_corrupt_entries_is_replaced(
         message = packet.message
         if packet.sender.node == "a1" and isinstance(message, Append):
             entries = tuple(with_fields(entry, payload=b"flipped") for entry in message.entries)
-            flipped = replace(packet, message=with_fields(message, entries=entries))
+            flipped = with_fields(packet, message=with_fields(message, entries=entries))
             world.packets[world.packets.index(packet)] = packet = flipped
         deliver(packet, keep=keep)
 

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+import msgspec
+
 from coordinator.configuration import (
     Configuration,
     ReplicaId,
@@ -122,8 +124,7 @@ class Promotion:
     tickets: Mapping[int, ReplicaId]
 
 
-@dataclass(frozen=True, slots=True)
-class Packet:
+class Packet(msgspec.Struct, frozen=True):
     number: int
     sender: ReplicaId
     target: str
@@ -154,6 +155,11 @@ class Node:
     def live(self) -> bool:
         """Whether the node is running and not paused."""
         return self.replica is not None and not self.paused
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a watch event, a disk operation or a snapshot is pending."""
+        return bool(self.watch_events or self.unsynced or self.loads or self.making or self.fetch)
 
     @property
     def id(self) -> ReplicaId:
@@ -629,6 +635,8 @@ class SimulatedCluster:
                 self.answer(request)
                 moved += 1
         for name in self.live():
+            if not self.nodes[name].has_work:
+                continue
             if not self.etcd_down and name not in self.etcd_cut:
                 moved += self.watch(name)
             moved += self.load(name)
@@ -656,7 +664,7 @@ class SimulatedCluster:
             self._numbers += 1
             self.packets.append(Packet(self._numbers, node.id, send.node, send.message))
             self.checker.check_message(node.id, send.message, node.disk.promised, node.disk.entries)
-        node.unsynced.extend(Apply(entry) for entry in output.apply)
+        node.unsynced.extend(map(Apply, output.apply))
         node.loads.extend(output.load)
         if output.prune:
             self._check_pruning(node, output.prune)
