@@ -260,5 +260,6 @@ def test_sim_command_reproduces_a_failure_with_acquirers(monkeypatch: pytest.Mon
 @pytest.mark.soak
 def test_seed_with_acquirers_produces_the_same_trace_in_another_process() -> None:
     (elsewhere,) = run.run_many([SEED], jobs=2, acquirers=True)
+    assert elsewhere.violation is None
     assert elsewhere.counts[EventKind.PAYMENT_SENT]
     assert run.run_seed(SEED, acquirers=True).trace == elsewhere.trace

@@ -1,5 +1,6 @@
 """Simulations with retention: ordinary runs, jumping clocks, and faults that must be detected."""
 
+import json
 from collections import Counter
 from dataclasses import replace
 
@@ -102,9 +103,13 @@ def test_series_passes_only_if_records_were_deleted(monkeypatch, deleted, status
 @pytest.mark.soak
 @pytest.mark.parametrize("acquirers", [False, True])
 def test_generated_seeds_delete_records_without_a_violation(acquirers):
-    results = list(run.run_many(range(1, 12), jobs=1, acquirers=acquirers, retention=True))
-    assert [(each.plan.seed, each.violation) for each in results if each.violation] == []
-    assert sum(bool(each.counts[EventKind.DELETED]) for each in results) > len(results) / 2
+    # One case uses worker processes, to show that `--retention` reaches them.
+    options = ["--acquirers", "--jobs=1"] if acquirers else ["--jobs=2"]
+    outcome = CliRunner().invoke(simulate.sim, ["--retention", "--seeds=11", "--json", *options])
+    assert outcome.exit_code == 0, outcome.output
+    summary = json.loads(outcome.stdout)
+    assert summary["violations"] == []
+    assert summary["retention"]["runs"] > 11 / 2
 
 
 @pytest.mark.soak
