@@ -169,16 +169,18 @@ class DirectCalls:
     def _begin(self, flight: Flight) -> None:
         """Record an attempt's intent. Raises `OSError`."""
         turn, action = flight.turn, flight.action
-        turn.sent_ms = flight.sent_ms = sent_ms = (time.monotonic_ns() + 500) // 1000 / 1e3
+        now_ms = (time.monotonic_ns() + 500) // 1000 / 1e3
         try:
             self._owner.write(
                 Intent(
-                    turn.call_id, action.key, flight.due_ms, sent_ms, action.request, action.again
+                    turn.call_id, action.key, flight.due_ms, now_ms, action.request, action.again
                 )
             )
         except OSError:
             call_on_loop(self._loop, self._pool.release, flight.lease)
             raise
+        # A slow disk is not the system's time, and on a thread the loop's lag would not show it.
+        turn.sent_ms = flight.sent_ms = (time.monotonic_ns() + 500) // 1000 / 1e3
         flight.blocked_s, flight.busy_ms = self._blocking.total_s, self._lag.tick.busy_ms
         self._open[flight] = None
 

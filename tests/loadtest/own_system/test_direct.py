@@ -81,7 +81,8 @@ async def test_attempt_that_times_out_is_retried_and_keeps_its_time_of_sending(r
             return await asyncio.sleep(0 if payment.is_repeat else 1e6, Outcome.APPROVED)
     """
     ((intent, last),) = (await run(members, rate=1)).calls()
-    assert (last.result, last.sent_ms) == (Result.OK, intent.written_ms)
+    assert last.result is Result.OK
+    assert intent.written_ms <= last.sent_ms <= last.heard_ms - 200
     assert last.retry_ms >= 200
     assert last.exchange.unanswered
 

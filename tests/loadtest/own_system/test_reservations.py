@@ -193,6 +193,24 @@ async def test_finished_attempt_is_in_no_reference_cycle(begin, is_sent):
     assert sys.getrefcount(flight) == sys.getrefcount(alone)
 
 
+@pytest.mark.parametrize("is_reserved", [True, False])
+async def test_slow_write_of_an_intent_is_not_the_systems_time(begin, is_reserved):
+    def stall():
+        load.loop.now_ms += 2 * TIMEOUT_MS
+
+    load = begin(150, connection="pool" if is_reserved else "terminal")
+    (thread,) = load.connections
+    load.on_write = stall
+    if thread.reply():
+        thread.wake()
+    load.loop.run_until(155 + 2 * TIMEOUT_MS)
+    assert not load.handed_over
+    thread.reply()
+    load.direct.record()
+    record = load.lines[-1]
+    assert (record.intended_ms, record.heard_ms - record.sent_ms) == (150, 5)
+
+
 @pytest.mark.parametrize(
     ("wait_s", "is_confirmed", "expected"),
     [
