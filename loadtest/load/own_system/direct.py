@@ -254,12 +254,14 @@ class DirectCalls:
         self._lag.peak_ms(0.0)  # it ticks only while somebody reads it
         with self._lock:
             for flight in self._open:
+                if flight.heard_ms:  # its thread may be waiting for the lock, to queue the reply
+                    continue
                 allowed_s = self._file.timeout_s + self._blocking.total_s - flight.blocked_s
                 if (left_ms := flight.sent_ms + 1e3 * allowed_s - now_ms) > 0:
                     wait_ms = min(wait_ms, left_ms + 1)
                     break
                 flight.is_overdue = True
-                self._ended.append((flight, NO_REPLY, 0.0))  # behind its reply, if that has come
+                self._ended.append((flight, NO_REPLY, 0.0))
         self.record()
         if turns := self._owner.take_upcoming(now_ms + _SWEEP_MS, _BATCH - len(self._upcoming)):
             for turn in turns:

@@ -211,6 +211,20 @@ async def test_slow_write_of_an_intent_is_not_the_systems_time(begin, is_reserve
     assert (record.intended_ms, record.heard_ms - record.sent_ms) == (150, 5)
 
 
+async def test_reply_that_waits_for_the_lock_does_not_time_out(begin):
+    load = begin()
+    (thread,) = load.connections
+    (flight,) = load.direct._open
+    with load.direct._upcoming.lock:  # as by a thread that writes to a slow disk
+        replying = asyncio.get_running_loop().run_in_executor(None, thread.reply)
+        await until_async(lambda: flight.heard_ms)
+        load.loop.run_until(2 * TIMEOUT_MS)
+    await replying
+    load.loop.run_until(3 * TIMEOUT_MS)
+    assert (load.handed_over, load.idle) == ([], [thread])
+    assert load.lines[-1].heard_ms == 100
+
+
 @pytest.mark.parametrize(
     ("wait_s", "is_confirmed", "expected"),
     [
