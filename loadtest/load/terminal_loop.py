@@ -16,6 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
@@ -241,11 +242,12 @@ class TerminalLoop:
 
     def _stop(self) -> None:
         """Schedule no more requests. Those that are late or in flight continue."""
-        self._stop_ms = min(self._stop_ms, monotonic_ms())
         self._stopping.set()
-        if self._direct:
-            for turn in self._direct.withdraw(self._stop_ms):
-                self._schedule_next(turn.index)
+        with self._direct.lock if self._direct else nullcontext():  # or threads would go on sending
+            self._stop_ms = min(self._stop_ms, monotonic_ms())
+            if self._direct:
+                for turn in self._direct.withdraw(self._stop_ms):
+                    self._schedule_next(turn.index)
 
     def _abandon_calls(self) -> None:
         """End the open calls with an unknown outcome, and start no others."""

@@ -67,7 +67,7 @@ class DirectCalls:
         self.handed_over: dict[str, tuple[CallResult | InputError, float]] = {}
         self._upcoming = UpcomingRequests(self._send_upcoming, pool.release)
         self.withdraw = self._upcoming.withdraw
-        self._lock = self._upcoming.lock  # threads also add to `_open` under it
+        self.lock = self._upcoming.lock  # a thread holds it to begin an attempt
         self._may_reserve = file.connection != "terminal" and not pool.is_asynchronous
         self._pool = pool
         self._blocking = pool.code.blocking
@@ -91,7 +91,7 @@ class DirectCalls:
     @property
     def has_requests(self) -> bool:
         """Whether any request is upcoming or unrecorded."""
-        with self._lock:
+        with self.lock:
             return bool(self.unrecorded or self._upcoming)
 
     def send(self, turn: Turn) -> bool:
@@ -186,7 +186,7 @@ class DirectCalls:
 
     def _begin_reserved(self, connection: Connection) -> bool:
         """Begin the attempt that a connection has reserved, if it still has. Runs on its thread."""
-        with self._lock:
+        with self.lock:
             if (flight := self._upcoming.take_reserved(connection)) is None:
                 return False
             try:
@@ -214,7 +214,7 @@ class DirectCalls:
         flight.heard_ms = time.monotonic() * 1e3
         flight.tick = self._lag.tick
         is_approved, reserved = _is_approval(result), None
-        with self._lock:
+        with self.lock:
             if is_approved and self._may_reserve and not (self._pool.waiters or flight.is_overdue):
                 reserved = self._upcoming.reserve(flight.lease)
                 flight.keeps_connection = reserved is not None
@@ -227,7 +227,7 @@ class DirectCalls:
 
     def _reclaim(self) -> bool:
         """Give back the connections of ended attempts, or else one that has a reservation."""
-        with self._lock:
+        with self.lock:
             if not self._ended:
                 return self._upcoming.cancel_reservation()
         self._collect()
@@ -252,7 +252,7 @@ class DirectCalls:
         """End the overdue attempts, record the approvals, and take the upcoming requests."""
         wait_ms, now_ms = _SWEEP_MS, time.monotonic() * 1e3
         self._lag.peak_ms(0.0)  # it ticks only while somebody reads it
-        with self._lock:
+        with self.lock:
             for flight in self._open:
                 if flight.heard_ms:  # its thread may be waiting for the lock, to queue the reply
                     continue

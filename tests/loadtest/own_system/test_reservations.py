@@ -1,6 +1,7 @@
 """A free connection's thread may reserve an upcoming request, and send it without the loop."""
 
 import asyncio
+import math
 import random
 import sys
 import time
@@ -11,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from loadtest.client.system import Outcome, Payment, System
+from loadtest.load import terminal_loop
 from loadtest.load.own_system.calls import NO_REPLY, Call, CallResult, UserCode
 from loadtest.load.own_system.flights import Flight
 from loadtest.load.own_system.threads import ThreadConnection, call_on_thread
@@ -159,7 +161,7 @@ async def test_full_disk_on_a_thread_fails_the_load_and_sends_nothing(begin):
 
 def is_lock_free(load):
     """Return whether another thread could take the lock now."""
-    lock = load.direct._upcoming.lock
+    lock = load.direct.lock
 
     def try_lock():
         if is_free := lock.acquire(blocking=False):
@@ -215,7 +217,7 @@ async def test_reply_that_waits_for_the_lock_does_not_time_out(begin):
     load = begin()
     (thread,) = load.connections
     (flight,) = load.direct._open
-    with load.direct._upcoming.lock:  # as by a thread that writes to a slow disk
+    with load.direct.lock:  # as by a thread that writes to a slow disk
         replying = asyncio.get_running_loop().run_in_executor(None, thread.reply)
         await until_async(lambda: flight.heard_ms)
         load.loop.run_until(2 * TIMEOUT_MS)
@@ -223,6 +225,27 @@ async def test_reply_that_waits_for_the_lock_does_not_time_out(begin):
     load.loop.run_until(3 * TIMEOUT_MS)
     assert (load.handed_over, load.idle) == ([], [thread])
     assert load.lines[-1].heard_ms == 100
+
+
+async def test_thread_sends_nothing_that_is_due_after_the_time_of_a_stop(begin, monkeypatch):
+    def read_clock_and_lose_the_core():
+        if is_lock_free(load):
+            thread.wake()
+        return 149
+
+    load = begin(150)
+    (thread,) = load.connections
+    thread.reply()
+    monkeypatch.setattr(terminal_loop, "monotonic_ms", read_clock_and_lose_the_core)
+    terminals = SimpleNamespace(
+        _direct=load.direct,
+        _stop_ms=math.inf,
+        _stopping=asyncio.Event(),
+        _schedule_next=lambda index: None,
+    )
+    terminal_loop.TerminalLoop._stop(terminals)
+    assert not thread.wake()
+    assert (terminals._stop_ms, thread.sent) == (149, [0])
 
 
 @pytest.mark.parametrize(
