@@ -89,7 +89,9 @@ def shard_jobs(number: int) -> Iterator[Job]:
     # What runs in virtual time can wait for the processor, unlike a test with real servers.
     simulated = long_tests(FIXED_SEED, *selection, _SIMULATED, workers=("-n2", "--dist=worksteal"))
     others = long_tests(FIXED_SEED, *selection, f"--ignore={_SIMULATED}", workers=workers)
-    yield others._replace(beside=(*map(next, _seeded_jobs(FIXED_SEED)), simulated))
+    # The simulator's tests run the lower seeds, and those with retention.
+    seeded = simulations(11, 30), simulations(2, 19, "--acquirers"), property_tests(FIXED_SEED)
+    yield others._replace(beside=(*map(next, seeded), simulated))
 
 
 def random_jobs(minutes: float) -> Iterator[Job]:

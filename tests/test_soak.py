@@ -167,9 +167,13 @@ def test_shard_reports_a_failure_at_once_goes_on_and_lists_it_last(write_tests, 
 
 
 def test_fixed_and_random_soak_runs_simulate_plain_with_acquirers_and_with_retention():
-    for jobs in (shard_jobs(CI_SHARD), itertools.islice(random_jobs(minutes=60), 5)):
-        options = [each.command[3] for each in with_those_beside(jobs) if "sim" in each.command]
-        assert options == ["--seeds", "--acquirers", "--retention"]
+    def options(jobs):
+        return [each.command[3] for each in with_those_beside(jobs) if "sim" in each.command]
+
+    first_round = itertools.islice(random_jobs(minutes=60), 5)
+    assert options(first_round) == ["--seeds", "--acquirers", "--retention"]
+    assert options(shard_jobs(CI_SHARD)) == ["--seeds", "--acquirers"]
+    assert shard_of("tests/loadtest/simulator/test_retention.py::test_generated_seeds") == CI_SHARD
 
 
 @pytest.mark.parametrize(("step", "status"), [("check", 1), ("test", 1), ("soak", 1), ("", 0)])
