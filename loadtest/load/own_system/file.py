@@ -73,6 +73,11 @@ def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]
         _check_methods(system)
         _check_faults(system.faults)
         _check_spelling(system)
+        has_charges = callable(system.charges) and system.charges is not System.charges
+        # A helper of this name would fail the trial of a load test that needs no charges.
+        looks_up = (
+            not has_charges and _defines(system, "look_up") and not _uses_itself(system, "look_up")
+        )
         file = SystemFile(
             name=_check_name(system.name or path.stem),
             path=str(path),
@@ -81,8 +86,8 @@ def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]
             timeout_s=_check_seconds("timeout_s", system.timeout_s),
             settle_s=_check_seconds("settle_s", system.settle_s, may_be_zero=True),
             recover_s=_check_seconds("recover_s", system.recover_s),
-            can_list=_defines(system, "charges") or _defines(system, "look_up"),
-            looks_up=not _defines(system, "charges") and _defines(system, "look_up"),
+            can_list=has_charges or looks_up,
+            looks_up=looks_up,
             connection=_read_connection(system),
             retries=_read_retries(system),
             methods=tuple(name for name in _OPTIONAL_METHODS if _defines(system, name)),
@@ -166,8 +171,10 @@ def _check_spelling(system: type[System]) -> None:
 
 
 def _defines(system: type[System], name: str) -> bool:
-    method = getattr(system, name, None)
-    return callable(method) and method is not getattr(System, name, None)
+    """Whether the class has this method for Kessai, and not from a base such as an SDK's client."""
+    owner = next((base for base in system.__mro__ if name in vars(base)), object)
+    is_for_kessai = issubclass(owner, System) or getattr(owner, "pay", None) is system.pay
+    return is_for_kessai and callable(getattr(system, name))
 
 
 def _uses_itself(system: type[System], name: str) -> bool:

@@ -297,3 +297,31 @@ def test_members_of_a_second_base_class_stay_its_own(shop):
     bank = system()
     assert [bank.refund(), bank.authorise(), bank.capture(), bank.look_up()] == [3] * 4
     assert file.retries == 0
+
+
+@pytest.mark.parametrize("bases", ["System, Client", "Client, System"])
+def test_methods_of_an_sdk_are_not_called_with_payments(shop, bases):
+    source = WITH_CLIENT.replace("from bank_client import Client", CLIENT)
+    shop.path.write_text(source.replace("System, Client", bases) + "    def refund(self, _): pass")
+    file, _ = load_system(shop.path)
+    assert (file.methods, file.can_list, file.looks_up) == (("refund",), False, False)
+
+
+@pytest.mark.parametrize(
+    "classes",
+    [
+        "class Base(System): refund = look_up = send\nclass Bank(Base): pay = send",
+        "class Mixin: pay = refund = look_up = send\nclass Bank(Mixin, System): pass",
+    ],
+)
+def test_methods_that_were_written_for_kessai_are_inherited(shop, classes):
+    head = "from loadtest.client.system import System\ndef send(self, payment): pass"
+    shop.path.write_text(f"{head}\n{classes}\nBank.on_unknown = 'retry'")
+    file, _ = load_system(shop.path)
+    assert (file.methods, file.can_list, file.looks_up) == (("refund",), True, True)
+
+
+def test_helper_called_look_up_lists_no_charges(shop):
+    members = "del charges\ndef look_up(self, card): pass\ndef route(self): self.look_up(4)"
+    file, _ = load_system(shop.write(members))
+    assert (file.can_list, file.looks_up) == (False, False)
