@@ -139,7 +139,9 @@ class AppliedMapping:
         }
         filtered = {each.position for each in self._filters}
         self.watched = {at for each in mapping.watched for at in self._locate("watch", each)}
-        self.declared = DeclaredColumns(mapping.declared, headings, found, self._locate_column)
+        self.declared = DeclaredColumns(
+            mapping.declared, headings, found, self._locate_column, self.watched
+        )
         if both := self.ignored & self.declared.checked:
             raise InputError(
                 f"--map: {quote(headings[min(both)])} is both ignored and declared; "

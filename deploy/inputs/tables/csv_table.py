@@ -324,8 +324,9 @@ class CsvTable:
         unread = [at for at, each in enumerate(self.headings) if each and at not in used]
         amounts = unread if self._for_comparison else []
         rivals = {at for at in amounts if self._finder.is_heading_of("amount", self.headings[at])}
+        only_watched = self._rules.watched - self._rules.declared.checked
         if "amount" in self.mapping.columns:  # the user has chosen between the candidates
-            amounts = [at for at in amounts if at in self._rules.watched or at not in rivals]
+            amounts = [at for at in amounts if at in only_watched or at not in rivals]
         return UnreadColumns(
             headings=[self._label(at) for at in range(len(self.headings))],
             unread=unread,
@@ -333,7 +334,7 @@ class CsvTable:
             matches={name: self._header.matches[name] for name in self.found},
             with_unit=self.with_unit,
             second_amounts=amounts,
-            binding_amounts=rivals | (self._rules.watched - self._rules.declared.checked),
+            binding_amounts=rivals | only_watched,
             declared=self._rules.declared,
             is_strict=self._is_strict,
             scan=None

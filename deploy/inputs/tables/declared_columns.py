@@ -54,6 +54,7 @@ class DeclaredColumns:
         headings: Sequence[str],
         found: Mapping[str, int],
         locate: Callable[[str, str], int],
+        watched: Collection[int],
     ) -> None:
         self._headings = headings
         self._found = found
@@ -84,7 +85,8 @@ class DeclaredColumns:
         self.positions.update(self.checked)
         for position, by_kind in self._rules.items():
             # Such a column would count as declared, although nothing checks it in any row.
-            if not any(rules.values or rules.equals for rules in by_kind.values()):
+            has_check = any(rules.values or rules.equals for rules in by_kind.values())
+            if not has_check and position not in watched:
                 raise InputError(
                     f"--map when: {self._name(position)} has no expect or same rule to make an "
                     "exception to; add one, or use ignore.column without when"

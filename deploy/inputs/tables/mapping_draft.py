@@ -46,8 +46,9 @@ def draft_mapping(
     ignored = set(map(normalise, mapping.ignored_sheets))
     sheets = [each for each in sheets if normalise(each.name) not in ignored]
     candidates = [each for each in sheets if normalise(each.name) in chosen] or sheets or sources
+    finder = HeaderFinder(columns, mapping)
     try:
-        header = HeaderFinder(columns, mapping).find(candidates)[0]
+        header = finder.find(candidates)[0]
     except HeaderError as problem:
         if problem.closest is None:
             raise
@@ -84,9 +85,7 @@ def draft_mapping(
         lines += _format_other_rules(mapping)
         watched |= {at for at in notes if read is not None and labels[at] not in doubts} - guessed
     else:
-        declarations, ignored_columns = _declare(clean_day, labels, notes.keys() - watched)
-        lines += declarations
-        notes = {at: note for at, note in notes.items() if at not in ignored_columns}
+        lines += _declare(clean_day, finder, labels, notes.keys() - watched)
         watched.update(notes)
     unread = [(labels[at], at in watched, note) for at, note in notes.items()]
     lines += _format_list("watch", "Columns that are checked for contradictions", unread)
@@ -108,9 +107,9 @@ def _format_other_rules(mapping: TableMapping) -> Iterator[str]:
 
 
 def _declare(
-    table: CsvTable, labels: Mapping[int, str], unread: set[int]
-) -> tuple[list[str], set[int]]:
-    """Return the lines of the given and the proposed rules, and the columns that they ignore."""
+    table: CsvTable, finder: HeaderFinder, labels: Mapping[int, str], unread: set[int]
+) -> list[str]:
+    """Return the lines of the given and the proposed rules."""
     mapping = table.mapping
     proposer = Proposer(labels, {at: name for name, at in table.found.items()})
     batcher = Batcher(len(table.headings), [proposer.add])
@@ -120,15 +119,15 @@ def _declare(
     # Only the user may allow what stops a run without a mapping.
     unread = unread - {doubt.position for doubt in table.doubts if doubt.is_contradiction}
     # `watch` alone would make a second amount binding, although it differs on this clean day.
-    ignored = unread & {doubt.position for doubt in table.doubts if doubt.may_differ}
+    differing = {doubt.position for doubt in table.doubts if doubt.is_about_amount}
+    if "amount" in mapping.columns:  # the user has chosen, so its rivals were not compared
+        differing |= {at for at in unread if finder.is_heading_of("amount", table.headings[at])}
     # TOML allows a key only once, so the new rules are merged with the given ones.
     declared = {key: list(values) for key, values in mapping.declared.items()}
-    for at, rules in proposer.propose(sorted(unread)):
-        ignored.discard(at)
+    for rules in proposer.propose(sorted(unread), differing):
         for key, values in rules.items():
             declared.setdefault(key, []).extend(values)
-    headings = [*mapping.ignored_columns, *(labels[at] for at in sorted(ignored))]
-    others = replace(mapping, declared={}, compared=[], ignored_columns=headings)
+    others = replace(mapping, declared={}, compared=[])
     lines = [*_format_other_rules(others), "\n# The columns that must also match the ledger."]
     compared = mapping.compared or [name for name in COMPARABLE if name in table.found]
     lines.append(_format_rule(["compare"], compared))
@@ -136,7 +135,7 @@ def _declare(
         lines.append("\n# What the other columns hold in this file. Any other value stops the job.")
         lines.append("# Remove a value that marks a problem, and add those of other clean days.")
     lines += [_format_rule(key.parts, values) for key, values in declared.items()]
-    return lines, ignored
+    return lines
 
 
 def _format_rule(key: Sequence[str], values: Sequence[str]) -> str:

@@ -106,8 +106,8 @@ class Proposer:
                 cells = [column[row] for row in rows]
                 self._profiles[name][source].add(cells, is_credit=is_credit)
 
-    def propose(self, positions: Iterable[int]) -> Iterator[tuple[int, Proposal]]:
-        """Yield the rules for each of these columns that allows any."""
+    def propose(self, positions: Iterable[int], required: Collection[int]) -> Iterator[Proposal]:
+        """Yield the rules for each of these columns that allows any, or is in `required`."""
         if not self._rows:
             return
         usual = max(self._rows, key=lambda kind: (kind.is_sale, self._rows[kind])).name
@@ -124,12 +124,14 @@ class Proposer:
                 rules = self._propose_same(at, first)
             elif values:
                 rules = self._propose_values(at, values)
+            elif at in required:
+                rules = self._propose_exception(_FEES, at, [])
             else:
                 continue
             # Fees and payouts are rare, and fill few of a payment's columns.
             if _FEES not in self._profiles:
                 rules |= self._propose_exception(_FEES, at, [])
-            yield at, rules
+            yield rules
 
     def _propose_same(self, at: int, other: Source) -> Proposal:
         """Return the rules for a column that equals another in the commonest kind of row."""

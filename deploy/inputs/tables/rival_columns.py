@@ -13,7 +13,6 @@ from deploy.inputs.tables.summary import Lines
 from deploy.inputs.values import quote
 
 _FOREIGN: Final = re.compile("(?!jpy|yen|392)[a-z0-9]{3}", re.IGNORECASE)
-_CENTS: Final = re.compile(r"[.,]\d\d$")
 _TRIAL_CELLS: Final = 1000
 _LEAST_NET_SHARE: Final = 0.5
 
@@ -57,16 +56,8 @@ class SecondAmount:
     """
 
     def __init__(
-        self,
-        read: int,
-        position: int,
-        currency: int | None,
-        tip: int | None,
-        *,
-        is_settled: bool,
-        is_charged: bool,
+        self, read: int, position: int, currency: int | None, tip: int | None, *, is_settled: bool
     ) -> None:
-        self.is_charged = is_charged
         self._tip = None if is_settled else tip
         self._currency = None if is_settled else currency
         self._read, self.position, self.is_settled = read, position, is_settled
@@ -79,19 +70,17 @@ class SecondAmount:
         """Some numbers that no fee explains, by the sale's amount."""
         self.is_unconverted = False
         """Whether it repeats the amount as it is written, where a rule converts that."""
-        self._is_overcharged = False
-        self._shortfalls: defaultdict[str, float] = defaultdict(float)
-        """What the column lacks of a sale, less the sale's refunds; by RRN."""
+        self._exceeds_written = self._exceeds_converted = False
 
     @property
-    def has_wrong_charge(self) -> bool:
-        """Whether a row differs by something other than a refund or a foreign currency."""
-        return self._is_overcharged or any(yen > 0 for yen in self._shortfalls.values())
+    def exceeds_amount(self) -> bool:
+        """Whether a row has more than its amount. Less may be due to a refund or a currency."""
+        return self._exceeds_written if self.is_unconverted else self._exceeds_converted
 
     def add(self, batch: ColumnBatch) -> None:
         """Compare some more rows, with the amount both as it is written and as rules convert it."""
         theirs, written = batch.values[self.position], batch.values[self._read]
-        if self._is_dropped() or not (self.is_settled or self.is_charged or any(theirs)):
+        if self._is_dropped() or not (self.is_settled or any(theirs)):
             return
         if self._currency is not None:  # a bill in the cardholder's currency cannot be compared
             bills = zip(theirs, batch.values[self._currency], strict=True)
@@ -99,10 +88,7 @@ class SecondAmount:
         if self._tip is not None:
             theirs = list(map(_without_tip, theirs, written, batch.values[self._tip]))
         rows = zip(batch.lines, batch.kinds, theirs, written, batch["amount"], strict=True)
-        rrns, originals = batch["rrn"], batch["original_rrn"]
-        for at, (line, kind, text, cell, amount) in enumerate(rows):
-            if self.is_charged and kind.is_credit:
-                self._shortfalls[originals[at] or rrns[at]] -= abs(read_number(cell) or 0)
+        for line, kind, text, cell, amount in rows:
             if not ((text or self.is_settled) and kind.type and kind.is_approved):
                 continue
             if text == cell or _is_same_number(text, amount) or _is_same_number(text, cell):
@@ -115,8 +101,9 @@ class SecondAmount:
             if self._is_dropped():
                 return
             if (number := read_number(text or "0")) is not None:
-                if self.is_charged:
-                    self._note_charge(rrns[at], kind, text, cell)
+                if kind.is_sale or number < 0:  # a refund's row may show its sale
+                    self._exceeds_written |= abs(number) > abs(read_number(cell) or 0)
+                    self._exceeds_converted |= abs(number) > abs(read_number(amount) or 0)
                 key = kind, number == 0
                 self._differing[key].add(line)
                 if key not in self._examples:
@@ -141,17 +128,6 @@ class SecondAmount:
         if varies and 2 * self._implausible_sales > self._other_sales:
             return f"differs from the amount by more than a fee, in {lines}"
         return ""
-
-    def _note_charge(self, rrn: str, kind: RowKind, text: str, amount: str) -> None:
-        charge = read_number(text) or 0
-        price = abs(read_number(amount) or 0)
-        is_foreign = _CENTS.search(text) and 0 < charge < _LEAST_NET_SHARE * price
-        if not kind.is_sale:  # a refund's row may show its sale, or what is left of that
-            self._is_overcharged |= charge < 0
-        elif abs(charge) > price:
-            self._is_overcharged = True
-        elif not is_foreign:
-            self._shortfalls[rrn] += price - abs(charge)
 
     def _is_dropped(self) -> bool:
         return self._other_sales - self._equal_sales >= _TRIAL_CELLS

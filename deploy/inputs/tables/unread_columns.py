@@ -35,8 +35,7 @@ class Doubt(NamedTuple):
     heading: str
     text: str
     is_contradiction: bool
-    may_differ: bool = False
-    """Whether it is a second amount that need not be what the customer paid."""
+    is_about_amount: bool = False
 
     def __str__(self) -> str:
         return f"{quote(self.heading)} {self.text}"
@@ -91,7 +90,6 @@ class UnreadColumns:
                 _find_currency(compared[at].name, names),
                 tip,
                 is_settled=bool(re.fullmatch(SETTLED_AMOUNT, compared[at].name)),
-                is_charged=bool(re.fullmatch(CHARGED_AMOUNT, fold(headings[at]))),
             )
             for at in second_amounts
             if at in compared
@@ -125,7 +123,8 @@ class UnreadColumns:
             if text := each.describe_differences():
                 heading = self._headings[each.position]
                 is_contradiction = each.is_settled or each.position in self._binding_amounts
-                is_contradiction |= each.is_charged and each.has_wrong_charge
+                is_charged = bool(re.fullmatch(CHARGED_AMOUNT, fold(heading)))
+                is_contradiction |= is_charged and each.exceeds_amount
                 subject = "amount"
                 if each.is_unconverted:
                     written = self._headings[self._matches["amount"][0].position]
@@ -135,9 +134,7 @@ class UnreadColumns:
                     rule = format_rule("column.amount", heading)
                     remedy = f"ask the file's sender which is right; read it with {rule}"
                 text = f"{text}; {_advise(heading, [remedy])}"
-                yield Doubt(
-                    each.position, heading, text, is_contradiction, may_differ=not each.is_charged
-                )
+                yield Doubt(each.position, heading, text, is_contradiction, is_about_amount=True)
 
     def _compare_rivals(self) -> Iterator[Doubt]:
         """Yield a doubt for each second candidate that disagrees with the column that is read."""

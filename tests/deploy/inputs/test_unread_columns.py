@@ -319,14 +319,25 @@ def test_stated_tip_is_no_overcharge(daily):
     [
         pytest.param("1200|5400|980|1200", "1200|5900|980|1200", id="refund shows its sale"),
         pytest.param("1200|5400|980|1000", "1200|5400|980|-1000", id="refund shows the rest"),
-        pytest.param("1000|5400|980|200", "900|5400|980|200", id="sale less its refund"),
-        pytest.param("1000|5400|980|", "1200|5200|980|", id="only its own refund"),
+        pytest.param("1000|5400|980|200", "1201|5400|980|200", id="sale less its refund"),
+        pytest.param("1200|5200|980|", "1200|5600|980|", id="refund in another file"),
         pytest.param("1000|5400|980|0", "1400|5400|980|0", id="never plus its refund"),
-        pytest.param("1200|36.00|980|200", "1200|540|980|200", id="bill in dollars"),
-        pytest.param("1200|35.99|980|200", "1200|5000.00|980|200", id="yen with decimals"),
+        pytest.param("1200|36.00|980|200", "1200|5900.00|980|200", id="bill in dollars"),
+        pytest.param("8.00|5400|980|-1.33", "8.00|5400|980|-201", id="refund in dollars"),
+        pytest.param("1200|1134|980|200", "1200|54000|980|200", id="bill in Taiwan dollars"),
     ],
 )
 def test_charge_that_a_refund_or_currency_explains_only_warns(daily, heading, explained, wrong):
     summary = daily(heading, explained)
     assert (summary.unread, list(summary.doubts)) == ([], [heading])
     assert daily(heading, wrong).unread
+
+
+def test_watch_alone_also_forbids_a_lower_charge(daily):
+    assert daily("Amount Paid", "1200|540.00|980|200", "watch=Amount Paid").unread
+
+
+@pytest.mark.parametrize("cells", ["1200|{}|980|200", "1200000|{}000|980000|200000"])
+def test_overcharge_is_judged_in_the_unit_of_its_column(daily, cells):
+    assert daily("Amount Paid", cells.format(5900), "unit.amount=千円").unread
+    assert not daily("Amount Paid", cells.format(5200), "unit.amount=千円").unread

@@ -120,5 +120,13 @@ def test_draft_hides_no_rival_time_in_a_replay(draft, tmp_path):
 def test_draft_from_a_charge_net_of_its_refund_still_finds_an_overcharge(day, export, run, draft):
     clean = export(["Amount Paid"], ["777", "700", "500", "900", "300"])
     assert run(day, text=clean).exit_code == 0
+    assert run(day, f"--map={draft(clean)}", "--strict", text=clean).exit_code == 0
     wrong = export(["Amount Paid"], ["777", "1500", "500", "900", "300"])
     assert run(day, f"--map={draft(clean)}", text=wrong).exit_code == 1
+
+
+def test_draft_keeps_the_users_choice_between_two_amounts(day, export, run, draft):
+    clean = export(["決済金額"], [777, 700, 500, 900, 300])
+    chosen = draft(clean, "--map=column.amount=amount")
+    assert run(day, f"--map={chosen}", "--strict", text=clean).exit_code == 0
+    assert run(day, "--map=column.amount=amount", "--map=watch=決済金額", text=clean).exit_code == 1
