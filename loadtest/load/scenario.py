@@ -7,8 +7,8 @@ task with the result. A scenario thus chooses what is sent, and never when.
 Tasks that wait for anything else, and the scenario's own greenlets, continue whenever the event
 loop calls `poll`.
 
-Loading a scenario changes the whole process: its directory, `time`, `threading`, `random` and
-SIGALRM.
+Loading a scenario changes the whole process: its directory, `time`, `threading`, `random`,
+imports and SIGALRM.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from kessai_client.validation import validate
 from loadtest.client.history import ResultRecord
 from loadtest.client.request import Request
 from loadtest.load.plan import LoadPlan, ScenarioFile
-from loadtest.load.scenario_clock import TaskClock, patch_clocks
+from loadtest.load.scenario_clock import TaskClock, compile_timed, patch_clocks, patch_imports
 from loadtest.load.scenario_failures import BLOCKED_S, Blocked, Failures, is_users_file
 from loadtest.load.scenario_failures import ScenarioError as ScenarioError
 from loadtest.load.scenario_processes import MasterCheck, read_users_modules
@@ -85,7 +85,7 @@ class Scenario:
         with failures.guard(), _collect_exit_handlers(self._exit_handlers):
             module = sys.modules["kessai_scenario"] = ModuleType("kessai_scenario")
             module.__file__ = file.path
-            exec(compile(file.source, file.path, "exec", dont_inherit=True), vars(module))
+            exec(compile_timed(file.source, file.path), vars(module))
             logging.basicConfig(level=logging.INFO)  # Locust's default, unless the file has its own
             classes = scenario_refusals.find_user_classes(module, file)
             if master_check:
@@ -417,6 +417,7 @@ def _prepare_process(file: ScenarioFile, failures: Failures) -> None:
 
     patch_threading()
     patch_clocks()
+    patch_imports()
     os.environ["LOCUST_SKIP_MONKEY_PATCH"] = "1"
     with suppress(OSError):  # a remote worker stays in its own directory
         os.chdir(file.directory)

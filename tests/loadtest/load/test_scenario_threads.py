@@ -1,8 +1,5 @@
 """A scenario's threads, waits and clocks work as under Locust, or fail the run with their line."""
 
-import json
-import pickle
-import statistics
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -174,6 +171,19 @@ def test_timing_inside_a_loop_omits_each_wait():
         assert clock.omitted_s(sys._getframe()) - before_s == 1
 
 
+SUBTRACTIONS = """
+import statistics
+assert end - 60 * second == 50 * second
+assert statistics.mean([middle, end]) - start == 7.5 * second
+assert [middle - start, end - middle, end - start] == [second, 2 * second, 3 * second]
+end -= start
+assert (end, type(end)) == (3 * second, type(second))
+cards = same = {1, 2}
+cards -= {2}
+assert same == {1}
+"""
+
+
 @pytest.mark.parametrize(("name", "second"), [("time", 1.0), ("time_ns", 10**9)])
 def test_timestamps_are_true_and_their_difference_omits_the_wait(monkeypatch, name, second):
     clock = TaskClock()
@@ -188,15 +198,34 @@ def test_timestamps_are_true_and_their_difference_omits_the_wait(monkeypatch, na
     middle = read()
     clock.waited_s += 3
     end = read()
-    assert end == json.loads(json.dumps(end)) == pickle.loads(pickle.dumps(end)) == 110 * second
-    assert end - 60 * second == 50 * second
-    assert statistics.mean([start, end]) - start == 5 * second
-    assert [middle - start, end - middle, end - start] == [second, 2 * second, 3 * second]
+    assert (end, type(end)) == (110 * second, type(second))
+    names = {"start": start, "middle": middle, "end": end, "second": second}
+    exec(scenario_clock.compile_timed(SUBTRACTIONS, "shop.py"), names)
 
 
 @pytest.mark.soak(ci=True)
 def test_each_terminal_is_a_thread_of_its_own(run):
     done = run(IDENTITY)
+    assert done.returncode == 0, done.stderr
+
+
+ENCODING = """
+import msgspec, stopwatch
+def serve(self):
+    start = time.time()
+    self.sale()
+    end = time.time()
+    msgspec.json.encode([start, end, end - start, time.time_ns()])
+    assert stopwatch.elapsed(start, end) == end - start
+    seen.append(end > start + (end - start))
+def check(): assert any(seen)
+"""
+
+
+@pytest.mark.soak(ci=True)
+def test_timestamps_can_be_encoded_and_an_imported_file_omits_the_wait(run, cli_harness):
+    (cli_harness.home / "stopwatch.py").write_text("def elapsed(start, end): return end - start")
+    done = run(ENCODING)
     assert done.returncode == 0, done.stderr
 
 
