@@ -7,6 +7,7 @@ can outlive the client. Requests and answers are single lines.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import select
 import signal
@@ -56,6 +57,7 @@ class ForkServer:
 
 def serve(answer: Callable[[bytes], bytes]) -> NoReturn:
     """Serve the requests on standard input. What `answer` prints goes to standard error."""
+    lifeline = os.pipe()
     with (
         suppress(BrokenPipeError),  # the client was killed
         open(0, "rb", closefd=False) as requests,
@@ -66,7 +68,7 @@ def serve(answer: Callable[[bytes], bytes]) -> NoReturn:
             reading, writing = os.pipe()
             if (child := os.fork()) == 0:
                 os.close(reading)
-                _answer_and_exit(answer, request, writing)
+                _answer_and_exit(answer, request, writing, lifeline)
             os.close(writing)
             answers.write(_supervise(child, reading, float(within_s)))
             answers.flush()
@@ -90,9 +92,24 @@ def _supervise(child: int, pipe: int, within_s: float) -> bytes:
             os.waitpid(child, 0)
 
 
-def _answer_and_exit(answer: Callable[[bytes], bytes], request: bytes, pipe: int) -> NoReturn:
+def _end_with_server(reading: int, writing: int) -> None:
+    """Have the kernel kill this process group when the server's end of a pipe closes.
+
+    A thread could not act while the user's code holds the interpreter's lock, and a parent-death
+    signal would spare the programs that this code has started.
+    """
+    fcntl.fcntl(reading, fcntl.F_SETOWN, -os.getpgrp())
+    fcntl.fcntl(reading, fcntl.F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(reading, fcntl.F_SETFL, os.O_ASYNC)
+    os.close(writing)  # last, in case the server is already dead
+
+
+def _answer_and_exit(
+    answer: Callable[[bytes], bytes], request: bytes, pipe: int, lifeline: tuple[int, int]
+) -> NoReturn:
     try:
         os.setsid()
+        _end_with_server(*lifeline)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(2, 1)
         sys.stdout = sys.stderr  # which is not buffered

@@ -64,3 +64,11 @@ def test_job_and_what_it_started_end_with_the_command(shop, number):
         started = psutil.Process(command.pid).children(recursive=True)
         command.send_signal(number)
     until(lambda: not any(is_alive(process.pid) for process in started))
+
+
+def test_job_and_what_it_started_end_with_the_server(shop):
+    script = "echo job $PPID shell $$ >book; kill -9 {os.getppid()}; exec sleep 600"
+    with pytest.raises(InputError, match="ended its process"):
+        load(shop, f"os.system(f{script!r})")
+    job, shell = booked_pids(shop)
+    until(lambda: not is_alive(job) and not is_alive(shell))
