@@ -213,6 +213,22 @@ def _close_unstarted(coroutine: object) -> None:
         coroutine.close()
 
 
+class _Task(asyncio.Task[T]):
+    """A task whose hash is not its address, so that a set of tasks has one order in every run.
+
+    `TaskGroup`, `wait` and `as_completed` all keep their tasks in sets.
+    """
+
+    __slots__ = ("_hash",)
+
+    def __init__(self, coro: Any, hash_: int, **options: Any) -> None:
+        self._hash = hash_  # first, because asyncio adds a new task to a set
+        super().__init__(coro, **options)
+
+    def __hash__(self) -> int:
+        return self._hash
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     """An asyncio event loop in virtual time for one process, which can be paused or killed.
 
@@ -335,7 +351,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Task[T]:
         """Create a task and keep a strong reference to it until it finishes."""
         words = None if name is None else str(name)
-        task = asyncio.Task(coro, loop=self, name=words, context=context)
+        task: _Task[T] = _Task(coro, self._timeline.events, loop=self, name=words, context=context)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
         return task

@@ -138,3 +138,25 @@ def test_exception_in_a_callback_fails_the_run() -> None:
     sim.loop.call_soon(divmod, 1, 0)
     with pytest.raises(UnhandledError, match="divmod: ZeroDivisionError"):
         sim.timeline.run(1)
+
+
+def test_task_group_cancels_its_tasks_in_the_same_order_in_every_run() -> None:
+    async def wait(sim: Harness, name: str) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            sim.record(name)
+
+    async def run_group(sim: Harness) -> None:
+        async with asyncio.TaskGroup() as group:
+            for number in range(20):
+                group.create_task(wait(sim, str(number)))
+
+    first, second = Harness(), Harness()
+    for sim in (first, second):
+        sim.timeline.at(2, sim.loop.create_task(run_group(sim)).cancel)
+        sim.timeline.run(1)  # both have their tasks at once, so at different addresses
+    for sim in (first, second):
+        sim.timeline.run(3)
+    assert len(first.seen) == 20
+    assert first.seen == second.seen
