@@ -73,9 +73,11 @@ class Cluster(Ageing):
             self.on_deletion()
         return self.apply(command)[0]
 
+    def handlers(self):
+        return [control.build_handler(self), retention.build_handler(self, True)]
+
     async def serve(self):
-        handlers = [control.build_handler(self), retention.build_handler(self, True)]
-        self.server = grpc.aio.server(handlers=handlers)
+        self.server = grpc.aio.server(handlers=self.handlers())
         port = self.server.add_insecure_port("127.0.0.1:0")
         await self.server.start()
         self.endpoints = {"a1": Endpoint(f"127.0.0.1:{port}")}

@@ -20,11 +20,14 @@ from deploy.backup.target import open_target
 from deploy.cli.backup_archive import _ask_ledger
 from deploy.topology import load
 from kessai_wire.control_pb2 import NodeStatus
+from kessai_wire.control_pb2_grpc import ControlStub
 from node.ledger.commands import Service, Type
 from node.ledger.horizon import add_days
-from node.ledger.tables import MemoryStorage, business_date_of
+from node.ledger.retention_plan import LAST_KEY
+from node.ledger.tables import MemoryStorage, Table, business_date_of
 from node.postgres.clock import LedgerClock
 from tests.deploy.backup.archiving import Cluster, serving
+from tests.deploy.backup.direct_channel import DirectChannel
 from tests.node.archiving import copy_rows
 from tests.node.driver.alone import leading
 from tests.node.ledger.harness import approved
@@ -35,6 +38,13 @@ DAYS = 38
 
 
 class InMemory(Cluster):
+    """Its handlers are called directly. The tests on real engines go through sockets."""
+
+    def __init__(self, harness, monkeypatch):
+        super().__init__(harness)
+        stub = ControlStub(DirectChannel(self.handlers()))
+        monkeypatch.setattr("deploy.backup.source.ControlStub", lambda channel: stub)
+
     def save(self):
         """Return a function that takes the ledger back to this moment."""
         saved = MemoryStorage(self.storage)
@@ -50,6 +60,9 @@ class OnEngine(Cluster):
         self.stack = AsyncExitStack()
 
     storage = property(lambda self: self.harness._run(copy_rows(self.engine)), lambda *_: None)
+
+    def keys(self):
+        return set(self.harness._run(self.read_range(Table.RECORD, "", LAST_KEY, 10_000)))
 
     def start(self):
         self.engine = self.harness._run(self.stack.enter_async_context(self.open()))
@@ -122,6 +135,7 @@ class Operator:
         self.harness = cluster.harness
         # Each check reads all objects again, but equal bytes need to be decrypted only once.
         self.harness.decryptor.decrypt = cache(self.harness.decryptor.decrypt)
+        self.topology = load(cluster.topology_file())
         self.rng = random.Random(seed)
         self.sales = []
         self.at_risk = set()
@@ -228,13 +242,19 @@ class Operator:
 
     def check(self):
         """Look up each deleted sale, with or without the ledger, and return the lost ones."""
-        topology = self.rng.choice([None, load(self.cluster.topology_file())])
-        reader = ArchiveReader(Archive(self.repository))
+        topology = self.rng.choice([None, self.topology])
+        # Nothing changes during a check, and the sales of a date ask the same questions.
+        ask_ledger = cache(partial(_ask_ledger, topology))
+        archive = Archive(self.repository)
+        archive.objects = cache(archive.objects)
+        archive.read = cache(archive.read)
+        reader = ArchiveReader(archive)
+        first_kept = add_days(self.cluster.today, -DAYS)
         lost = set()
         for key in sorted(set(self.sales) - self.cluster.keys()):
-            assert business_date_of(key) < add_days(self.cluster.today, -DAYS)
+            assert business_date_of(key) < first_kept
             try:
-                assert reader.find(key, self.harness.decryptor, partial(_ask_ledger, topology)), key
+                assert reader.find(key, self.harness.decryptor, ask_ledger), key
                 self.seen["found"] += 1
             except BackupError:
                 lost.add(key)
@@ -273,7 +293,7 @@ class Operator:
     [(0, 1), *(pytest.param(seed, 3, marks=pytest.mark.soak(ci=True)) for seed in range(1, 11))],
 )
 def test_no_slip_denies_a_payment_or_loses_one_unreported(harness, monkeypatch, seed, rounds):
-    with serving(InMemory(harness), monkeypatch) as cluster:
+    with serving(InMemory(harness, monkeypatch), monkeypatch) as cluster:
         Operator(cluster, seed).run(rounds)
 
 
