@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
 import shutil
 from collections import Counter
 from contextlib import closing, suppress
+from functools import cache
 from pathlib import Path
 
 import apsw
@@ -90,6 +92,12 @@ def pages_by_kind(file):
     return found
 
 
+@cache
+def entry_of_retries():
+    payload = encode_batch(STAMP_MS + 99, tuple(SALES))
+    return Entry(WRITTEN + 1, 1, payload, chain_hash(ENTRIES[-1].hash, WRITTEN + 1, 1, payload))
+
+
 class Replica:
     """A running replica with entries in its write-ahead log, and a snapshot on offer."""
 
@@ -164,8 +172,7 @@ class Replica:
 
     def apply_retries(self):
         """Apply a log entry that repeats every sale, and return its receipts, which are replays."""
-        payload, last = encode_batch(STAMP_MS + 99, tuple(SALES)), ENTRIES[-1]
-        entry = Entry(WRITTEN + 1, 1, payload, chain_hash(last.hash, WRITTEN + 1, 1, payload))
+        entry = entry_of_retries()
         self.store.write(Write(99, 1, 1, None, (entry,)))
         self.store.apply([entry])
         self.listener.until(lambda listener: listener.index == entry.index or listener.failures)
@@ -187,12 +194,19 @@ class Replica:
         return found
 
 
+RESTORED = {}
+"""By the hash of a snapshot's bytes, which are the same in most trials."""
+
+
 def restored(file):
     """Restore a snapshot and replay the later log; return the last entry and the ledger digest."""
-    with closing(LedgerImage(file)) as image:
-        image.replay(ENTRIES[image.meta.applied_index :])
-        with closing(snapshot.freeze(file, None)) as view:
-            return view.last, digest(view.rows)
+    key = hashlib.blake2b(file.read_bytes()).digest()
+    if key not in RESTORED:
+        with closing(LedgerImage(file)) as image:
+            image.replay(ENTRIES[image.meta.applied_index :])
+            with closing(snapshot.freeze(file, None)) as view:
+                RESTORED[key] = view.last, digest(view.rows)
+    return RESTORED[key]
 
 
 READS = ("answer_retries", "send_log", "back_up_log", "send_snapshot", "back_up_snapshot", "audit")
