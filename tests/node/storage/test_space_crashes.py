@@ -3,7 +3,6 @@
 import multiprocessing
 import random
 import shutil
-import threading
 import time
 from contextlib import closing
 
@@ -13,19 +12,11 @@ from msgspec.structs import replace
 from node.ledger.apply import apply_payload
 from node.ledger.audit import digest
 from node.ledger.tables import MemoryStorage
-from node.storage import free_pages
 from node.storage.ledger_tables import ReadRows
 from node.storage.schema import check_pages, connect
 from node.storage.space import allocated_bytes
-from tests.node.storage.parts import (
-    DATABASE,
-    WAIT_S,
-    crash_image,
-    fetched,
-    opened,
-    reopened,
-    settle,
-)
+from tests.node.storage.parts import DATABASE, WAIT_S, crash_image, reopened
+from tests.node.storage.space_follower import follow
 from tests.node.storage.test_deletion import Mirrored
 
 
@@ -44,37 +35,6 @@ def make_history(folder, rng):
             snapshots[before] = replace(made, path=folder / str(date))
             shutil.copy(made.path, snapshots[before].path)
     return donor.entries, snapshots
-
-
-def keep_returning_space(store):
-    while True:
-        store.measure_space()
-        store.return_space()
-        time.sleep(0.001)
-
-
-def follow(folder, entries, snapshots, seed, acknowledgements):
-    """Continue the history in this process, and report each index that is durable."""
-    free_pages.KEPT_BYTES = free_pages.KEPT_SHARE = 0
-    rng = random.Random(seed)
-    store, listener, found = opened(folder, flush_rows=100)
-    store.bind_cluster("tokyo")
-    index = found.end.index
-    store.apply(entries[found.meta.applied_index : index])
-    threading.Thread(target=keep_returning_space, args=(store,), daemon=True).start()
-    while index < len(entries):
-        if made := snapshots.get(index):
-            store.install(*fetched(store, made, number=made.index))
-            listener.until(lambda each, made=made: each.number == made.index)
-            index = made.index
-        else:
-            view = store.export(0).result(WAIT_S) if rng.random() < 0.05 else ()
-            settle(store, listener, [entries[index]], first_number=index + 1)
-            list(view)
-            index += 1
-        if rng.random() < 0.2:
-            store.prune(index - 1)
-        acknowledgements.send(index)
 
 
 @pytest.mark.soak(ci=True)
