@@ -2,8 +2,9 @@
 
 import random
 import re
+from bisect import bisect_right
 from collections import Counter
-from itertools import islice
+from operator import itemgetter
 
 from msgspec.structs import replace
 
@@ -13,7 +14,7 @@ from node.ledger.horizon import Calendar, add_days, read_horizon
 from node.ledger.retention import Order, decode_order, order_command
 from node.ledger.retention_plan import copy_old_rows, plan
 from node.ledger.retention_policy import ArchiveOrigin, PassReport, Policy
-from node.ledger.tables import MemoryStorage, business_date_of
+from node.ledger.tables import MemoryStorage, Table, business_date_of
 from tests.node.ledger.acquired_days import acquired_day
 from tests.node.ledger.harness import DATE, START_MS
 
@@ -24,8 +25,11 @@ _STANS_PER_DATE = 5
 def plan_for(storage, horizon, stamp_ms):
     """Return the archiver's steps for a ledger, and its count of the records that stay."""
 
+    tables = {table: list(storage.scan(table)) for table in Table}
+
     def read(table, after, end):
-        return dict(islice((row for row in storage.scan(table) if after < row[0] < end), 7))
+        start = bisect_right(tables[table], after, key=itemgetter(0))
+        return {key: row for key, row in tables[table][start : start + 7] if key < end}
 
     copy, kept = MemoryStorage(), Counter()
     copy_old_rows(read, horizon.date, copy)
