@@ -48,7 +48,8 @@ def test_busiest_window_is_the_first_with_the_most_requests(span_ms):
 def test_no_step_keeps_its_requests_in_memory(tmp_path_factory):
     short, long = (
         list(verdict.measure(tmp_path_factory.mktemp("run"), requests, verify=True))
-        for requests in (10_000, 60_000)
+        for requests in (10_000, 30_000)
     )
     for before, after in zip(short, long, strict=True):
-        assert after.peak_mib - before.peak_mib < 20, after.step
+        # This allows 420 bytes for each further request. Keeping only its intent takes twice that.
+        assert after.peak_mib - before.peak_mib < 8, after.step
