@@ -17,6 +17,8 @@ from deploy.inputs.values import InputError, did_you_mean, quote
 
 _DECORATION: Final = re.compile(r"[(\[](?:円|¥|jpy|yen|税込|jst|必須|任意)[)\]]|[-_*#\s\ufeff]")
 _WITH_UNIT: Final = re.compile(r"(.+?)[(\[【](.+)[)\]】]")
+_POSITION: Final = re.compile(r"#[1-9]\d{0,4}")
+_NUMBERED: Final = re.compile(r"(.+)#([1-9]\d{0,3})", re.DOTALL)
 ZONE_NAME: Final = (
     r"(utc|gmt)[+\d:]*|\+?\d\d:?\d\d|z|[a-z]{1,2}t|[a-z]e[sd]t|協定世界時"
     "|(africa|america|asia|australia|europe|pacific|etc|us)/[a-z]+"
@@ -106,6 +108,7 @@ class HeaderFinder:
     def __init__(self, columns: Sequence[Column], mapping: TableMapping = NO_MAPPING) -> None:
         self._columns, self._mapping = columns, mapping
         self._spellings: dict[str, tuple[Column, int]] = {}
+        self._readings_by_cell: dict[str, tuple[tuple[Column, int, str], ...]] = {}
         for column in columns:
             ranked = [(0, each) for each in (column.name, *column.aliases)]
             for rank, spelling in (*ranked, *enumerate(column.fallbacks, 2)):
@@ -227,7 +230,9 @@ class HeaderFinder:
         matches: dict[str, list[Match]] = {}
         for position, heading in enumerate(headings):
             if 0 < len(heading) <= _MAX_HEADING_CHARS:
-                for column, rank, unit in self._readings(fold(heading)):
+                if heading not in self._readings_by_cell:
+                    self._readings_by_cell[heading] = tuple(self._readings(fold(heading)))
+                for column, rank, unit in self._readings_by_cell[heading]:
                     matches.setdefault(column.name, []).append(Match(rank, position, unit))
         if self._mapping.columns or self._mapping.ignored_columns or self._mapping.watched:
             matches = self._apply_rules(headings, matches)
@@ -238,6 +243,8 @@ class HeaderFinder:
     ) -> dict[str, list[Match]]:
         """Return the matches as the `column`, `watch` and `ignore.column` rules correct them."""
         named = {name: locate_heading(e, headings) for name, e in self._mapping.columns.items()}
+        if not matches and not any(named.values()):  # a row of data has nothing to correct
+            return {}
         unread = (*self._mapping.ignored_columns, *self._mapping.watched)
         ignored = [locate_heading(each, headings) for each in unread]
         taken = {at for positions in (*named.values(), *ignored) for at in positions}
@@ -332,10 +339,10 @@ def locate_heading(wanted: str, headings: Sequence[str]) -> list[int]:
     An exact match wins, so that a rule can tell `金額` from `金額(税込)`. `#5` is the fifth
     column, if it has no heading.
     """
-    if re.fullmatch(r"#[1-9]\d{0,4}", wanted) and "" in headings[int(wanted[1:]) - 1 :][:1]:
+    if _POSITION.fullmatch(wanted) and "" in headings[int(wanted[1:]) - 1 :][:1]:
         return [int(wanted[1:]) - 1]
     positions = _find_equal_headings(wanted, headings)
-    if not positions and (numbered := re.fullmatch(r"(.+)#([1-9]\d{0,3})", wanted, re.DOTALL)):
+    if not positions and (numbered := _NUMBERED.fullmatch(wanted)):
         return _find_equal_headings(numbered[1], headings)[int(numbered[2]) - 1 :][:1]
     return positions
 
@@ -371,6 +378,7 @@ def list_headings(headings: Sequence[str]) -> str:
     return f"{shown}, ..." if len(named) > _SHOWN_HEADINGS else shown
 
 
+@lru_cache(maxsize=1024)  # each of the first rows is searched for the heading of every rule
 def fold(heading: str) -> str:
     """Normalises a heading by removing differences of case, width, spacing and decoration."""
     return _DECORATION.sub("", unicodedata.normalize("NFKC", heading).casefold())
