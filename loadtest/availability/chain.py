@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Hashable, Mapping
 from functools import cache, partial
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,6 +44,9 @@ class Chain:
         )
         self._drivers: list[str] = drivers.tolist()
         self._group_of = np.array(_group_by_longest_fault(self.states, values))
+        self._groups = int(self._group_of.max()) + 1
+        # Each transition's place in the flattened matrix of flows between groups.
+        self._cells = self._group_of[self._sources] * self._groups + self._group_of[self._targets]
         self._solutions: dict[bytes, tuple[Vector, Vector]] = {}
 
     def _explore(self, rules: Rules, values: Values) -> list[int]:
@@ -107,12 +110,17 @@ class Chain:
         size = len(self.states)
         visits = np.zeros(size)
         visits[0] = 1
+        slowest = 0
         for iteration in range(1, _MAX_ITERATIONS + 1):
             moved = np.bincount(self._targets, visits[self._sources] * probabilities, size)
-            if (abs(moved - visits) <= 1e-10 * visits + 1e-24).all():
-                return visits
+            # The state that was furthest off is much cheaper to test than all of them.
+            if _excess_change(visits[slowest], moved[slowest]) <= 0:
+                excess = _excess_change(visits, moved)
+                slowest = int(excess.argmax())
+                if excess[slowest] <= 0:
+                    return visits
             visits = 0.3 * visits + 0.7 * moved
-            if iteration % _AGGREGATE_EVERY == 0 and self._group_of.any():
+            if iteration % _AGGREGATE_EVERY == 0 and self._groups > 1:
                 visits = self._aggregate(visits, probabilities)
         balance = -np.eye(size)
         np.add.at(balance, (self._targets, self._sources), probabilities)
@@ -121,9 +129,8 @@ class Chain:
 
     def _aggregate(self, visits: Vector, probabilities: Vector) -> Vector:
         """Speed up convergence by solving between groups of states (aggregation-disaggregation)."""
-        group_of, count = self._group_of, self._group_of.max() + 1
-        cells = group_of[self._sources] * count + group_of[self._targets]
-        flows = np.bincount(cells, visits[self._sources] * probabilities, count * count)
+        group_of, count = self._group_of, self._groups
+        flows = np.bincount(self._cells, visits[self._sources] * probabilities, count * count)
         totals = np.bincount(group_of, visits)
         if not totals.all():
             return visits
@@ -135,6 +142,12 @@ class Chain:
             if step.tobytes() == before:
                 break
         return np.asarray(visits * (step[0] / totals)[group_of])
+
+
+def _excess_change(before: Vector, after: NDArray[Any]) -> Vector:
+    """Return by how much an iteration's changes exceed what counts as converged."""
+    change: Vector = abs(after - before)
+    return change - (1e-10 * before + 1e-24)
 
 
 def _group_by_longest_fault(states: list[State], values: Values) -> list[int]:

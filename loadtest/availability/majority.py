@@ -9,6 +9,8 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from coordinator.configuration import majority
 from deploy.inputs.values import InputError, clean
 from deploy.topology import Node, Site, Topology
@@ -88,7 +90,7 @@ class MajorityRules(Rules):
         for site in (state.active, *_LOCATIONS):
             if elected := self._elect(state, network, site):
                 return elected
-        return state._replace(servers=tuple(each._replace(leader=False) for each in state.servers))
+        return replace(state, servers=tuple(replace(each, leader=False) for each in state.servers))
 
     def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
         """Return the state with the leader moved to the standby location, if possible."""

@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import cache
 from typing import ClassVar
 
+from msgspec.structs import replace
+
 from coordinator import configuration as quorums
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.monitor.settings import Mode
@@ -49,10 +51,10 @@ class Rules(ABC):
         """Return the modelled cluster's state after elections, evictions and automatic failover."""
         network = Connectivity(self.topology, state)
         servers = tuple(
-            each._replace(leader=False) if each.site in network.unpowered else each
+            replace(each, leader=False) if each.site in network.unpowered else each
             for each in state.servers
         )
-        state = self._recover(state._replace(servers=servers, serving=False), network)
+        state = self._recover(replace(state, servers=servers, serving=False), network)
         return self._normalise(state, network)
 
     def _switch_manually(self, state: State, *, force: bool = False) -> State | None:
@@ -89,7 +91,7 @@ class Rules(ABC):
     def _normalise(self, state: State, network: Connectivity) -> State:
         """Return a model state in canonical form, so that equivalent states compare equal."""
         stale = self._standby_outage(state, network) if state.serving else state.stale
-        return state._replace(servers=tuple(sorted(state.servers)), stale=stale)
+        return replace(state, servers=tuple(sorted(state.servers)), stale=stale)
 
     def _standby_outage(self, state: State, network: Connectivity) -> str:
         """Return the kind of fault that cuts the standby site off from the active one, or ""."""
@@ -119,7 +121,7 @@ def with_roles(state: State, leader: int, in_sync: Container[int], serving: bool
         Server(each.site, each.hosts_etcd, each.down, index in in_sync, index == leader)
         for index, each in enumerate(state.servers)
     )
-    return state._replace(active=servers[leader].site, servers=servers, serving=serving)
+    return replace(state, active=servers[leader].site, servers=servers, serving=serving)
 
 
 class QuorumLogRules(Rules):
@@ -146,7 +148,7 @@ class QuorumLogRules(Rules):
             current = self._configuration(state)
             self._elections[view] = self._lead(state, network, current, leader_index(state))
         if elected := self._elections[view]:
-            state = elected._replace(faults=state.faults, stale=state.stale)
+            state = replace(elected, faults=state.faults, stale=state.stale)
         if not state.serving and self._coordinators_agree(state, network):
             switched = self._switch(state, network, force=False)
             if switched and switched.serving:
@@ -256,11 +258,11 @@ class PatroniRules(Rules):
                 return self._lead(state, network, primary)
             if len(network.visible(state.active)) == len(state.servers):  # failsafe_mode
                 copies = sum(each.in_sync for each in state.servers)
-                return state._replace(serving=copies >= self.topology.copies_min)
+                return replace(state, serving=copies >= self.topology.copies_min)
         for index in self._electable(state, network):
             if state.servers[index].in_sync:
                 return self._lead(state, network, index)
-        return state._replace(servers=tuple(each._replace(leader=False) for each in state.servers))
+        return replace(state, servers=tuple(replace(each, leader=False) for each in state.servers))
 
     def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
         """Promote a server in the standby site: one that is in sync, unless `force`."""

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable
-from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
 
 from coordinator.configuration import majority
 from deploy.topology import Topology
 from deploy.topology.rules import WITNESS
 
 
-class Fault(NamedTuple):
+class Fault(msgspec.Struct, frozen=True, order=True):
     """A failed component. `kind` is a table of the assumptions; `place` is a failure domain."""
 
     kind: str
     place: str = ""
 
 
-class Server(NamedTuple):
+class Server(msgspec.Struct, frozen=True, order=True):
     """A settlement server. It has no name, so that symmetric states are equal."""
 
     site: str
@@ -28,7 +29,7 @@ class Server(NamedTuple):
     leader: bool = False
 
 
-class State(NamedTuple):
+class State(msgspec.Struct, frozen=True, cache_hash=True):
     """The servers and the other failed components, both sorted.
 
     `stale` is the kind of fault that kept the standby from receiving the latest payments.
@@ -47,19 +48,19 @@ class State(NamedTuple):
 
     def with_fault(self, fault: Fault) -> State:
         """This state after a component other than a server has failed."""
-        return self._replace(faults=tuple(sorted((*self.faults, fault))))
+        return replace(self, faults=tuple(sorted((*self.faults, fault))))
 
     def without_fault(self, fault: Fault) -> State:
         """Return this state after one failed component other than a server has been repaired."""
         index = self.faults.index(fault)
-        return self._replace(faults=self.faults[:index] + self.faults[index + 1 :])
+        return replace(self, faults=self.faults[:index] + self.faults[index + 1 :])
 
     def with_down(self, chosen: Iterable[Server], down: str) -> State:
         """Return a copy with the `chosen` servers marked as failed by `down`, or as up if ""."""
         servers = list(self.servers)
         for each in chosen:
-            servers[servers.index(each)] = each._replace(down=down, leader=False)
-        return self._replace(servers=tuple(sorted(servers)))
+            servers[servers.index(each)] = replace(each, down=down, leader=False)
+        return replace(self, servers=tuple(sorted(servers)))
 
 
 def etcd_places(topology: Topology) -> list[str]:
@@ -88,15 +89,17 @@ class Connectivity:
         linked = topology.sites[:2]  # like the witness, a third location has links that never fail
         self._cut = {site.name for site in linked} if Fault("link") in faults else set()
         self._servers = state.servers
-        self._etcd_up = Counter(etcd_places(topology))
-        self._etcd_quorum = majority(self._etcd_up.total())
-        self._etcd_up.subtract(each.place for each in faults if each.kind == "etcd")
-        self._etcd_up.subtract(each.site for each in state.servers if each.down and each.hosts_etcd)
+        members = etcd_places(topology)
+        failed = [each.place for each in faults if each.kind == "etcd"]
+        failed += [each.site for each in state.servers if each.down and each.hosts_etcd]
+        self._etcd_quorum = majority(len(members))
+        self._etcd_up = {at: members.count(at) - failed.count(at) for at in members + failed}
 
     def connected(self, one: str, other: str) -> bool:
         """Whether two failure domains can communicate."""
-        pair = {one, other}
-        return self._offline.isdisjoint(pair) and (one == other or pair != self._cut)
+        if one in self._offline or other in self._offline:
+            return False
+        return one == other or one not in self._cut or other not in self._cut
 
     def visible(self, place: str) -> list[int]:
         """Return the indexes of the running servers that the failure domain `place` can reach."""

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import combinations
 from math import comb
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from deploy.topology import Topology
 from loadtest.availability.rules import Rules
@@ -15,7 +19,7 @@ from loadtest.availability.state import Connectivity, Fault, Server, State, etcd
 MAINTENANCE: Final = ("maintenance", "standby_maintenance")
 
 
-class Failure(NamedTuple):
+class Failure(msgspec.Struct, frozen=True):
     """An event at `weight` times the rate of its kind."""
 
     kind: str
@@ -30,7 +34,7 @@ class Failure(NamedTuple):
         return state.with_fault(Fault(self.kind, self.place))
 
 
-class Transition(NamedTuple):
+class Transition(msgspec.Struct, frozen=True):
     """An edge of the Markov chain, at `weight` times the rate that the input `driver` gives.
 
     `pause` is the kind of failover that it causes. A forced failover loses the payments of `lag_s`
@@ -53,18 +57,25 @@ def failures(topology: Topology, state: State) -> Iterator[Failure]:
     """Yield each failure or maintenance event that can occur next in a state."""
     healthy = not state.all_faults()
     for site in topology.sites:
-        up = [each for each in state.servers if each.site == site.name and not each.down]
-        for server, count in Counter(up).items():
-            for kind in ("node", "maintenance") if healthy else ("node",):
-                yield Failure(kind, count, site.name, (server,))
-        if size := min(2, len(up)):
-            for group, count in Counter(combinations(up, size)).items():
-                share = count / comb(len(up), size)
-                yield Failure("rack", share, site.name, group)
+        up = tuple(each for each in state.servers if each.site == site.name and not each.down)
+        yield from _server_failures(site.name, up, healthy)
     for fault, installed in _working_components(topology, state).items():
         working = installed - state.faults.count(fault)
         if working > 0 and (healthy or fault.kind not in MAINTENANCE):
             yield Failure(fault.kind, working, fault.place)
+
+
+@lru_cache(maxsize=1024)
+def _server_failures(site: str, up: tuple[Server, ...], is_healthy: bool) -> tuple[Failure, ...]:
+    """Return the failures of a site's running servers, which many states have in common."""
+    found = []
+    for server, count in Counter(up).items():
+        for kind in ("node", "maintenance") if is_healthy else ("node",):
+            found.append(Failure(kind, count, site, (server,)))
+    if size := min(2, len(up)):
+        for group, count in Counter(combinations(up, size)).items():
+            found.append(Failure("rack", count / comb(len(up), size), site, group))
+    return tuple(found)
 
 
 def _working_components(topology: Topology, state: State) -> Counter[Fault]:
@@ -87,21 +98,21 @@ def fail(rules: Rules, state: State, failure: Failure) -> Transition:
     pause = _failover_kind(state, failure, target) if target.serving else ""
     transition = Transition(target, f"{failure.kind}.per_year", failure.weight, pause)
     if _is_unprotected_site_loss(rules, state, failure):
-        transition = transition._replace(is_unprotected_site_loss=True)
+        transition = replace(transition, is_unprotected_site_loss=True)
     sites = rules.topology.sites
     if failure.kind == "disaster" and rules.forces_failover:
         # While another site remains, the forced failover to it counts the loss.
         no_copy = all(Fault("disaster", site.name) in target.faults for site in sites)
-        return transition._replace(stale="backup" if no_copy else "")
+        return replace(transition, stale="backup" if no_copy else "")
     disks = _disks_holding_last_copies(after)
     if disks is None or _disks_holding_last_copies(state) is not None:
         return transition
     standby = rules.standby(state)
     if not (standby and rules.forces_failover) or Fault("disaster", standby) in state.faults:
-        return transition._replace(stale="backup", disks=disks)
+        return replace(transition, stale="backup", disks=disks)
     lag_s = rules.topology.site(standby).batch_every_ms / 1000 / 2
     stale = "backup" if state.stale == "disaster" else state.stale
-    return transition._replace(lag_s=lag_s, stale=stale, disks=disks)
+    return replace(transition, lag_s=lag_s, stale=stale, disks=disks)
 
 
 def _is_unprotected_site_loss(rules: Rules, state: State, failure: Failure) -> bool:

@@ -51,7 +51,7 @@ def test_three_node_downtime_matches_the_closed_form_for_2_of_3(per_year, repair
 
 class AnyServerWillDo(QuorumLogRules):
     def _recover(self, state, network):
-        return state._replace(serving=bool(network.visible(state.active)))
+        return replace(state, serving=bool(network.visible(state.active)))
 
 
 @seeded
