@@ -186,8 +186,9 @@ def _compare_ledgers(one: Ledger, other: Ledger, scratch: Scratch) -> list[str]:
     for name, here, there in pairs:
         if here == there:
             continue
-        only = _first_absent(here, there, scratch)
-        missing = _first_absent(there, here, scratch)
+        ours, theirs = (scratch.store(map(_digest, rows), str) for rows in (here, there))
+        only = _first_absent(here, ours, theirs, scratch)
+        missing = _first_absent(there, theirs, ours, scratch)
         problems.append(
             f"{name} differ at index {one.meta.index}: {one.name} has {only}, "
             f"{other.name} has {missing}"
@@ -196,10 +197,10 @@ def _compare_ledgers(one: Ledger, other: Ledger, scratch: Scratch) -> list[str]:
 
 
 def _first_absent(
-    rows: Sequence[object], others: Sequence[object], scratch: Scratch
+    rows: Sequence[object], digests: Sequence[str], others: Sequence[str], scratch: Scratch
 ) -> list[object]:
-    """Return the first few rows that are not among `others`."""
-    found = scratch.look_up(map(_digest, rows), ((_digest(row), True) for row in others), bool)
+    """Return the first few rows whose `digests` are not among `others`."""
+    found = scratch.look_up(digests, ((digest, True) for digest in others), bool)
     absent = (row for row, is_found in zip(rows, found, strict=True) if not is_found)
     return list(itertools.islice(absent, _SHOWN))
 
