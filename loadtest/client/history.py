@@ -228,6 +228,8 @@ class History:
             return {}
         pairs = ((each.ask, each.request.original_key) for each in self._reversals())
         reversals = [(ask, key) for ask, key in pairs if key in timed_out]
+        if not reversals:
+            return {}
         asks = {ask for ask, _ in reversals}
         last = {line.ask: line for line in self.heard if line.ask in asks}
         return {
@@ -263,20 +265,25 @@ def gathered(lines: Sequence[Line]) -> History:
 
     The sort is needed because a call can span files.
     """
+    intents = []
+    heard = []
+    others: list[Line] = []
+    for line in lines:
+        if isinstance(line, ResultRecord):
+            heard.append(line)
+        elif isinstance(line, Intent):
+            intents.append(line)
+        else:
+            others.append(line)
     return History(
-        headers=tuple(each for each in lines if isinstance(each, Header)),
-        intents=tuple(each for each in lines if isinstance(each, Intent)),
-        heard=tuple(
-            sorted(
-                (each for each in lines if isinstance(each, ResultRecord)),
-                key=lambda it: it.heard_ms,
-            )
-        ),
-        unsent=tuple(each for each in lines if isinstance(each, Unsent)),
-        marks=tuple(each for each in lines if isinstance(each, Mark)),
-        stalls=tuple(each for each in lines if isinstance(each, Stall)),
-        generator=tuple(each for each in lines if isinstance(each, GeneratorSample)),
-        machine=tuple(each for each in lines if isinstance(each, MachineSample)),
+        headers=tuple(each for each in others if isinstance(each, Header)),
+        intents=tuple(intents),
+        heard=tuple(sorted(heard, key=attrgetter("heard_ms"))),
+        unsent=tuple(each for each in others if isinstance(each, Unsent)),
+        marks=tuple(each for each in others if isinstance(each, Mark)),
+        stalls=tuple(each for each in others if isinstance(each, Stall)),
+        generator=tuple(each for each in others if isinstance(each, GeneratorSample)),
+        machine=tuple(each for each in others if isinstance(each, MachineSample)),
     )
 
 

@@ -98,6 +98,7 @@ they end at its successor."""
 SLOW_DESPITE_CROWDING_MS: Final = 80.0
 """On a crowded machine, a disk or a link is named only if a batch waited this long for it."""
 
+_UNANSWERED: Final = (Result.UNKNOWN, Result.REVERSED)
 _STARVED_SHARE: Final = 0.9
 _SAMPLE_SPAN_MS: Final = 2_000.0
 
@@ -132,7 +133,7 @@ def split_response_time(record: ResultRecord) -> ResponseTime:
 
 def _is_unanswered(record: ResultRecord) -> bool:
     """Whether a request ended without a response of its own."""
-    return record.result in (Result.UNKNOWN, Result.REVERSED)
+    return record.result in _UNANSWERED
 
 
 @dataclass(slots=True)

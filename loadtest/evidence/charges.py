@@ -12,11 +12,12 @@ import enum
 import string
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
-from operator import itemgetter
+from dataclasses import dataclass, field
+from operator import attrgetter, itemgetter
 from typing import Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from kessai_client.records import Exchange
 from loadtest.client.history import History, Result
@@ -167,8 +168,7 @@ class Charges:
         return self._compared[0][1]
 
 
-@dataclass(frozen=True, slots=True)
-class Balance:
+class Balance(msgspec.Struct, frozen=True):
     """What a terminal told its customer about one payment, and what the system booked."""
 
     id: str
@@ -262,7 +262,7 @@ def terminal_number(terminal: str) -> int:
     return int(terminal[-4:])
 
 
-class _Told(NamedTuple):
+class _Told(msgspec.Struct, frozen=True, array_like=True):
     """One call for a payment. A deliberate repeat adds only its references."""
 
     id: str
@@ -281,9 +281,10 @@ class _Told(NamedTuple):
 def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
     """Yield a balance for every id that a terminal sent or the system listed."""
     scratch = history.scratch
+    checkpoints = charges.listing.checkpoints
     lists = (charges.bookings, *charges.earlier)
     for calls, listed in zip(
-        scratch.partition(_list_calls(history), _Told, itemgetter(0)),
+        scratch.partition(_list_calls(history), _Told, attrgetter("id")),
         zip(*(scratch.partition(each, Booking, itemgetter(0)) for each in lists), strict=True),
         strict=True,
     ):
@@ -299,7 +300,7 @@ def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
             repeated = charges.listing.repeated.get(call.id, "")
             references = filter(None, (*call.references, *later.get(call.id, ()), repeated))
             last = _to_balance(call, amounts.pop(call.id, []), tuple(dict.fromkeys(references)))
-            yield _add_checkpoints(last, call, charges.listing.checkpoints, earlier)
+            yield _add_checkpoints(last, call, checkpoints, earlier) if checkpoints else last
         for id_, booked in amounts.items():
             yield Balance(id_, "never sent", 0, booked)
 

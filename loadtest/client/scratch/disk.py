@@ -142,6 +142,8 @@ class DiskScratch(Scratch):
         while run := IN_MEMORY.sort(islice(remaining, run_rows), kind, key, reverse=reverse):
             runs.append(RowWriter[_T](file, self._block_rows).finish(run))
             del run  # before the next one is read
+        if len(runs) == 1:
+            return runs[0]
         return self.store(heapq.merge(*runs, key=key, reverse=reverse), kind)
 
     def partition(

@@ -8,7 +8,7 @@ import weakref
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import chain
 from typing import IO, Final, TypeVar, overload
 
@@ -41,16 +41,20 @@ class FileRows(Sequence[_T]):
 
         self._file = file
         self._load = load
-        self._load_cached = lru_cache(_CACHED_BLOCKS)(load)
         self._offsets = array("q")
         self._sizes = array("q")
         self._starts = array("q", [0])  # the number of rows before each block, then of all rows
+
+    @cached_property
+    def _load_cached(self) -> Callable[[int, int], list[_T]]:
+        """Built at the first access by index, as most rows are only ever iterated over."""
+        return lru_cache(_CACHED_BLOCKS)(self._load)
 
     def add_block(self, offset: int, size: int, rows: int) -> None:
         """Append the `rows` that are encoded in `size` bytes of the file."""
         self._offsets.append(offset)
         self._sizes.append(size)
-        self._starts.append(len(self) + rows)
+        self._starts.append(self._starts[-1] + rows)
 
     def __len__(self) -> int:
         return self._starts[-1]
