@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from kessai_client.wire import AttemptResult, decode, encode
 from kessai_wire import settlement_pb2 as pb
 from loadtest.checkers import checkers
@@ -120,14 +122,14 @@ def alter(
 def rewrite(path: Path, change: Callable[[dict[str, Any]], dict[str, Any] | None]) -> None:
     """Apply `change` to each line of an evidence file. None drops the line."""
     kept = []
-    for line in path.read_text().splitlines():
-        changed = change(json.loads(line))
+    for line in path.read_bytes().splitlines():
+        changed = change(msgspec.json.decode(line))
         if changed is not None:
             kept.append(changed)
     for each in kept:
         if each["kind"] == "end":
             each["lines"] = len(kept) - 1
-    path.write_text("".join(json.dumps(each) + "\n" for each in kept))
+    path.write_bytes(msgspec.json.Encoder().encode_lines(kept))
 
 
 def submit(generated: SampleEvidence, request: Request, turn: int, *, again: bool) -> None:

@@ -1,12 +1,13 @@
 """A payment service with sound behaviour, and a switch for each bug that `retries` must find."""
 
-import json
 import threading
 import time
 from collections import defaultdict
 from contextlib import contextmanager, nullcontext
 from itertools import count
 from socketserver import StreamRequestHandler, ThreadingTCPServer
+
+import msgspec
 
 from loadtest.evidence.situations import Situation
 
@@ -159,9 +160,9 @@ class Bank:
 
 
 CLIENT = """\
-import json
 import socket
-from dataclasses import asdict
+
+import msgspec
 
 from loadtest.client.system import Commands, Outcome, Reply, System
 
@@ -175,11 +176,11 @@ class Client(System):
         self.replies = self.socket.makefile("rb")
 
     def ask(self, method, body):
-        self.socket.sendall(json.dumps([method, body]).encode() + b"\\n")
-        return json.loads(self.replies.readline())
+        self.socket.sendall(msgspec.json.encode([method, body]) + b"\\n")
+        return msgspec.json.decode(self.replies.readline())
 
     def send(self, method, payment):
-        outcome, reference = self.ask(method, asdict(payment))
+        outcome, reference = self.ask(method, payment)
         return Reply(Outcome(outcome), reference)
 
     def pay(self, payment):
@@ -213,12 +214,12 @@ def serving(bank, path, policy="retry", reply_s=0.0):
     class Handler(StreamRequestHandler):
         def handle(self):
             number = bank.connect()
-            for method, body in map(json.loads, self.rfile):
+            for method, body in map(msgspec.json.decode, self.rfile):
                 is_list = method == "charges"
                 result = bank.charges(body) if is_list else bank.handle(number, method, body)
                 if reply_s:
                     time.sleep(reply_s)
-                self.wfile.write(json.dumps(result).encode() + b"\n")
+                self.wfile.write(msgspec.json.encode(result) + b"\n")
 
     class Server(ThreadingTCPServer):
         daemon_threads = True
