@@ -24,10 +24,12 @@ from node.replication.interface import (
     Output,
     Proposed,
     ReadReady,
+    Received,
+    Tick,
     Write,
 )
 from node.replication.leader import Leader
-from node.replication.messages import Handover, Offer, Promise, Refuse
+from node.replication.messages import Ack, Append, Handover, Offer, Promise, Refuse
 from node.replication.takeover import Takeover
 
 
@@ -294,6 +296,8 @@ def _transition_points(
 def _input_points(step: Step, found: list[ProtocolPoint]) -> None:
     """Append to `found` the fault injection points that a replica step's input reaches."""
     match step.input:
+        case Received() | Tick():
+            pass  # nearly all are
         case Proposed() if step.output.persist:
             found.append(ProtocolPoint.PLACED)
         case Inquired() if step.after.phase is ProtocolPoint.SERVING and not _has_read_response(
@@ -316,6 +320,8 @@ def _output_points(step: Step, found: list[ProtocolPoint]) -> None:
     output = step.output
     for send in output.send:
         message = send.message
+        if isinstance(message, (Append, Ack)):
+            continue  # nearly all are
         if isinstance(message, Promise):
             found.append(ProtocolPoint.VOWED)
         elif isinstance(message, Offer):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from functools import lru_cache
 from typing import Protocol
 
 from coordinator.configuration import (
@@ -18,6 +19,9 @@ from node.replication.log import Entry, is_chain
 from node.replication.messages import Ack, Append, Entries, Message, Mismatch, Offer, Promise
 from node.replication.replica import Replica
 from node.replication.takeover import Takeover
+
+_is_chain = lru_cache(maxsize=64)(is_chain)
+"""Every replica's log ends in the same immutable entries, one soon after the other."""
 
 
 class Violation(AssertionError):
@@ -45,7 +49,6 @@ def check(replica: Replica, *, chain: bool = True) -> None:
             f"applied {state.applied} <= asked {state.apply_requested} <= commit {state.commit} "
             f"<= last {last_index}",
         )
-    # These run after every step, where even the calls to `_require` would be noticeable.
     if log.base_index > state.applied and log.base_index != 0:
         raise Violation("replica", "the window starts above applied")
     if state.durable_index > last_index:
@@ -56,21 +59,24 @@ def check(replica: Replica, *, chain: bool = True) -> None:
         raise Violation("replica", "the log's epoch is above the promised one")
     if chain:
         tail = max(log.base_index, last_index - 4)
-        end = log.between(tail + 1, last_index)
-        _require(is_chain(tail, log.at(tail).hash, end), "the end of the log is not a chain")
+        if not _is_chain(tail, log.at(tail).hash, tuple(log.between(tail + 1, last_index))):
+            raise Violation("replica", "the end of the log is not a chain")
     if isinstance(role, Leader):
-        _require(role.epoch == state.promised, "a leader that promised another epoch")
-        if log.holds(role.start_index):
-            _require(log.at(role.start_index).epoch == role.epoch, "EpochStart is of another epoch")
-        _require(state.me in role.configuration.active_set, "a leader outside the active set")
-        if role.serving:
-            _require(state.commit >= role.start_index, "serving before EpochStart is committed")
-        _require(log.base_index <= state.durable_index, "memory begins above what is on disk")
+        if role.epoch != state.promised:
+            raise Violation("replica", "a leader that promised another epoch")
+        if log.holds(role.start_index) and log.at(role.start_index).epoch != role.epoch:
+            raise Violation("replica", "EpochStart is of another epoch")
+        if state.identity.replica not in role.configuration.active_set:
+            raise Violation("replica", "a leader outside the active set")
+        if role.serving and state.commit < role.start_index:
+            raise Violation("replica", "serving before EpochStart is committed")
+        if log.base_index > state.durable_index:
+            raise Violation("replica", "memory begins above what is on disk")
         for peer in role.peers.values():
             if peer.match > last_index:
                 raise Violation("replica", f"{peer.node} matched beyond the log's end")
-    elif isinstance(role, Takeover):
-        _require(role.epoch == state.promised, "a takeover that promised another epoch")
+    elif isinstance(role, Takeover) and role.epoch != state.promised:
+        raise Violation("replica", "a takeover that promised another epoch")
 
 
 def check_integrity(replica: ReplicaId, output: Output, corrupt: Collection[Entry]) -> None:
@@ -82,12 +88,6 @@ def check_integrity(replica: ReplicaId, output: Output, corrupt: Collection[Entr
     for action, entry in uses:
         if entry in corrupt:
             raise Violation("integrity", f"{replica} {action} the corrupt entry {entry.index}")
-
-
-def _require(condition: bool, what: str) -> None:
-    """Raise `Violation` with the message `what` unless `condition` holds."""
-    if not condition:
-        raise Violation("replica", what)
 
 
 class DurableState(Protocol):
@@ -149,15 +149,16 @@ class InvariantChecker:
         match message:
             case Append():
                 self._check_append(sender, message)
-            case Promise():
-                self._check_promised_log(sender, message, promised, entries)
-            case Ack(epoch, _, index):
+            case Ack():
+                epoch, index = message.epoch, message.index
                 self._check_promise(sender, epoch, promised)
                 self.acks.setdefault(epoch, {})[sender] = len(self.read_numbers)
                 if index > len(entries):
                     raise Violation("D2", f"{sender} acknowledged {index}, on disk: {len(entries)}")
                 if index and self.sent_hashes.get(epoch, {}).get(index) != entries[index - 1].hash:
                     raise Violation("M1", f"{sender} acknowledged {index}, but its entry differs")
+            case Promise():
+                self._check_promised_log(sender, message, promised, entries)
             case Mismatch(epoch):
                 self._check_promise(sender, epoch, promised)
             case _:
@@ -167,8 +168,10 @@ class InvariantChecker:
         """Check that a leader sends only its own log's entry for each index (M3)."""
         began_with = self.start_logs.get(append.epoch, {})
         sent = self.sent_hashes.setdefault(append.epoch, {})
-        previous = [(append.prev_index, append.prev_hash)]
-        for index, chain in previous + [(entry.index, entry.hash) for entry in append.entries]:
+        hashes = [(append.prev_index, append.prev_hash)]
+        for entry in append.entries:
+            hashes.append((entry.index, entry.hash))
+        for index, chain in hashes:
             if sent.setdefault(index, began_with.get(index, chain)) != chain:
                 raise Violation("M3", f"{sender} sends another entry {index} than its log has")
 

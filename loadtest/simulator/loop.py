@@ -13,14 +13,13 @@ import asyncio
 import hashlib
 import inspect
 import random
-import struct
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Executor, Future
 from contextvars import Context, copy_context
 from functools import partial
 from heapq import heappop, heappush
-from typing import Any, ClassVar, Final, ParamSpec, TypeVar, TypeVarTuple, Unpack
+from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple, Unpack
 
 import msgspec
 
@@ -33,15 +32,17 @@ THREAD_MS = (0.05, 2.0)
 
 
 _NEW = inspect.CORO_CREATED
-_PACK: Final = struct.Struct("<d").pack
+
+_TRACE_BATCH: Final = 256
+"""Times and notes are hashed in batches of about this many, which is several times cheaper."""
 
 
 class Event(msgspec.Struct):
     """A cancellable callback scheduled in virtual time."""
 
     run: Callable[[], None]
+    loop: VirtualLoop | None = None  # asyncio's running loop meanwhile
     is_dropped: bool = False
-    loop: ClassVar[None] = None  # it runs outside every process
 
     def cancel(self) -> None:
         """Cancel the callback. Has no effect if it has already run."""
@@ -70,7 +71,10 @@ class _Handle(msgspec.Struct, eq=False):
             loop.enter(self.run)  # it may be cancelled meanwhile
             return
         try:
-            self.context.run(callback, *self.args)
+            if self.args:
+                self.context.run(callback, *self.args)
+            else:
+                self.context.run(callback)  # the usual case, and much cheaper without the star
         except (SystemExit, KeyboardInterrupt):
             raise
         except BaseException as problem:
@@ -102,11 +106,13 @@ class Timeline:
         self.events = 0
         """How many events have happened."""
         self._heap: list[tuple[float, int, Event | _Handle]] = []
-        self._ready: deque[Event | _Handle] = deque()  # scheduled for this instant, during it
+        self.ready: deque[Event | _Handle] = deque()
+        """The events that were scheduled for this instant, during it."""
         self._order = 0
         self._halted = False
         self._failure: Exception | None = None
         self._trace = hashlib.blake2b(digest_size=16)
+        self._unhashed: list[object] = []
 
     def at(self, when_ms: float, run: Callable[[], None]) -> Event:
         """Schedule a callback at a virtual time, or now if that time has passed.
@@ -126,7 +132,7 @@ class Timeline:
     def schedule(self, when_ms: float, event: Event | _Handle) -> None:
         """Queue an existing event, as `at` does."""
         if when_ms <= self.now:
-            self._ready.append(event)
+            self.ready.append(event)
         else:
             self._order += 1
             heappush(self._heap, (when_ms, self._order, event))
@@ -136,7 +142,7 @@ class Timeline:
 
         An exception, `halt` or `fail` stops early and leaves `now` at the current event.
         """
-        heap, ready = self._heap, self._ready
+        heap, ready = self._heap, self.ready
         outer: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
         running = outer
         try:
@@ -151,7 +157,7 @@ class Timeline:
                     continue
                 self.now = when
                 self.events += 1
-                self._trace.update(_PACK(when))
+                self._unhashed.append(when)
                 if event.loop is not running:  # setting it costs a system call in Python 3.11
                     running = event.loop
                     asyncio._set_running_loop(running)
@@ -172,14 +178,19 @@ class Timeline:
         self._failure = self._failure or failure
         self.halt()
 
-    def note(self, what: str) -> None:
-        """Add a text to the hash that shows whether two simulations ran identically."""
-        self._trace.update(what.encode())
+    def note(self, *facts: str | int | bytes) -> None:
+        """Add facts to the hash that shows whether two simulations ran identically."""
+        self._unhashed.append(facts)
+        if len(self._unhashed) >= _TRACE_BATCH:
+            self._trace.update(msgspec.msgpack.encode(self._unhashed))
+            self._unhashed.clear()
 
     @property
     def trace(self) -> str:
         """The hash of all events so far, in hexadecimal. Identical runs have equal hashes."""
-        return self._trace.hexdigest()
+        trace = self._trace.copy()  # so that reading it does not end a batch
+        trace.update(msgspec.msgpack.encode(self._unhashed))
+        return trace.hexdigest()
 
 
 class SeededRandom:
@@ -291,7 +302,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def time(self) -> float:
         """The process's monotonic clock, in seconds."""
-        return self._zero_s + (self._timeline.now - self._began_ms) * self._rate / 1000
+        return self._zero_s + (self._timeline.now - self._began_ms) * self._rate / 1000.0
 
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
@@ -299,7 +310,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Schedule `callback` after everything that is already due."""
         handle = _Handle(self, callback, args, copy_context() if context is None else context)
         if self.alive:
-            self._timeline.schedule(self._timeline.now, handle)
+            self._timeline.ready.append(handle)
         return handle  # type: ignore[return-value]
 
     call_soon_threadsafe = call_soon
@@ -333,7 +344,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.TimerHandle:
         timer = _Handle(self, callback, args, copy_context() if context is None else context, when)
         if self.alive:
-            at_ms = self._began_ms + (when - self._zero_s) * 1000 / self._rate
+            at_ms = self._began_ms + (when - self._zero_s) * 1000.0 / self._rate
             self._timeline.schedule(at_ms, timer)
         return timer  # type: ignore[return-value]
 
@@ -360,7 +371,23 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self, executor: object, func: Callable[[Unpack[Ts]], T], *args: *Ts
     ) -> asyncio.Future[T]:
         """Run `func` atomically after a short random delay."""
-        return asyncio.wrap_future(self.threads.submit(func, *args), loop=self)
+        future: asyncio.Future[T] = self.create_future()
+
+        def finish(set_outcome: Callable[[Any], None], outcome: object) -> None:
+            """Pass the result or exception to the caller, if it still waits."""
+            if not future.cancelled():
+                set_outcome(outcome)
+
+        def work() -> None:
+            """Call `func`, and report back through the loop as a thread would."""
+            try:
+                self.call_soon(finish, future.set_result, func(*args))
+            except Exception as problem:
+                self.call_soon(finish, future.set_exception, problem)
+
+        timer = self.call_later(self._rng.uniform(*THREAD_MS) / 1000, work)
+        future.add_done_callback(lambda _: timer.cancel())
+        return future
 
     @property
     def threads(self) -> Executor:

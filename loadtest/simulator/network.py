@@ -6,6 +6,7 @@ and can be cut independently.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
@@ -13,7 +14,7 @@ from typing import Final, Protocol
 import msgspec
 
 from loadtest.simulator.events import EventKind, EventSink
-from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
+from loadtest.simulator.loop import Event, SeededRandom, Timeline, VirtualLoop
 
 
 class Host(Protocol):
@@ -45,6 +46,11 @@ class LinkProfile:
     loss: float = 0.0
     repeat: float = 0.0
 
+    def latency_ms(self, share: float, late: float) -> float:
+        """Turn two random numbers into a message's latency."""
+        most = self.late_ms if late < self.late else self.max_ms
+        return self.min_ms + share * (most - self.min_ms)
+
 
 BUFFERED_SHARE: Final = 0.2
 """The fraction of messages on a cut link that are delivered once it is restored, as TCP would
@@ -68,7 +74,8 @@ class Network:
     hosts: dict[str, Host] = field(default_factory=dict)
     cut: set[tuple[str, str]] = field(default_factory=set)
     special: dict[tuple[str, str], LinkProfile] = field(default_factory=dict)
-    held: dict[tuple[str, str], list[Callable[[], None]]] = field(default_factory=dict)
+    held: dict[tuple[str, str], list[Event]] = field(default_factory=dict)
+    _streams: dict[tuple[str, str, str], random.Random] = field(default_factory=dict)
 
     def attach(self, host: Host) -> None:
         """Give a host its address, which is its name."""
@@ -91,35 +98,33 @@ class Network:
         """
         link = (source, target)
         # Periodic reports draw separately, so that they do not shift the fate of other messages.
-        is_report = what in ("HealthReport", "LinkQuery", "LinkReport")
-        rng = self.rngs.of(f"{'health' if is_report else 'link'} {source}>{target}")
+        kind = "health" if what in {"HealthReport", "LinkQuery", "LinkReport"} else "link"
+        rng = self._streams.get((kind, source, target))
+        if rng is None:
+            rng = self._streams[kind, source, target] = self.rngs.of(f"{kind} {source}>{target}")
         profile = self.special.get(link, self.profile)
         # Always draw, so that cutting a link does not shift its random sequence.
         lost, late, repeated = rng.random(), rng.random(), rng.random()
-        delay = self._latency_ms(rng.random(), late, profile)
-        arrive = _Delivery(self, link, self.hosts[source].loop, receive, refused).arrive
+        delay = profile.latency_ms(rng.random(), late)
+        target_loop = self.hosts[target].loop
+        delivery = _Delivery(self, link, self.hosts[source].loop, target_loop, receive, refused)
+        arrival = Event(delivery.arrive, target_loop)
         if link in self.cut:
             if (
                 not stream
                 and late < BUFFERED_SHARE
                 and len(self.held.setdefault(link, [])) < _MAX_BUFFERED
             ):
-                self.held[link].append(arrive)
+                self.held[link].append(arrival)
             return
         if lost < profile.loss:
             self.emit(EventKind.LOST, f"{source}>{target}", what)
             return
-        self.timeline.after(delay, arrive)
+        self.timeline.schedule(self.timeline.now + delay, arrival)
         if not stream and repeated < profile.repeat:
-            again = self._latency_ms(rng.random(), late, profile)
+            again = profile.latency_ms(rng.random(), late)
             self.emit(EventKind.REPEATED, f"{source}>{target}", what)
-            self.timeline.after(delay + again, arrive)
-
-    @staticmethod
-    def _latency_ms(share: float, late: float, profile: LinkProfile) -> float:
-        """Turn two random numbers into a message's latency on a link."""
-        most = profile.late_ms if late < profile.late else profile.max_ms
-        return profile.min_ms + share * (most - profile.min_ms)
+            self.timeline.schedule(self.timeline.now + (delay + again), arrival)
 
     # -- link faults -------------------------------------------------------------------------------
 
@@ -140,8 +145,8 @@ class Network:
         restored = sorted(self.cut if links is None else self.cut.intersection(links))
         self.cut.difference_update(restored)
         for link in restored:
-            for arrive in self.held.pop(link, ()):
-                self.timeline.after(self.profile.max_ms, arrive)
+            for arrival in self.held.pop(link, ()):
+                self.timeline.schedule(self.timeline.now + self.profile.max_ms, arrival)
         self.emit(EventKind.MENDED, why, "")
 
     def degrade(self, links: Iterable[tuple[str, str]], **profile: float) -> None:
@@ -163,6 +168,7 @@ class _Delivery(msgspec.Struct):
     network: Network
     link: tuple[str, str]
     sender_loop: VirtualLoop | None
+    target_loop: VirtualLoop | None  # when it was sent; the running loop when it arrives
     receive: Callable[[], None]
     refused: Callable[[], None] | None
 
@@ -173,10 +179,13 @@ class _Delivery(msgspec.Struct):
             return  # the link was cut while the message was in flight
         source, target = self.link
         loop = network.hosts[target].loop
-        if loop is not None:
+        if loop is None:
+            if self.refused is not None and (target, source) not in network.cut:
+                network.timeline.after(network.profile.min_ms, self._report_refusal)
+        elif loop is self.target_loop and loop.alive and not loop.paused:
+            self.receive()
+        else:
             loop.enter(self.receive)
-        elif self.refused is not None and (target, source) not in network.cut:
-            network.timeline.after(network.profile.min_ms, self._report_refusal)
 
     def _report_refusal(self) -> None:
         """Notify the sender of a refused connection, if the target is still down."""

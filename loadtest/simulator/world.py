@@ -14,7 +14,7 @@ from coordinator.configuration import (
     is_write_quorum,
 )
 from loadtest.client.history import History, Line, gathered
-from loadtest.simulator.events import EventKind, Listener, Observation, SimEvent
+from loadtest.simulator.events import EventKind, Listener, SimEvent
 from loadtest.simulator.hosts.acquirer import SimAcquirer
 from loadtest.simulator.hosts.acquirer_observer import AcquirerObserver
 from loadtest.simulator.hosts.acquirer_probes import (
@@ -89,7 +89,7 @@ class World(ClusterContext):
     """A complete simulated system: nodes, coordinators, etcd, terminals, acquirers and operator."""
 
     def __init__(self, seed: int, setup: Setup, listeners: Sequence[Listener] = ()) -> None:
-        super().__init__(setup, SeededRandom(seed), (*listeners, self._restart_halted_node))
+        super().__init__(setup, SeededRandom(seed), tuple(listeners), [self._restart_halted_node])
         self.acquirer_observer = observer = AcquirerObserver(self)
         for each in setup.acquirers:
             self.acquirers[each.settings.name] = SimAcquirer(each, self, observer)
@@ -191,9 +191,9 @@ class World(ClusterContext):
 
     # -- recovery of halted nodes ------------------------------------------------------------------
 
-    def _restart_halted_node(self, observed: Observation) -> None:
+    def _restart_halted_node(self, observed: SimEvent) -> None:
         """Restart a halted node after a delay, on a new disk if its own is damaged or discarded."""
-        if not isinstance(observed, SimEvent) or observed.kind is not EventKind.HALTED:
+        if observed.kind is not EventKind.HALTED:
             return
         node, incarnation = self.nodes[observed.who], self.nodes[observed.who].incarnation
         if node.last_halt_cause is HaltCause.DISK_FULL:

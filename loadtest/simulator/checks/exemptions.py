@@ -149,10 +149,11 @@ class ExemptionJudge:
     def find_slow_nodes(self) -> set[str]:
         """Name the running nodes outside the set that have a slow disk, CPU or link."""
         world = self._world
+        others = world.nodes.keys() - self.healthy
         has_bad_link = {
             source
             for (source, target), profile in world.network.special.items()
-            if target in self.healthy and profile != HEALTHY_LINK
+            if source in others and target in self.healthy and profile != HEALTHY_LINK
         }
         return {
             name

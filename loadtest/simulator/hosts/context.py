@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from loadtest.simulator.events import EventKind, Listener, SimEvent
@@ -21,12 +21,14 @@ from node.settings import Peer, Settings
 class SimContext:
     """The clock, randomness, network, disks and etcd shared by the hosts of one simulation.
 
+    `listeners` get every replica step and event, and `event_listeners` only the events.
     `violation` is the first invariant violation.
     """
 
     setup: Setup
     rngs: SeededRandom
     listeners: Sequence[Listener]
+    event_listeners: list[Callable[[SimEvent], None]] = field(default_factory=list)
     timeline: Timeline = field(default_factory=Timeline)
     invariants: InvariantChecker = field(default_factory=InvariantChecker)
     disks: dict[str, list[SimDisk]] = field(default_factory=dict)  # by node, the current one last
@@ -46,11 +48,11 @@ class SimContext:
 
     def emit(self, kind: EventKind, who: str, detail: str = "") -> None:
         """Add an event to the trace and send it to all listeners."""
-        self.timeline.note(f"{kind} {who} {detail}")
+        self.timeline.note(kind, who, detail)
         if kind is EventKind.PROMOTED:
             self.promoted_ms = self.timeline.now
         observed = SimEvent(self.timeline.now, kind, who, detail)
-        for listener in self.listeners:
+        for listener in (*self.event_listeners, *self.listeners):
             listener(observed)
 
     def report_violation(self, invariant: str, words: str) -> None:

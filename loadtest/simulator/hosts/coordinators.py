@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from functools import partial
+from functools import lru_cache, partial
 
 from coordinator.event_log import EventRecorder
 from coordinator.monitor.monitor import Monitor
@@ -134,6 +134,7 @@ class SimProbeChannel:
         await self.reconnect()
 
 
+@lru_cache(maxsize=64)  # most probes get the same few answers
 def _to_probe_result(result: Answer) -> ProbeResult:
     """Convert an inquiry's response or gRPC error status to a coordinator's probe result."""
     if isinstance(result, Status):

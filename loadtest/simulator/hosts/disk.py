@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from coordinator.configuration import ReplicaId
 from loadtest.simulator.events import EventKind, EventSink
 from loadtest.simulator.loop import Timeline
 from loadtest.simulator.plan import DiskProfile
@@ -87,6 +88,7 @@ class SimDisk:
     ) -> None:
         self.name = name
         self.disk_id = disk_id
+        self.replica = ReplicaId(name, disk_id)
         self.meta = Meta(disk_id)
         self.entries: list[Entry] = []
         self.rows = PagedRows()

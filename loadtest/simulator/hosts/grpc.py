@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar, cast
 
 import grpc
+import msgspec
 
 from kessai_client.wire import DETAILS_KEY
 from loadtest.simulator.loop import UnhandledError, VirtualLoop
@@ -45,8 +45,7 @@ def raise_if_failed(task: asyncio.Task[None]) -> None:
         task.result()
 
 
-@dataclass(frozen=True, slots=True)
-class Status:
+class Status(msgspec.Struct, frozen=True):
     """The gRPC status of a failed call. `details` is a serialised google.rpc.Status or empty."""
 
     code: grpc.StatusCode
@@ -60,8 +59,7 @@ RESET: Final = Status(grpc.StatusCode.UNAVAILABLE, "connection reset by peer")
 Answer = bytes | Status
 
 
-@dataclass(frozen=True, slots=True)
-class Attempt(Generic[P]):
+class Attempt(msgspec.Struct, Generic[P], frozen=True):
     """One in-flight simulated RPC.
 
     `work` runs in the server's process.
@@ -79,7 +77,7 @@ def settlement(path: str, data: bytes) -> Callable[[SettlementProcess, _Context]
 
     async def handle_request(process: SettlementProcess, context: _Context) -> bytes:
         """Decode the request, run the node's real gRPC handler and return the encoded reply."""
-        method = cast("Any", process.service.service(_CallDetails(path)))
+        method: Any = process.service.service(_CallDetails(path))
         reply = await method.unary_unary(method.request_deserializer(data), context)
         return cast("bytes", method.response_serializer(reply))
 
@@ -131,16 +129,24 @@ class SimRpcServer(Generic[P]):
     async def _handle_call(self, loop: VirtualLoop, process: P, attempt: Attempt[P]) -> None:
         """Run a call's handler until its deadline, and send the response or error status."""
         context = _Context(loop, loop.time() + attempt.timeout_ms / 1000)
+        # Like gRPC, cancel the handler at the deadline and send nothing.
+        task = asyncio.current_task(loop)
+        assert task is not None
+        deadline = loop.call_at(context.deadline_s, task.cancel)
         try:
-            # Like gRPC, cancel the handler at the deadline and send nothing.
-            async with asyncio.timeout_at(context.deadline_s):
-                response = await attempt.work(process, context)
+            response = await attempt.work(process, context)
+        except asyncio.CancelledError:
+            if not task.cancelling():
+                raise
+            return
         except TimeoutError:
             return
         except _Aborted as aborted:
             response = aborted.status
         except (EngineError, CallFailed) as problem:
             response = Status(grpc.StatusCode.UNKNOWN, str(problem))
+        finally:
+            deadline.cancel()
         self._send_response(attempt, response)
 
     def _on_call_done(self, number: int, task: asyncio.Task[None]) -> None:
@@ -175,12 +181,11 @@ class _Aborted(Exception):
         self.status = status
 
 
-class _Context:
+class _Context(msgspec.Struct):
     """The subset of gRPC's servicer context that the settlement service uses."""
 
-    def __init__(self, loop: VirtualLoop, deadline_s: float) -> None:
-        self._loop = loop
-        self.deadline_s = deadline_s
+    _loop: VirtualLoop
+    deadline_s: float
 
     def time_remaining(self) -> float:
         """Seconds until the call's deadline."""

@@ -9,8 +9,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
+import msgspec
+
 from coordinator.configuration import ReplicaId
-from loadtest.simulator.events import EventKind, ReplicaSummary, Step
+from loadtest.simulator.events import EventKind
 from loadtest.simulator.hosts.acquirer import SimAcquirer, start_front
 from loadtest.simulator.hosts.context import SimContext
 from loadtest.simulator.hosts.disk import SimDisk
@@ -23,14 +25,14 @@ from loadtest.simulator.hosts.grpc import (
     service,
 )
 from loadtest.simulator.hosts.host import RestartableHost
-from loadtest.simulator.hosts.observer import ObservedReplica, check_step
+from loadtest.simulator.hosts.observer import ObservedReplica
 from loadtest.simulator.hosts.processor import SimProcessor
 from loadtest.simulator.hosts.store import SimStore
 from loadtest.simulator.loop import VirtualLoop
 from node.embedded.driver import Driver, Progress
 from node.embedded.wiring import Environment, Wiring
 from node.group_commit import FixedPacer
-from node.replication.interface import Event, HaltCause, Input, Output, PeerRefused
+from node.replication.interface import Event, HaltCause, PeerRefused
 from node.replication.messages import Offer, PeerMessage
 from node.storage import SnapshotFile, StoreFull, StoreRefused
 
@@ -91,12 +93,12 @@ class NodeIncarnation:
             fetch_file=self._fetch_file,
             connect_to_acquirer=lambda each: sim.acquirers[each.name].connect(node.name, loop),
             clock_ms=node.wall_ms,
-            steady_ms=lambda: loop.time() * 1000,
+            steady_ms=lambda: loop.time() * 1000.0,
             random=self._rng.random,
             random_id=lambda size: f"{node.name}.{node.incarnation}",
             pacer=FixedPacer(gap_s=0.004),
             processor=SimProcessor(),
-            build_replica=partial(ObservedReplica, on_step=self._on_step),
+            build_replica=partial(ObservedReplica, sim=sim, host=node),
             log=lambda kind, detail: None,
             log_acquirer=lambda kind, detail: sim.emit(EventKind.ACQUIRER_LINK, node.name, detail),
             on_event=self._on_event,
@@ -112,20 +114,9 @@ class NodeIncarnation:
 
     def _send(self, target: str, message: PeerMessage) -> None:
         """Send a replication message to a peer over the simulated network."""
-        node, me = self._sim.nodes[target], self.me
-
-        def receive() -> None:
-            """Pass the message to the peer's driver, if the peer is running."""
-            if node.running is not None:
-                node.running.driver.receive(me, (message,))
-
-        self._sim.network.send(
-            self._node.name,
-            target,
-            receive,
-            type(message).__name__,
-            refused=lambda: self.driver.process(PeerRefused(target)),
-        )
+        sent = _SentMessage(self, self._sim.nodes[target], message)
+        what = type(message).__name__
+        self._sim.network.send(self.me.node, target, sent.receive, what, refused=sent.refuse)
 
     async def _fetch_file(self, source: str, offer: Offer, part: Path, progress: Progress) -> None:
         """Simulate a snapshot download, which a crash or link cut can interrupt."""
@@ -207,27 +198,6 @@ class NodeIncarnation:
         counts = configuration is not None and self.me in configuration.members
         return self._node.disk.began_ms < self._sim.promoted_ms and not counts
 
-    def _on_step(
-        self,
-        replica: ObservedReplica,
-        input: Input,
-        before: ReplicaSummary,
-        after: ReplicaSummary,
-        output: Output,
-    ) -> None:
-        """Check the invariants after a replica step, and pass the step to the listeners."""
-        sim, node = self._sim, self._node
-        if node.loop is not self._loop:
-            sim.report_violation("fault in the simulator", f"{self.me} took a step after it exited")
-        check_step(sim, self.me, node.incarnation, replica, input, output)
-        sim.timeline.note(
-            f"{after.role} {after.promised} {after.commit} {after.applied} {after.last} "
-            f"{len(output.send)} {len(output.persist)} {replica.state.log.last.hash.hex()}"
-        )
-        step = Step(sim.timeline.now, node.name, node.incarnation, input, before, after, output)
-        for listener in sim.listeners:
-            listener(step)
-
     async def shut_down(self) -> None:
         """Hand over leadership, then stop the node (H1)."""
         await self._wiring.step_down(self._cancel_tasks)
@@ -239,6 +209,23 @@ class NodeIncarnation:
         """Cancel the node's background tasks."""
         for task in self._tasks:
             task.cancel()
+
+
+class _SentMessage(msgspec.Struct):
+    """A replication message on its way from one node to another."""
+
+    sender: NodeIncarnation
+    target: SimNode
+    message: PeerMessage
+
+    def receive(self) -> None:
+        """Pass the message to the target's driver, if the target is running."""
+        if self.target.running is not None:
+            self.target.running.driver.receive(self.sender.me, (self.message,))
+
+    def refuse(self) -> None:
+        """Tell the sender that the target's process is down."""
+        self.sender.driver.process(PeerRefused(self.target.name))
 
 
 _SPACE_POLL_MS: Final = 500.0

@@ -2,70 +2,88 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from coordinator.configuration import ReplicaId
 from coordinator.election.messages import ChangeConfiguration, ConfigurationSeen, GuardPassed
 from loadtest.client.history import ResultRecord
-from loadtest.simulator.events import ReplicaSummary, summarise
+from loadtest.simulator.events import ReplicaSummary, Step, summarise
 from loadtest.simulator.hosts.context import SimContext
-from loadtest.simulator.hosts.disk import SimDisk
+from loadtest.simulator.hosts.host import RestartableHost
 from loadtest.simulator.invariants import Violation, check, check_integrity
 from node.replication import Replica
 from node.replication.interface import Input, Inquired, Install, Output
 from node.replication.leader import Leader
 from node.replication.log import Entry
 
-OnStep = Callable[["ObservedReplica", Input, ReplicaSummary, ReplicaSummary, Output], None]
-
-_CONFIGURATION_INPUTS = (GuardPassed, ConfigurationSeen)
-
 
 class ObservedReplica(Replica):
-    """The real replica state machine, with an `on_step` callback after every step."""
+    """The real replica state machine of `host`'s current process, checked after every step."""
 
-    def __init__(self, *parts: Any, on_step: OnStep, **more: Any) -> None:
+    def __init__(self, *parts: Any, sim: SimContext, host: RestartableHost, **more: Any) -> None:
         super().__init__(*parts, **more)
-        self._on_step = on_step
-        self._seen = summarise(self)  # nothing changes between steps
+        self._sim = sim
+        self._host = host
+        self._loop = host.loop
+        self._me = self.state.me
+        self._seen: ReplicaSummary | None = None  # after the last step, if that had listeners
 
     def step(self, input: Input, now: float) -> Output:
-        """Step the replica, and report its input, output and state change to the observer."""
-        before = self._seen
-        output = super().step(input, now)
-        after = self._seen = summarise(self)
-        self._on_step(self, input, before, after, output)
+        """Step the replica, check the invariants, and pass the step to the listeners."""
+        sim, host, state = self._sim, self._host, self.state
+        before = (self._seen or summarise(self)) if sim.listeners else None
+        output = Replica.step(self, input, now)
+        if host.loop is not self._loop:
+            sim.report_violation(
+                "fault in the simulator", f"{self._me} took a step after it exited"
+            )
+        try:
+            self._check_step(input, output)
+        except Violation as violation:
+            sim.report_violation(violation.invariant, violation.words)
+        sim.timeline.note(
+            self.role.role,
+            state.promised,
+            state.commit,
+            state.applied,
+            state.log.last_index,
+            state.log.last.hash,
+            len(output.send),
+            len(output.persist),
+        )
+        self._seen = None
+        if before is not None:
+            after = self._seen = summarise(self)
+            step = Step(sim.timeline.now, host.name, host.incarnation, input, before, after, output)
+            for listener in sim.listeners:
+                listener(step)
         return output
 
-
-def check_step(
-    sim: SimContext, me: ReplicaId, incarnation: int, replica: Replica, input: Input, output: Output
-) -> None:
-    """Check the safety invariants after replica `me` has processed one input."""
-    invariants, node, disk = sim.invariants, me.node, sim.disks[me.node][-1]
-    try:
-        check(replica, chain=bool(output.persist))
+    def _check_step(self, input: Input, output: Output) -> None:
+        """Raise `Violation` if the step that processed `input` broke a safety invariant."""
+        sim, me, incarnation = self._sim, self._me, self._host.incarnation
+        invariants, node, disk = sim.invariants, me.node, sim.disks[me.node][-1]
+        promised = disk.meta.promised
+        leader = self.role if isinstance(self.role, Leader) else None
+        check(self, chain=bool(output.persist))
         if disk.was_corrupted:
             check_integrity(me, output, disk.flipped.values())
-        if isinstance(input, Inquired):
+        if type(input) is Inquired:
             invariants.record_read(node, incarnation, input.read)
         for write in output.persist:
             if isinstance(write, Install):
                 invariants.check_snapshot_install(me, write.promised, write.offer, disk)
         for send in output.send:
-            invariants.check_message(me, send.message, disk.promised, disk.entries)
+            invariants.check_message(me, send.message, promised, disk.entries)
         if output.prune:
             _check_pruning(sim, me, output.prune)
-        if isinstance(replica.role, Leader):
-            _check_leader(sim, node, replica, replica.role, output)
-        invariants.check_step(node, incarnation, replica, disk.entries, output, disk.promised)
-        if output.apply and isinstance(replica.role, Leader):
-            _check_commit(sim, node, replica.role, output.apply[-1].index)
-        if isinstance(input, _CONFIGURATION_INPUTS):
+        if leader is not None:
+            _check_leader(sim, node, self, leader, output)
+        invariants.check_step(node, incarnation, self, disk.entries, output, promised)
+        if leader is not None and output.apply:
+            _check_commit(sim, node, leader, output.apply[-1].index)
+        if type(input) is GuardPassed or type(input) is ConfigurationSeen:
             _check_configuration(sim)
-    except Violation as violation:
-        sim.report_violation(violation.invariant, violation.words)
 
 
 def check_response(sim: SimContext, terminal: str, result: ResultRecord) -> None:
@@ -93,7 +111,7 @@ def _check_leader(
     """Check that a new leader, or a membership change it requests, has the required quorum."""
     invariants = sim.invariants
     if leader.epoch not in invariants.leaders and not _any_disk_ignored_fsync(sim):
-        promised = {replica: disk.promised for replica, disk in _disks(sim).items()}
+        promised = {disk.replica: disk.promised for used in sim.disks.values() for disk in used}
         invariants.check_takeover_quorum(node, leader.epoch, leader.configuration, promised)
     for request in output.etcd_requests:
         if (
@@ -143,19 +161,11 @@ def _any_disk_ignored_fsync(sim: SimContext) -> bool:
     return any(disk.ignored_fsync for used in sim.disks.values() for disk in used)
 
 
-def _disks(sim: SimContext) -> dict[ReplicaId, SimDisk]:
-    """Return every simulated disk by replica ID, including disks that were replaced."""
-    disks = [disk for used in sim.disks.values() for disk in used]
-    return {ReplicaId(disk.name, disk.disk_id): disk for disk in disks}
-
-
 def _all_logs(sim: SimContext) -> dict[ReplicaId, list[Entry]]:
     """Return the logs on all disks, including replaced ones."""
-    return {replica: disk.entries for replica, disk in _disks(sim).items()}
+    return {disk.replica: disk.entries for used in sim.disks.values() for disk in used}
 
 
 def _logs(sim: SimContext) -> dict[ReplicaId, list[Entry]]:
     """Return the replicated log on each node's current disk, by replica ID."""
-    return {
-        ReplicaId(node, disks[-1].disk_id): disks[-1].entries for node, disks in sim.disks.items()
-    }
+    return {used[-1].replica: used[-1].entries for used in sim.disks.values()}

@@ -18,7 +18,7 @@ from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.clocks import EventStamp
 from deploy.operations.forced_promotion import NotFenced, PromotionResult, promote
 from kessai_wire.control_pb2 import FenceReply, MoveReply, NodeStatus, WindowsReply
-from loadtest.simulator.events import EventKind, Observation, SimEvent
+from loadtest.simulator.events import EventKind, SimEvent
 from loadtest.simulator.hosts.grpc import CallFailed, raise_if_failed
 from loadtest.simulator.hosts.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.invariants import Violation
@@ -72,7 +72,7 @@ class SimOperator(ExternalHost):
         self._work: dict[asyncio.Task[None], None] = {}
         self._stamps = 0
         self._logs: dict[ReplicaId, Sequence[Entry]] = {}  # for the promotion in progress
-        sim.listeners = (*sim.listeners, self._check_promotion)
+        sim.event_listeners.append(self._check_promotion)
 
     # -- commands ----------------------------------------------------------------------------------
 
@@ -281,9 +281,9 @@ class SimOperator(ExternalHost):
         self._logs = logs
         return await self._call_all_nodes("fence", fence_node, _FENCE_S)
 
-    def _check_promotion(self, observed: Observation) -> None:
+    def _check_promotion(self, observed: SimEvent) -> None:
         """When etcd applies a forced failover, record the lost payments and check them (X4)."""
-        if not isinstance(observed, SimEvent) or observed.kind is not EventKind.PROMOTED:
+        if observed.kind is not EventKind.PROMOTED:
             return
         configuration, revision = self._sim.etcd.configuration, self._sim.etcd.revision
         assert configuration is not None, "a site was promoted"

@@ -139,7 +139,7 @@ class SimStore(Storage):
         """Queue a request for the simulated writer thread."""
         if self._closed or self._failure:
             return
-        if isinstance(request, Write | InstallFile):
+        if isinstance(request, (Write, InstallFile)):
             write = request if isinstance(request, Write) else request.install
             self.disk.last_requested = write.number
         self._queue.append(request)

@@ -15,7 +15,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 import grpc
@@ -271,7 +271,6 @@ class SimTerminal(ExternalHost):
         self, call: RecordedCall, send: Send, on_result: Callable[[Send, AttemptResult], None]
     ) -> None:
         """Start one RPC, which ends in exactly one response, error or timeout."""
-        method = METHODS[call.request.call]
         waiting = True
 
         def receive(response: Answer) -> None:
@@ -287,9 +286,8 @@ class SimTerminal(ExternalHost):
                 on_result(send, result)
 
         alarm = self._sim.timeline.after(send.timeout_ms, lambda: receive(_TIMED_OUT))
-        data = method.serialize(encode(call.request))
         attempt: Attempt[NodeIncarnation] = Attempt(
-            self.name, settlement(method.path, data), send.timeout_ms, receive
+            self.name, settlement(*_encode_request(call.request)), send.timeout_ms, receive
         )
         self._sim.nodes[send.endpoint].rpc_server.call(attempt, f"{call.call_id} #{send.attempt}")
 
@@ -336,11 +334,23 @@ def _new_traffic(sim: ClusterContext, number: int) -> TrafficGenerator:
     return DatedTraffic(seed, number, TAG, partial(sim.business_date, error_days), retention.days)
 
 
+@lru_cache(maxsize=64)  # retries and hedges send the same request again
+def _encode_request(request: Request) -> tuple[str, bytes]:
+    """Return the path of a request's method, and its bytes on the wire."""
+    method = METHODS[request.call]
+    return method.path, method.serialize(encode(request))
+
+
 def _decode_attempt(request: Request, response: Answer) -> AttemptResult:
     """Decode a response or status as the real client does."""
     if isinstance(response, bytes):
         return decode(METHODS[request.call].parse(response))
-    return decode_status(response.code, response.message, response.details)
+    return _decode_status(response)
+
+
+@lru_cache(maxsize=64)  # during an outage, most attempts get the same few errors
+def _decode_status(status: Status) -> AttemptResult:
+    return decode_status(status.code, status.message, status.details)
 
 
 def _describe_result(request: Request, result: ResultRecord) -> str:

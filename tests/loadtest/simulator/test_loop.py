@@ -160,3 +160,14 @@ def test_task_group_cancels_its_tasks_in_the_same_order_in_every_run() -> None:
         sim.timeline.run(3)
     assert len(first.seen) == 20
     assert first.seen == second.seen
+
+
+def test_executor_job_returns_raises_or_is_cancelled_before_it_starts() -> None:
+    sim = Harness()
+    returning = sim.loop.run_in_executor(None, divmod, 7, 2)
+    raising = sim.loop.run_in_executor(None, divmod, 7, 0)
+    sim.loop.run_in_executor(None, sim.record, "cancelled").cancel()
+    sim.timeline.run(10)
+    assert returning.result() == (3, 1)
+    assert isinstance(raising.exception(), ZeroDivisionError)
+    assert sim.seen == []
