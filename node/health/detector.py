@@ -15,7 +15,7 @@ A leader works harder than its followers, and its own work must not count agains
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from statistics import median_low
 from typing import Final
 
@@ -144,31 +144,47 @@ class SlowNodeDetector:
         self.evidence = self._find_evidence(now)
         self._update_diagnosis(now)
 
-    def report_for(self, peer: str, spare_cpu: float, now: float) -> HealthReport:
-        """Build the next health report for `peer`.
+    def reports_for(
+        self, peers: Iterable[str], spare_cpu: float, now: float
+    ) -> Iterator[tuple[str, HealthReport]]:
+        """Yield each of `peers` with the next health report for it.
 
         `spare_cpu` is the result of a recent CPU probe on this node, or 0.
         """
         peaks = [peak for link in self._measured_links(now) if (peak := link.peak_ms) is not None]
-        return HealthReport(
-            *self.links[peer].next_header(now),
-            disk_ms=_round_up(self._disk.peak),
-            lag_ms=_round_up(self._lag.peak),
-            link_ms=_round_up(min(peaks, default=None)),
-            is_slow=self.evidence is not None,
-            on_probation=self.diagnosis is not None,
-            wants_probe=peer == self.probe_peer,
-            spare_cpu_percent=round(100 * spare_cpu),
-        )
+        link_ms = math.ceil(min(peaks)) if peaks else None
+        disk_ms = _round_up(self._disk.peak)
+        lag_ms = _round_up(self._lag.peak)
+        spare_cpu_percent = round(100 * spare_cpu)
+        for peer in peers:
+            sequence, sent_ms, echo_ms, held_ms = self.links[peer].next_header(now)
+            report = HealthReport(
+                sequence,
+                sent_ms,
+                echo_ms,
+                held_ms,
+                disk_ms=disk_ms,
+                lag_ms=lag_ms,
+                link_ms=link_ms,
+                is_slow=self.evidence is not None,
+                on_probation=self.diagnosis is not None,
+                wants_probe=peer == self.probe_peer,
+                spare_cpu_percent=spare_cpu_percent,
+            )
+            yield peer, report
 
     def assess(self, now: float) -> HealthAssessed:
         """Return the names of the cluster's slow and recently slow nodes.
 
         If this node is slow, the result also says why, and which peers could take over.
         """
-        reports = dict(self._fresh_reports(now))
-        slow = {name for name, report in reports.items() if report.is_slow}
-        on_probation = {name for name, report in reports.items() if report.on_probation}
+        slow: set[str] = set()
+        on_probation: set[str] = set()
+        for name, report in self._fresh_reports(now):
+            if report.is_slow:
+                slow.add(name)
+            if report.on_probation:
+                on_probation.add(name)
         if self.diagnosis is not None:
             on_probation.add(self._node)
         if self.evidence is None:
@@ -191,7 +207,7 @@ class SlowNodeDetector:
         """Return why this node is slower than its peers (CPU, disk or network), or None."""
         threshold_ms = self._threshold_ms + self.allowance_ms(now)
         # One good link shows that the fault is at the other end of the bad ones.
-        link_ms = min((link.delay.sustained for link in self._measured_links(now)), default=0.0)
+        link_ms = min([link.delay.sustained for link in self._measured_links(now)] or [0.0])
         if found := self._compare_with_peers(LINK, link_ms, threshold_ms, now):
             self._bad_link, self._bad_link_at = found, now
         elif now - self._bad_link_at > LINK_HOLD_MS:

@@ -69,5 +69,6 @@ class Link:
             return
         self._base_ms = min(self._base_ms, max(0.0, round_trip_ms))
         delay_ms = LOSS_MS if 0 < previous < report.sequence - 1 else round_trip_ms - self._base_ms
-        for window in (self.delay, self.history):
-            window.add(min(max(0.0, delay_ms), LOSS_MS), now)
+        delay_ms = min(max(0.0, delay_ms), LOSS_MS)
+        self.delay.add(delay_ms, now)
+        self.history.add(delay_ms, now)

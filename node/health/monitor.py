@@ -192,10 +192,13 @@ class HealthMonitor:
 
     def _assess(self, now: float) -> HealthAssessed:
         """Combine the diagnoses of the nodes and of the sites."""
+        assessed = self._detector.assess(now)
+        if self.sites.diagnosis is None:
+            return assessed
         found = self.sites.evidence
         is_own_site = found is not None and found.site == self._state.identity.site
         return replace(
-            self._detector.assess(now),
+            assessed,
             site_reason=str(found) if is_own_site else "",
             has_site_failed=is_own_site and self.sites.has_failed,
             failed=self.sites.find_failed_nodes(),
@@ -250,15 +253,22 @@ class HealthMonitor:
         self._samples += 1
         is_standby = configuration.active_site != self._state.identity.site
         is_due = not is_standby or self._reports_to_all or self._samples % STANDBY_EVERY == 0
-        spare_cpu = self._spare_cpu if now - self._probed_at <= PROBE_VALID_MS else 0.0
-        leader, is_diagnosed = self._driver.replica.leader, self._detector.diagnosis is not None
+        detector = self._detector
+        if not (is_due or detector.probe_peer):
+            return
+        leader = self._driver.replica.leader if detector.diagnosis is not None else None
         to_all = self._reports_to_all or self.sites.is_comparing
-        storage = StorageReport(is_halted=True) if self._is_halted else self.sites.report()
-        for peer, link in self._detector.links.items():
-            is_wanted = link.same_site or to_all or (is_diagnosed and peer == leader)
-            if is_wanted and (is_due or peer == self._detector.probe_peer):
-                report = self._detector.report_for(peer, spare_cpu, now)
-                if self._is_halted:
-                    # It does no work, so its figures would make working peers look slow.
-                    report = replace(report, disk_ms=None, lag_ms=None, link_ms=None)
-                self._send(peer, replace(report, storage=storage))
+        peers = [
+            peer
+            for peer, link in detector.links.items()
+            if (link.same_site or to_all or peer == leader)
+            and (is_due or peer == detector.probe_peer)
+        ]
+        spare_cpu = self._spare_cpu if now - self._probed_at <= PROBE_VALID_MS else 0.0
+        is_halted = self._is_halted
+        storage = StorageReport(is_halted=True) if is_halted else self.sites.report()
+        for peer, report in detector.reports_for(peers, spare_cpu, now):
+            if is_halted:
+                # It does no work, so its figures would make working peers look slow.
+                report = replace(report, disk_ms=None, lag_ms=None, link_ms=None)
+            self._send(peer, replace(report, storage=storage))

@@ -98,7 +98,9 @@ class SlowSiteDetector:
     @property
     def has_failed(self) -> bool:
         """Whether at least half of the slow site's running nodes have a disk that has worsened."""
-        reports = self._reports_of(self.diagnosis.site).values() if self.diagnosis else ()
+        if self.diagnosis is None:
+            return False
+        reports = self._reports_of(self.diagnosis.site).values()
         return 0 < len(reports) <= 2 * sum(report.has_worsened for report in reports)
 
     def record_sync(self, sync_ms: float, allowance_ms: float, now: float) -> None:
@@ -186,8 +188,10 @@ class SlowSiteDetector:
         """Return the site that is slow while the other is adequate and much faster, or None."""
         for site, other in (self._site_names, self._site_names[::-1]):
             slow_ms = self._slow_ms(site)
+            if not slow_ms:
+                continue
             other_ms = self._peak_ms(other)
-            if slow_ms and other_ms < self._limit_ms and RATIO * other_ms <= slow_ms:
+            if other_ms < self._limit_ms and RATIO * other_ms <= slow_ms:
                 return SlowSite(site, slow_ms, other, other_ms)
         return None
 
@@ -198,7 +202,7 @@ class SlowSiteDetector:
     def _peak_ms(self, site: str) -> float:
         """Return the fsync time that a majority of a site has kept within; infinite if unknown."""
         peaks = [each.peak_sync_ms for each in self._reports_of(site).values()] or [None]
-        return median_high(math.inf if peak_ms is None else peak_ms for peak_ms in peaks)
+        return median_high([math.inf if peak_ms is None else peak_ms for peak_ms in peaks])
 
     def _reports_of(self, site: str) -> dict[str, StorageReport]:
         """Return the reports of a site's running nodes, by name."""

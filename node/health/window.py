@@ -12,6 +12,13 @@ class Window:
 
     An interval ends with the first sample after `interval_ms`. Sparse samples therefore stretch the
     window, and a burst of samples after one long stall fills only one or two intervals.
+
+    These figures describe the values. They are read far more often than they change.
+
+    - `peak`: the highest; None without data.
+    - `recurring`: the highest after dropping the `outliers`; 0 if there are too few.
+    - `sustained`: the lowest after dropping the `outliers`; 0 until the window is full.
+    - `mean`: their mean; 0 without data.
     """
 
     def __init__(
@@ -26,22 +33,22 @@ class Window:
         self._outliers = outliers
         self._summarise = summarise
         self._values: deque[float] = deque(maxlen=count)
-        self._ascending: list[float] = []  # the values are read far more often than they change
         self._samples: list[float] = []
         self._started_at: float | None = None
+        self._update_figures()
 
     def add(self, sample: float, now: float) -> None:
         """Add a measurement to the sliding window, and summarise each interval when it ends."""
         self._samples.append(sample)
         if self._started_at is None or now - self._started_at >= self._interval_ms:
             self._values.append(self._summarise(self._samples))
-            self._ascending = sorted(self._values)
+            self._update_figures()
             self._samples, self._started_at = [], now
 
     def clear(self) -> None:
         """Empty the sliding window of measurements."""
         self._values.clear()
-        self._ascending.clear()
+        self._update_figures()
         self._samples.clear()
 
     @property
@@ -49,27 +56,10 @@ class Window:
         """How many intervals the window holds so far."""
         return len(self._values)
 
-    @property
-    def sustained(self) -> float:
-        """Return the level that nearly all measurements in the window reach; 0 until it is full.
-
-        It is the lowest measurement after dropping the outliers.
-        """
-        is_full = len(self._values) == self._values.maxlen
-        return self._ascending[self._outliers] if is_full else 0.0
-
-    @property
-    def peak(self) -> float | None:
-        """The highest per-interval measurement in the sliding window; None without data."""
-        return self._ascending[-1] if self._ascending else None
-
-    @property
-    def recurring(self) -> float:
-        """The highest measurement in the sliding window, without outliers; 0 if too few."""
-        values = self._ascending
-        return values[-1 - self._outliers] if len(values) > self._outliers else 0.0
-
-    @property
-    def mean(self) -> float:
-        """The mean of the measurements in this sliding window, one per interval; 0 without data."""
-        return sum(self._values) / max(1, len(self._values))
+    def _update_figures(self) -> None:
+        ascending = sorted(self._values)
+        count = len(ascending)
+        self.peak: float | None = ascending[-1] if count else None
+        self.recurring: float = ascending[-1 - self._outliers] if count > self._outliers else 0.0
+        self.sustained: float = ascending[self._outliers] if count == self._values.maxlen else 0.0
+        self.mean: float = sum(self._values) / count if count else 0.0

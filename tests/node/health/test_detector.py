@@ -34,10 +34,10 @@ class Pair:
             self.now += 100
             self.a1.observe(own, self.now)
             self.a2.observe(peer, self.now)
-            report = self.a1.report_for("a2", 0.0, self.now)
+            [(_, report)] = self.a1.reports_for(["a2"], 0.0, self.now)
             self.probes += report.wants_probe
             self.a2.links["a1"].receive(report, self.now)
-            reply = self.a2.report_for("a1", spare_cpu if self.probes else 0.0, self.now)
+            [(_, reply)] = self.a2.reports_for(["a1"], spare_cpu if self.probes else 0.0, self.now)
             self.a1.links["a2"].receive(reply, self.now)
             if self.a1.evidence is not None:
                 self.causes.add(self.a1.evidence.cause)
