@@ -184,8 +184,8 @@ def quorum_index(configuration: Configuration, durable: Mapping[ReplicaId, int])
     bounds: list[int] = []
     for members in configuration.in_sync.values():
         if members:
-            ranked = sorted([durable.get(member, 0) for member in members], reverse=True)
-            bounds.append(ranked[majority(len(members)) - 1])
+            ranked = sorted([durable.get(member, 0) for member in members])
+            bounds.append(ranked[-majority(len(members))])
     return min(bounds)
 
 

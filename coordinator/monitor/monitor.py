@@ -86,7 +86,8 @@ class Monitor:
         self._dial = dial
         self._stamp = stamp
         self._keys = Keys(settings.cluster)
-        self._awake = AwakeClock(asyncio.get_running_loop().time, CLOCK_POLL_MS)
+        self._loop = asyncio.get_running_loop()
+        self._awake = AwakeClock(self._loop.time, CLOCK_POLL_MS)
         self._health = SiteHealth(
             {node.node: node.site for node in settings.nodes},
             self._switching.agree_ms,
@@ -154,17 +155,16 @@ class Monitor:
         channels = [self._dial(each) for each in path_addresses(node.terminals, node.paths)]
         probe = Probe(channels, self._switching.probe_deadline_ms, record_late_response)
         self._probes[node] = probe
-        loop = asyncio.get_running_loop()
         has_survived = False  # it answered a probe that was sent while it was in doubt
         try:
             while True:
-                begun_ms, sent_ms = _now_ms(), self._awake.now_ms()
+                begun_ms, sent_ms = self._now_ms(), self._awake.now_ms()
                 serves = self._health.is_node_serving(node.node)
                 is_vital = serves or self._is_electing(node)
                 timers = []
                 if is_vital:
-                    timers.append(loop.call_later(probe.late_s, self._suspect_fault))
-                    timers.append(loop.call_later(probe.unusual_s, self._probe_is_slow.set))
+                    timers.append(self._loop.call_later(probe.late_s, self._suspect_fault))
+                    timers.append(self._loop.call_later(probe.unusual_s, self._probe_is_slow.set))
                 is_in_doubt = self._is_in_doubt(node)
                 result = await probe.check(all_paths=is_in_doubt and not has_survived)
                 has_survived = is_in_doubt and result.reach is not Reach.SILENT
@@ -174,13 +174,15 @@ class Monitor:
                 if result.reach is Reach.SILENT:
                     self._on_silence(node, was_serving=serves)
                 self._update_probe_rate()
-                latency_ms = min(_now_ms() - begun_ms, 1000 * probe.recent_latency_s)
-                await _sleep_until(begun_ms + max(self._probe_interval_ms(result), 2 * latency_ms))
+                latency_ms = min(self._now_ms() - begun_ms, 1000 * probe.recent_latency_s)
+                await self._sleep_until(
+                    begun_ms + max(self._probe_interval_ms(result), 2 * latency_ms)
+                )
                 if not self._health.is_node_serving(node.node):
                     is_active = node.site == self._health.active_site
                     wake = self._leader_missing if is_active else self._fault_suspected
                     has_survived = has_survived and self._is_in_doubt(node)
-                    await _sleep_until(begun_ms + FOLLOWER_PROBE_MS, wake)
+                    await self._sleep_until(begun_ms + FOLLOWER_PROBE_MS, wake)
         finally:
             await probe.close()
 
@@ -222,14 +224,14 @@ class Monitor:
         has_followers = sum(each.site == node.site for each in self._settings.nodes) > 1
         if was_serving and has_followers and not self._fault_suspected.is_set():
             self._lost_leader = node.node
-            self._election_until_ms = _now_ms() + self._switching.agree_ms
+            self._election_until_ms = self._now_ms() + self._switching.agree_ms
         elif self._is_electing(node):
             self._suspect_fault()
 
     def _is_electing(self, node: MonitoredNode) -> bool:
         """Whether `node` is one of those that are given time to elect a new leader."""
         return (
-            _now_ms() < self._election_until_ms
+            self._now_ms() < self._election_until_ms
             and node.site == self._health.active_site
             and node.node != self._lost_leader
         )
@@ -256,7 +258,7 @@ class Monitor:
         """Adjust how often nodes are probed and etcd is health-checked."""
         is_missing = not self._health.is_site_serving
         if self._etcd_down_since_ms is not None or (
-            is_missing and _now_ms() >= self._election_until_ms
+            is_missing and self._now_ms() >= self._election_until_ms
         ):
             self._suspect_fault()
         elif is_missing:
@@ -293,24 +295,24 @@ class Monitor:
     async def _poll_clock(self) -> None:
         """Keep the clock that excludes process pauses up to date, and check for a site outage."""
         while True:
-            begun_ms = _now_ms()
+            begun_ms = self._now_ms()
             self._awake.now_ms()
             self._check_outage()
             await asyncio.sleep(CLOCK_POLL_MS / 1000)
-            await _sleep_until(begun_ms + 2 * CLOCK_POLL_MS, self._fault_suspected)
+            await self._sleep_until(begun_ms + 2 * CLOCK_POLL_MS, self._fault_suspected)
 
     async def _run_rounds(self) -> None:
         """Publish and evaluate health reports until cancelled, faster during a suspected fault."""
         while True:
-            begun_ms = _now_ms()
+            begun_ms = self._now_ms()
             self._urgent.clear()
             try:
                 await self._run_round()
             except EtcdRequestError as problem:
                 self._on_etcd_unreachable(str(problem), begun_ms)
-                await _sleep_until(begun_ms + self._round_interval_ms())
-            await _sleep_until(begun_ms + self._round_interval_ms(), self._urgent)
-            await _sleep_until(begun_ms + HEALTHY_REPORT_MS, self._fault_suspected)
+                await self._sleep_until(begun_ms + self._round_interval_ms())
+            await self._sleep_until(begun_ms + self._round_interval_ms(), self._urgent)
+            await self._sleep_until(begun_ms + HEALTHY_REPORT_MS, self._fault_suspected)
 
     def _round_interval_ms(self) -> float:
         """Return the time between health reports, which is shorter after a failover vote."""
@@ -356,7 +358,7 @@ class Monitor:
                 seen.configuration_revision, configuration.active_site, self._awake.now_ms()
             )
             self._update_probe_rate()
-        reports = self._reports.update(pairs, _now_ms())
+        reports = self._reports.update(pairs, self._now_ms())
         self._nearest_etcd = {each.report.place: each.report.nearest_etcd for each in reports}
         self.slow_etcd_members = frozenset(
             each.report.nearest_etcd for each in reports if each.report.etcd_slow_sync_ms
@@ -462,22 +464,22 @@ class Monitor:
     def _on_etcd_reachable(self) -> None:
         """Record the end and duration of an etcd outage, if there was one."""
         if self._etcd_down_since_ms is not None:
-            away_ms = int(_now_ms() - self._etcd_down_since_ms)
+            away_ms = int(self._now_ms() - self._etcd_down_since_ms)
             self._etcd_down_since_ms = None
             self._update_probe_rate()
             place = self._settings.place
             self.record_event("etcd-back", f"etcd was unreachable from {place} for {away_ms} ms")
 
+    # --- Time ---------------------------------------------------------------------------------
 
-def _now_ms() -> float:
-    """Return the event loop's monotonic time in milliseconds."""
-    return asyncio.get_running_loop().time() * 1000
+    def _now_ms(self) -> float:
+        """Return the event loop's monotonic time in milliseconds."""
+        return self._loop.time() * 1000
 
-
-async def _sleep_until(at_ms: float, event: asyncio.Event | None = None) -> None:
-    """Sleep until `at_ms` or until `event` is set. Always yields to the event loop."""
-    left_s = max(0.0, at_ms - _now_ms()) / 1000
-    if event is None or not left_s:
-        await asyncio.sleep(left_s)
-    else:
-        await wait_for_event(event, left_s)
+    async def _sleep_until(self, at_ms: float, event: asyncio.Event | None = None) -> None:
+        """Sleep until `at_ms` or until `event` is set. Always yields to the event loop."""
+        left_s = max(0.0, at_ms - self._now_ms()) / 1000
+        if event is None or not left_s:
+            await asyncio.sleep(left_s)
+        else:
+            await wait_for_event(event, left_s)

@@ -70,7 +70,8 @@ class AwakeClock:
 
     def now_ms(self) -> float:
         """Return the elapsed milliseconds, not counting long pauses of this process."""
-        at_ms = self._time_s() * 1000
-        self._now_ms += min(at_ms - self._looked_ms, self._most_ms)
+        at_ms = self._time_s() * 1000.0
+        gap_ms = at_ms - self._looked_ms
+        self._now_ms += gap_ms if gap_ms < self._most_ms else self._most_ms  # faster than `min`
         self._looked_ms = at_ms
         return self._now_ms
