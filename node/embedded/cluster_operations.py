@@ -30,18 +30,16 @@ class ClusterOperations:
     def __init__(self, driver: Driver, *, before_transfer: Callable[[], Awaitable[None]]) -> None:
         self._before_transfer = before_transfer
         self._driver = driver
+        self._replica = driver.replica
         self._no_change_in_flight = asyncio.Event()  # refers to configuration changes
-
-    @property
-    def _replica(self) -> Replica:
-        """This node's replication state machine."""
-        return self._driver.replica
 
     def on_step(self) -> None:
         """Wake a waiting log format upgrade if no cluster configuration change is in progress.
 
         Called after each replica step.
         """
+        if self._no_change_in_flight.is_set():
+            return
         role = self._replica.role
         if not isinstance(role, Leader) or role.change is None:
             self._no_change_in_flight.set()

@@ -46,6 +46,7 @@ from node.replication.interface import (
 from node.replication.leader import Leader
 from node.replication.log import Entry
 from node.replication.messages import (
+    Ack,
     Append,
     HealthReport,
     LinkMessage,
@@ -66,8 +67,6 @@ LATE = 1.2
 
 APPLY_BYTES = 32_768
 """Committed payload that a follower collects at most, and that a leader applies on the loop."""
-
-_HEALTH_MESSAGES = (HealthReport, LinkQuery, LinkReport)
 
 Progress = Callable[[int, int], None]
 FetchFile = Callable[[str, Offer, Path, Progress], Awaitable[None]]
@@ -177,13 +176,17 @@ class Driver:
         """
         received = []
         for message in messages:
-            if isinstance(message, _HEALTH_MESSAGES):
-                self._on_health(sender.node, message)
-                continue
-            if isinstance(message, Promise):
-                self._on_clock(sender.node, message.wall_ms)
-            elif isinstance(message, Append) and message.ledger_ms:
-                self._on_ledger_time(message)
+            match message:
+                case Append():
+                    if message.ledger_ms:
+                        self._on_ledger_time(message)
+                case Ack():
+                    pass  # as frequent as Appends, so it skips the other tests
+                case HealthReport() | LinkQuery() | LinkReport():
+                    self._on_health(sender.node, message)
+                    continue
+                case Promise():
+                    self._on_clock(sender.node, message.wall_ms)
             received.append(Received(sender, message))
         if not received:
             return
@@ -191,8 +194,8 @@ class Driver:
         ticking, half_s = self._ticking, self._heartbeat_ms / 2000
         if (
             ticking is not None
-            and ticking.when() - self._loop.time() < half_s
             and not isinstance(self.replica.role, Leader)
+            and ticking.when() - self._loop.time() < half_s
         ):
             ticking.cancel()
             self._tick(LATE)
@@ -200,7 +203,7 @@ class Driver:
     def _step(self, input: Input) -> Output:
         """Step the replica, halting it on an exception so that a broken leader is replaced."""
         try:
-            return self.replica.step(input, self.now_ms())
+            return self.replica.step(input, self._awake.now_ms())
         except Exception as problem:
             return self._fail(problem, input)
 

@@ -53,7 +53,6 @@ from node.ledger.commands import Command, count_settled
 from node.ledger.contracts import RegistryView
 from node.ledger.tables import Table
 from node.ledger.windows import Windows, encode_windows, is_control_entry
-from node.replication import Replica
 from node.replication import interface as core
 from node.replication.follower import Follower
 from node.replication.leader import Leader
@@ -99,6 +98,7 @@ class ReplicatedLedger:
         `connected` reports which peers are connected. `on_serving` is called after each takeover.
         """
         self.driver = driver
+        self._replica = driver.replica
         self.batcher = batcher
         self.health = health
         self._operations = operations
@@ -139,11 +139,6 @@ class ReplicatedLedger:
         self._log_timer = log_timer
         self._extend_status = extend_status
         self._on_serving = on_serving
-
-    @property
-    def _replica(self) -> Replica:
-        """This node's replication state machine."""
-        return self.driver.replica
 
     def is_serving(self) -> bool:
         """Whether this node is the leader and has finished its takeover."""
@@ -479,11 +474,12 @@ class ReplicatedLedger:
         """Refresh the cached serving, quorum and transfer state after each replica step."""
         replica = self._replica
         self._operations.on_step()
-        if isinstance(replica.role, Leader) and replica.role.move is not None:
-            self._transfer_target = replica.role.move.target.node
-        elif replica.leader:
+        leader = replica.role if isinstance(replica.role, Leader) else None
+        if leader is not None and leader.move is not None:
+            self._transfer_target = leader.move.target.node
+        elif self._transfer_target and replica.leader:
             self._transfer_target = ""
-        was_serving, self._serving = self._serving, replica.serving
+        was_serving, self._serving = self._serving, leader is not None and leader.serving
         if self._serving and not was_serving:
             # What a snapshot brought was never in an entry seen here (C3).
             self.batcher.stamps.observe_applied(self._store.stamp_ms)

@@ -233,8 +233,10 @@ class Follower(msgspec.Struct):
     def _record_gap(self, gap_ms: float) -> None:
         """Update the jitter estimate with the time between two messages from the leader."""
         timings = self.state.timings
-        late_ms = min(gap_ms - 2 * timings.heartbeat_ms, timings.suspicion_ms / 2)
-        self.jitter_ms = max(late_ms, self.jitter_ms * 0.5 ** (gap_ms / JITTER_HALF_LIFE_MS))
+        late_ms = gap_ms - 2 * timings.heartbeat_ms
+        self.jitter_ms *= 0.5 ** (gap_ms / JITTER_HALF_LIFE_MS)
+        if late_ms > self.jitter_ms:
+            self.jitter_ms = max(self.jitter_ms, min(late_ms, timings.suspicion_ms / 2))
 
     @property
     def timeout_ms(self) -> float:
@@ -243,6 +245,8 @@ class Follower(msgspec.Struct):
         The timeout grows to at most three times `suspicion_ms` after late messages.
         """
         suspicion_ms = self.state.timings.suspicion_ms
+        if not self.jitter_ms:
+            return suspicion_ms
         return suspicion_ms + min(JITTER_FACTOR * self.jitter_ms, 2 * suspicion_ms)
 
     def distrust(self, leader: ReplicaId, epoch: int, violation: PeerViolation, now: float) -> None:
@@ -355,9 +359,8 @@ class Follower(msgspec.Struct):
 
         The threshold is adaptive, since fast ticks slow a busy host.
         """
-        return now - self.last_contact_at > max(
-            self.state.timings.watchful_ms, 2 * self.recent_gap_ms
-        )
+        silent_ms = now - self.last_contact_at
+        return silent_ms > 2 * self.recent_gap_ms and silent_ms > self.state.timings.watchful_ms
 
     # -- what it concludes ----------------------------------------------------------------------
 
@@ -368,6 +371,8 @@ class Follower(msgspec.Struct):
         if self.refused:
             return True
         timings = self.state.timings
+        if now - self.last_contact_at <= timings.suspicion_ms:
+            return False  # the limit is never lower
         limit = self.timeout_ms + STAGGER * timings.suspicion_ms * (self.stagger_factor - 1)
         if takeover_size(len(self._active_set())) == 1:
             # Our vote alone is a quorum, so give a live leader time to evict us first.
@@ -381,6 +386,8 @@ class Follower(msgspec.Struct):
 
     def _campaign_if_due(self, now: float) -> None:
         """Try to become leader if there is none, or if enough replicas agree that it has failed."""
+        if self.key_absent_since is None and not self.suspects_leader(now):
+            return
         if self.campaigning or now < self.backoff_until or not self.state.is_member():
             return
         if self.state.is_disk_hung(now):
@@ -391,8 +398,6 @@ class Follower(msgspec.Struct):
                 return
             if now - self.key_absent_since >= self._candidate_delay_ms(now):
                 self._campaign(0, "the leader key is absent", "no leader", now)
-            return
-        if not self.suspects_leader(now):
             return
         configuration = self.state.configuration
         assert configuration is not None  # is_member()

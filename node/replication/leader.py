@@ -194,8 +194,10 @@ class Leader(msgspec.Struct):
     def _is_blocked(self, now: float) -> bool:
         """Whether this leader cannot commit, for a reason that a successor may not share (T11)."""
         own_site = self.configuration.active_set
-        if any(peer.rolled_back and peer.replica in own_site for peer in self.peers.values()):
-            return False  # D5: a successor that counts on that disk could lose committed entries
+        for peer in self.peers.values():
+            if peer.rolled_back and peer.replica in own_site:
+                # D5: a successor that counts on that disk could lose committed entries.
+                return False
         if self.state.is_disk_hung(now):
             return True
         live = self.responsive_replicas(now, self.state.timings.eviction_ms)
@@ -347,7 +349,9 @@ class Leader(msgspec.Struct):
             self.configuration, self.peers.values(), responsive
         )
         deferred.update(self.slow_nodes.health.failed)
-        deferred.update(p.node for p in self.peers.values() if p.punctuality.defers_admission(now))
+        for peer in self.peers.values():
+            if peer.punctuality.defers_admission(now):
+                deferred.add(peer.node)
         return membership.MembershipView(
             self.configuration,
             self.peers,
@@ -359,6 +363,8 @@ class Leader(msgspec.Struct):
 
     def _begin_async_batches(self, now: float) -> None:
         """Let each asynchronous standby receive the committed log once its interval is up (X6)."""
+        if not self.state.identity.batches:
+            return
         for peer in self.peers.values():
             every_ms = self.state.identity.batch_every_ms(peer.node)
             if not every_ms:
@@ -398,11 +404,11 @@ class Leader(msgspec.Struct):
         `within_ms` defaults to the suspicion timeout.
         """
         since = now - (self.state.timings.suspicion_ms if within_ms is None else within_ms)
-        return {self.state.me} | {
-            peer.replica
-            for peer in self.peers.values()
-            if peer.replica is not None and not peer.rolled_back and peer.last_contact_at >= since
-        }
+        responsive = {self.state.me}
+        for peer in self.peers.values():
+            if peer.replica is not None and not peer.rolled_back and peer.last_contact_at >= since:
+                responsive.add(peer.replica)
+        return responsive
 
     def missing_quorum(self, now: float) -> str:
         """Return a message saying why writes cannot commit (hung disk, too few replicas), or ""."""
@@ -467,9 +473,12 @@ class Leader(msgspec.Struct):
     def _prune_floor(self) -> int:
         """Return the highest log index stored by all in-sync and caught-up replicas (M5)."""
         durable = self.durable_indexes()
-        members = frozenset().union(*(c.members for c in self._configurations()))
-        members |= {p.replica for p in self.peers.values() if p.caught_up and p.replica is not None}
-        floor = min(durable.get(member, 0) for member in members)
+        stored = [p.match for p in self.peers.values() if p.caught_up and p.replica is not None]
+        for configuration in self._configurations():
+            for members in configuration.in_sync.values():
+                for member in members:
+                    stored.append(durable.get(member, 0))
+        floor = min(stored)
         self.announced_floor = max(self.announced_floor, floor)
         return floor
 
@@ -490,16 +499,14 @@ class Leader(msgspec.Struct):
 
     def _replicate(self, now: float) -> None:
         """Send new entries to every peer that lacks them."""
-        behind = [
-            p
-            for p in self.peers.values()
-            if p.next <= p.last_sendable_index and not self._may_be_discarded(p)
-        ]
-        if not behind:
-            return  # the common case: skip computing the floor
-        floor = self._prune_floor()
-        for peer in behind:
-            self.round = peer.replicate(self.round, floor, now)
+        last_index = self.state.log.last_index
+        floor = None  # usually no peer is behind, and it is not needed
+        for peer in self.peers.values():
+            is_behind = peer.next <= last_index and peer.next <= peer.last_sendable_index
+            if is_behind and not self._may_be_discarded(peer):
+                if floor is None:
+                    floor = self._prune_floor()
+                self.round = peer.replicate(self.round, floor, now)
 
     def _send_heartbeats(self, peers: Collection[Progress], now: float) -> None:
         """Start a new heartbeat round, sending a heartbeat to each of `peers`."""
@@ -515,6 +522,8 @@ class Leader(msgspec.Struct):
     def _may_be_discarded(self, peer: Progress) -> bool:
         """Whether the peer might still be using a disk that a forced failover excluded (X4)."""
         given_up = self.configuration.given_up
+        if not given_up:
+            return False
         return (peer.replica is None or peer.replica in given_up) and any(
             disk.node == peer.node for disk in given_up
         )
@@ -527,7 +536,7 @@ class Leader(msgspec.Struct):
 
     def _release_reads(self) -> None:
         """Let reads proceed once a quorum confirms our leadership and the ledger is current."""
-        if not self.reads:
+        if not self.reads or self.reads[0].index > self.state.applied:
             return
         rounds = {
             peer.replica: peer.round_acked

@@ -45,37 +45,29 @@ class Log:
     """The in-memory tail of the replicated log: entries `base_index + 1 .. last_index`.
 
     The base is the last entry below that window; everything at or below it is applied and on disk.
-    Truncation never reaches it.
+    Truncation never reaches it. `last` is the last entry, or the base if no entry follows it.
     """
 
-    __slots__ = ("_entries",)
+    __slots__ = ("_entries", "base_index", "last", "last_index")
 
     def __init__(self, base: Entry, entries: Iterable[Entry] = ()) -> None:
         """Create an in-memory log of `entries` after the entry `base`, which needs no payload."""
         self._entries = [base, *entries]
+        self._update_ends()
 
-    @property
-    def base_index(self) -> int:
-        """Return the index just before the in-memory entries; 0 if all entries are in memory."""
-        return self._entries[0].index
-
-    @property
-    def last(self) -> Entry:
-        """Return the last log entry, or the base entry if no entry follows it."""
-        return self._entries[-1]
-
-    @property
-    def last_index(self) -> int:
-        """Index of the last entry, 0 for an empty log."""
-        return self._entries[-1].index
+    def _update_ends(self) -> None:
+        """Follow a change of the entries. As properties, these would slow down every step."""
+        self.base_index: int = self._entries[0].index
+        self.last: Entry = self._entries[-1]
+        self.last_index: int = self.last.index
 
     def holds(self, index: int) -> bool:
         """Whether the entry at `index` is in memory, including the base entry."""
-        return self._entries[0].index <= index <= self._entries[-1].index
+        return self.base_index <= index <= self.last_index
 
     def at(self, index: int) -> Entry:
         """The entry at `index`. Raises `IndexError` where the log does not hold it."""
-        if not self.holds(index):
+        if not self.base_index <= index <= self.last_index:
             raise IndexError(f"entry {index} is not in memory ({self.base_index}..)")
         return self._entries[index - self.base_index]
 
@@ -125,19 +117,23 @@ class Log:
         index = last.index + 1
         entry = Entry(index, epoch, payload, chain_hash(last.hash, index, epoch, payload))
         self._entries.append(entry)
+        self._update_ends()
         return entry
 
     def extend(self, entries: Iterable[Entry]) -> None:
         """Append entries that continue the log; the caller has checked index and chain."""
         self._entries.extend(entries)
+        self._update_ends()
 
     def truncate_after(self, index: int) -> None:
         """Drop every entry above `index`, which must not be below `base_index`."""
         del self._entries[index - self.base_index + 1 :]
+        self._update_ends()
 
     def trim(self, index: int) -> None:
         """Forget entries up to `index` in memory; they stay on disk. `index` becomes the base."""
         del self._entries[: max(0, index - self.base_index)]
+        self._update_ends()
 
 
 def is_chain(previous_index: int, previous_hash: bytes, entries: Iterable[Entry]) -> bool:

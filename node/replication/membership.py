@@ -187,8 +187,10 @@ def _plan_eviction(
 ) -> Configuration | None:
     """Return the configuration without the members that are due for eviction, or None."""
     configuration = seen.configuration
-    standby = configuration.members - configuration.active_set
     late = {peer.replica for peer in seen.peers.values() if peer.replica and peer.is_late}
+    if not (silent or late or state.identity.batches):
+        return None
+    standby = configuration.members - configuration.active_set
     # X6: a switch back from a site leaves those in their set that are to be fed in batches.
     batched = {member for member in standby if state.identity.batch_every_ms(member.node)}
     for gone, remaining in (
@@ -236,6 +238,10 @@ def _plan_admission(
 
     It must have every entry that others may have pruned. S2 covers the rest.
     """
+    site = state.identity.peers[peer.node]
+    members = seen.configuration.in_sync.get(site)
+    if members is None or peer.replica in members:
+        return None
     caught_up = peer.caught_up and peer.match >= seen.caught_up_at
     if peer.replica is None or not caught_up or peer.is_unresponsive(peer.replica, now):
         return None
@@ -243,10 +249,7 @@ def _plan_admission(
         return None  # X6
     former = [m for m in seen.configuration.members if m.node == peer.node]
     if not all(peer.is_unresponsive(disk, now) for disk in former):
-        return None  # a member already, or its former disk is not given up yet
-    site = state.identity.peers[peer.node]
-    if site not in seen.configuration.in_sync:
-        return None
+        return None  # its former disk is not given up yet
     return with_replica(seen.configuration, site, peer.replica)
 
 

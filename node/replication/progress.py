@@ -103,7 +103,8 @@ class Progress(msgspec.Struct):
                 2 * (now - self.advanced_at), 0.9 * self.retransmit_timeout_ms
             )
             self.advanced_at = now
-        self.in_flight = [last for last in self.in_flight if last > self.match]
+        if self.in_flight:
+            self.in_flight = [last for last in self.in_flight if last > self.match]
         if self.probing:
             self.probing = False
             self.rollback_check_round = 0
@@ -163,6 +164,8 @@ class Progress(msgspec.Struct):
     @property
     def is_late(self) -> bool:
         """Whether the peer's Acks have taken longer than the eviction timeout for a while (S8)."""
+        if self.punctuality.late_since is None:
+            return False
         return self.punctuality.has_been_late(self.state.timings.lasting_ms)
 
     def _record_contact(self, sender: ReplicaId, now: float) -> None:
@@ -262,12 +265,13 @@ class Progress(msgspec.Struct):
 
     def check_stall(self, now: float) -> None:
         """If the peer has stopped acknowledging entries, pause and rewind to its last ack."""
+        if not self.in_flight or self.probing:
+            return
         timings = self.state.timings
         patience = min(
             max(timings.retransmit_ms, self.retransmit_timeout_ms), 2 * timings.eviction_ms
         )
-        stalled = now - self.advanced_at >= patience
-        if self.in_flight and stalled and not self.probing:
+        if now - self.advanced_at >= patience:
             self.probing = True
             self.in_flight.clear()
             self.next = self.match + 1

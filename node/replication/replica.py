@@ -159,7 +159,7 @@ class Replica:
     def leader(self) -> str:
         """The name of the presumed leader, or "" if none is known."""
         if isinstance(self.role, Leader):
-            return self.state.me.node
+            return self.state.identity.replica.node
         if isinstance(self.role, Follower):
             return self.role.leader
         return ""
@@ -180,16 +180,17 @@ class Replica:
 
     def has_late_peer(self, now: float) -> bool:
         """Whether the leader or an in-sync peer is unusually silent, or we are taking over."""
-        role, watchful_ms = self.role, self.state.timings.watchful_ms
+        role = self.role
+        if isinstance(role, Follower):
+            return role.is_leader_late(now)
         if isinstance(role, Leader):
+            watchful_ms = self.state.timings.watchful_ms
             return any(
                 now - peer.last_contact_at > max(watchful_ms, peer.retransmit_timeout_ms)
                 and role.is_member(peer.node)
                 for peer in role.peers.values()
             )
-        return isinstance(role, Takeover) or (
-            isinstance(role, Follower) and role.is_leader_late(now)
-        )
+        return isinstance(role, Takeover)
 
     # -- the one way in -------------------------------------------------------------------------
 
@@ -201,7 +202,8 @@ class Replica:
         self.state.out = Output()
         try:
             self.dispatch(input, now)
-            self._update_role(now)
+            if not isinstance(self.role, Follower):
+                self._update_role(now)
         except ProtocolViolation as violation:
             self.halt(violation.cause, f"protocol violation: {violation}")
         return self.state.out
@@ -219,19 +221,19 @@ class Replica:
             role.refuse(input)
             return
         match input:
+            case Received():  # the frequent cases come first, without the cost of subpatterns
+                self._on_message(input.sender, input.message, now)
             case Tick():
                 state.watch_disk(now)
-                if isinstance(role, Leader | Takeover):
+                if isinstance(role, (Leader, Takeover)):
                     self._resign_if_disk_hangs(role, now)
                 role.on_tick(now)
-            case Received(sender, message):
-                self._on_message(sender, message, now)
-            case Persisted(write):
-                state.on_persisted(write, now)
-                if isinstance(role, Takeover | Leader):
+            case Persisted():
+                state.on_persisted(input.write, now)
+                if isinstance(role, (Leader, Takeover)):
                     role.on_persisted(now)
-            case Applied(index):
-                state.on_applied(index, now)
+            case Applied():
+                state.on_applied(input.index, now)
                 if isinstance(role, Leader):
                     role.on_applied(now)
             case Proposed(ticket, payload, more):
@@ -269,7 +271,7 @@ class Replica:
             case CopiesMinRequested(copies_min) if isinstance(role, Leader):
                 role.set_copies_min(copies_min, now)
             case FenceRequested():
-                if isinstance(role, Leader | Takeover) and input.epoch > state.promised:
+                if isinstance(role, (Leader, Takeover)) and input.epoch > state.promised:
                     self._step_down_for_fence(role.epoch, now)
                 takeover.on_fence_asked(state, input)
             case SnapshotMade() if isinstance(role, Leader):
@@ -305,7 +307,7 @@ class Replica:
                 role.on_ack(sender, message, now)
             case Mismatch() if isinstance(role, Leader):
                 role.on_mismatch(sender, message, now)
-            case Refuse() if isinstance(role, Leader | Takeover) and message.promised > role.epoch:
+            case Refuse() if isinstance(role, (Leader, Takeover)) and message.promised > role.epoch:
                 self.become_follower(now, f"{sender.node} promised {message.promised}")
             case Fence():
                 self._on_fence(sender, message, now)
@@ -345,7 +347,7 @@ class Replica:
             case LeaderSeen():
                 if isinstance(role, Follower):
                     role.on_leader_seen(input, now)
-                elif isinstance(role, Leader | Takeover) and input.ends_epoch(role.epoch):
+                elif isinstance(role, (Leader, Takeover)) and input.ends_epoch(role.epoch):
                     self.become_follower(now, f"etcd: {input.holder}")
                     self.dispatch(input, now)
             case ConfigurationSeen():
@@ -384,9 +386,8 @@ class Replica:
 
         Return None if `epoch` is this replica's own.
         """
-        state = self.state
-        role = self.role
-        if isinstance(role, Leader | Takeover):
+        role, state = self.role, self.state
+        if isinstance(role, (Leader, Takeover)):
             if epoch == role.epoch:
                 return None
             self.become_follower(now, f"{sender.node} leads epoch {epoch}")
@@ -444,7 +445,7 @@ class Replica:
         self.role.on_leader_contact(self.state.me.node, epoch, now)
 
     def _update_role(self, now: float) -> None:
-        """Switch between follower, takeover and leader if the last input requires it."""
+        """End a takeover or a leadership if the last input requires it."""
         role = self.role
         if isinstance(role, Takeover) and role.ready:
             leader = Leader(self.state, role.epoch, role.configuration, self.state.revision)
@@ -463,7 +464,7 @@ class Replica:
     def resign(self, epoch: int, why: str, now: float) -> None:
         """Give up leadership of `epoch` in etcd, and become a follower unless re-elected since."""
         self.state.out.etcd_requests.append(Resign(epoch))
-        if isinstance(self.role, Leader | Takeover) and epoch < self.role.epoch:
+        if isinstance(self.role, (Leader, Takeover)) and epoch < self.role.epoch:
             return  # late news of an attempt before the one that won
         self.become_follower(now, f"resigned epoch {epoch}: {why}")
 
@@ -487,7 +488,7 @@ class Replica:
             self._end_leadership(role)
         self.state.out.persist.clear()
         self.state.out.send.clear()
-        if isinstance(role, Leader | Takeover):
+        if isinstance(role, (Leader, Takeover)):
             self.state.out.etcd_requests.append(Resign(role.epoch))
         self.state.emit_event("halted", reason, cause=cause.value)
         self.role = Halted(self.state, reason)

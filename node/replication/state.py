@@ -289,7 +289,8 @@ class State(msgspec.Struct):
 
     def is_disk_hung(self, now: float) -> bool:
         """Whether the disk has pending work but completed none within the timeout (T10)."""
-        return now - self.disk_done_at > max(self.timings.eviction_ms, BUSY_DISK_MS)
+        waited_ms = now - self.disk_done_at
+        return waited_ms > BUSY_DISK_MS and waited_ms > self.timings.eviction_ms
 
     def describe_disk_hang(self, now: float) -> str:
         """Describe the disk hang, for events and status."""
@@ -358,8 +359,8 @@ class State(msgspec.Struct):
         if everywhere > self.floor.index and self.log.holds(everywhere):
             self.floor = self.log.at(everywhere)
         keep = self.timings.log_keep_entries
-        upto = min(floor, self.applied) - keep
-        if upto - self.pruned >= max(1, keep // _STEPS):
+        upto = everywhere - keep
+        if upto > self.pruned and upto - self.pruned >= keep // _STEPS:
             self.pruned = upto
             self.out.prune = upto
 
@@ -368,5 +369,8 @@ class State(msgspec.Struct):
 
         The log is already deleted up to `deleted`. A hold before that helps nobody, and is ignored.
         """
-        limits = (max(0, hold.index - 1) for hold in self.holds)
-        return min([index, *(limit for limit in limits if limit >= deleted)])
+        for hold in self.holds:
+            limit = max(0, hold.index - 1)
+            if deleted <= limit < index:
+                index = limit
+        return index
