@@ -12,12 +12,11 @@ import enum
 import string
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from operator import attrgetter, itemgetter
 from typing import Final, Literal, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from kessai_client.records import Exchange
 from loadtest.client.history import History, Result
@@ -168,7 +167,8 @@ class Charges:
         return self._compared[0][1]
 
 
-class Balance(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Balance:
     """What a terminal told its customer about one payment, and what the system booked."""
 
     id: str
