@@ -218,6 +218,7 @@ TABLE = {
 }
 
 
+@pytest.mark.soak(ci=True)
 @using(*TERMINALS)
 @pytest.mark.parametrize("case", TABLE)
 def test_every_terminal_reports_the_outcomes_in_the_table(terminal, ledger, case):

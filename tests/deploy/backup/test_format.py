@@ -50,6 +50,7 @@ def test_backup_in_format_1_is_listed_verified_and_restored(backup):
     assert (result["records"], result["revocations"]) == (4, 1)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("damage", ["missing", "flipped", "truncated"])
 @pytest.mark.parametrize("name", OBJECTS, ids=lambda name: name.rpartition("/")[2])
 def test_verify_and_restore_fail_naming_the_damaged_backup_object(backup, name, damage):

@@ -145,6 +145,7 @@ def test_drill_accepts_the_downtime_limit_of_a_targets_file():
     assert drill.from_plain(raw).thresholds.longest_gap_ms == 30_000
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "text",
     [TOPOLOGY, (drill.FOLDER / "leader-crash.toml").read_text(encoding="utf-8"), ASSUMPTIONS],

@@ -105,6 +105,7 @@ def test_rival_that_disagrees_is_reported_until_a_rule_chooses(replay):
     assert replay("x,決済金額", ",100|,25", "column.amount=決済金額") == (["100", "25"], [])
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("heading", "clean", "differing"),
     [

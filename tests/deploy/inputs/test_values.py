@@ -76,6 +76,7 @@ def test_iso_timestamps_parse_to_the_same_instant(naive, minutes):
     assert values.parse_datetime(moment.isoformat()) == moment
 
 
+@pytest.mark.soak(ci=True)
 @seed(1)
 @given(st.text("0129,._-+:/ emsT¥円年５²", max_size=8) | st.text())
 def test_value_parsers_return_a_value_or_raise_an_input_error_for_any_text(text):

@@ -75,6 +75,7 @@ def patch(path, old, new, part=SHEET):
     return path
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("value", "form", "text"),
     [

@@ -101,6 +101,7 @@ def test_copy_of_a_constant_amount_is_not_expected_again(day, nightly):
     assert job(export(day, x="50|60")) == 0
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     "heading", ["a.b", 'a"b', "a\\b", "a'b", "a=b", "a\nb", "Ref #", "12.000", "“a”", "a\x1bb"]
 )

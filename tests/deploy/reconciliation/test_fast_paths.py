@@ -70,6 +70,7 @@ def read(path, mapping):
     return list(file.read(others.append)), others, file.table.summary(), file.count_left_out(())
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seed", range(2 * len(TIMES)))
 def test_most_rows_of_an_ordinary_daily_file_are_read_in_chunks(tmp_path, seed):
     mapping = write_daily(path := tmp_path / "daily.csv", seed, is_spoilt=False)

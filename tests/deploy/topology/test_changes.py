@@ -156,6 +156,7 @@ def test_each_topology_key_is_declared_once():
     assert sum(map(len, declared)) == len(KEYS)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("key", KEYS)
 def test_edited_key_is_in_effect_or_reported_with_its_remedy(key, tmp_path):
     rule = RULES[key]

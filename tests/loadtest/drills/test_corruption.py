@@ -70,6 +70,7 @@ def test_bit_flip_fails_if_the_node_has_no_data(tmp_path):
             flip_random_bit(folder, random.Random(1))
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("name", ["leader-bit-rot", "follower-bit-rot"])
 def test_drill_fails_if_disk_corruption_is_not_detected(name):
     _, verdict = run(drill.find(name).steps, [Corruption.PRESENT])

@@ -160,6 +160,7 @@ def test_drill_that_meets_its_thresholds_passes_on_a_crowded_machine(judge):
     assert judge(FULL_OF_OTHERS).ruling is Ruling.PASS
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("machine", "event", "ruling"),
     [

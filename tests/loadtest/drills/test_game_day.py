@@ -139,6 +139,7 @@ def violations(faults: list[Fault], topology: Topology, rng: random.Random) -> s
     return found
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_every_round_stays_within_the_failure_budget(name):
     """A randomly generated drill never combines more faults than the topology can survive."""

@@ -43,6 +43,7 @@ def test_damaged_evidence_gives_the_same_results_from_disk(tmp_path, seed):
         assert compute(history) == compute(loaded.history)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("kept", "problem"),
     [(slice(0), "meta line"), (slice(1, None), "meta line"), (slice(-1), "truncated")],

@@ -159,6 +159,7 @@ def test_load_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
     assert [each.at_s for each in seconds if detector.is_saturated(each)] == [10]
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("result", [None, Result.REFUSED, Result.UNKNOWN, Result.DECLINED])
 @pytest.mark.parametrize("profile", [STEADY, RAMP])
 def test_load_test_without_approvals_is_refused_as_a_baseline(run, tmp_path, profile, result):

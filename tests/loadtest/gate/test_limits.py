@@ -120,6 +120,7 @@ class TestOnlyTheClustersOwnDelayFails:
         result = run(lambda at: delay, machine, unsent=50)
         assert (result.ruling, result.limited_by) == (ruling, limit)
 
+    @pytest.mark.soak(ci=True)
     def test_replay_that_was_not_finished(self, run, delay, machine, ruling, limit):
         totals = {"totals": {"CREDIT SALE": (320, 32_000)}}
         result = run(lambda at: delay, machine, unsent=50, criteria=totals, max_unsent=50)
@@ -186,6 +187,7 @@ def test_starved_machine_does_not_excuse_refusals_or_wrong_totals(run):
     assert refusing.ruling is wrong.ruling is Ruling.FAIL
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("limits", [{}, {"max_unknown": 99, "max_gap_ms": 2000}])
 @pytest.mark.parametrize(
     ("ending", "ruling"), [(UNANSWERED, Ruling.FAIL), (CUT_OFF, Ruling.INCONCLUSIVE)]
@@ -219,6 +221,7 @@ def test_met_threshold_does_not_excuse_another_of_the_same_name(run):
     assert (result.ruling, result.limited_by) == (Ruling.FAIL, None)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("wanted", [(321, 32_100), (269, 26_900), (270, 1)])
 def test_unsent_requests_excuse_only_as_much_of_a_replay_as_they_account_for(run, wanted):
     totals = {"totals": {"CREDIT SALE": wanted}}

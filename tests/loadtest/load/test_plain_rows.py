@@ -77,6 +77,7 @@ def read(path, mapping):
     return list(file), file.table.summary(), file.times.kind, file.times.resolution_s
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seed", range(2 * len(TIMES)))
 def test_most_rows_of_an_ordinary_replay_are_read_in_chunks(tmp_path, seed):
     mapping = write_replay(path := tmp_path / "replay.csv", seed, is_spoilt=False)

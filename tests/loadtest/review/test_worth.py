@@ -45,6 +45,7 @@ def decided(review, estimates, monkeypatch):
     )
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seed", range(8))
 def test_rows_and_the_remainder_add_up_for_any_prices(decided, seed):
     rng = random.Random(seed)

@@ -45,6 +45,7 @@ def test_payments_resume_within_1050_ms_of_losing_the_active_site_and_an_etcd_me
     assert 700 < longest_gap_ms(cluster, 1.5) < 1_050
 
 
+@pytest.mark.soak(ci=True)
 def test_site_that_hangs_briefly_stays_active(cluster):
     """A 0.7 s pause of the active site does not trigger a failover to the standby site."""
     cluster.pause(SITE_A)
@@ -54,6 +55,7 @@ def test_site_that_hangs_briefly_stays_active(cluster):
     assert cluster.world.etcd.configuration.active_site == "a"
 
 
+@pytest.mark.soak(ci=True)
 def test_hung_leader_delays_payments_for_less_than_the_attempt_timeout(cluster):
     cluster.pause([cluster.world.etcd.leader.node])
     assert 150 < longest_gap_ms(cluster, 1.0) < 400

@@ -174,6 +174,7 @@ def test_L2_check_detects_a_slow_site_that_is_not_replaced(run_round):
         assert run().violation.invariant == lasting_faults.INVARIANT
 
 
+@pytest.mark.soak(ci=True)
 def test_T11_leader_that_sends_but_cannot_receive_is_replaced(run_round):
     assert_served(run_round(THREE, lambda leader, rest: (rest, {leader: FaultKind.DEAF})))
 

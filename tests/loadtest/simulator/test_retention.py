@@ -42,6 +42,7 @@ def test_mutant_violates_its_rule(name):
         assert run.run_plan(PLAN).violation.invariant == mutant.rule
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("ignored", [retention.OPEN, retention.RECENT, retention.UNRESOLVED])
 def test_deleting_what_must_stay_is_detected(monkeypatch, ignored):
     reason_to_keep = retention.Removal._reason_to_keep_record

@@ -210,6 +210,7 @@ def test_plan_shrinking_keeps_enough_nodes_for_the_minimum_replica_count() -> No
 # --- the run log ---- -----------------------------------------------------------------------------
 
 
+@pytest.mark.soak(ci=True)
 def test_run_log_shows_election_and_failover_steps_in_order() -> None:
     """A simulation's text log shows election, leader crash, re-election and rejoin in order."""
     lines: list[str] = []

@@ -115,6 +115,7 @@ def test_partial_outage_fails_if_other_requests_overtook_it(judge, machine, faul
     assert judge([*lines, *samples(machine)], **limits) is Ruling.FAIL
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("late_ms", [0, 600])
 @pytest.mark.parametrize("fault", [REFUSED, {"took_ms": 900}], ids=["refused", "slow"])
 def test_delay_in_one_ramp_step_does_not_excuse_the_next(judge, late_ms, fault):

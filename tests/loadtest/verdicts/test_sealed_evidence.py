@@ -59,6 +59,7 @@ def check(folder):
     return recheck(folder) if is_load_test(folder) else verify(folder)
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("name", "ruling"), RULINGS.items())
 def test_evidence_verifies_with_reworded_labels(corpus, monkeypatch, name, ruling):
     for metric, label in LABELS.items():

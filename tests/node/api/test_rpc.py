@@ -126,6 +126,7 @@ async def test_unary_rpc_without_a_request_message_fails_as_unimplemented(method
         assert await channel.stream_unary(method)(iter(())).code() is StatusCode.UNIMPLEMENTED
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("count", "size"), [(3, 1), (300, 1019), (5, 65_531), (5, 200_000)])
 @pytest.mark.parametrize("code", [StatusCode.OK, StatusCode.ABORTED])
 async def test_rpc_stream_flushes_each_burst_of_responses_and_sends_its_status_last(

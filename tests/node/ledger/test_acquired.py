@@ -254,6 +254,7 @@ def net_charges(messages):
     return {rrn: amount for rrn, amount in charged.items() if amount}
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("seed", range(30))
 def test_messages_of_a_random_day_charge_exactly_what_the_ledger_holds(seed):
     storage, log, messages, refused = MemoryStorage(), [], {}, set()
