@@ -71,12 +71,9 @@ def release() -> tuple[str, str]:
 
 def configured_sources(suite: str) -> list[Source]:
     """Return the machine's first source entry for each mirror of `suite`. Raises `AptFailed`."""
-    command = ["apt-get", "indextargets", "--no-release-info"]
-    command += ["--format", "$(REPO_URI) $(SOURCESENTRY)"]
-    command += ["Created-By: Packages", "Component: main"]
     places: dict[str, str] = {}
     for name in (suite, "stable", "oldstable", "testing", "unstable"):  # sources may use an alias
-        for line in _run([*command, f"Release: {name}"], cwd=Path("/")).stdout.splitlines():
+        for line in _list_entries(name):
             uri, _, place = line.partition(" ")
             places.setdefault(uri, place)
         if places:
@@ -85,6 +82,18 @@ def configured_sources(suite: str) -> list[Source]:
         return [Source.read(uri, place) for uri, place in places.items()]
     except (OSError, ValueError, IndexError) as problem:
         raise AptFailed(f"cannot read apt's sources: {problem}") from problem
+
+
+def _list_entries(suite: str) -> list[str]:
+    """Return a line with the URI and the place of each of the machine's entries for `suite`."""
+    command = ["apt-get", "indextargets", "--no-release-info"]
+    command += ["--format", "$(REPO_URI) $(SOURCESENTRY)"]
+    command += ["Created-By: Packages", "Component: main", f"Release: {suite}"]
+    # apt would parse the machine's indexes first, although the answer does not depend on them.
+    with tempfile.TemporaryDirectory() as empty:
+        command += [f"-oDir::State::lists={empty}", f"-oDir::State::status={empty}/status"]
+        command += ["-oDir::Cache::pkgcache=", "-oDir::Cache::srcpkgcache="]
+        return _run(command, cwd=Path("/")).stdout.splitlines()
 
 
 def fetch(
@@ -210,6 +219,9 @@ class IsolatedApt:
             f"--config-file={self._folder / 'apt.conf'}",
             *(f"-o{key}={self._folder / value}" for key, value in settings.items()),
             "-oDir::Etc::Preferences=/dev/null",
+            # Container images turn this cache off, and every command would parse the index again.
+            "-oDir::Cache::pkgcache=pkgcache.bin",
+            "-oAcquire::GzipIndexes=false",
             "-oAcquire::Languages=none",
             "-oAcquire::Retries=2",
             "-oAcquire::IndexTargets::deb::Contents-deb::DefaultEnabled=false",
