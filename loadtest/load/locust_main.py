@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from functools import cache
 from importlib import import_module, metadata
 from types import ModuleType
 
@@ -25,5 +26,8 @@ def _resume_collection(**_: object) -> None:
 
 if __name__ == "__main__":
     gc.disable()
-    _import_locust().events.init.add_listener(_resume_collection)
+    locust = _import_locust()
+    locust.events.init.add_listener(_resume_collection)
+    # A worker would build Locust's whole parser again for each option that its master sends.
+    locust.argument_parser.default_args_dict = cache(locust.argument_parser.default_args_dict)
     import_module("locust.main").main()

@@ -1,17 +1,17 @@
-"""The child process in which a Locust process runs its terminals, and their messages.
+"""The child process in which a Locust process runs its terminals.
 
 Under gevent, grpcio passes every completion through a thread pool, which doubles the cost of a
 request. asyncio cannot run beside gevent's patches, so it gets a process of its own.
-
-Messages are lines of JSON. The parent sends `Setup`, then `Begin` and generator commands. The child
-sends a `Batch` when it is ready, one each second of the load, and a last one. It abandons the load
-when its standard input closes, so it cannot outlive the parent.
 """
 
 from __future__ import annotations
 
-import asyncio
 import gc
+
+if __name__ == "__main__":
+    gc.set_threshold(20_000)  # before the imports, which frequent collections would slow down too
+
+import asyncio
 import os
 import signal
 import socket
@@ -29,34 +29,14 @@ from kessai_client.transport import AsyncChannelPool
 from loadtest.client.history import Line, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
-from loadtest.load.plan import Failure, LoadPlan, Order, Progress
+from loadtest.load.plan import Failure, Order
 from loadtest.load.scenario import ScenarioError
 from loadtest.load.terminal_loop import TerminalLoop
+from loadtest.load.terminal_messages import Batch as Batch
+from loadtest.load.terminal_messages import Begin as Begin
+from loadtest.load.terminal_messages import Setup as Setup
 
 _MAX_MESSAGE_BYTES: Final = 1 << 26
-_ALLOCATIONS_PER_COLLECTION: Final = 20_000
-
-
-class Setup(msgspec.Struct, frozen=True):
-    """What to run. Without a `history` file to append to, the batches carry its lines."""
-
-    plan: LoadPlan
-    tls: str
-    history: str
-
-
-class Begin(msgspec.Struct, frozen=True, tag_field="order", tag="begin"):
-    """Starts the terminals' schedules."""
-
-
-class Batch(msgspec.Struct):
-    """What has happened since the previous batch. Only the last has `unsent` or `failure`."""
-
-    results: list[tuple[Request, ResultRecord]] = []
-    lines: list[Line] = []
-    progress: Progress | None = None
-    unsent: int | None = None
-    failure: Failure | None = None
 
 
 class _Child:
@@ -79,7 +59,6 @@ class _Child:
         """Connect, run the load once it is begun, and send the last batch."""
         await self._terminals.connect()
         gc.freeze()
-        gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
         self._send_batch()
         async with asyncio.TaskGroup() as tasks:
             reading = tasks.create_task(self._read_commands(commands))

@@ -15,7 +15,7 @@ import gevent
 import msgspec
 from locust import runners
 
-from kessai_client.transport import monotonic_ms
+from deploy.clusters.clock import Clock
 from loadtest.load import locust_main
 from loadtest.load.distributed import messages
 from loadtest.load.generator import worker_command
@@ -88,7 +88,7 @@ class Master:
         """Act on a worker's message: a clock or plan request, history, progress or a result."""
         match kind:
             case messages.CLOCK:
-                clocks_ms = (monotonic_ms(), time.time() * 1000)
+                clocks_ms = (Clock().now_ms(), time.time() * 1000)
                 self._runner.send_message(messages.REPLY, clocks_ms, worker)
             case messages.SYSTEM:
                 self._system_hashes[worker] = data

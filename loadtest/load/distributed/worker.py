@@ -15,8 +15,8 @@ import gevent.queue
 import msgspec
 from msgspec.structs import replace
 
+from deploy.clusters.clock import Clock
 from deploy.state import STATE
-from kessai_client.transport import monotonic_ms
 from loadtest.client.history import Header, Line
 from loadtest.load.distributed import messages
 from loadtest.load.generator import GeneratorFailed
@@ -43,7 +43,7 @@ class _RemoteHistory:
         changes = {name: round(getattr(line, name) + self._offset_ms, 3) for name in times}
         if isinstance(line, Header):
             # The terminals' process has this machine's wall clock, and this one the master's.
-            changes["unix_at_zero_ms"] = time.time() * 1000 - monotonic_ms() - self._offset_ms
+            changes["unix_at_zero_ms"] = time.time() * 1000 - Clock().now_ms() - self._offset_ms
         self._lines.append(replace(line, **changes))
 
     def flush(self) -> None:
@@ -170,7 +170,7 @@ class Worker:
         Locust divides the requests by the time from any process's start to any process's last
         request, so a difference between their clocks would count as part of the run.
         """
-        time.time = lambda: (unix_at_zero_ms + monotonic_ms()) / 1000
+        time.time = lambda: (unix_at_zero_ms + Clock().now_ms()) / 1000
         # Locust has read the old clock for these. The heartbeat could now look overdue.
         self._runner.last_heartbeat_timestamp = time.time()
         self._environment.stats.clear_all()
@@ -180,9 +180,9 @@ class Worker:
 
         The offset is accurate to half the round-trip time.
         """
-        sent_ms = monotonic_ms()
+        sent_ms = Clock().now_ms()
         clocks_ms = self._request(messages.CLOCK)
-        round_trip_ms = monotonic_ms() - sent_ms
+        round_trip_ms = Clock().now_ms() - sent_ms
         if isinstance(clocks_ms, float):  # up to 0.4.0, whose master does not compare releases
             raise ValueError("the master runs an earlier release of Kessai; both need the same")
         master_ms, master_unix_ms = clocks_ms
