@@ -6,6 +6,7 @@ If its data is damaged, it stays up as a halted node until it is stopped or rebu
 
 from __future__ import annotations
 
+import gc
 import os
 
 # gRPC's older listener uses 10% less CPU per request (docs/decisions/0006-front.md).
@@ -14,8 +15,10 @@ os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_listener")
 # waiting for the GIL in a TLS handshake, and the node would hang. Workers exec at once anyway.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
+if __name__ == "__main__":
+    gc.disable()  # until `main`: imports leave almost no garbage
+
 import argparse
-import gc
 import signal
 import sys
 from functools import partial
@@ -149,4 +152,6 @@ def _open_store(settings: Settings) -> tuple[Store, Recovered]:
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     sys.exit(main())
