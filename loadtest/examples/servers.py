@@ -7,7 +7,6 @@ import shutil
 import signal
 import socket
 from collections.abc import Callable, Sequence
-from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Final
 
@@ -104,6 +103,8 @@ def wait_until(is_done: Callable[[], object], awaited: str) -> None:
 
 def request(name: str, method: str, path: str) -> bytes | None:
     """Return the body of a server's HTTP response; None unless it is 200 OK within a second."""
+    from http.client import HTTPConnection, HTTPException  # slow to import
+
     connection = HTTPConnection(HOST, port_of(name), timeout=1)
     try:
         connection.request(method, path)

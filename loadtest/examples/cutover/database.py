@@ -1,10 +1,10 @@
-"""One of the two databases, and the steps from which a cutover is made."""
+"""One of the two databases, and the steps from which a cutover is made.
+
+psycopg is slow to import, so only the methods that connect import it.
+"""
 
 import time
 from typing import Any
-
-import psycopg
-from psycopg import sql
 
 from deploy.local.postgres import programs
 from loadtest.examples import servers
@@ -22,6 +22,7 @@ SETTINGS = {
     "wal_retrieve_retry_interval": "100ms",  # also the least time between two workers' starts
 }
 SERVICE_SESSIONS = "FROM pg_stat_activity WHERE usename = 'service'"
+HAS_REPLAYED = "SELECT 1 FROM pg_stat_replication WHERE replay_lsn >= %s"
 REPLY_S = 0.1
 
 
@@ -35,8 +36,10 @@ class Database(Server):
 
     def run(self, statement: str, *values: object, database: str = "") -> list[Any]:
         """Run a statement with `values` in its braces, and return its first column."""
+        import psycopg.sql
+
         with psycopg.connect(self.dsn("postgres", database), autocommit=True) as connection:
-            cursor = connection.execute(sql.SQL(statement).format(*values))
+            cursor = connection.execute(psycopg.sql.SQL(statement).format(*values))
             return [row[0] for row in cursor] if cursor.description else []
 
     def start(self) -> None:
@@ -50,13 +53,15 @@ class Database(Server):
         options = [f"--{name}={value}" for name, value in settings.items()]
         servers.start(self.name, postgres.command("postgres", "-D", self.data, *options))
         servers.wait_until(self._is_listening, f"the {self.name} server")
-        self.run("CREATE DATABASE {}", sql.Identifier(self.name), database="postgres")
+        self.run(f'CREATE DATABASE "{self.name}"', database="postgres")
         self.run(TABLE)
         self.run("CREATE ROLE service PASSWORD {}", PASSWORD.read_text())
         self.run("GRANT ALL ON charges TO service")
         self.run("CREATE PUBLICATION payments FOR TABLE charges")
 
     def _is_listening(self) -> bool:
+        import psycopg
+
         try:
             return bool(self.run("SELECT true", database="postgres"))
         except psycopg.OperationalError:
@@ -76,12 +81,15 @@ class Database(Server):
 
     def is_copied(self, within_s: float = 2) -> bool:
         """Wait until the follower has applied everything that is committed here by now."""
-        (position,) = self.run("SELECT pg_current_wal_lsn()::text")
-        deadline = time.monotonic() + within_s
-        while not self.run("SELECT 1 FROM pg_stat_replication WHERE replay_lsn >= {}", position):
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(0.05)
+        import psycopg
+
+        with psycopg.connect(self.dsn("postgres"), autocommit=True) as connection:
+            position = connection.execute("SELECT pg_current_wal_lsn()::text").fetchone()
+            deadline = time.monotonic() + within_s
+            while not connection.execute(HAS_REPLAYED, position).fetchone():
+                if time.monotonic() > deadline:
+                    return False
+                time.sleep(0.05)
         return True
 
     def open(self) -> None:
@@ -98,6 +106,8 @@ class Database(Server):
 
     def drain(self) -> None:
         """Admit no further payment, let those in flight finish, and close every connection."""
+        import psycopg
+
         self.run("ALTER ROLE service NOLOGIN")
         with psycopg.connect(self.dsn("postgres")) as holder:
             holder.execute("LOCK TABLE charges IN EXCLUSIVE MODE")
