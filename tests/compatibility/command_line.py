@@ -1,5 +1,7 @@
 """Runs `kessai` in the test's process."""
 
+from subprocess import CompletedProcess
+
 from click.testing import CliRunner
 
 from kessai import main
@@ -7,3 +9,9 @@ from kessai import main
 
 def kessai(*arguments):
     return CliRunner().invoke(main, list(map(str, arguments)), catch_exceptions=False)
+
+
+def run_in_process(*arguments):
+    """Do the same, and return the result as `subprocess.run` would."""
+    result = kessai(*arguments)
+    return CompletedProcess(arguments, result.exit_code, result.stdout, result.stderr)

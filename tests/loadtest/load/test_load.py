@@ -399,7 +399,8 @@ def test_writing_to_a_closed_history_file_raises(tmp_path: Path) -> None:
 FEW = ("--rate", "60", "--terminals", "20")
 SMALL = (*FEW, "--duration", "3")
 LOAD_SCRIPT = (
-    "import sys; from pathlib import Path; import kessai; import loadtest.cli.load as command; "
+    "import sys; from pathlib import Path; import kessai; "
+    "kessai.main.commands['load']; import loadtest.cli.load as command; "  # faster in this order
     "command.STATE = Path(sys.argv[1]); kessai.main(['load', *sys.argv[2:]])"
 )
 

@@ -16,7 +16,7 @@ from loadtest.client.services import Service
 from loadtest.gate.result import recheck
 from loadtest.load.scenario import assign_classes
 from loadtest.load.traffic import TrafficGenerator
-from tests.loadtest.load.test_load import load_command
+from tests.compatibility.command_line import run_in_process
 from tests.waiting import LIMIT_S
 
 SLOW = pytest.mark.soak(ci=True)
@@ -43,7 +43,8 @@ SHOP = f"""{HEAD}\
 
 
 @pytest.fixture
-def run(cli_harness):
+def run(cli_harness, monkeypatch):
+    monkeypatch.chdir(cli_harness.home)
     folder = cli_harness.home / "Example Co., Ltd"
     folder.mkdir()
     (folder / "prices.py").write_text("PRICE = 250_000")
@@ -56,10 +57,8 @@ def run(cli_harness):
         (folder / "shop.py").write_text(source)
         small = ["--rate=20", "--terminals=4", "--duration=0.99", "--pattern=constant"]
         outputs = ["--json", "--junit=load.xml"]
-        command = load_command(cli_harness, "-f", folder / "shop.py", *small, *outputs, *options)
-        return subprocess.run(
-            command, cwd=cli_harness.home, capture_output=True, text=True, timeout=LIMIT_S
-        )
+        files = ["--topology", cli_harness.topology, "-f", folder / "shop.py"]
+        return run_in_process("load", *files, *small, *outputs, *options)
 
     return run
 

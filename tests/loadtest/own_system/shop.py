@@ -8,12 +8,14 @@ from collections import Counter
 
 import msgspec
 import psutil
+import pytest
 
 from kessai_client.records import Exchange
 from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, gathered
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.evidence.charges import payment_id
+from tests.compatibility.command_line import run_in_process
 
 TAG = "ABCDEFGH"
 PREFIX = TAG[:5]
@@ -73,7 +75,6 @@ thresholds = { max_downtime_ms = 30000 }
 """
 
 _SET_STATE = "import sys, pathlib, deploy.state; deploy.state.STATE = pathlib.Path(sys.argv[1])"
-_SET_PATIENCE = "from loadtest.runs.own_system import handle; handle._PATIENCE_S = 1"
 _MAIN = "import kessai; kessai.main(sys.argv[2:])"
 
 
@@ -85,11 +86,16 @@ class Shop:
         self.state = folder / "state"
         self.path = self.write()
         self.drill = self.write_drill()
-        self._set_up = [_SET_STATE]
+        self._patches = {
+            "loadtest.cli.drill.execution.STATE": self.state,
+            "loadtest.cli.later_listing.LISTINGS": self.state / "listings",
+            "loadtest.cli.load.STATE": self.state,
+            "loadtest.cli.report.STATE": self.state,
+        }
 
     def shorten_patience(self):
-        """Wait only briefly for late bookings, which a shop never makes."""
-        self._set_up.append(_SET_PATIENCE)
+        """Make `run` wait only briefly for late bookings, which a shop never makes."""
+        self._patches["loadtest.runs.own_system.handle._PATIENCE_S"] = 1
 
     def write(self, members="", name="shop"):
         """Write the file, with `members` added to the end of its class."""
@@ -104,10 +110,18 @@ class Shop:
         return path
 
     def command(self, *arguments):
-        program = "; ".join([*self._set_up, _MAIN])
+        program = f"{_SET_STATE}; {_MAIN}"
         return [sys.executable, "-c", program, str(self.state), *map(str, arguments)]
 
-    def run(self, *arguments, **options):
+    def run(self, *arguments):
+        """Run a command in this process, which has imported it already."""
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in self._patches.items():
+                patch.setattr(name, value)
+            return run_in_process(*arguments)
+
+    def spawn(self, *arguments, **options):
+        """Run a command in a new process. Its output includes that of its children."""
         return subprocess.run(
             self.command(*arguments),
             stdin=subprocess.DEVNULL,
@@ -122,10 +136,11 @@ class Shop:
     def drill_arguments(self):
         return "drill", "run", self.drill, "--system", self.path, "--confirm", "shop"
 
-    def load(self, *arguments, **options):
+    def load(self, *arguments, spawn=False, **options):
         """Run a short load test, and return the process and its JSON."""
         usual = "--rate", 100, "--duration", 2, "--terminals", 10, "--json"
-        done = self.run("load", "--system", self.path, *usual, *arguments, **options)
+        run = self.spawn if spawn else self.run
+        done = run("load", "--system", self.path, *usual, *arguments, **options)
         return done, json.loads(done.stdout)
 
     def bookings(self):

@@ -18,7 +18,7 @@ from tests.loadtest.own_system.results import (
 @pytest.mark.soak(ci=True)
 def test_drill_counts_duplicates_as_the_system_does_and_seals_no_secret(shop):
     shop.write(LEAKS)
-    done = shop.run(*shop.drill_arguments, "--json", **WITH_TOKEN)
+    done = shop.spawn(*shop.drill_arguments, "--json", **WITH_TOKEN)
     (result,) = json.loads(done.stdout)["runs"]
     assert done.returncode == 1, done.stderr
     assert affected(result) == {"extra_charge": count_duplicates(shop), "missing_charge": 0}

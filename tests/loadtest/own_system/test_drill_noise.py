@@ -21,7 +21,7 @@ thresholds = { %s }
 def run_drill(shop, members, hold_s, load, thresholds):
     shop.write(members)
     shop.drill.write_text(DRILL % (hold_s, load, thresholds))
-    done = shop.run(*shop.drill_arguments)
+    done = shop.spawn(*shop.drill_arguments)
     print(done.stdout[-2500:], done.stderr[-1500:])
     return done
 
@@ -114,7 +114,7 @@ def test_idle_connections_of_the_pool_turn_no_customer_away(shop):
         ' { do = "hold", for_s = 3 }, { do = "heal" }, { do = "rate", times = 0.5 },'
         ' { do = "hold", for_s = 8 }]\n'
     )
-    done = shop.run(*shop.drill_arguments)
+    done = shop.spawn(*shop.drill_arguments)
     print(done.stdout[-2500:], done.stderr[-1500:])
     assert done.returncode == 0
 

@@ -188,7 +188,7 @@ def test_any_row_is_parsed_exactly_or_refused():
 @pytest.mark.soak(ci=True)
 def test_validate_describes_the_file_without_connecting_or_mixing_up_its_output(shop):
     shop.write("print('loading')\ndef __init__(self): book('connected', 1)")
-    done = shop.run("validate", shop.path, shop.drill, "--json")
+    done = shop.spawn("validate", shop.path, shop.drill, "--json")
     system, drill = json.loads(done.stdout)
     assert done.returncode == 0
     assert (system["kind"], system["summary"]["faults"], drill["kind"]) == (

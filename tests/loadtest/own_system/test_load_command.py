@@ -59,7 +59,7 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
     shop.write(LEAKS)
     reports = shop.folder / "reports"
     outputs = [f"--{kind}={reports / kind}" for kind in ("junit", "html", "csv")]
-    done, result = shop.load("--verify", "--processes", 2, *outputs, **WITH_TOKEN)
+    done, result = shop.load("--verify", "--processes", 2, *outputs, spawn=True, **WITH_TOKEN)
     assert done.returncode == 1, done.stderr
     assert affected(result)["extra_charge"] == count_duplicates(shop) > 0
     assert "had been sent again" in done.stderr.splitlines()[-1]
@@ -142,7 +142,7 @@ def test_users_code_runs_in_the_load_as_in_the_trial_and_leaves_no_process(shop)
             book("closed", 0)
         """
     )
-    done, _ = shop.load()
+    done, _ = shop.load(spawn=True)
     assert done.returncode == 0, done.stderr
     counts = shop.bookings()
     assert set(counts) == {"opened", "closed", os.devnull}
