@@ -3,10 +3,12 @@
 It needs the repository's history.
 """
 
+import json
 import os
 import subprocess
 import sys
 from collections import Counter
+from contextlib import closing
 
 import grpc
 import msgspec
@@ -32,17 +34,24 @@ DATE, HORIZON = 20200102, 20200103
 KEY = f"T1.{DATE}.000001.0200"
 PAY = ("pay", "--terminal", "T1", "--deadline", "5")
 SALE = (*PAY, "--date", str(DATE), "--stan", "1")
+EXITED = "the command exited with"
 
 # The commands wait for 24 hours for a reversal. Its outcome is the same after 5 s.
-MAIN = """
-import sys, kessai
+# Each line of input is a command. It gets a process of its own, which is forked after the imports.
+MAIN = f"""
+import json, multiprocessing, sys, kessai
 for module in ("deploy.cli.pay", "loadtest.cli.pay"):
     try:
         commands = __import__(module, fromlist=["pay"])
     except ImportError:
         continue
     commands._PATIENCE_S = commands._REVERSAL_DEADLINE_S = 5.0
-kessai.main(sys.argv[1:])
+for line in sys.stdin:
+    child = multiprocessing.get_context("fork").Process(target=kessai.main, args=[json.loads(line)])
+    child.start()
+    child.join({LIMIT_S})
+    child.kill()
+    print("{EXITED}", child.exitcode)
 """
 LIBRARY = f"""
 import sys, kessai
@@ -63,7 +72,7 @@ class Release:
     def __init__(self, commit, folder, address):
         self.folder, self.address = folder, address
         folder.mkdir()
-        archive = subprocess.check_output(["git", "archive", commit], cwd=PROJECT)
+        archive = subprocess.check_output(["git", "archive", commit, ":!tests"], cwd=PROJECT)
         subprocess.run(["tar", "x"], input=archive, cwd=folder, check=True)
         tls = "" if commit == releases.FIRST else 'tls = "off"\n'
         (folder / "node.toml").write_text(
@@ -72,25 +81,36 @@ class Release:
             'peers = "127.0.0.1:17681"\nmetrics = "127.0.0.1:17691"\n[[etcd]]\nname = "e1"\n'
             'place = "a"\nclient = "127.0.0.1:17698"\npeers = "127.0.0.1:17699"\n'
         )
+        self._options = {
+            "cwd": folder,
+            "env": os.environ | {"PYTHONPATH": f"{folder}:{folder / 'proto'}"},
+            "stdout": subprocess.PIPE,
+            "stderr": subprocess.STDOUT,
+            "text": True,
+        }
         assert self.python("proto/build_hook.py").returncode == 0
+        main = [sys.executable, "-u", "-c", MAIN]
+        self._main = subprocess.Popen(main, stdin=subprocess.PIPE, **self._options)
 
     def python(self, *arguments):
-        path = f"{self.folder}:{self.folder / 'proto'}"
-        done = subprocess.run(
-            [sys.executable, *arguments],
-            cwd=self.folder,
-            env=os.environ | {"PYTHONPATH": path},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=LIMIT_S,
-            check=False,
-        )
+        done = subprocess.run([sys.executable, *arguments], timeout=LIMIT_S, **self._options)
         print(*arguments[2:], f"-> {done.returncode}\n{done.stdout}")
         return done
 
-    def kessai(self, command, *arguments):
-        return self.python("-c", MAIN, command, "-t", "node.toml", *arguments)
+    def kessai(self, command, *options):
+        arguments = [command, "-t", "node.toml", *options]
+        print(json.dumps(arguments), file=self._main.stdin, flush=True)
+        output = ""
+        while EXITED not in output:
+            line = self._main.stdout.readline()
+            assert line, output
+            output += line
+        print(*arguments, f"\n{output}")
+        printed, _, status = output.partition(EXITED)
+        return subprocess.CompletedProcess(arguments, int(status), printed)
+
+    def close(self):
+        self._main.communicate()
 
 
 def archive_all(stub):
@@ -129,9 +149,14 @@ def node(tmp_path):
         yield topology.nodes[0]
 
 
+@pytest.fixture
+def old(commit, node, tmp_path):
+    with closing(Release(commit, tmp_path / commit, node.terminals)) as release:
+        yield release
+
+
 @pytest.mark.parametrize("commit", [releases.FIRST, "a6be0eb", "9fc186a", "e60fadf"])
-def test_release_neither_repeats_nor_denies_an_archived_payment(commit, node, tmp_path):
-    old = Release(commit, tmp_path / commit, node.terminals)
+def test_release_neither_repeats_nor_denies_an_archived_payment(commit, node, old):
     assert old.kessai(*SALE).returncode == 0
     assert old.kessai(*PAY, "--date", str(DATE), "--close").returncode == 0
     with grpc.insecure_channel(node.peers, [("grpc.enable_http_proxy", 0)]) as channel:
