@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
+import hmac
 import secrets
 import signal
 import subprocess
 import time
+from base64 import b64encode
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, Self
@@ -20,6 +23,19 @@ from deploy.local.program import Program
 from tests.ports import free_port
 
 _TIMEOUT_S: Final = 120.0
+
+
+def _cheap_verifier(password: str) -> str:
+    """Hash a password for SCRAM with one iteration. Each connection would repeat the usual 4,096.
+
+    The setting `scram_iterations` does the same, but only from PostgreSQL 16.
+    """
+    salt = secrets.token_bytes(16)
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, 1)
+    stored_key = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
+    server_key = hmac.digest(salted, b"Server Key", "sha256")
+    parts = (b64encode(part).decode() for part in (salt, stored_key, server_key))
+    return "SCRAM-SHA-256$1:{}${}:{}".format(*parts)
 
 
 class PostgresServer:
@@ -136,7 +152,7 @@ class PostgresServer:
     def _initdb(self) -> None:
         password = self._folder / "password"
         password.touch(0o600)
-        password.write_text(self.password)
+        password.write_text(_cheap_verifier(self.password))
         self._run(
             *("initdb", "-D", self.data, "-U", "postgres", "-E", "UTF8", "--no-locale"),
             *("--auth=scram-sha-256", f"--pwfile={password}", "--no-sync", "--data-checksums"),
