@@ -157,6 +157,46 @@ def site(tmp_path_factory):
 
 
 @pytest.mark.soak(ci=True)
+def test_wheel_has_no_clashing_package_name_and_works_outside_the_checkout(site, tmp_path):
+    home = tmp_path / "home"
+    with zipfile.ZipFile(*site.parent.glob("*.whl")) as wheel:
+        names = {name.partition("/")[0] for name in wheel.namelist() if ".dist-info/" not in name}
+    # `proto` would overwrite the package of proto-plus, which Google's client libraries need.
+    assert names == {
+        "kessai.py",
+        "kessai-docs",
+        "kessai-stubs",
+        "kessai_client",
+        "kessai_wire",
+        "node",
+        "coordinator",
+        "deploy",
+        "loadtest",
+    }
+    for name in ("settlement", "control"):
+        assert "option go_package" in (site / "kessai_wire" / f"{name}.proto").read_text()
+    assert (site / "loadtest" / "review" / "published.json").exists()
+
+    script = (
+        "import deploy.state, kessai, kessai_wire.settlement_pb2\n"
+        "from deploy.web.server import RUNBOOKS\n"
+        "print(deploy.state.__file__, deploy.state.STATE, (RUNBOOKS / 'node-lost.md').exists())\n"
+        "kessai.main(['down'])"
+    )
+    environment = {**os.environ, "PYTHONPATH": str(site), "XDG_STATE_HOME": str(home)}
+    ran = subprocess.run(
+        [sys.executable, "-c", script],
+        cwd=tmp_path,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=120,
+    )
+    assert ran.stdout == f"{site}/deploy/state.py {home}/kessai True\nno cluster is up\n"
+
+
+@pytest.mark.soak(ci=True)
 def test_wheel_ships_every_docs_page_that_a_message_refers_to(site):
     pages = {f"operations/{each.runbook}.md" for each in ALARM_TYPES.values()}
     for path in product_sources():
