@@ -7,6 +7,7 @@ ledger therefore refuses nothing, and declines only what is meant to be declined
 from __future__ import annotations
 
 import random
+from bisect import bisect
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -213,7 +214,7 @@ class TrafficGenerator(RequestBuilder):
             self._repeated = self._random.choice(self._recent_requests)
             return Action(self._repeated, again=True)
         acts, cumulative_weights = self._choices
-        act = self._random.choices(acts, cum_weights=cumulative_weights)[0]
+        act = acts[bisect(cumulative_weights, self._random.random() * cumulative_weights[-1])]
         request = self._non_payment_request(act) if isinstance(act, Call) else self.pay(*act)
         if request.key:
             del self._recent_requests[:-30]

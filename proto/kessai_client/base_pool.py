@@ -252,8 +252,13 @@ class BasePool:
         return getattr(stubs[request.call], method)(
             wire.encode(request),
             timeout=min(send.timeout_ms, until_ms - monotonic_ms()) / 1000.0,
-            metadata=wire.metadata(send) + self._metadata,
+            metadata=self._to_metadata(wire.metadata(send) + self._metadata),
         )
+
+    @staticmethod
+    def _to_metadata(pairs: tuple[tuple[str, str], ...]) -> Any:
+        """Return a request's metadata as this pool's gRPC API takes it."""
+        return pairs
 
     def _connect(self, address: str) -> dict[Call, Any]:
         """Return the RPC stubs for `address`, opening a channel if there is none."""

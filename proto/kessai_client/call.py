@@ -57,6 +57,11 @@ class CallContext:
     lag_ms: Callable[[float], float] | None = None
 
 
+def round_ms(time_ms: float) -> float:
+    """Round a record's time to microseconds. `round(time_ms, 3)` takes many times as long."""
+    return (time_ms * 1e3 + 0.5) // 1 / 1e3
+
+
 class RecordedCall:
     """Retries one request and records its intent and result.
 
@@ -259,8 +264,8 @@ class RecordedCall:
             Intent(
                 ask=self.call_id,
                 key=self._key,
-                intended_ms=round(self._intended_ms, 3),
-                written_ms=round(self._context.clock(), 3),
+                intended_ms=round_ms(self._intended_ms),
+                written_ms=round_ms(self._context.clock()),
                 request=self.request,
                 again=self._again,
                 instead_of=self._instead_of.call_id if self._instead_of else "",
@@ -276,9 +281,9 @@ class RecordedCall:
             ask=self.call_id,
             key=self._key,
             result=result,
-            intended_ms=round(self._intended_ms, 3),
-            sent_ms=round(self._sent_ms, 3),
-            heard_ms=round(now_ms, 3),
+            intended_ms=round_ms(self._intended_ms),
+            sent_ms=round_ms(self._sent_ms),
+            heard_ms=round_ms(now_ms),
             attempts=self._send.attempt if self._send else 0,
             endpoint=self._send.endpoint if self._send else "",
             reply=self.attempt.reply,
@@ -286,9 +291,9 @@ class RecordedCall:
             detail=self.attempt.detail,
             resolved=resolved,
             hedges=self._hedges,
-            retry_ms=round(self._last_sent_ms - self._sent_ms, 3),
+            retry_ms=round_ms(self._last_sent_ms - self._sent_ms),
             stages=self.attempt.stages,
-            lag_ms=round(lag_ms((now_ms - self._sent_ms) / 1000.0), 2) if lag_ms else 0.0,
+            lag_ms=round(100 * lag_ms((now_ms - self._sent_ms) / 1000.0)) / 100 if lag_ms else 0.0,
             exchange=self.attempt.exchange,
         )
         self._context.record(self.last)

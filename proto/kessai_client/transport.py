@@ -245,6 +245,12 @@ class AsyncChannelPool(BasePool):
         state: grpc.ChannelConnectivity = channel.get_state()
         return state
 
+    @staticmethod
+    @lru_cache
+    def _to_metadata(pairs: tuple[tuple[str, str], ...]) -> Any:
+        """Convert each kind of metadata once. gRPC would do so for every request."""
+        return grpc.aio.Metadata(*pairs)
+
     def _schedule_sweep(self, delay_s: float) -> asyncio.TimerHandle:
         """Sweep after `delay_s`, and close the dropped channels without waiting for an attempt."""
         loop = asyncio.get_running_loop()
@@ -386,9 +392,8 @@ async def run_call_async(
 
 async def _next_finished(rpcs: Collection[Any], within_s: float | None) -> Any:
     """Return an RPC that has ended, or None after `within_s`. `asyncio.wait` would need tasks."""
-    for rpc in rpcs:
-        if rpc.done():
-            return rpc
+    if (finished := _find_finished(rpcs)) is not None:
+        return finished
     loop = asyncio.get_running_loop()
     woken = loop.create_future()
 
@@ -405,7 +410,14 @@ async def _next_finished(rpcs: Collection[Any], within_s: float | None) -> Any:
     finally:
         if timer is not None:
             timer.cancel()
-    return next((rpc for rpc in rpcs if rpc.done()), None)
+    return _find_finished(rpcs)
+
+
+def _find_finished(rpcs: Collection[Any]) -> Any:
+    for rpc in rpcs:
+        if rpc.done():
+            return rpc
+    return None
 
 
 def _begin_attempt(

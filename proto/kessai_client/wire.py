@@ -218,7 +218,7 @@ def metadata(send: Send) -> tuple[tuple[str, str], ...]:
 
 def decode(response: Response, stages: NodeStages | None = None) -> AttemptResult:
     """Convert a protobuf response to an `AttemptResult`; an unknown outcome is retryable."""
-    if isinstance(response, pb.InterimReply | pb.ListNodesReply):
+    if isinstance(response, (pb.InterimReply, pb.ListNodesReply)):
         return AttemptResult(_RESPONDED, Result.READ, response=response)
     if isinstance(response, pb.InquireReply):
         found = _to_reply(response.reply) if response.found else None

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final, TypeGuard
 
 from deploy.inputs.values import InputError
+from kessai_client.call import round_ms
 from loadtest.client.history import Intent, Line, ResultRecord
 from loadtest.evidence.charges import SystemFile
 from loadtest.load.meter import Meter
@@ -155,8 +156,7 @@ class DirectCalls:
 
     def _prepare(self, turn: Turn) -> None:
         if type(action := turn.action) is Ordinary:
-            # To microseconds. `round` takes many times as long.
-            flight = turn.flight = Flight(turn, action, (turn.due_ms * 1e3 + 0.5) // 1 / 1e3)
+            flight = turn.flight = Flight(turn, action, round_ms(turn.due_ms))
             on_result = partial(self._on_result, flight)
             flight.call = Call(
                 action.method,

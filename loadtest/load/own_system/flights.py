@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from kessai_client.call import round_ms
 from kessai_client.records import Exchange
 from loadtest.client.history import Result, ResultRecord
 from loadtest.evidence.delay import LOOP_TURNS
@@ -82,7 +83,7 @@ class Flight:
             Result.OK,
             self.due_ms,
             self.sent_ms,
-            (self.heard_ms * 1e3 + 0.5) // 1 / 1e3,
+            round_ms(self.heard_ms),
             attempts=1,
             endpoint=endpoint,
             lag_ms=round(lag_ms * 100) / 100,
