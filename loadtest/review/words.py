@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
@@ -14,7 +14,6 @@ from deploy.bilingual import BilingualText, read_words, same
 from deploy.topology import Acquirer, Topology
 from loadtest.availability import labels
 from loadtest.availability.assumptions import NETWORK_FAILOVER, Targets
-from loadtest.availability.estimate import Estimate
 from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
@@ -32,6 +31,9 @@ from loadtest.review.summary import (
     System,
 )
 from loadtest.review.yearly import contradictions
+
+if TYPE_CHECKING:  # it needs numpy, and the demo must run without that
+    from loadtest.availability.estimate import Estimate
 
 _TABLE: Final = read_words(Path(__file__).with_suffix(".toml"))
 _OPEN_ENDED: Final = {DowntimeEnd.REPAIR: "until_repair", DowntimeEnd.NEVER: "never_recovered"}
