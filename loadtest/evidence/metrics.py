@@ -323,11 +323,7 @@ def resumed(history: History, healed_ms: float | None) -> float | None:
     """Milliseconds from the first repair to the next completed payment; None if there was none."""
     if healed_ms is None:
         return None
-    ended = (
-        last.heard_ms
-        for intent, last in history.calls()
-        if last and last.result in SETTLED and is_new_payment(intent)
-    )
+    ended = (each.ended_ms for each in payments_of(history) if each.completed)
     return min((at_ms - healed_ms for at_ms in ended if at_ms >= healed_ms), default=None)
 
 

@@ -67,7 +67,7 @@ class Log:
 
     def at(self, index: int) -> Entry:
         """The entry at `index`. Raises `IndexError` where the log does not hold it."""
-        if not self.base_index <= index <= self.last_index:
+        if not self.holds(index):
             raise IndexError(f"entry {index} is not in memory ({self.base_index}..)")
         return self._entries[index - self.base_index]
 

@@ -169,7 +169,7 @@ class DirectCalls:
     def _begin(self, flight: Flight) -> None:
         """Record an attempt's intent. Raises `OSError`."""
         turn, action = flight.turn, flight.action
-        now_ms = (time.monotonic_ns() + 500) // 1000 / 1e3
+        now_ms = round_ms(time.monotonic() * 1e3)
         try:
             self._owner.write(
                 Intent(
@@ -180,7 +180,7 @@ class DirectCalls:
             call_on_loop(self._loop, self._pool.release, flight.lease)
             raise
         # A slow disk is not the system's time, and on a thread the loop's lag would not show it.
-        turn.sent_ms = flight.sent_ms = (time.monotonic_ns() + 500) // 1000 / 1e3
+        turn.sent_ms = flight.sent_ms = round_ms(time.monotonic() * 1e3)
         flight.blocked_s, flight.busy_ms = self._blocking.total_s, self._lag.tick.busy_ms
         self._open[flight] = None
 
