@@ -198,8 +198,8 @@ class SshCluster(LiveCluster):
             self._for_names("fault", ["repair"], names)
         else:
             members = [each for each in self.topology.etcd if each.name in names]
-            joining = [each.name for each in members if self._join_if_added(each)]
-            self._for_names("admin", ["start"], [name for name in names if name not in joining])
+            handled = [each.name for each in members if self._join_or_refuse(each)]
+            self._for_names("admin", ["start"], [name for name in names if name not in handled])
         nodes = {node.name: node.peers for node in self.topology.nodes if node.name in names}
         if wait_s:
             for name, address in nodes.items():
@@ -211,10 +211,15 @@ class SshCluster(LiveCluster):
         if services and (crash := self.wait(crashed, _SERVICE_WATCH_S, 0.5)):
             raise ClusterError(crash)
 
-    def _join_if_added(self, member: EtcdMember) -> bool:
-        """Starts an empty etcd member if etcd is waiting for it, and returns whether it was."""
+    def _join_or_refuse(self, member: EtcdMember) -> bool:
+        """Starts an empty member if etcd awaits it. Returns False if it needs an ordinary start."""
         is_empty = self.has_empty_disk(member.name)
-        joined = etcd.members_to_join(self.topology, member) if is_empty else ()
+        try:
+            joined = etcd.members_to_join(self.topology, member) if is_empty else ()
+        except etcd.MemberDataLost as problem:  # the other processes must still start
+            self._report(f"warning: {problem}")
+            self._failures.append(f"etcd member {member.name} was not started")
+            return True
         if not joined:
             return False
         words = ["join"]

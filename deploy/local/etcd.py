@@ -23,6 +23,7 @@ from typing import Final
 
 from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import EtcdRequestError
+from coordinator.runtime.installation import doc_path
 from coordinator.runtime.settings import bind_addresses, path_addresses
 from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
 from deploy.download_policy import REFUSAL, is_offline
@@ -261,19 +262,29 @@ def archive_data(data: Path) -> None:
         (data / "member").rename(data / f"member.{time.time_ns()}")
 
 
-def members_to_join(topology: Topology, member: EtcdMember) -> tuple[EtcdMember, ...]:
-    """Return etcd's members if `member` has been added but has not started yet; else nothing.
+class MemberDataLost(Exception):
+    """An empty etcd member must not start, because it has run before and forgotten its votes."""
 
-    A member that lost its data and was not re-added must not join: it has forgotten its votes. One
-    that joins must name exactly the present members, which are fewer while a lost site rejoins.
+
+def members_to_join(topology: Topology, member: EtcdMember) -> tuple[EtcdMember, ...]:
+    """Return etcd's members if the empty `member` has been added but not started; else nothing.
+
+    One that joins must name exactly the present members, which are fewer while a lost site rejoins.
+    Raises `MemberDataLost`. etcd's own check for that relies on the member ids, which a restore or
+    a last-site takeover changes. The member would then bootstrap a second etcd.
     """
     others = [other.client for other in topology.etcd if other != member]
     try:
         listed = EtcdAdmin(others, topology.credentials(), 3.0).members(stale=True)
     except EtcdRequestError:
         return ()
-    if member.peers not in listed or listed[member.peers].started:
+    if member.peers not in listed:
         return ()
+    if listed[member.peers].started:
+        raise MemberDataLost(
+            f"etcd member {member.name} has lost its data, and cannot start until it is replaced: "
+            f"see {doc_path('operations/etcd-member-lost.md')}"
+        )
     return tuple(each for each in topology.etcd if each.peers in listed)
 
 

@@ -453,7 +453,11 @@ class ProcessCluster(LiveCluster):
             member = self.topology.etcd[self._etcd.index(name)]
             data = self._folder.data(name)
             is_replacement = not bootstrap and not etcd.has_data(data)
-            joined = etcd.members_to_join(self.topology, member) if is_replacement else ()
+            try:
+                joined = etcd.members_to_join(self.topology, member) if is_replacement else ()
+            except etcd.MemberDataLost as problem:  # the other processes must still start
+                self._report(f"warning: {problem}")
+                return
             topology = msgspec.structs.replace(self.topology, etcd=joined or self.topology.etcd)
             command: Sequence[str] = etcd.command(
                 self._etcd_binary, topology, member, data, join=bool(joined)

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
@@ -88,6 +89,21 @@ def test_joining_member_is_told_the_members_only_if_some_are_missing(
     monkeypatch.setattr(etcd, "members_to_join", lambda topology, member: topology.etcd[:count])
     cluster.start(["e1"], wait_s=0)
     assert calls == [("has-data", "e1"), ("join", *options, "e1")]
+
+
+@pytest.mark.parametrize(
+    ("has_run", "expected"), [(False, [("join", "e1"), ("start", "a1")]), (True, [("start", "a1")])]
+)
+def test_empty_member_starts_only_if_it_has_never_run(cluster, monkeypatch, has_run, expected):
+    calls, lines = [], []
+    listed = {each.peers: SimpleNamespace(started=has_run) for each in cluster.topology.etcd}
+    monkeypatch.setattr(cluster, "_call", lambda host, program, *words: calls.append(words))
+    monkeypatch.setattr(cluster, "_report", lines.append)
+    monkeypatch.setattr(type(cluster.topology), "credentials", lambda topology: None)
+    monkeypatch.setattr(etcd.EtcdAdmin, "members", lambda admin, stale: listed)
+    cluster.start(["e1", "a1"], wait_s=0)
+    assert calls == [("has-data", "e1"), *expected]
+    assert any("e1 has lost its data" in line for line in lines) == has_run
 
 
 def test_agent_passes_on_a_member_list_but_no_other_variable():

@@ -317,6 +317,10 @@ def test_etcd_member_runbook_restarts_and_then_replaces_a_member(book, lab):
     lab.await_healthy()
     assert book.run(2).count("is healthy") == 3
     lab.on("osaka-3", "test -d /var/lib/kessai/e2/aside-1")
+    lab.halt("e2")
+    lab.on("osaka-3", "rm -r /var/lib/kessai/e2/member")
+    assert "e2 has lost its data" in book.run(1, status=1)
+    assert book.run(2).count("is healthy") == 3
 
 
 @covers("reconfigure")

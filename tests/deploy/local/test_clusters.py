@@ -163,6 +163,8 @@ def test_an_empty_etcd_member_blocks_no_node_and_joins_once_it_is_added_again(cl
     with pytest.raises(EtcdDegraded, match="etcd member e2 exited"):
         cluster.start()
     assert set(cluster.running()) == set(ALL) - {"e2"}
+    # After a restore, etcd itself would not refuse to start.
+    assert not (cluster.root / "data" / "e2" / "member").exists()
 
     def reconfigure(action, **body):
         with suppress(HTTPError):  # refused until the members have been connected for 5 s
