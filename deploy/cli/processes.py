@@ -93,6 +93,8 @@ def restart(
             require_undamaged(cluster, [name])
             if name in members:
                 _await_rejoin(cluster, name)
+            elif name in topology.programs and name not in cluster.running():
+                raise ClusterError(f"{name} did not start")
             click.echo(f"{'restarted' if was_running else 'started'} {name}", err=as_json)
     print_result(as_json, {"dry_run": False, "processes": names})
 

@@ -34,6 +34,7 @@ class EtcdStartup:
         self._topology = topology
         self._members = {member.name: programs[member.name] for member in topology.etcd}
         self._with_data = [name for name in self._members if etcd.has_data(folder.data(name))]
+        self._refusals: dict[str, str] = {}
         self._wait_s = wait_s
         self.is_new = not self._with_data
         self.alarm = ""
@@ -45,10 +46,16 @@ class EtcdStartup:
             read(self._topology)  # fails now if it is unreachable or rejects the credentials
             return
         quorum = majority(len(self._members))
-        if quorum <= len(self._with_data) < len(self._members):
-            launch(self._with_data)  # a replacement can only join a running cluster
-            self._await(quorum)
-        launch(list(self._members))
+        first = self._with_data or list(self._members)
+        launch(first)
+        empty = [name for name in self._members if name not in first]
+        if empty and len(first) >= quorum:
+            self._await(quorum)  # a replacement can only join a running cluster
+        for name in empty:
+            try:
+                launch([name])
+            except etcd.MemberDataLost as problem:  # the other processes must still start
+                self._refusals[name] = str(problem)
         self._await(len(self._members) if self.is_new else quorum)
 
     def await_all(self) -> None:
@@ -83,12 +90,13 @@ class EtcdStartup:
             return len(checks) - len(problems) >= count
 
         def describe_exits() -> str:
-            """Returns the logs of exited etcd members if too few still run; otherwise empty."""
+            """Says why etcd members are not running, if too few still run; otherwise empty."""
             exited = [program for program in self._members.values() if not program.running()]
             if len(self._members) - len(exited) >= count:
                 return ""
             return "\n".join(
-                f"etcd member {each.name} exited; the end of {each.log}:\n{each.log_tail()}"
+                self._refusals.get(each.name)
+                or f"etcd member {each.name} exited; the end of {each.log}:\n{each.log_tail()}"
                 for each in exited
             )
 

@@ -150,7 +150,10 @@ class ProcessCluster(LiveCluster):
             self._start_acquirers([name for name in self._acquirers if name in chosen], wait_s)
             for name in self._programs:
                 if name in chosen:
-                    self._launch(name)
+                    try:
+                        self._launch(name)
+                    except etcd.MemberDataLost as problem:  # the others must still start
+                        self._report(f"warning: {problem}")
                     if name in nodes and others and wait_s:
                         # One at a time: startup takes CPU from the serving nodes.
                         self._await_nodes([name], wait_s)
@@ -453,11 +456,7 @@ class ProcessCluster(LiveCluster):
             member = self.topology.etcd[self._etcd.index(name)]
             data = self._folder.data(name)
             is_replacement = not bootstrap and not etcd.has_data(data)
-            try:
-                joined = etcd.members_to_join(self.topology, member) if is_replacement else ()
-            except etcd.MemberDataLost as problem:  # the other processes must still start
-                self._report(f"warning: {problem}")
-                return
+            joined = etcd.members_to_join(self.topology, member) if is_replacement else ()
             topology = msgspec.structs.replace(self.topology, etcd=joined or self.topology.etcd)
             command: Sequence[str] = etcd.command(
                 self._etcd_binary, topology, member, data, join=bool(joined)

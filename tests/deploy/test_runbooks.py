@@ -376,13 +376,16 @@ def test_failover_works_again_after_etcd_reached_its_quota(book, cluster, checko
 
 
 @covers("etcd-member-lost", 1, 2)
-def test_runbook_restarts_or_replaces_an_etcd_member(book, cluster):
+def test_runbook_restarts_or_replaces_an_etcd_member(book, cluster, checkout):
     cluster.kill(["e2"])
     book.await_alarm(cluster, "etcd member down: e2; another failure loses quorum")
     book.run(1)
     cluster.kill(["e2"])
     shutil.rmtree(cluster.root / "data" / "e2")
-    assert "etcd member e2 exited" in book.run(1, status=1)
+    assert "Error: etcd member e2 has lost its data" in book.run(1, status=1)
+    refused = checkout.shell("./kessai restart e2", status=1)
+    assert "e2 has lost its data" in refused
+    assert "started e2" not in refused
     book.run(2)
     await_healthy(cluster)
 

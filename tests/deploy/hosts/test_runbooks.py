@@ -320,6 +320,7 @@ def test_etcd_member_runbook_restarts_and_then_replaces_a_member(book, lab):
     lab.halt("e2")
     lab.on("osaka-3", "rm -r /var/lib/kessai/e2/member")
     assert "e2 has lost its data" in book.run(1, status=1)
+    assert "Error: e2 did not start" in lab.kessai("restart", "e2", check=False).stderr
     assert book.run(2).count("is healthy") == 3
 
 

@@ -160,7 +160,7 @@ def test_an_empty_etcd_member_blocks_no_node_and_joins_once_it_is_added_again(cl
     old_id = post(lost.client, "maintenance/status")["header"]["member_id"]
     cluster.kill(["e2", "b2"])
     shutil.rmtree(cluster.root / "data" / "e2")
-    with pytest.raises(EtcdDegraded, match="etcd member e2 exited"):
+    with pytest.raises(EtcdDegraded, match="etcd member e2 has lost its data"):
         cluster.start()
     assert set(cluster.running()) == set(ALL) - {"e2"}
     # After a restore, etcd itself would not refuse to start.
@@ -175,6 +175,14 @@ def test_an_empty_etcd_member_blocks_no_node_and_joins_once_it_is_added_again(cl
     cluster.kill(["e1", "e3"])  # the replacement must wait for them
     cluster.start()
     assert post(lost.client, "maintenance/status")["header"]["member_id"] == added["member"]["ID"]
+
+
+def test_an_etcd_member_that_exits_is_reported_with_its_log(tmp_path, program):
+    start(program, SLEEPER)
+    program.kill()
+    startup = EtcdStartup(small.topology(), Folder(tmp_path), dict.fromkeys(SMALL, program), 30)
+    with pytest.raises(EtcdDegraded, match=r"exited; the end of .*\s+here"):
+        startup.await_all()
 
 
 def test_an_etcd_start_timeout_names_the_connection_error(tmp_path, program):
