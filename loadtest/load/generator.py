@@ -20,7 +20,6 @@ import msgspec
 from deploy.environment import child_environment
 from loadtest.client.history_file import read
 from loadtest.client.request import Request
-from loadtest.load import locust_main
 from loadtest.load.own_system.environment import wrap_environment
 from loadtest.load.plan import (
     ChangeRate,
@@ -149,7 +148,7 @@ class Generator:
             options = [*options, *_master_options(plan.workers)]
             self._day_s += 2 * WORKER_WAIT_S  # to connect, and to fetch a replay
         command = [
-            *(*_locust_command("planned.py", locust_main.__name__), "--plan", str(plan_file)),
+            *(*_locust_command("planned.py"), "--plan", str(plan_file)),
             *("--headless", "--users", users, "--spawn-rate", users),  # all at once
             *("--only-summary", "--loglevel", "WARNING", "--exit-code-on-error", "0", *options),
         ]

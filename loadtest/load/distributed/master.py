@@ -16,7 +16,6 @@ import msgspec
 from locust import runners
 
 from deploy.clusters.clock import Clock
-from loadtest.load import locust_main
 from loadtest.load.distributed import messages
 from loadtest.load.generator import worker_command
 from loadtest.load.plan import Failure, LoadPlan, Order, Progress, Stop, Workers
@@ -55,8 +54,7 @@ class Master:
             self._runner.register_message(kind, self._receive)
         environment.process_exit_code = 1  # until every worker is done
         environment.events.quit.add_listener(self._await_children)
-        command = worker_command(workers, locust_main.__name__)
-        command += ["--loglevel=WARNING", "--exit-with-parent"]
+        command = [*worker_command(workers), "--loglevel=WARNING", "--exit-with-parent"]
         if plan.system:
             command.append(f"--system={plan.system.file.path}")
         self._children = [
