@@ -6,6 +6,7 @@ import datetime
 import math
 import os
 import shlex
+import shutil
 import socket
 import sys
 import tempfile
@@ -28,10 +29,11 @@ from deploy.cli.options import (
 from deploy.cli.params import Integer
 from deploy.inputs.values import InputError
 from deploy.signals import hang_up_on_error
-from deploy.state import IS_CHECKOUT, PROJECT, STATE
+from deploy.state import COMMAND, IS_CHECKOUT, STATE
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
 from loadtest.cli.load_options import (
+    LOCUST_PORT,
     Traffic,
     TrafficOptions,
     WorkerOptions,
@@ -68,6 +70,7 @@ from loadtest.load.generator import (
     web_page,
     worker_command,
 )
+from loadtest.load.own_system.environment import wrap_environment
 from loadtest.load.plan import NO_NODES, LoadPlan, Workers, new_tag
 from loadtest.load.replay.row_index import save_index
 from loadtest.load.schedule import Profile
@@ -81,6 +84,7 @@ _WEB_OPTIONS: Final = frozenset(
     {"topology", "rate", "peak", "duration", "terminals", "max_p99_ms", "html", "csv", "web_port"}
     | {"no_hedge", "allow_real_acquirers"}
 )
+_WORKER_OPTIONS: Final = frozenset({"worker", "master_host", "master_port", "system"})
 
 
 def _not_run_xml(reason: str) -> str:
@@ -144,6 +148,11 @@ def load(
 
     Exit status 0: passed, 1: failed, 2: inconclusive or could not run, 130: interrupted.
     """
+    if distribution.worker:
+        others = set(click.get_current_context().params) - _WORKER_OPTIONS
+        refuse_options(others, "cannot be used with --worker: the master defines the test")
+        with _errors_as_exit_2(None):
+            _exec_worker(distribution, system)
     target = choose_target(topology, system, allow_real_acquirers, connections)
     _refuse_unused_options(sending, web=web, baseline=baseline is not None)
     options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
@@ -260,16 +269,16 @@ def _announce(profile: Profile, plan: LoadPlan, log: Callable[[str], None]) -> N
     if plan.scenario:
         log(f"scenario: {plan.scenario.path}, on this schedule (wait_time and sleep are skipped)")
     if plan.workers and plan.workers.remote:
-        command, where = worker_command(plan.workers), "an installation at the same path"
-        if IS_CHECKOUT:
-            command, where = [each.removeprefix(f"{PROJECT}/") for each in command], "a checkout"
+        program = COMMAND if IS_CHECKOUT or shutil.which(COMMAND) else sys.argv[0]
+        master = f"--master-host={plan.workers.host}", f"--master-port={plan.workers.port}"
+        command = [program, "load", "--worker", *master]
         needs = ", with KESSAI_TLS set to a gateway certificate" if plan.nodes.tls else ""
         if plan.system:
-            command.append(f"--system={Path(plan.system.file.path).name}")
+            command += ["--system", Path(plan.system.file.path).name]
             needs = ", with its own secrets and the path of its own copy of your file"
         log(
             f"waiting up to {WORKER_WAIT_S} s for {plan.workers.remote} remote worker(s). Start "
-            f"each with this release, in {where}{needs}:\n  {shlex.join(command)}"
+            f"each with this release{needs}:\n  {shlex.join(command)}"
         )
 
 
@@ -341,7 +350,7 @@ def _summary(figures: Figures) -> str:
 
 
 def _exec_web_ui(nodes: Directory, profile: Profile, options: list[str], port: int) -> NoReturn:
-    """Replaces this process with Locust, so that no child can outlive it."""
+    """Replace this process with Locust and its web UI."""
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as problem:
@@ -353,9 +362,28 @@ def _exec_web_ui(nodes: Directory, profile: Profile, options: list[str], port: i
     pace = f"{profile.terminals / profile.rate:.3g}"
     arguments = ["--users", users, "--spawn-rate", users, "--pace", pace]
     command = web_page(nodes.endpoints, port, [*arguments, *options])
+    _exec_locust(command, {"KESSAI_TLS": nodes.tls})
+
+
+def _exec_worker(distribution: WorkerOptions, system: Path | None) -> NoReturn:
+    """Replace this process with a Locust worker."""
+    master = Workers(0, 1, distribution.master_host, distribution.master_port or LOCUST_PORT)
+    command = [*worker_command(master), f"--directory={Path.cwd()}"]
+    variables = {"XDG_STATE_HOME": str(STATE.parent)}  # its logs belong there, whatever its HOME
+    if system:
+        command.append(f"--system={system.absolute()}")
+        variables |= wrap_environment()
+    _exec_locust(command, variables)
+
+
+def _exec_locust(command: list[str], variables: dict[str, str]) -> NoReturn:
+    """Replace this process with Locust, so that no child can outlive it.
+
+    Locust imports modules and reads settings from its working directory, so it starts in Kessai's.
+    """
     folder = STATE / "load"
     folder.mkdir(parents=True, exist_ok=True)
-    variables = {"KESSAI_TLS": nodes.tls} | environment(folder)
+    variables = variables | environment(folder)
     os.chdir(folder)
     os.execve(command[0], command, variables)
 

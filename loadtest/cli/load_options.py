@@ -38,7 +38,7 @@ _RATE: Final = Number(min=0, min_open=True, max=MAX_RATE)
 _MS: Final = Duration("ms")
 _COUNT: Final = Integer(min=0)
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
-_LOCUST_PORT: Final = 5557
+LOCUST_PORT: Final = 5557
 
 
 def warn(text: str) -> None:
@@ -304,6 +304,7 @@ class WorkerOptions:
 
     processes: int
     remote_workers: int
+    worker: bool
     master_host: str
     master_port: int | None
 
@@ -313,7 +314,7 @@ class WorkerOptions:
             return None
         if self.processes + self.remote_workers > terminals:
             raise click.UsageError(f"there are more workers than terminals ({terminals})")
-        port = self.master_port or (_LOCUST_PORT if self.remote_workers else 0)
+        port = self.master_port or (LOCUST_PORT if self.remote_workers else 0)
         try:
             with socket.create_server((self.master_host, port)) as probe:
                 return Workers(self.processes, self.remote_workers, *probe.getsockname())
@@ -351,15 +352,21 @@ worker_options: Final = option_group(
         help="Workers on other machines to wait for; their command is printed.",
     ),
     click.option(
+        "--worker",
+        is_flag=True,
+        is_eager=True,
+        help="Be a remote worker of the test at --master-host.",
+    ),
+    click.option(
         "--master-host",
         default="127.0.0.1",
         show_default=True,
-        help="This machine's address for the workers.",
+        help="The address at which the workers reach their master.",
     ),
     click.option(
         "--master-port",
         type=Integer(1, 65535),
-        help=f"Its port.  [default: {_LOCUST_PORT} with remote workers, else a free one]",
+        help=f"Its port.  [default: {LOCUST_PORT} with remote workers, else a free one]",
     ),
     alias_option("--workers", "processes"),
     alias_option("--away", "remote_workers"),

@@ -18,10 +18,10 @@ system_option: Final = click.option(
 
 
 class UnlessSystem(click.Option):
-    """An option that is not resolved if `--system` is given, such as the cluster that is up."""
+    """An option that only a test of a cluster resolves, such as the cluster that is up."""
 
     def process_value(self, ctx: click.Context, value: Any) -> Any:
-        """Return None with `--system`, and otherwise the option's value."""
-        if isinstance(ctx.params.get("system"), Path):
+        """Return None with `--system` or `--worker`, and otherwise the option's value."""
+        if isinstance(ctx.params.get("system"), Path) or ctx.params.get("worker") is True:
             return None
         return super().process_value(ctx, value)

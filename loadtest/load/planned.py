@@ -51,6 +51,7 @@ def _add_arguments(parser: Any) -> None:
     parser.add_argument(
         "--system", type=_readable_path, help="a worker's own copy of the system's file"
     )
+    parser.add_argument("--directory", default=".", help="where a worker's scenario finds files")
     parser.add_argument(
         "--exit-with-parent", action="store_true", help="a worker exits when standard input closes"
     )
@@ -72,6 +73,8 @@ def _prepare(environment: Any, **_: Any) -> None:
     OrderlyShutdown(environment)
     environment.pool = gevent.event.AsyncResult()
     if options.worker:
+        with suppress(OSError):  # another user's folder, as under sudo
+            os.chdir(options.directory)  # only now that Locust has its path and its settings
         worker = Worker(environment, options.system or "", is_local=options.exit_with_parent)
         if options.exit_with_parent:
             gevent.spawn(_read_commands, lambda order: None, worker.abandon)

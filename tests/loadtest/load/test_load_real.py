@@ -19,6 +19,7 @@ from click.testing import CliRunner
 from deploy.clusters.directory import directory
 from deploy.clusters.node_client import leader_of
 from deploy.local.open import Kind, opened
+from deploy.state import PROJECT
 from deploy.topology import find
 from loadtest.cli.report import verify
 from loadtest.client.history import Result
@@ -186,6 +187,30 @@ def test_distributed_load_sends_the_same_amounts_as_one_process_despite_clock_sk
     first, second = (mark.at_ms for mark in merged.marks if mark.name == "load began")
     assert abs(first - second) < 1000 * LIMIT_S
     assert f",Aggregated,{len(merged.intents)}," in (cli_harness.home / "out_stats.csv").read_text()
+
+
+def test_remote_worker_runs_a_scenario_in_its_own_folder_if_it_lacks_the_masters(cli_harness):
+    masters, workers = cli_harness.home / "master", cli_harness.home / "worker"
+    for folder in (masters, workers):
+        folder.mkdir()
+        (folder / "prices.py").write_text("AMOUNT = 123")
+    (masters / "sales.py").write_text(
+        "import prices\n"
+        "from loadtest.load.locustfile import Service, Terminal\n"
+        "class Sales(Terminal):\n"
+        "    tasks = [lambda self: self.pay(Service.CREDIT, amount=prices.AMOUNT)]\n"
+    )
+    port = f"--master-port={free_port()}"
+    options = *LIGHT, "--duration=1", "-f", "sales.py", "--remote-workers=1", port
+    with running(load_command(cli_harness, *options), masters) as master:
+        until(lambda: "--worker" in (masters / "stdout").read_text())
+        masters.rename(cli_harness.home / "elsewhere")
+        with running([PROJECT / "kessai", "load", "--worker", port], workers) as worker:
+            codes = worker.wait(LIMIT_S), master.wait(LIMIT_S)
+        (cli_harness.home / "elsewhere").rename(masters)
+    assert codes == (0, 0)
+    (history,) = cli_harness.histories()
+    assert {each.request.amount_minor for each in history.intents} == {123}
 
 
 @pytest.mark.parametrize("ahead_s", [30, -300])

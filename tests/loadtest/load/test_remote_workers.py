@@ -14,9 +14,12 @@ import pytest
 from click.testing import CliRunner
 
 from deploy.state import PROJECT
+from loadtest.cli.load_options import LOCUST_PORT
 from loadtest.cli.report import verify
 from loadtest.client.history import Result
 from loadtest.evidence import bundle
+from loadtest.load.generator import worker_command
+from loadtest.load.plan import Workers
 from tests.loadtest.load.test_load import load_command
 from tests.loadtest.load.test_load_real import LIGHT, REPLAY
 from tests.loadtest.load.test_load_results import running
@@ -156,6 +159,7 @@ def distributed_load(lan, folder, *options, locustfile=None):
 
         command = shlex.split(until(find_command, "the workers' command is printed")[1])
         if locustfile:
+            command = worker_command(Workers(0, 2, ADDRESSES["master"], LOCUST_PORT))
             command[command.index("-f") + 1] = str(locustfile)
         shell = ["env", f"--chdir={PROJECT}", f"KESSAI_TLS={lan.certificates}/gateway"]
         workers = {}
