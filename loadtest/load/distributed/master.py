@@ -17,6 +17,7 @@ from locust import runners
 
 from deploy.clusters.clock import Clock
 from loadtest.load.distributed import messages
+from loadtest.load.distributed.admission import Admission
 from loadtest.load.generator import worker_command
 from loadtest.load.plan import Failure, LoadPlan, Order, Progress, Stop, Workers
 
@@ -50,6 +51,7 @@ class Master:
         self._latest: dict[str, Progress] = {}
         self._failure = ""
         runners.HEARTBEAT_LIVENESS = messages.SILENCE_S
+        Admission(self._runner, workers, self._members)
         for kind in messages.TO_MASTER:
             self._runner.register_message(kind, self._receive)
         environment.process_exit_code = 1  # until every worker is done
@@ -158,10 +160,8 @@ class Master:
         self._fail(problem)
 
     def _membership_problem(self) -> str:
-        """Return an error message if a Locust worker is unexpected, exited or lost; else ""."""
+        """Return an error message if a Locust worker has exited or is lost; else ""."""
         clients = self._runner.clients
-        if len(clients) > self._expected:
-            return f"{len(clients)} workers connected, but {self._expected} were expected"
         for child in self._children:
             if child.poll() is not None:
                 return f"a worker process exited with status {child.returncode}"

@@ -16,6 +16,7 @@ SCRIPT: Final = "kessai_script"
 READY: Final = "kessai_ready"  # answered once every worker is ready
 
 # A worker's reports.
+LOCAL: Final = "kessai_local"  # the master has started it; only `Admission` reads this
 SYSTEM: Final = "kessai_system"  # with the hash of its copy of a system's file, before PLAN
 HISTORY: Final = "kessai_history"
 PROGRESS: Final = "kessai_progress"

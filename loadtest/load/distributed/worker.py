@@ -76,6 +76,9 @@ class Worker:
         self._silent_s = 0
         environment.events.test_start.add_listener(self._start)
         environment.events.heartbeat_received.add_listener(self._on_heartbeat)
+        gevent.spawn(self._watch_master)
+        if is_local:
+            runner.send_message(messages.LOCAL)
 
     def abandon(self) -> None:
         """Exit at once, because the master is gone."""
@@ -83,7 +86,6 @@ class Worker:
 
     def _start(self, **_: Any) -> None:
         """Start this worker's load in a greenlet, and report any failure to the master."""
-        gevent.spawn(self._watch_master)
         gevent.spawn(self._run_or_report)
 
     def _run_or_report(self) -> None:

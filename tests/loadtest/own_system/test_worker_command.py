@@ -11,6 +11,7 @@ import pytest
 from deploy.state import PROJECT, STATE
 from tests.compatibility.command_line import kessai
 from tests.loadtest.load.test_load_results import running
+from tests.loadtest.load.test_remote_workers import has_approvals
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until
 
@@ -95,6 +96,35 @@ def test_worker_ignores_its_folder_and_locust_settings_but_the_system_gets_them(
     assert not (folder / "ran").exists()
     assert (folder / "seen").read_text() == "worker 2"
     assert run.said("worker").count(f"{STATE}/system-logs/") == 1
+
+
+@pytest.mark.soak(ci=True)
+def test_spare_workers_are_turned_away_before_and_during_the_load(shop, run):
+    early = {name: run.start_plain_locust(name) for name in ("first", "second")}
+    master = run.start_master("--duration=1h", "--processes=1")
+    spare = until(lambda: next((name for name in early if early[name].poll() is not None), None))
+    until(lambda: has_approvals(shop.state))
+    late = run.start("late", *run.printed_command()[:-1], shop.path)
+    assert (early.pop(spare).returncode, late.wait(LIMIT_S)) == (1, 1)
+    for name in (spare, "late"):
+        assert "--remote-workers 1" in run.said(name)
+    booked = len(shop.bookings())
+    until(lambda: len(shop.bookings()) > booked)
+
+    master.terminate()
+    (member,) = early.values()
+    assert (master.wait(LIMIT_S), member.wait(LIMIT_S)) == (130, 0)
+    assert not run.result()["unfinished"]
+
+
+@pytest.mark.soak(ci=True)
+def test_member_that_is_stopped_ends_the_run(shop, run):
+    master = run.start_master("--duration=1h", "--processes=1")
+    member = run.start("worker", *run.printed_command()[:-1], shop.path)
+    until(lambda: has_approvals(shop.state))
+    member.terminate()
+    assert master.wait(LIMIT_S) == 2
+    assert "was lost" in run.result()["unfinished"]
 
 
 @pytest.mark.soak(ci=True)
