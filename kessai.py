@@ -1,6 +1,8 @@
-"""The client library (`from kessai import Client, AsyncClient`) and the command line (`main`).
+"""Kessai's public names. Each group loads on first use, and pays for no other's imports.
 
-Both load on first use, so that neither pays for the other's imports. See docs/client.md.
+- `from kessai import System, Outcome` describes your own payment system (docs/own-system.md).
+- `from kessai import Client, AsyncClient` pays through a Kessai cluster (docs/client.md).
+- `main` is the command line.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 _SERVER_PACKAGES: Final = ("coordinator", "deploy", "loadtest", "node")
+_LIBRARIES: Final = ("kessai_client.system", "kessai_client.api")  # only the last imports gRPC
 _CLIENT_MISSING: Final = (
     "Kessai's packages kessai_client and kessai_wire are missing. Uninstalling kessai-client "
     "removes them, because both distributions contain them. Run `pip uninstall kessai`, then "
@@ -54,18 +57,20 @@ def _run_command() -> None:
 
 if TYPE_CHECKING:
     from kessai_client.api import *  # noqa: F403
+    from kessai_client.system import *  # noqa: F403
     from loadtest.cli.main import main as main
 else:
 
     def __getattr__(name: str) -> object:
-        """Import `main` or a public name of the client library on first use."""
+        """Import `main` or a public name of a library on first use."""
         if name == "main":
             return _load("loadtest.cli.main").main
         if name == "__all__":
-            return [*_load("kessai_client.api").__all__, "main"]
-        is_client_name = name[:1].isupper() or name.startswith("new_")
-        if is_client_name and hasattr(api := _load("kessai_client.api"), name):
-            return getattr(api, name)
+            return [*(public for module in _LIBRARIES for public in _load(module).__all__), "main"]
+        if name[:1].isupper() or name.startswith("new_"):
+            for library in map(_load, _LIBRARIES):
+                if name in library.__all__:
+                    return getattr(library, name)
         raise AttributeError(f"module 'kessai' has no attribute {name!r}")
 
     def __dir__() -> list[str]:

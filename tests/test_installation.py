@@ -13,9 +13,10 @@ import pytest
 
 import kessai
 import kessai_client
-from kessai_client import api
+from kessai_client import api, system
 from kessai_client.installation import warn_if_installed_twice
 from kessai_wire import settlement_pb2_grpc, validation, values
+from loadtest.client import system as earlier_path
 from node.ledger import commands
 from node.ledger import validation as ledger_validation
 from tests.environments import (
@@ -38,6 +39,16 @@ for package in ("coordinator", "deploy", "kessai_client", "kessai_wire", "loadte
         print(name)
 """
 
+MISTYPED_SYSTEM = """\
+from kessai import Commands, Outcome, Payment, Reply, System
+class Bank(System):
+    on_unknown = "retry"
+    faults = {"down": Commands("stop")}
+    def pay(self, payment: Payment) -> Reply:
+        print(payment.missing)
+        return Reply(Outcome.APPROVED, reference=payment.amount)
+"""
+
 
 def project_table(directory):
     """Return the `[project]` table of a directory's pyproject.toml."""
@@ -49,6 +60,25 @@ def test_kessai_and_kessai_client_export_every_public_name():
     for name in api.__all__:
         assert getattr(kessai_client, name) is getattr(kessai, name) is getattr(api, name)
     assert not hasattr(kessai_client, "Missing")
+
+
+def test_kessai_exports_the_classes_of_a_system_file_beside_the_clients_names():
+    for name in system.__all__:
+        assert getattr(kessai, name) is getattr(system, name)
+    for name in ("Commands", "Outcome", "Payment", "Reply", "System"):
+        assert getattr(kessai, name) is getattr(earlier_path, name)
+    assert sorted(kessai.__all__) == sorted({*api.__all__, *system.__all__, "main"})
+    assert not hasattr(kessai, "ClassVar")
+
+
+def test_system_is_imported_without_grpc_beside_packages_with_clashing_names(tmp_path):
+    add_application(tmp_path)
+    program = (
+        "from kessai import Commands, Outcome, Payment, Reply, System\n"
+        "import loadtest, sys; print(loadtest.OWNER, 'grpc' in sys.modules)"
+    )
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
+    assert output == "application False\n"
 
 
 def test_ledger_package_reexports_the_types_and_validator_of_kessai_wire():
@@ -175,12 +205,18 @@ def test_demo_passes_from_a_git_url_with_the_newest_libraries(source, tmp_path):
 
 
 @pytest.mark.soak
-def test_mypy_sees_the_types_of_the_kessai_module(borrowing, wheel, tmp_path):
-    borrowing.install("--no-deps", wheel)
-    (tmp_path / "user").mkdir()
-    assert borrowing.type_errors("kessai", tmp_path / "user") == [
-        f"wrong.py:{n}" for n in (3, 4, 5)
-    ]
+@pytest.mark.parametrize("is_checkout", [False, True])
+def test_mypy_sees_the_types_of_the_kessai_module(borrowing, wheel, tmp_path, is_checkout):
+    if is_checkout:
+        borrowing.python = sys.executable
+    else:
+        borrowing.install("--no-deps", wheel)
+    user = tmp_path / "user"
+    user.mkdir()
+    add_application(user)
+    (user / "bank.py").write_text(MISTYPED_SYSTEM)
+    expected = ["bank.py:6", "bank.py:7", "wrong.py:3", "wrong.py:4", "wrong.py:5"]
+    assert sorted(borrowing.type_errors("kessai", user)) == expected
 
 
 @pytest.mark.soak

@@ -1,3 +1,3 @@
-"""The `System` that a user implements, and the terminals' requests and histories."""
+"""The terminals' requests and histories."""
 
 import loadtest.compat.modules.routing  # noqa: F401 - adds released method names to Directory

@@ -5,6 +5,8 @@ without a journal, over those in `stateless`. Both run on a `connection`, route 
 `cluster`, and leave each verdict to `outcomes`. Below that, `retry`, `endpoints` and `call` decide
 on retries without I/O, and `transport` and `journal` do the I/O.
 
+`system` is no part of the client. It has the classes with which a user describes their own system.
+
 The public names load on first use, so that importing a module without I/O does not import gRPC.
 """
 
