@@ -79,12 +79,11 @@ def list_cases(rate: float, run_s: float, baseline: Path | None) -> Iterator[Cas
             "--system",
         ]
 
-    pythons = {"": sys.executable}
+    yield Case(EMPTY, load(sys.executable, f"--rate={rate}"), clients.EMPTY, 0.0)
     if baseline:
-        pythons[BASELINE] = str(baseline.absolute() / ".venv/bin/python")
+        command = load(str(baseline.absolute() / ".venv/bin/python"), f"--rate={rate}")
+        yield Case(EMPTY + BASELINE, command, clients.EMPTY_FOR_BASELINE, 0.0)
     flat_out = f"--rate={_OUT_OF_REACH}", "--terminals", _IN_FLIGHT
-    for suffix, python in pythons.items():
-        yield Case(EMPTY + suffix, load(python, f"--rate={rate}"), clients.EMPTY, 0.0)
     slow = load(sys.executable, f"--rate={_SLOW_RATE}")
     yield Case(f"async client of {clients.SLOW_S:g} s", slow, clients.SLOW, clients.SLOW_S)
     yield Case("http.client", load(sys.executable, *flat_out), clients.HTTP_CLIENT)

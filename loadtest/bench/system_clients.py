@@ -17,7 +17,7 @@ import uvloop
 
 _SYSTEM: Final = """\
 import asyncio, http.client, json, os
-from loadtest.client.system import Outcome, System
+from kessai import Outcome, System
 
 ADDRESS = os.environ["BENCH_ADDRESS"]
 
@@ -29,6 +29,11 @@ EMPTY: Final = f"""{_SYSTEM}
     def pay(self, payment):
         return Outcome.APPROVED
 """
+
+EMPTY_FOR_BASELINE: Final = EMPTY.replace(
+    "from kessai import", "from loadtest.client.system import"
+)
+"""A baseline may be a release whose `kessai` does not export `System`."""
 
 SLOW_S: Final = 1.0
 SLOW: Final = f"""{_SYSTEM}

@@ -38,8 +38,8 @@ from loadtest.runs.seal import EVENTS, VERDICT, write_json
 
 _SYSTEM_FILE: Final = "generated.py"
 _SYSTEM_SOURCE: Final = """
+from kessai import System
 from loadtest.bench.generated_run import list_charges
-from loadtest.client.system import System
 
 class Generated(System):
     on_unknown = "retry"

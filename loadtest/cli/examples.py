@@ -18,6 +18,7 @@ EXAMPLES: Final = ("http", "iso8583", "postgres", "cutover")
 
 _EXTRAS: Final = {"iso8583": "acquirers", "postgres": "postgres", "cutover": "postgres"}
 _SOURCE: Final = Path(examples.__file__).parent
+_BORROWED: Final = {"cutover": ("postgres/new.py", "postgres/statements.py")}
 
 # A script, because the path in a `#!` line cannot have spaces.
 _LAUNCHER: Final = """\
@@ -37,9 +38,10 @@ def copy_example(name: str, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as problem:
         raise click.ClickException(f"{folder}: {problem.strerror}") from problem
-    for source in (_SOURCE / name).iterdir():
+    borrowed = [_SOURCE / path for path in _BORROWED.get(name, ())]
+    for source in (*(_SOURCE / name).iterdir(), *borrowed):
         if source.suffix in (".py", ".toml") and source.name != "__init__.py":
-            text = _import_neighbours(source.read_text(encoding="utf-8"), name)
+            text = _import_neighbours(source.read_text(encoding="utf-8"), name, borrowed)
             write_new_file(folder / source.name, text.encode())
     launcher = folder / "ctl"
     write_new_file(launcher, os.fsencode(_LAUNCHER.format(python=shlex.quote(sys.executable))))
@@ -49,8 +51,10 @@ def copy_example(name: str, folder: Path) -> None:
     click.echo(f"  {shlex.quote(str(launcher if folder.parts else './ctl'))} demo")
 
 
-def _import_neighbours(source: str, name: str) -> str:
+def _import_neighbours(source: str, name: str, borrowed: list[Path]) -> str:
     """Make an example's file import the copies beside it, instead of the packaged originals."""
+    for file in borrowed:
+        source = source.replace(f"{examples.__name__}.{file.parent.name}.{file.stem}", file.stem)
     package = f"{examples.__name__}.{name}"
     return source.replace(f"from {package} import ", "import ").replace(f"{package}.", "")
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from deploy.inputs import files
 from deploy.inputs.problems import Problems
 from deploy.inputs.values import InputError, did_you_mean
-from loadtest.client.system import System
+from kessai_client.system import System
 from loadtest.drills.definition.drill import (
     Drill,
     DrillError,

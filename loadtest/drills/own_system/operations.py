@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from loadtest.client.system import Commands
+from kessai_client.system import Commands
 from loadtest.drills.own_system.commands import UserCommands
 from loadtest.drills.own_system.health import Check
 from loadtest.drills.own_system.shell import Guardian

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import ClassVar
 
-from loadtest.client.system import Commands, Outcome, Payment, Reply
+from kessai import Commands, Outcome, Payment, Reply
 from loadtest.examples.postgres.new import New
 
 
 class Careful(New):
-    """The client of the `postgres` example, connected to whichever database has the service."""
+    """The `postgres` example's client, in new.py, connected to the database that serves."""
 
     dsn_file = Path("state/service.dsn")  # stands for a DNS name or a virtual address
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import ClassVar
 
-from loadtest.client.system import Commands
+from kessai import Commands
 from loadtest.examples.cutover.careful import Careful
 
 

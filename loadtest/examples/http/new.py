@@ -6,7 +6,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import ClassVar
 
-from loadtest.client.system import Commands, Outcome, Payment, System
+from kessai import Commands, Outcome, Payment, System
 
 OUTCOMES = {201: Outcome.APPROVED, 402: Outcome.DECLINED}
 

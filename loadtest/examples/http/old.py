@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import ClassVar
 
-from loadtest.client.system import Commands
+from kessai import Commands
 from loadtest.examples.http.new import New
 
 

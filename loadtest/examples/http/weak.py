@@ -11,7 +11,7 @@ weak.py` finds the loss.
 from collections.abc import Mapping
 from typing import ClassVar
 
-from loadtest.client.system import Commands
+from kessai import Commands
 from loadtest.examples.http.old import Old
 
 

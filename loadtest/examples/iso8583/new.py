@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import ClassVar
 
-from loadtest.client.system import Commands, Outcome, Payment, System
+from kessai import Commands, Outcome, Payment, System
 from loadtest.examples.iso8583 import wire
 
 OUTCOMES = {"00": Outcome.APPROVED, "12": Outcome.DECLINED}

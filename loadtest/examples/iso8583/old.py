@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import ClassVar
 
-from loadtest.client.system import Commands
+from kessai import Commands
 from loadtest.examples.iso8583.new import New
 
 

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import psycopg
 
-from loadtest.client.system import Commands, Outcome, Payment, Reply, System
+from kessai import Commands, Outcome, Payment, Reply, System
 from loadtest.examples.postgres.statements import INSERT, LOCK_SALE, OTHER_REFUNDS, SELECT
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from http.client import HTTPConnection
 from typing import ClassVar
 
-from loadtest.client.system import Commands, Outcome, Payment, System
+from kessai import Commands, Outcome, Payment, System
 
 HOST = "127.0.0.1"
 PORT = 8080

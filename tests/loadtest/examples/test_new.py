@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
+from kessai import Outcome, Payment
 from loadtest.cli.examples import EXAMPLES
-from loadtest.client.system import Outcome, Payment
 from tests.compatibility.command_line import kessai
 from tests.loadtest.examples.copies import Copy
 
@@ -28,6 +28,8 @@ def test_copy_runs_from_any_directory_and_imports_its_own_files(example, tmp_pat
     assert f"loadtest.examples.{example}" not in modules
     for name in (f"{bad}.py", f"{good}.py"):
         assert len((folder / name).read_text().splitlines()) < 50
+    script = f"import {bad}, sys; print('loadtest' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", script], cwd=folder) == b"False\n"
 
 
 def test_example_is_copied_to_an_empty_folder_but_overwrites_nothing(tmp_path, monkeypatch):
