@@ -203,6 +203,13 @@ def test_docs_check_detects_an_invalid_kessai_command(command: str, why: str) ->
     assert re.search(why, usage_error(command))
 
 
+def test_package_help_and_index_describe_the_product_alike() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    sentence = f"Kessai is {project['description'].lower()}."
+    assert " ".join((main.help or "").split()) == sentence
+    assert sentence in (DOCS / "README.md").read_text().splitlines()
+
+
 def test_runbook_index_lists_every_runbook() -> None:
     index = (ROOT / "docs" / "operations" / "README.md").read_text()
     pages = {page.name for page in (ROOT / "docs" / "operations").glob("*.md")} - {"README.md"}

@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from coordinator.runtime.installation import doc_path
 from deploy.cli import extras, params
 from deploy.cli.cutover import REHEARSED, Rehearsed, cutover_group
 from deploy.cli.errors import CannotRunError
@@ -66,8 +67,13 @@ def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:
 
 cutover = cutover_group(_test_payments)
 
+_REHEARSE_EPILOG = f"""\b
+For your own system's cutover, use `kessai drill run --system`: {doc_path("cutover-rehearsal.md")}
+Which command answers which question: {doc_path("drills.md")}#which-command
+"""
 
-@cutover.command(cls=DrillCommand)
+
+@cutover.command(cls=DrillCommand, epilog=_REHEARSE_EPILOG)
 @click.option("--to", default="renewed-3node", show_default=True, help="The new system's topology.")
 @click.option("--merchants", metavar="FILE", default="", help="Default: the example's merchants.")
 @click.option("--windows", metavar="FILE", default="", help="Default: the example's two nights.")
@@ -97,7 +103,7 @@ def rehearse(
     fault_at: float | None,
     as_json: bool,
 ) -> None:
-    """Rehearse cutover and rollback on a temporary cluster.
+    """Rehearse cutover and rollback on a temporary Kessai cluster.
 
     The windows are run at once, the last with a cutover in it. Contracts, notices, the status page
     and the sales site are checked. Notices go only to a local receiver. With --replay or

@@ -414,5 +414,7 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
 @help_all_option
 @click.pass_context
 def main(context: click.Context) -> None:
-    """Kessai: a high-availability payment settlement cluster with failure drills."""
+    """Kessai is a test harness for your own payment system, and a settlement cluster that proves
+    its own failover.
+    """
     context.with_resource(interrupt_on_signals())
