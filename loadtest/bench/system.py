@@ -79,16 +79,21 @@ def list_cases(rate: float, run_s: float, baseline: Path | None) -> Iterator[Cas
             "--system",
         ]
 
-    yield Case(EMPTY, load(sys.executable, f"--rate={rate}"), clients.EMPTY, 0.0)
-    if baseline:
-        command = load(str(baseline.absolute() / ".venv/bin/python"), f"--rate={rate}")
-        yield Case(EMPTY + BASELINE, command, clients.EMPTY_FOR_BASELINE, 0.0)
-    flat_out = f"--rate={_OUT_OF_REACH}", "--terminals", _IN_FLIGHT
+    def with_baseline(name: str, source: str, *options: str) -> Iterator[Case]:
+        own_s = 0.0 if name == EMPTY else None
+        yield Case(name, load(sys.executable, *options), source, own_s)
+        if baseline:  # which may be from before `kessai` exported these names
+            command = load(str(baseline.absolute() / ".venv/bin/python"), *options)
+            source = source.replace("from kessai import", "from loadtest.client.system import")
+            yield Case(name + BASELINE, command, source, own_s)
+
+    yield from with_baseline(EMPTY, clients.EMPTY, f"--rate={rate}")
     slow = load(sys.executable, f"--rate={_SLOW_RATE}")
     yield Case(f"async client of {clients.SLOW_S:g} s", slow, clients.SLOW, clients.SLOW_S)
-    yield Case("http.client", load(sys.executable, *flat_out), clients.HTTP_CLIENT)
+    flat_out = f"--rate={_OUT_OF_REACH}", "--terminals", _IN_FLIGHT
+    yield from with_baseline("http.client", clients.HTTP_CLIENT, *flat_out)
     if importlib.util.find_spec("aiohttp"):
-        yield Case("aiohttp", load(sys.executable, *flat_out), clients.AIOHTTP)
+        yield from with_baseline("aiohttp", clients.AIOHTTP, *flat_out)
     locust = ["--headless", "--only-summary", "-u", _IN_FLIGHT, "-r", _IN_FLIGHT, "-t", duration]
     yield Case(PEER, [sys.executable, "-m", "locust", *locust, "-f"], clients.LOCUST)
     if k6 := shutil.which("k6"):

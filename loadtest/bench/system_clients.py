@@ -30,11 +30,6 @@ EMPTY: Final = f"""{_SYSTEM}
         return Outcome.APPROVED
 """
 
-EMPTY_FOR_BASELINE: Final = EMPTY.replace(
-    "from kessai import", "from loadtest.client.system import"
-)
-"""A baseline may be a release whose `kessai` does not export `System`."""
-
 SLOW_S: Final = 1.0
 SLOW: Final = f"""{_SYSTEM}
     async def pay(self, payment):

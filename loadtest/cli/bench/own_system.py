@@ -47,7 +47,7 @@ _COLUMNS: Final = (
 @click.option(
     "--baseline",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Also run the empty client from this other checkout.",
+    help="Also run the empty client and the HTTP clients from this other checkout.",
 )
 @json_option
 def bench_system(
@@ -89,6 +89,8 @@ def _conclude(results: _Results) -> Iterator[str]:
             yield f"{sender} reaches {ratio(name, PEER, 'rate')} times the rate of {PEER}."
         else:
             yield f"{name} is not installed, and was not measured."
+        if name + BASELINE in results:
+            yield f"{sender} reaches {ratio(name, name + BASELINE, 'rate')} times the baseline's."
     if (baseline := EMPTY + BASELINE) in results:
         yield (
             f"A payment takes {ratio(EMPTY, baseline, 'sender_cpu_us')} times the baseline's CPU "
