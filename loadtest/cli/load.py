@@ -316,6 +316,7 @@ def _report(
         _write_not_run(junit, "interrupted")
     elif junit:
         elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
+        summary += "".join(f"\nwarning: {text}" for text in result.warnings)
         xml = load_junit_xml(result.checks, summary, elapsed_s, cluster=tested)
         junit.write_text(xml, encoding="utf-8")
     if as_json:

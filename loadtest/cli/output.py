@@ -198,6 +198,7 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     ]
     checks.sort(key=lambda each: each.status is Status.MISSED)
     lines = [f"{_MARKS[e.status.ruling]}  {describe_check(e, _label(e))}" for e in checks]
+    lines[:0] = [f"warning: {text}" for text in result.warnings]
     reason = result.reason or describe_charges(result)
     missed = [e for e in checks if e.status is Status.MISSED and e.metric is not Metric.VIOLATIONS]
     if result.listing and missed:
@@ -236,6 +237,8 @@ def show(console: Console, result: DrillResult) -> None:
         console.print(Text(f"not run as written: {verdict.course.unplayed}"), soft_wrap=True)
     _print_situations(console, verdict.situations)
     _print_main_figures(console, verdict)
+    for text in verdict.warnings:
+        console.print(Text(f"  {tr('warning', '警告')}: {text}", "yellow"), soft_wrap=True)
     console.print(Text(f"\n{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
     if verdict.losses:
         label = tr("Every wrong payment", "誤った決済の一覧")

@@ -84,6 +84,9 @@ class SystemFile(msgspec.Struct, frozen=True, kw_only=True):
     methods: tuple[str, ...] = ()
     """The optional methods that it has, such as "refund"."""
 
+    ignored: tuple[str, ...] = ()
+    """A sentence for each member of the class that Kessai could have used, and does not."""
+
     @property
     def sends_again(self) -> bool:
         """Whether its terminals can send a sale twice, and so rely on idempotency."""

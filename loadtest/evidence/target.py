@@ -35,6 +35,11 @@ class RunTarget:
         """Whether the user's command failed to undo a fault."""
         return self.listing is not None and self.listing.repair_failed
 
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """What every result must say about the way in which the user's file was read."""
+        return self.system.ignored if self.system else ()
+
     @classmethod
     def of_system(cls, system: SystemFile, listing: Listing) -> RunTarget:
         """Describe a user's own system, of which Kessai sees only replies and charges."""

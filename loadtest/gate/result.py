@@ -21,6 +21,7 @@ from loadtest.evidence.customers import Impact
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.losses import Loss, explain_run, write_csv
 from loadtest.evidence.metrics import Figures, NothingMeasured
+from loadtest.evidence.notes import list_scenario_notes
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit, Usage, summarise_usage
 from loadtest.gate import delays, old_formats, ramp, unfinished
@@ -64,7 +65,8 @@ class LoadResult:
     `reason` says why the test is inconclusive. `limited_by` is what limited it instead of the
     cluster; a ramp's `sustained_rate` is then a lower bound. `checks` displays `measured_checks`.
     `unfinished` is what ended the run early, unless it was `interrupted`. `listing` is set for a
-    user's own system, and `cluster` for a Kessai cluster from format 7 on.
+    user's own system, and `cluster` for a Kessai cluster from format 7 on. `warnings` are about
+    the way in which the user's code was run, and decide nothing.
     """
 
     ruling: Ruling
@@ -91,6 +93,7 @@ class LoadResult:
     impact: Impact | None = None
     losses: tuple[Loss, ...] = ()
     advice: str = ""
+    warnings: tuple[str, ...] = ()
 
     @property
     def degradation(self) -> str:
@@ -176,6 +179,7 @@ def _evaluate_history(
         reason=_explain(checks, limit, usage) if is_inconclusive else "",
         limited_by=limit,
         advice=advise_workers(history, usage, limit, criteria.profile.rate),
+        warnings=(*target.warnings, *list_scenario_notes(history)),
         usage=usage,
         measured_checks=tuple(checks),
         latency_ranges=measured.ranges or {},

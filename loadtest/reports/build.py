@@ -214,6 +214,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         losses=verdict.losses,
         wrong_examples=list_examples(evidence.wrong, figures.began_ms) if figures else (),
         operations=verdict.operations,
+        warnings=verdict.warnings,
     )
 
 

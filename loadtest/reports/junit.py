@@ -42,6 +42,7 @@ def junit_xml(drills: Sequence[Document]) -> str:
             if run["ruling"] != "pass":
                 _add_problem(case, run["ruling"], list(_failure_reasons(run)) or [run["ruling"]])
             metrics = [f"{row_label(row['what'])}: {row['value']}" for row in run["rows"]]
+            metrics += [f"warning: {text}" for text in run.get("warnings", ())]
             output = SubElement(case, "system-out")
             output.text = "\n".join([*metrics, f"evidence: {run['evidence']}"])
             for result in msgspec.convert(run.get("situations", ()), tuple[SituationResult, ...]):

@@ -216,6 +216,7 @@ class DrillReport:
     losses: tuple[Loss, ...] = ()
     wrong_examples: tuple[WrongExample, ...] = ()
     operations: tuple[OperationResult, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

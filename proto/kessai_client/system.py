@@ -87,20 +87,26 @@ class System:
 
     If `pay` is an `async def`, all instances share one event loop, and any method may be one too.
     An `async def connect(self)` then runs after `__init__`, and counts as part of it.
+
+    Two settings go into the class statement, as in `class Bank(System, retries=2)`:
+
+    - `retries`: how often a terminal retries before it reverses or gives up. By default, never.
+    - `connection`: "pool" if the terminals share the instances, which is the default, or
+      "terminal" if each has its own.
     """
 
     on_unknown: ClassVar[Literal["retry", "reverse", "give up"]]
     """What your real terminals do after an unknown outcome. It has no default."""
 
-    # These three have no value here, so that they hide no attribute of an earlier file.
+    # These have no value here, so that they hide no attribute of an earlier file.
     connection: ClassVar[Literal["pool", "terminal"]]
-    """Whether the terminals share the instances, which is the default, or each has its own."""
-
-    terminal: int
-    """With `connection = "terminal"`, the terminal's number. It is set before `__init__` runs."""
+    """The earlier form of the class keyword."""
 
     retries: ClassVar[int]
-    """How often a terminal retries before it reverses or gives up. By default, never."""
+    """The earlier form of the class keyword. It is ignored if the class itself uses it."""
+
+    terminal: int
+    """With `connection="terminal"`, the terminal's number. It is set before `__init__` runs."""
 
     name: ClassVar[str] = ""
     """The name for reports and for `--confirm`. By default, the file's name without `.py`."""
@@ -116,6 +122,20 @@ class System:
 
     faults: ClassVar[Mapping[str, Commands]] = {}
     """The faults and planned operations that a drill can name."""
+
+    __class_keywords__: ClassVar[Mapping[str, object]] = {}
+
+    def __init_subclass__(
+        cls,
+        *,
+        retries: int | None = None,
+        connection: Literal["pool", "terminal"] | None = None,
+        **others: object,
+    ) -> None:
+        super().__init_subclass__(**others)
+        keywords = {"retries": retries, "connection": connection}
+        given = {name: value for name, value in keywords.items() if value is not None}
+        cls.__class_keywords__ = {**cls.__class_keywords__, **given}
 
     def pay(self, payment: Payment) -> Outcome | Reply:
         """Send one sale, once. Do not retry here."""

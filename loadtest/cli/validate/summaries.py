@@ -186,6 +186,8 @@ def _read_system(file: Path, warn: _Warn) -> _Understood:
     declared = system.file
     if not declared.can_list:
         warn(f"{file}: without a method charges, no drill and no load test with --verify can pass")
+    for sentence in declared.ignored:
+        warn(f"{file}: {sentence}")
     retries = f"retry {count_of(declared.retries, 'time')} and then " if declared.retries else ""
     return {**msgspec.structs.asdict(declared), "faults": list(system.faults)}, [
         f"{declared.name}: after {declared.timeout_s:g} s without a reply, terminals "

@@ -61,6 +61,7 @@ class DrillVerdict:
     situations: tuple[SituationResult, ...] = ()
     losses: tuple[Loss, ...] = ()
     operations: tuple[OperationResult, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def partial_outage_ms(self) -> float | None:
@@ -124,6 +125,7 @@ def compute_verdict(
         losses=losses,
         operations=operations,
         measured_checks=tuple(checks),
+        warnings=target.warnings,
     )
     if verdict.ruling is not Ruling.INCONCLUSIVE:
         return verdict

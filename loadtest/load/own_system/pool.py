@@ -34,7 +34,8 @@ from loadtest.load.own_system.calls import (
     Gate,
     UserCode,
 )
-from loadtest.load.own_system.file import is_asynchronous, load_system
+from loadtest.load.own_system.declarations import is_asynchronous
+from loadtest.load.own_system.file import load_system
 from loadtest.load.own_system.tasks import TaskConnection
 from loadtest.load.own_system.threads import ThreadConnection, call_on_loop, call_on_thread
 

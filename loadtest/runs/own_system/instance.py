@@ -12,10 +12,10 @@ from typing import Any
 import uvloop
 
 from loadtest.client.system import System
+from loadtest.load.own_system.declarations import is_asynchronous
 from loadtest.load.own_system.file import (
     call_method,
     create_instance,
-    is_asynchronous,
     open_async_instance,
 )
 

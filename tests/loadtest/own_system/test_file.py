@@ -275,6 +275,102 @@ def test_wrong_connection_retries_or_active_is_refused(shop, in_process, members
         load_system(shop.write(members))
 
 
+def declare(shop, keywords, members="on_unknown = 'give up'"):
+    path = shop.write(members)
+    path.write_text(path.read_text().replace("Shop(System)", f"Shop(System, {keywords})"))
+    return load_system(path)[0]
+
+
+def test_class_keywords_hold_whatever_attributes_the_class_has(shop):
+    members = "on_unknown = 'give up'\nretries = 9\nconnection = 'db'\ndef f(self): self.retries"
+    file = declare(shop, "retries=2, connection='terminal'", members)
+    assert (file.retries, file.connection, file.ignored) == (2, "terminal", ())
+
+
+def test_class_keywords_are_inherited_and_change_no_other_class(shop):
+    declare(shop, "retries=2, connection='terminal'")
+    shop.path.write_text(f"{shop.path.read_text()}\nclass New(Shop, retries=0): pass")
+    file, system = load_system(shop.path)
+    assert (file.retries, file.connection) == (0, "terminal")
+    assert system.__base__.__class_keywords__["retries"] == 2
+    assert not system.__base__.__base__.__class_keywords__
+
+
+@pytest.mark.parametrize(
+    "keywords", ["retries=-1", "retries='2'", "retries=[]", "connection='own'", "connection=1"]
+)
+def test_wrong_class_keyword_is_refused(shop, keywords):
+    with pytest.raises(InputError, match=f"{keywords.partition('=')[0]}: expected"):
+        declare(shop, keywords)
+
+
+@pytest.mark.parametrize(
+    ("added", "retries"),
+    [
+        ("class Counters:\n    def __init__(self): self.retries = 0", 2),
+        ("def unrelated(self): return self.retries", 2),
+        ("def dial(): return Shop.retries", 0),
+    ],
+)
+def test_only_a_use_of_the_class_s_own_attribute_leaves_it_to_the_class(shop, added, retries):
+    path = shop.write("on_unknown = 'give up'\nretries = 2")
+    path.write_text(f"{path.read_text()}\n{added}\n")
+    file, _ = load_system(path)
+    assert (file.retries, len(file.ignored)) == (retries, 0 if retries else 1)
+
+
+@pytest.mark.parametrize(
+    ("members", "name"),
+    [
+        ("retries = 2", "retries"),
+        ("on_unknown = 'give up'\nretries = 2\ndef dial(self): self.retries", "retries"),
+        ("connection = 'dedicated'", "connection"),
+        ("connection = 'password=hunter2'", "connection"),
+        ("def look_up(self, id_): pass", "look_up"),
+        ("del charges\ndef look_up(self, id_): pass\ndef f(self): self.look_up(1)", "look_up"),
+    ],
+)
+def test_member_that_is_ignored_is_named(shop, members, name):
+    (sentence,) = load_system(shop.write(members))[0].ignored
+    assert sentence.startswith(f"`{name}` is ignored")
+    assert "hunter2" not in sentence
+
+
+@pytest.mark.soak(ci=True)
+def test_every_form_of_a_result_names_an_ignored_member(shop):
+    shop.write("connection = 'dedicated'")
+    junit, page = shop.folder / "load.xml", shop.folder / "page.html"
+    done, result = shop.load("--duration", 0.5, "--junit", junit)
+    (sentence,) = result["warnings"]
+    shop.run("report", result["evidence"], "--out", page)
+    validated = shop.run("validate", shop.path)
+    for text in (done.stderr, junit.read_text(), page.read_text(), validated.stderr):
+        assert sentence.partition(",")[0] in text
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize(
+    ("line", "status", "words"),
+    [
+        ("from locust import events", 0, "PASS"),
+        ("from gevent import monkey; monkey.patch_all()", 2, "gevent"),
+    ],
+)
+def test_module_that_is_shared_with_a_locustfile_runs_or_is_refused(shop, line, status, words):
+    (shop.folder / "requests_of_shop.py").write_text(line)
+    shop.write("import requests_of_shop")
+    done = shop.run("load", "--system", shop.path, "--verify", "--rate", 20, "--duration", 1)
+    assert done.returncode == status, done.stderr
+    assert words in done.stdout + done.stderr
+
+
+def test_package_of_the_users_that_one_of_kessai_hides_is_named(shop):
+    (shop.folder / "loadtest").mkdir()
+    (shop.folder / "loadtest/settings.py").touch()
+    with pytest.raises(InputError, match=r"another module is called loadtest, so rename loadtest$"):
+        load_system(shop.write("import loadtest.settings"))
+
+
 CLIENT = """
 class Client:
     retries = 3
@@ -305,6 +401,7 @@ def test_methods_of_an_sdk_are_not_called_with_payments(shop, bases):
     shop.path.write_text(source.replace("System, Client", bases) + "    def refund(self, _): pass")
     file, _ = load_system(shop.path)
     assert (file.methods, file.can_list, file.looks_up) == (("refund",), False, False)
+    assert sum("inherited from Client" in sentence for sentence in file.ignored) == 3
 
 
 @pytest.mark.parametrize(
