@@ -77,7 +77,8 @@ class GeneratorSample(
     """The load of one process of terminals in the second before `at_ms`.
 
     `lag_ms` is the longest time for which its event loop was late. `blocked_ms` says how long
-    each asynchronous method of a user's own system blocked that loop.
+    each asynchronous method of a user's own system blocked that loop, and `queued_ms` how long the
+    calls that ended in this second had waited for threads.
     """
 
     at_ms: float
@@ -85,6 +86,7 @@ class GeneratorSample(
     cpu_cores: float
     lag_ms: float
     blocked_ms: dict[str, float] = {}
+    queued_ms: float = 0.0
 
 
 class CoreWait(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import fields, replace
 from operator import attrgetter
@@ -46,17 +45,14 @@ class Recorder:
         self.path = path
         self._file = open_for_append(path)
         self._encode = msgspec.json.Encoder(decimal_format="number").encode
-        self._lock = threading.RLock()  # no thread may append while another removes a torn line
 
     def write(self, line: Line) -> None:
         """Append one line to the request history file. Raises `OSError` if it is cut short."""
-        with self._lock:
-            append_line(self._file, self._encode(line))
+        append_line(self._file, self._encode(line))
 
     def write_all(self, lines: Sequence[Line]) -> None:
         """Append one or more lines with a single system call. Raises `OSError` like `write`."""
-        with self._lock:
-            append_line(self._file, b"\n".join(map(self._encode, lines)))
+        append_line(self._file, b"\n".join(map(self._encode, lines)))
 
     def close(self) -> None:
         """Close the file; a later `write` raises `OSError`."""

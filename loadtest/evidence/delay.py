@@ -123,11 +123,12 @@ class MeasuredDelay:
     def of_response(self, record: ResultRecord) -> Delay:
         """Return the delay between a request's first attempt and this result."""
         delay = self._estimate_for_response(record)
-        if not (record.exchange and record.exchange.blocked_ms > delay.generator_ms):
+        held_ms = record.exchange.blocked_ms + record.exchange.queued_ms if record.exchange else 0.0
+        if held_ms <= delay.generator_ms:
             return delay
         # Unlike pauses, blocks add up even in a silence, as the client itself is making them.
         rest_ms = record.heard_ms - record.sent_ms - delay.machine_ms
-        return Delay(delay.machine_ms, min(record.exchange.blocked_ms, rest_ms))
+        return Delay(delay.machine_ms, min(held_ms, rest_ms))
 
     def _estimate_for_response(self, record: ResultRecord) -> Delay:
         node = record.stages

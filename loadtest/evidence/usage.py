@@ -45,6 +45,8 @@ REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
 
 BLOCKING_REMEDY: Final = "await an asynchronous library there, or make every method a plain `def`"
 
+QUEUEING_REMEDY: Final = "give its executor more threads, or make every method a plain `def`"
+
 _BLOCKING_MS: Final = 100.0
 _BLOCKING_SHARE: Final = 0.01
 """A method is named if it blocked for both that long and this share of the run, or for a second at
@@ -70,6 +72,7 @@ class Usage:
     `generator_cores` covers the terminals of all workers. The other figures are about the machine
     that ran the command, and are None or empty if it was not sampled. Shares are from 0 to 1.
     `blocked_ms` has the user's methods that blocked the terminals' event loop, the worst first.
+    `queued_ms` is how long the user's calls waited for threads, if that was more than a trifle.
     """
 
     generator_cores: float
@@ -82,6 +85,7 @@ class Usage:
     quota_cores: float | None = None
     throttled_share: float = 0.0
     blocked_ms: dict[str, float] = field(default_factory=dict)
+    queued_ms: float = 0.0
 
 
 def summarise_usage(history: History, from_ms: float, to_ms: float) -> Usage | None:
@@ -106,7 +110,14 @@ def summarise_usage(history: History, from_ms: float, to_ms: float) -> Usage | N
         quota_cores=machine[0].quota_cores if machine else None,
         throttled_share=_mean([each.throttled_share for each in machine]) or 0.0,
         blocked_ms=_sum_blocked_ms(history.generator),
+        queued_ms=_sum_queued_ms(history.generator),
     )
+
+
+def _sum_queued_ms(samples: Sequence[GeneratorSample]) -> float:
+    # Even a free thread takes a moment to start, so a short wait for each call is no queue.
+    total_ms = sum(sample.queued_ms for sample in samples)
+    return round(total_ms) if any(sample.queued_ms >= 1000 for sample in samples) else 0.0
 
 
 def _sum_blocked_ms(samples: Sequence[GeneratorSample]) -> dict[str, float]:

@@ -31,8 +31,6 @@ class Connections:
     traffic = None
     """A cluster takes whatever traffic the plan describes."""
 
-    direct = None
-
     def __init__(self, plan: LoadPlan, shared: AsyncChannelPool) -> None:
         self.nodes = plan.nodes
         self._shared = shared

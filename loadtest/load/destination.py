@@ -10,7 +10,7 @@ from kessai_client.request import Request
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool, AsyncSender
 from loadtest.load.connections import Connections
-from loadtest.load.own_system.direct import DirectCalls, Owner
+from loadtest.load.meter import Meter
 from loadtest.load.own_system.terminals import SystemConnections
 from loadtest.load.plan import LoadPlan
 from loadtest.load.traffic import TrafficGenerator
@@ -31,10 +31,6 @@ class Destination(Protocol):
     def traffic(self) -> Callable[..., TrafficGenerator] | None:
         """Creates a terminal's traffic, if the destination takes only traffic of its own."""
 
-    @property
-    def direct(self) -> DirectCalls | None:
-        """A cheaper way to send ordinary requests, if there is one."""
-
     def take_blocked_ms(self) -> dict[str, float]:
         """Return how long each of the user's methods has blocked the loop since the last call."""
 
@@ -48,8 +44,8 @@ class Destination(Protocol):
         """Return the retry policy of a new call."""
 
 
-def choose_destination(plan: LoadPlan, channels: AsyncChannelPool, owner: Owner) -> Destination:
+def choose_destination(plan: LoadPlan, channels: AsyncChannelPool, meter: Meter) -> Destination:
     """Return the plan's destination. Raises `InputError` and `OSError`."""
     if plan.system:
-        return SystemConnections(plan, plan.system, owner)
+        return SystemConnections(plan, plan.system, meter)
     return Connections(plan, channels)

@@ -21,11 +21,9 @@ _MAX_CLIENT_TURNS: Final = 50
 """httpx needs dozens for one call. A longer wait is the system's, however busy the loop is."""
 
 
-def time_held_ms(busy_ms: float, lag_ms: float, blocked_s: float) -> float:
-    """Return how long an asynchronous call was blocked, or waited beyond its lag for turns."""
-    if busy_ms <= LOOP_TURNS * lag_ms:
-        return 1e3 * blocked_s
-    return max(1e3 * blocked_s, min(busy_ms, _MAX_CLIENT_TURNS * lag_ms))
+def time_held_ms(busy_ms: float, lag_ms: float) -> float:
+    """Return how long an asynchronous call waited for a busy loop, if its lag does not say so."""
+    return min(busy_ms, _MAX_CLIENT_TURNS * lag_ms) if busy_ms > LOOP_TURNS * lag_ms else 0.0
 
 
 class Meter:
@@ -45,7 +43,7 @@ class Meter:
         """Begin a new interval of statistics."""
         self._latencies_ms: list[float] = []
         self._served = self._refused = self._undecided = 0
-        self._own_ms = self._total_ms = 0.0
+        self._own_ms = self._total_ms = self._queued_ms = 0.0
 
     def start(self) -> None:
         """Begin the first interval."""
@@ -70,19 +68,16 @@ class Meter:
         elif request.type != Type.REVERSAL:
             self._served += is_served(last) or is_abandoned(request)
             self._undecided += is_undecided(last)
-            self._add_times(last, ready_ms, split_response_time(last).generator_ms)
+            self._latencies_ms.append(last.heard_ms - last.intended_ms)
+            late_ms = max(0.0, last.sent_ms - ready_ms)
+            self._own_ms += late_ms + split_response_time(last).generator_ms
+            self._total_ms += late_ms + last.heard_ms - last.sent_ms
+        if last.exchange:
+            self._queued_ms += last.exchange.queued_ms
 
     def count_approval(self, last: ResultRecord, ready_ms: float) -> None:
-        """Do `count` more cheaply, for a payment's first attempt without a node's stages."""
-        self._responses += 1
-        self._served += 1
-        self._add_times(last, ready_ms, min(LOOP_TURNS * last.lag_ms, last.heard_ms - last.sent_ms))
-
-    def _add_times(self, last: ResultRecord, ready_ms: float, lagged_ms: float) -> None:
-        self._latencies_ms.append(last.heard_ms - last.intended_ms)
-        late_ms = last.sent_ms - ready_ms if last.sent_ms > ready_ms else 0.0
-        self._own_ms += late_ms + lagged_ms
-        self._total_ms += late_ms + last.heard_ms - last.sent_ms
+        """Count the approval of a sale. It is a name of 0.6.0; use `count`."""
+        self.count(Request("", "", 0, type=Type.SALE), last, ready_ms)
 
     def take_progress(
         self, *, waiting: int, unknown: int, blocked_ms: dict[str, float] | None = None
@@ -93,7 +88,14 @@ class Meter:
         cpu_cores = round((cpu_s - self._cpu_s) / elapsed_s, 3)
         lag_ms = round(self.lag.peak_ms(elapsed_s), 2)
         self._write(
-            GeneratorSample(round(now_ms, 3), self._worker, cpu_cores, lag_ms, blocked_ms or {})
+            GeneratorSample(
+                at_ms=round(now_ms, 3),
+                worker=self._worker,
+                cpu_cores=cpu_cores,
+                lag_ms=lag_ms,
+                blocked_ms=blocked_ms or {},
+                queued_ms=round(self._queued_ms, 1),
+            )
         )
         is_behind = self._own_ms > BEHIND_MS * len(self._latencies_ms)
         progress = Progress(

@@ -8,10 +8,9 @@ result gets only a warning.
 from __future__ import annotations
 
 import ast
-import logging
 import re
 import tokenize
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Final
@@ -52,10 +51,11 @@ def read_users_modules(modules: Iterable[ModuleType]) -> dict[str, str]:
 class MasterCheck:
     """Finds code that needs a master, or the statistics of all processes.
 
-    Its methods raise `ScenarioError` if that code can decide the result.
+    Its methods raise `ScenarioError` if that code can decide the result, and otherwise `warn`.
     """
 
-    def __init__(self, failures: Failures, processes: int) -> None:
+    def __init__(self, failures: Failures, processes: int, warn: Callable[[str], None]) -> None:
+        self._warn = warn
         self._failures = failures
         self._processes = processes
         self._effects: Effects | None = None
@@ -95,7 +95,7 @@ class MasterCheck:
         if self._effects.can_decide(code):
             raise ScenarioError(message)
         if not all(isinstance(node, ast.Return) for node in code):
-            logging.getLogger(__name__).warning(message)
+            self._warn(message)
 
 
 def _find_statistics(tree: ast.AST) -> Iterator[ast.Attribute]:

@@ -16,7 +16,6 @@ import os
 import signal
 import socket
 import sys
-from collections import deque
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -45,15 +44,11 @@ class _Child:
     def __init__(self, setup: Setup, output: asyncio.StreamWriter) -> None:
         self._output = output
         self._batch = Batch()
-        self._lines: deque[Line] = deque()  # connections' threads add to it too
         self._begun = asyncio.Event()
         tls = setup.tls and os.path.abspath(setup.tls)  # a scenario changes the directory
         self._channels = AsyncChannelPool(tls, timing=True)
-        file = Recorder(Path(setup.history)) if setup.history else None
-        write, write_all = (file.write, file.write_all) if file else (self._lines.append, None)
-        self._terminals = TerminalLoop(
-            setup.plan, self._channels, write, self._add_result, write_all
-        )
+        write = Recorder(Path(setup.history)).write if setup.history else self._add_line
+        self._terminals = TerminalLoop(setup.plan, self._channels, write, self._add_result)
 
     async def run(self, commands: asyncio.StreamReader) -> None:
         """Connect, run the load once it is begun, and send the last batch."""
@@ -96,6 +91,10 @@ class _Child:
             self._batch.progress = self._terminals.take_progress()
             self._send_batch()
 
+    def _add_line(self, line: Line) -> None:
+        """Keep a line of the history for the next batch."""
+        self._batch.lines.append(line)
+
     def _add_result(self, request: Request, last: ResultRecord) -> None:
         """Keep a result for the next batch."""
         self._batch.results.append((request, last))
@@ -103,7 +102,6 @@ class _Child:
     def _send_batch(self) -> None:
         """Send the batch without waiting for the parent, and begin the next."""
         batch, self._batch = self._batch, Batch()
-        batch.lines = [self._lines.popleft() for _ in range(len(self._lines))]
         if not self._output.is_closing():
             self._output.write(msgspec.json.encode(batch) + b"\n")
 

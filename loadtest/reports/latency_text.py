@@ -80,6 +80,8 @@ def describe_usage(usage: Usage) -> BilingualText:
         )
     lines = [BilingualText("; ".join(e.en for e in parts), "。".join(e.ja for e in parts))]
     lines += [filled("usage_blocked", name, f"{ms:,.0f}") for name, ms in usage.blocked_ms.items()]
+    if usage.queued_ms:
+        lines.append(filled("usage_queued", f"{usage.queued_ms:,.0f}"))
     return BilingualText(".\n".join(e.en for e in lines), "。\n".join(e.ja for e in lines))
 
 

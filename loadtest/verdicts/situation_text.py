@@ -128,7 +128,9 @@ def describe_unexercised(situation: Situation) -> str:
     """Say that a situation did not happen, and what can have prevented it."""
     causes = ["all were declined"]
     if situation in (*AT_ONCE, *OVERLAPPING_RETRIES, Situation.OVERLAPPING_REVERSAL):
-        causes.append("the calls never overlapped")
+        causes.append(
+            "the calls never overlapped, as when your client sends them through one thread"
+        )
     if situation is Situation.LATE_RETRY:
         causes.append(f"the load did not last {LATE_RETRY_S:g} s more")
     causes.append("too few were sent")

@@ -8,7 +8,7 @@ from typing import Final
 from deploy.bilingual import BilingualText
 from loadtest.checkers import Finding, Harm, count_harm, harm_of
 from loadtest.evidence.charges import Listing
-from loadtest.evidence.usage import BLOCKING_REMEDY, REMEDIES, Limit, Usage
+from loadtest.evidence.usage import BLOCKING_REMEDY, QUEUEING_REMEDY, REMEDIES, Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
 
 BASELINE: Final = "baseline"
@@ -138,4 +138,6 @@ def describe_source(source: Limit, usage: Usage | None) -> str:
     if source is not Limit.TERMINALS and usage and usage.blocked_ms:
         method = next(iter(usage.blocked_ms))
         return f"your method {method} blocked the event loop; {BLOCKING_REMEDY}"
+    if source is not Limit.TERMINALS and usage and usage.queued_ms:
+        return f"your client's calls waited for a thread of its thread pool; {QUEUEING_REMEDY}"
     return REMEDIES[source][0]

@@ -80,10 +80,7 @@ class RecordedCall:
         policy: RetryPolicy,
         context: CallContext,
         again: bool = False,
-        sent_ms: float | None = None,
     ) -> None:
-        """With `sent_ms`, the driver has already recorded the request, and sent it at that time."""
-        self._already_sent_ms = sent_ms
         self.call_id = call_id
         self.request = request
         self.last: ResultRecord | None = None
@@ -131,9 +128,8 @@ class RecordedCall:
 
     def begin(self) -> Send | WaitUntil | None:
         """Record the request before it is sent, and return the call's first send or wait."""
-        if self._already_sent_ms is None:
-            self._write_intent()
-        return self._step(_NOT_BEGUN.event, self._already_sent_ms)
+        self._write_intent()
+        return self._step(_NOT_BEGUN.event)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -222,13 +218,13 @@ class RecordedCall:
         self.attempt = AttemptResult(GiveUp())
         self._step(GiveUp())
 
-    def _step(self, event: Event, at_ms: float | None = None) -> Send | WaitUntil | None:
+    def _step(self, event: Event) -> Send | WaitUntil | None:
         """Decide whether to send, wait or finish (None) after an event, and record any result."""
         retry, overdue = self._retry, self._retry.overdue
         if retry.done:
             return None
         self._end_hedging()
-        now_ms = self._context.clock() if at_ms is None else at_ms
+        now_ms = self._context.clock()
         action = retry.step(event, now_ms, self._context.random)
         if retry.done:
             result = self.attempt.result or Result.UNKNOWN

@@ -61,7 +61,8 @@ class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
     the system may have received, but whose outcome stayed unknown, and `resent` those that it may
     have seen before. `references` and `note` are from the system's replies. `story` tells what was
     done to the call on purpose, and `is_provoked` whether that had the intended effect.
-    `blocked_ms` is how long a blocked or saturated event loop held up an asynchronous client.
+    `blocked_ms` is how long a blocked or saturated event loop held up an asynchronous client, and
+    `queued_ms` how long that client waited for a thread.
     """
 
     connect_ms: float = 0.0
@@ -72,6 +73,7 @@ class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
     story: tuple[str, ...] = ()
     is_provoked: bool = False
     blocked_ms: float = 0.0
+    queued_ms: float = 0.0
 
 
 class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_defaults=True):

@@ -8,8 +8,8 @@ from typing import Final
 from kessai_client.records import Exchange
 from kessai_client.transport import monotonic_ms
 from loadtest.client.system import Outcome, Payment
-from loadtest.load.own_system.calls import CallResult, Gate
-from loadtest.load.own_system.pool import ConnectionPool, Lease
+from loadtest.load.own_system.calls import CallResult, StartBarrier
+from loadtest.load.own_system.pool import ConnectionPool, PooledConnection
 
 _LEAST_CONNECT_MS: Final = 0.1  # an idle connection is taken faster than this
 
@@ -32,31 +32,31 @@ class Attempt:
     note: str = ""
     story: list[str] = field(default_factory=list)
     is_provoked: bool = False
-    blocked_s: float = 0.0
+    blocked_ms: float = 0.0
+    queued_ms: float = 0.0
 
     async def call(
         self,
         method: str,
         payment: Payment,
         *,
-        hangs_up: bool = False,
-        gate: Gate | None = None,
+        close_after: bool = False,
+        barrier: StartBarrier | None = None,
         is_spare: bool = False,
     ) -> CallResult:
-        """Run one of the user's methods. A terminal that `hangs_up` closes the connection."""
+        """Run one of the user's methods. With `close_after`, its connection is not reused."""
         began_ms = monotonic_ms()
         is_retry = payment.is_repeat or method == "reverse"
-        lease = await self.pool.acquire(payment.terminal, is_retry=is_retry, is_spare=is_spare)
+        pooled = await self.pool.acquire(payment.terminal, is_retry=is_retry, is_spare=is_spare)
         self.connect_ms = monotonic_ms() - began_ms
-        if not isinstance(lease, Lease):
-            if gate:
-                gate.abort()
-            return lease
-        result = await self.pool.call(lease, method, payment, hangs_up=hangs_up, gate=gate)
-        return self.add(payment, result)
-
-    def add(self, payment: Payment, result: CallResult) -> CallResult:
-        """Note the result of a call that was sent, and return it."""
+        if not isinstance(pooled, PooledConnection):
+            if barrier:
+                barrier.abort()
+            return pooled
+        result, queued_s = await self.pool.call(
+            pooled, method, payment, close_after=close_after, barrier=barrier
+        )
+        self.queued_ms += 1000 * queued_s
         self.resent += payment.is_repeat
         self.unanswered += result.outcome is Outcome.UNKNOWN
         self.note = result.note or self.note
@@ -77,6 +77,7 @@ class Attempt:
             note=self.note or earlier.note,
             story=(*earlier.story, *self.story),
             is_provoked=earlier.is_provoked or self.is_provoked,
-            blocked_ms=round(earlier.blocked_ms + 1000 * self.blocked_s, 1),
+            blocked_ms=round(earlier.blocked_ms + self.blocked_ms, 1),
+            queued_ms=round(earlier.queued_ms + self.queued_ms, 1),
         )
         return None if exchange == _NOTHING else exchange

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import sys
 import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
@@ -84,8 +85,60 @@ class UserCode:
         return name
 
 
-class Gate:
-    """Starts the calls of two connections together, and notes whether they have overlapped.
+class Handover(msgspec.Struct):
+    """When a piece of work was given to an executor, ran on a thread, and came back to the loop."""
+
+    submitted_s: float
+    started_s: float = math.inf
+    ended_s: float = math.inf
+    returned_s: float = math.inf
+
+
+class Call(msgspec.Struct, eq=False):
+    """A call for a connection to make. `on_result` runs on the event loop, even after the timeout.
+
+    The connection fills in the times.
+    """
+
+    method: str
+    payment: Payment
+    on_result: Callable[[CallResult | InputError], None]
+    began_s: float = math.inf
+    ended_s: float = math.inf
+    handovers: list[Handover] = []
+
+    @property
+    def queued_s(self) -> float:
+        """How long its work has waited for a thread so far."""
+        return sum(
+            min(handover.started_s, handover.returned_s, time.monotonic()) - handover.submitted_s
+            for handover in self.handovers
+        )
+
+    def overlaps(self, other: Call) -> bool:
+        """Whether the two requests were under way at the same time.
+
+        Two calls that share one thread are open together, but the system gets them in turn. So
+        they count only if their threads ran at once, or if they mostly waited for something else.
+        """
+        if any(
+            mine.started_s < theirs.ended_s and theirs.started_s < mine.ended_s
+            for mine in self.handovers
+            for theirs in other.handovers
+            if max(mine.started_s, theirs.started_s) < math.inf
+        ):
+            return True
+        from_s = max(self.began_s, other.began_s)
+        to_s = min(self.ended_s, other.ended_s, time.monotonic())
+        handed_over_s = sum(
+            max(0.0, min(to_s, handover.returned_s) - max(from_s, handover.submitted_s))
+            for handover in (*self.handovers, *other.handovers)
+        )
+        return to_s - from_s > 2 * handed_over_s
+
+
+class StartBarrier:
+    """Starts the calls of two connections together.
 
     The second to be handed to a connection starts `offset_s` later. If the other has not come
     `within_s`, a call goes ahead alone.
@@ -93,64 +146,40 @@ class Gate:
 
     def __init__(self, offset_s: float, within_s: float) -> None:
         self.within_s = within_s
-        self.has_overlapped = False
-        self._offsets_s = [offset_s, 0.0]
-        self._barrier = threading.Barrier(2, timeout=within_s)
+        self._offset_s = offset_s
+        self._calls: list[Call] = []
+        self._threads = threading.Barrier(2, timeout=within_s)
         self._is_open = asyncio.Event()
-        self._running: list[None] = []  # threads can change a list safely, unlike a count
+
+    @property
+    def has_overlapped(self) -> bool:
+        """Whether both calls have come, and have overlapped."""
+        return len(self._calls) == 2 and Call.overlaps(*self._calls)
+
+    def add(self, call: Call) -> None:
+        """Make a call one of the two. Event loop only."""
+        self._calls.append(call)
+        if len(self._calls) == 2:
+            self._is_open.set()
 
     def abort(self) -> None:
         """Let a call go ahead, because the other has no connection. Event loop only."""
-        self._barrier.abort()
+        self._threads.abort()
         self._is_open.set()
 
-    def take_offset_s(self) -> float:
-        """Return the delay of the next call. Event loop only."""
-        offset_s = self._offsets_s.pop()
-        if not self._offsets_s:
-            self._is_open.set()
-        return offset_s
-
-    def wait_on_thread(self, offset_s: float) -> None:
+    def wait_on_thread(self, call: Call) -> None:
         """Block until it is this call's time."""
         with suppress(threading.BrokenBarrierError):
-            self._barrier.wait()
-        if offset_s:
-            time.sleep(offset_s)
+            self._threads.wait()
+        if self._offset_s and call is not self._calls[0]:
+            time.sleep(self._offset_s)
 
-    async def wait_in_task(self, offset_s: float) -> None:
+    async def wait_in_task(self, call: Call) -> None:
         """Wait until it is this call's time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self.within_s):
                 await self._is_open.wait()
-        await asyncio.sleep(offset_s)
-
-    @contextmanager
-    def passing(self) -> Iterator[None]:
-        """Count a call as running within the block."""
-        self._running.append(None)
-        if len(self._running) > 1:
-            self.has_overlapped = True
-        try:
-            yield
-        finally:
-            self._running.pop()
-
-
-class Call(msgspec.Struct, eq=False):
-    """A call for a connection to make. `on_result` may run on any thread, and after the timeout.
-
-    On a thread, `on_result` may return a call that it has reserved. Unless the thread is given
-    another call first, it makes that one at `due_s`, if `confirm` agrees.
-    """
-
-    method: str
-    payment: Payment
-    on_result: Callable[[CallResult | InputError], Call | None]
-    gate: Gate | None = None
-    offset_s: float = 0.0
-    due_s: float = 0.0
-    confirm: Callable[[Connection], bool] | None = None
+        await asyncio.sleep(0.0 if call is self._calls[0] else self._offset_s)
 
 
 class Connection(Protocol):
@@ -160,7 +189,7 @@ class Connection(Protocol):
     exception if connecting raised one, and otherwise "". `on_closed` follows only the latter.
     """
 
-    def start(self, call: Call) -> None:
+    def start(self, call: Call, barrier: StartBarrier | None) -> None:
         """Begin a call. The previous one must have ended."""
 
     def close(self) -> None:

@@ -2,9 +2,11 @@
 
 An outage makes every waiting payment ask for a connection several times a second. Opening them all
 would use up the generator's CPU and the server's connection limit, and so prolong the outage that
-is being measured. The pool therefore opens one connection every `_PACE_S`. While the system answers
-it may open more, and doubles its size with each round, as a slow system needs many. So it may for
-a new payment as long as connecting succeeds, or it would spare that customer the system's error.
+is being measured. So once a call or a connection has failed, the pool opens one connection every
+`_PACE_S`. It may still double its size with each round in two cases:
+
+- Calls are succeeding. A slow system needs many connections.
+- A first attempt is waiting, and connecting works. Holding it back would hide the system's error.
 
 An error closes only its own connection. The others may be just as stuck, as a real client's are.
 """
@@ -31,13 +33,14 @@ from loadtest.load.own_system.calls import (
     Call,
     CallResult,
     Connection,
-    Gate,
+    StartBarrier,
     UserCode,
 )
 from loadtest.load.own_system.declarations import is_asynchronous
+from loadtest.load.own_system.executors import watch_executors
 from loadtest.load.own_system.file import load_system
 from loadtest.load.own_system.tasks import TaskConnection
-from loadtest.load.own_system.threads import ThreadConnection, call_on_loop, call_on_thread
+from loadtest.load.own_system.threads import ThreadConnection, call_on_thread
 
 MAX_HANGING: Final = 10_000
 
@@ -77,8 +80,8 @@ class _Group:
     limit: float
     is_spare: bool = False
     counts: dict[_State, int] = field(default_factory=lambda: dict.fromkeys(_State, 0))
-    idle: deque[Lease] = field(default_factory=deque)
-    waiting: dict[bool, dict[asyncio.Future[Lease | CallResult], None]] = field(
+    idle: deque[PooledConnection] = field(default_factory=deque)
+    waiting: dict[bool, dict[asyncio.Future[PooledConnection | CallResult], None]] = field(
         default_factory=lambda: {False: {}, True: {}}
     )
     """The callers without a connection, in order, by whether they have been sent before."""
@@ -92,7 +95,7 @@ class _Group:
             size += self.counts[_State.HANGING]
         return sum(map(len, self.waiting.values())) > opening and size < self.limit
 
-    def answer_next(self, answer: Lease | CallResult) -> bool:
+    def answer_next(self, answer: PooledConnection | CallResult) -> bool:
         """Answer the caller whose turn it is, and return whether there was one.
 
         New payments go first. Retries to a dead shard would otherwise use up every connection, and
@@ -109,7 +112,7 @@ class _Group:
 
 
 @dataclass(slots=True, eq=False)
-class Lease:
+class PooledConnection:
     """A connection, and what its pool knows about it."""
 
     group: _Group
@@ -125,22 +128,19 @@ class ConnectionPool:
     Connecting and replying each get `timeout_s`. A payment is handed only to a connection that is
     already open, so one that opens too late cannot send a payment after its reversal. Methods
     raise `InputError` for a faulty file.
-
-    Whoever uses `take_idle` may keep a connection after its call, unless there are `waiters`.
-    When none is idle, `reclaim` is called for as long as it reports that it has done something.
     """
 
     def __init__(
         self, code: UserCode, timeout_s: float, *, per_terminal: bool, limit: float = math.inf
     ) -> None:
         self.code = code
-        self.waiters = 0
-        self.reclaim: Callable[[], bool] = lambda: False
+        self._loop = asyncio.get_running_loop()
         self._connect: Callable[..., Connection] = ThreadConnection
         self.is_asynchronous = is_asynchronous(code.system)
         if self.is_asynchronous:
             self._connect = TaskConnection
             code.blocking.install()
+            watch_executors(MAX_HANGING)
         self._timeout_s = timeout_s
         self._shared = None if per_terminal else _Group(None, limit)
         self._groups: dict[tuple[int, bool], _Group] = {}
@@ -149,15 +149,18 @@ class ConnectionPool:
         self._short: dict[_Group, None] = {}  # the groups that may need a connection, in order
         self._pace_timer: asyncio.TimerHandle | None = None
         self._opened_at_s = -math.inf
-        self._failures = 0
+        self._failures = 0  # in a row
+        self._has_failed = False
         self._can_connect = False
 
     async def warm_up(self, terminals: range) -> None:
         """Connect each terminal, or open one shared connection, so that no payment waits."""
 
         async def connect(terminal: int) -> None:
-            if isinstance(lease := await self.acquire(terminal, within_s=_WARM_UP_S), Lease):
-                self.release(lease)
+            if isinstance(
+                pooled := await self.acquire(terminal, within_s=_WARM_UP_S), PooledConnection
+            ):
+                self.release(pooled)
 
         await asyncio.gather(*map(connect, terminals[:1] if self._shared else terminals))
 
@@ -168,42 +171,31 @@ class ConnectionPool:
         is_retry: bool = False,
         is_spare: bool = False,
         within_s: float | None = None,
-    ) -> Lease | CallResult:
+    ) -> PooledConnection | CallResult:
         """Return an open connection for a terminal, or why there is none.
 
         A terminal with its own connection uses a spare one while it has abandoned that in mid-call.
         """
-        self.waiters += 1  # first, so that no call ends unnoticed after `reclaim`
-        try:
-            if lease := self.take_idle(terminal, is_spare):
-                return lease
-            group = self._shared or self._groups[terminal, is_spare]
-            return await self._wait(group, is_retry, within_s or self._timeout_s)
-        finally:
-            self.waiters -= 1
-
-    def take_idle(self, terminal: int, is_spare: bool = False) -> Lease | None:
-        """Return a connection that needs no waiting, if there is one."""
         group = self._shared or self._groups.get((terminal, is_spare))
         if group is None:
             group = self._groups[terminal, is_spare] = _Group(terminal, 1, is_spare)
         # The connections take turns, so that none goes stale unless there are too many.
         idle = group.idle
-        while not idle and self.reclaim():
-            pass
         while len(idle) > 1 and idle[0].idle_since_s < time.monotonic() - _MAX_IDLE_S:
             self.discard(idle.popleft())
-        return idle.popleft() if idle else None
+        return idle.popleft() if idle else await self._wait(group, is_retry, within_s)
 
-    async def _wait(self, group: _Group, is_retry: bool, within_s: float) -> Lease | CallResult:
+    async def _wait(
+        self, group: _Group, is_retry: bool, within_s: float | None
+    ) -> PooledConnection | CallResult:
         if self._counts[_State.HANGING] >= MAX_HANGING:
             path = self.code.path
             raise InputError(f"{path}: {MAX_HANGING:,} calls have not returned; {ADVICE}")
-        future: asyncio.Future[Lease | CallResult] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[PooledConnection | CallResult] = self._loop.create_future()
         group.waiting[is_retry][future] = None
         try:
             self._open_for(group)
-            answer = await self._await_result(future, within_s)
+            answer = await self._await_result(future, within_s or self._timeout_s)
         finally:
             group.waiting[is_retry].pop(future, None)
         if answer is not NO_REPLY:
@@ -212,40 +204,58 @@ class ConnectionPool:
 
     async def call(
         self,
-        lease: Lease,
+        pooled: PooledConnection,
         method: str,
         payment: Payment,
         *,
-        hangs_up: bool = False,
-        gate: Gate | None = None,
-    ) -> CallResult:
-        """Make one call, and give back its connection."""
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[CallResult] = loop.create_future()
-        on_result = partial(call_on_loop, loop, _set_first_result, future)
-        offset_s, extra_s = (gate.take_offset_s(), gate.within_s) if gate else (0.0, 0.0)
-        lease.connection.start(Call(method, payment, on_result, gate, offset_s))
-        try:
-            result = await self._await_result(future, self._timeout_s + extra_s)
-        except BaseException:
-            self.discard(lease)
-            raise
-        self.finish(lease, result, hangs_up)
-        return result
+        close_after: bool = False,
+        barrier: StartBarrier | None = None,
+    ) -> tuple[CallResult, float]:
+        """Make one call, and return its result with the time that it waited for threads.
 
-    async def _await_result(self, future: asyncio.Future[_T], within_s: float) -> _T:
-        """Return a result or `NO_REPLY`. The time that the user's code blocks does not count."""
-        loop, blocking = asyncio.get_running_loop(), self.code.blocking
+        The connection is reused, unless the outcome is unknown or `close_after` is set.
+        """
+        future: asyncio.Future[CallResult] = self._loop.create_future()
+        call = Call(method, payment, partial(_set_first_result, future))
+        within_s = self._timeout_s
+        if barrier:
+            barrier.add(call)
+            within_s += barrier.within_s
+        pooled.connection.start(call, barrier)
+        try:
+            result = await self._await_result(future, within_s, call)
+        except BaseException:
+            self.discard(pooled)
+            raise
+        if result.outcome is Outcome.UNKNOWN:
+            self._count_failure()
+            self.discard(pooled, is_hanging=result is NO_REPLY)
+        else:
+            self._failures = 0
+            if close_after or pooled.group.is_spare:
+                self.discard(pooled)
+            else:
+                self.release(pooled)
+        return result, call.queued_s if call.handovers else 0.0
+
+    async def _await_result(
+        self, future: asyncio.Future[_T], within_s: float, call: Call | None = None
+    ) -> _T:
+        """Return a result, or `NO_REPLY` if the system has taken too long."""
+        blocking = self.code.blocking
         timer: asyncio.TimerHandle
 
         def expire(counted_s: float) -> None:
+            """The time for which the client has blocked, or waited for a thread, does not count."""
             nonlocal timer
-            if blocked_s := blocking.total_s - counted_s:
-                timer = loop.call_later(blocked_s, expire, blocking.total_s)
-            else:
+            own_s = blocking.total_s + (call.queued_s if call else 0.0)
+            if own_s > counted_s:
+                wait_s = max(_POLL_INTERVAL_S, own_s - counted_s)
+                timer = self._loop.call_later(wait_s, expire, own_s)
+            elif not call or call.ended_s == math.inf:  # otherwise its result is on the way
                 _set_first_result(future, NO_REPLY)
 
-        timer = loop.call_later(within_s, expire, blocking.total_s)
+        timer = self._loop.call_later(within_s, expire, blocking.total_s)
         try:
             result = await future
         finally:
@@ -253,40 +263,19 @@ class ConnectionPool:
         self.code.check_not_stuck()
         return result
 
-    def finish(
-        self,
-        lease: Lease,
-        result: CallResult | InputError,
-        hangs_up: bool = False,
-        is_kept: bool = False,
-    ) -> None:
-        """Reuse a call's connection, unless the outcome is unknown or its terminal `hangs_up`.
-
-        One that `is_kept` stays with the caller.
-        """
-        if isinstance(result, InputError) or result.outcome is Outcome.UNKNOWN:
-            self._failures += 1
-            self.discard(lease, is_hanging=result is NO_REPLY)
-            return
-        self._failures = 0
-        if hangs_up or lease.group.is_spare:
-            self.discard(lease)
-        elif not is_kept:
-            self.release(lease)
-
-    def release(self, lease: Lease) -> None:
+    def release(self, pooled: PooledConnection) -> None:
         """Keep an open connection for the next call."""
-        lease.idle_since_s = time.monotonic()
-        if not (self.waiters and lease.group.answer_next(lease)):
-            lease.group.idle.append(lease)
+        pooled.idle_since_s = time.monotonic()
+        if not pooled.group.answer_next(pooled):
+            pooled.group.idle.append(pooled)
         if self._short:
             self._open_needed()
 
-    def discard(self, lease: Lease, *, is_hanging: bool = False) -> None:
+    def discard(self, pooled: PooledConnection, *, is_hanging: bool = False) -> None:
         """Close a connection that is not idle."""
-        lease.connection.close()
-        self._move(lease, _State.HANGING if is_hanging else _State.CLOSING)
-        self._open_for(lease.group)
+        pooled.connection.close()
+        self._move(pooled, _State.HANGING if is_hanging else _State.CLOSING)
+        self._open_for(pooled.group)
 
     async def close(self) -> None:
         """Close the idle connections, and wait briefly for all to end."""
@@ -299,17 +288,16 @@ class ConnectionPool:
                 return
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    def _move(self, lease: Lease, state: _State) -> None:
+    def _move(self, pooled: PooledConnection, state: _State) -> None:
         """Change a connection's state, and limit how long it may take to open or close."""
-        for counts in (self._counts, lease.group.counts):
-            counts[lease.state] -= 1
+        for counts in (self._counts, pooled.group.counts):
+            counts[pooled.state] -= 1
             counts[state] += 1
-        lease.state = state
-        if lease.timer:
-            lease.timer.cancel()
+        pooled.state = state
+        if pooled.timer:
+            pooled.timer.cancel()
         if state in (_State.OPENING, _State.CLOSING):
-            loop = asyncio.get_running_loop()
-            lease.timer = loop.call_later(self._timeout_s, self._abandon, lease)
+            pooled.timer = self._loop.call_later(self._timeout_s, self._abandon, pooled)
 
     def _open_for(self, group: _Group) -> None:
         self._short[group] = None
@@ -326,13 +314,16 @@ class ConnectionPool:
                 del self._short[group]
             elif (wait_s := self._time_to_next_s(group)) > 0:
                 if self._pace_timer is None:
-                    self._pace_timer = asyncio.get_running_loop().call_later(wait_s, self._on_pace)
+                    self._pace_timer = self._loop.call_later(wait_s, self._on_pace)
                 return
             else:
                 self._open(group)
 
     def _time_to_next_s(self, group: _Group) -> float:
         """Return how long it is until another connection may be opened."""
+        # Terminals with a connection each all sign on at the start, which must be no storm either.
+        if self._shared and not self._has_failed:
+            return 0.0
         has_room = self._counts[_State.OPENING] < _FIRST_AT_ONCE + self._counts[_State.OPEN]
         has_new_payment = len(group.waiting[False]) > group.counts[_State.OPENING]
         is_answering = self._failures < _FAILURES_IN_A_ROW
@@ -346,41 +337,45 @@ class ConnectionPool:
 
     def _open(self, group: _Group) -> None:
         """Start one connection. If it cannot have a thread, the next caller gets the error."""
-        lease = Lease(group)
+        pooled = PooledConnection(group)
         self._opened_at_s = time.monotonic()
-        callbacks = partial(self._on_opened, lease), partial(self._on_ended, lease)
+        callbacks = partial(self._on_opened, pooled), partial(self._on_ended, pooled)
         try:
-            lease.connection = self._connect(self.code, group.terminal, *callbacks)
+            pooled.connection = self._connect(self.code, group.terminal, *callbacks)
         except InputError as problem:
             for futures in group.waiting.values():
                 while futures:
                     _set_first_result(futures.popitem()[0], problem)
         else:
-            self._move(lease, _State.OPENING)
+            self._move(pooled, _State.OPENING)
 
-    def _on_opened(self, lease: Lease, failure: str) -> None:
+    def _on_opened(self, pooled: PooledConnection, failure: str) -> None:
         """Use a new connection, even a late one. Pass a failure on to one caller."""
-        group = lease.group
+        group = pooled.group
         self._can_connect = not failure
         if failure:
-            self._failures += 1
+            self._count_failure()
             group.answer_next(CallResult(None, failure))
-            self._on_ended(lease)
+            self._on_ended(pooled)
         elif group.counts[_State.OPEN] >= group.limit:  # a late one has taken its place
-            self.discard(lease)
+            self.discard(pooled)
         else:
-            self._move(lease, _State.OPEN)
-            self.release(lease)
+            self._move(pooled, _State.OPEN)
+            self.release(pooled)
 
-    def _abandon(self, lease: Lease) -> None:
+    def _count_failure(self) -> None:
         self._failures += 1
-        self._can_connect = False
-        self._move(lease, _State.HANGING)
-        self._open_for(lease.group)
+        self._has_failed = True
 
-    def _on_ended(self, lease: Lease) -> None:
-        self._move(lease, _State.ENDED)
-        self._open_for(lease.group)
+    def _abandon(self, pooled: PooledConnection) -> None:
+        self._count_failure()
+        self._can_connect = False
+        self._move(pooled, _State.HANGING)
+        self._open_for(pooled.group)
+
+    def _on_ended(self, pooled: PooledConnection) -> None:
+        self._move(pooled, _State.ENDED)
+        self._open_for(pooled.group)
 
 
 def _set_first_result(future: asyncio.Future[Any], result: CallResult | InputError) -> None:

@@ -16,7 +16,7 @@ from loadtest.client.system import Outcome, Payment
 from loadtest.evidence.charges import FOLLOW_UPS, SystemFile
 from loadtest.evidence.situations import AT_ONCE, NO_RETRY_ANSWERED, OVERLAPPING_RETRIES, Situation
 from loadtest.load.own_system.attempt import Attempt
-from loadtest.load.own_system.calls import NO_REPLY, CallResult, Gate
+from loadtest.load.own_system.calls import NO_REPLY, CallResult, StartBarrier
 
 LOST: Final = CallResult(Outcome.UNKNOWN, "lost on purpose")
 
@@ -34,7 +34,7 @@ class Provoker:
 
     def __init__(self, file: SystemFile) -> None:
         self._file = file
-        self._gates: dict[str, Gate] = {}  # by the original of two follow-ups
+        self._barriers: dict[str, StartBarrier] = {}  # by the original of two follow-ups
 
     async def send(
         self,
@@ -60,10 +60,10 @@ class Provoker:
             case Situation.REPEATED_REVERSAL if method == "reverse":
                 return await self._lose_reply(attempt, method, payment)
             case Situation.REPEATED_REVERSAL | Situation.GIVING_UP:
-                result = await attempt.call(method, payment, hangs_up=True)
+                result = await attempt.call(method, payment, close_after=True)
                 if result.outcome is not Outcome.APPROVED:
                     return result
-                attempt.story.append(f"pay {_say(result)}, but its reply was lost")
+                attempt.story.append(f"pay {_describe(result)}, but its reply was lost")
                 attempt.is_provoked = situation is Situation.GIVING_UP
                 return LOST
             case Situation.OVERTAKING_REVERSAL | Situation.OVERLAPPING_REVERSAL if method == "pay":
@@ -72,18 +72,18 @@ class Provoker:
                 return await _overtake(attempt, payment)
             case Situation.OVERLAPPING_REVERSAL:
                 sale, reversal = await self._together(attempt, ("pay", payment), (method, payment))
-                attempt.story.append(f"pay {_say(sale)} while reverse {_say(reversal)}")
+                attempt.story.append(f"pay {_describe(sale)} while reverse {_describe(reversal)}")
                 return reversal
             case _ if situation in AT_ONCE and is_follow_up:
-                return await self._meet_twin(attempt, request, method, payment)
+                return await self._send_concurrent_follow_up(attempt, request, method, payment)
         return await attempt.call(method, payment)
 
     async def _lose_reply(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
         """Withhold an approval, and retry over another connection."""
-        first = await attempt.call(method, payment, hangs_up=True)
+        first = await attempt.call(method, payment, close_after=True)
         if first.outcome is not Outcome.APPROVED:
             return first
-        attempt.story.append(f"{method} {_say(first)}, but its reply was lost")
+        attempt.story.append(f"{method} {_describe(first)}, but its reply was lost")
         second = await self._retry(attempt, method, replace(payment, is_repeat=True))
         attempt.is_provoked = attempt.resent > 0
         # The customer has left by the time of a reversal, so only the charges judge its repeat.
@@ -92,7 +92,7 @@ class Provoker:
     async def _overlap_retry(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
         retry = replace(payment, is_repeat=True)
         first, second = await self._together(attempt, (method, payment), (method, retry))
-        attempt.story.append(f"{method} {_say(first)} while its retry {_say(second)}")
+        attempt.story.append(f"{method} {_describe(first)} while its retry {_describe(second)}")
         if second.outcome is None:
             return first
         if second.outcome is Outcome.UNKNOWN and first.outcome in _ANSWERS:
@@ -107,7 +107,7 @@ class Provoker:
             await asyncio.sleep(pause_s)
             result = await attempt.call(method, payment)
             if result.outcome in _ANSWERS:
-                attempt.story.append(f"the retry {_say(result)}")
+                attempt.story.append(f"the retry {_describe(result)}")
                 return result
         attempt.story.append(NO_RETRY_ANSWERED)
         return None
@@ -115,7 +115,7 @@ class Provoker:
     async def _overlap_repeat(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
         """Return either approval, as the loser of the race may rightly get an error."""
         calls = (method, payment), (method, replace(payment, is_repeat=True))
-        results = await self._together(attempt, *calls, hangs_up=False)
+        results = await self._together(attempt, *calls, close_after=False)
         # Beside a decline, an error is the answer to a known id. Only a timeout may hide a charge.
         return min(
             results,
@@ -133,48 +133,50 @@ class Provoker:
         first: tuple[str, Payment],
         second: tuple[str, Payment],
         *,
-        hangs_up: bool = True,
+        close_after: bool = True,
     ) -> tuple[CallResult, CallResult]:
         """Make two calls at once. The terminal has given up on the first, and on its connection."""
-        gate = self._create_gate(attempt, first[1].id)
+        barrier = self._create_barrier(attempt, first[1].id)
         results = await asyncio.gather(
-            attempt.call(*first, gate=gate, hangs_up=hangs_up),
-            attempt.call(*second, gate=gate, is_spare=True),
+            attempt.call(*first, barrier=barrier, close_after=close_after),
+            attempt.call(*second, barrier=barrier, is_spare=True),
         )
-        attempt.is_provoked = gate is not None and gate.has_overlapped
+        attempt.is_provoked = barrier is not None and barrier.has_overlapped
         return results
 
-    async def _meet_twin(
+    async def _send_concurrent_follow_up(
         self, attempt: Attempt, request: Request, method: str, payment: Payment
     ) -> CallResult:
         """Send one of two follow-ups, which start in the same turn of the event loop."""
-        is_second = request.original_key in self._gates
+        is_second = request.original_key in self._barriers
         if is_second:
-            gate: Gate | None = self._gates.pop(request.original_key)
-        elif gate := self._create_gate(attempt, payment.id):
-            self._gates[request.original_key] = gate
-        result = await attempt.call(method, payment, gate=gate, is_spare=is_second)
-        self._gates.pop(request.original_key, None)
-        attempt.is_provoked = gate is not None and gate.has_overlapped
+            barrier: StartBarrier | None = self._barriers.pop(request.original_key)
+        elif barrier := self._create_barrier(attempt, payment.id):
+            self._barriers[request.original_key] = barrier
+        result = await attempt.call(method, payment, barrier=barrier, is_spare=is_second)
+        self._barriers.pop(request.original_key, None)
+        attempt.is_provoked = barrier is not None and barrier.has_overlapped
         return result
 
-    def _create_gate(self, attempt: Attempt, id_: str) -> Gate | None:
+    def _create_barrier(self, attempt: Attempt, id_: str) -> StartBarrier | None:
         if not attempt.pool.can_overlap:
             return None
-        return Gate(random.Random(id_[-7:]).choice(_OFFSETS_S), self._file.timeout_s)
+        return StartBarrier(random.Random(id_[-7:]).choice(_OFFSETS_S), self._file.timeout_s)
 
 
 async def _overtake(attempt: Attempt, payment: Payment) -> CallResult:
     """Send a reversal, and then the sale that was held back."""
     reversal = await attempt.call("reverse", payment)
     if reversal.outcome is not None:
-        sale = await attempt.call("pay", payment, hangs_up=True)
-        attempt.story.append(f"reverse {_say(reversal)}, and then the delayed pay {_say(sale)}")
+        sale = await attempt.call("pay", payment, close_after=True)
+        attempt.story.append(
+            f"reverse {_describe(reversal)}, and then the delayed pay {_describe(sale)}"
+        )
         attempt.is_provoked = sale.outcome is not None
     return reversal
 
 
-def _say(result: CallResult) -> str:
+def _describe(result: CallResult) -> str:
     if result.outcome is None:
         return "found no connection"
     text = "got no answer" if result.outcome is Outcome.UNKNOWN else f"was {result.outcome.value}"

@@ -7,12 +7,14 @@ that opened them. A call that misses its timeout is cancelled.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Final
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, System
-from loadtest.load.own_system.calls import Call, CallResult, UserCode
+from loadtest.load.own_system.calls import Call, CallResult, StartBarrier, UserCode
+from loadtest.load.own_system.executors import CURRENT_CALL
 from loadtest.load.own_system.file import call_method, open_async_instance
 
 _TASKS: Final[set[asyncio.Task[None]]] = set()  # the loop keeps only weak references
@@ -36,13 +38,16 @@ class TaskConnection:
         self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
         self._next: asyncio.Future[Call | None] = self._loop.create_future()
-        self._is_closing = self._is_calling = False
+        self._barrier: StartBarrier | None = None
+        self._call: Call | None = None
+        self._is_closing = False
         self._task = self._loop.create_task(self._serve(terminal, on_opened))
         _TASKS.add(self._task)
         self._task.add_done_callback(_TASKS.discard)
 
-    def start(self, call: Call) -> None:
+    def start(self, call: Call, barrier: StartBarrier | None) -> None:
         """Hand a call to the task."""
+        self._barrier = barrier
         try:
             self._next.set_result(call)
         except asyncio.InvalidStateError:
@@ -54,12 +59,13 @@ class TaskConnection:
         self._task.add_done_callback(lambda _: self._on_closed())
         if not self._next.done():
             self._next.set_result(None)
-        if self._is_calling:
+        if self._call:
             self._task.cancel()
 
     async def _serve(self, terminal: int | None, on_opened: Callable[[str], None]) -> None:
         """Connect, make each call, and close."""
         code, watch = self._code, self._code.blocking.watch
+        CURRENT_CALL.set(lambda: self._call)
         try:
             instance = await open_async_instance(code.system, terminal, watch)
         except BaseException as problem:
@@ -81,19 +87,16 @@ class TaskConnection:
 
     async def _send(self, instance: System, call: Call) -> CallResult | InputError:
         code, method = self._code, getattr(instance, call.method)
-        self._is_calling = True
+        self._call = call
         try:
-            if call.gate:
-                await call.gate.wait_in_task(call.offset_s)
-            running = code.blocking.watch(call.method, call_method(method, call.payment))
-            if call.gate:
-                with call.gate.passing():
-                    returned = await running
-            else:
-                returned = await running
+            if self._barrier:
+                await self._barrier.wait_in_task(call)
+            call.began_s = time.monotonic()
+            returned = await code.blocking.watch(call.method, call_method(method, call.payment))
         except BaseException as problem:
             # After a timeout, the traceback shows where the call was waiting.
             return CallResult(Outcome.UNKNOWN, code.log(problem))
         finally:
-            self._is_calling = False
+            call.ended_s = time.monotonic()
+            self._call = None
         return code.to_result(call.method, returned)

@@ -26,10 +26,9 @@ from loadtest.evidence.charges import (
 )
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
 from loadtest.evidence.situations import situation_of
-from loadtest.load.meter import time_held_ms
+from loadtest.load.meter import Meter, time_held_ms
 from loadtest.load.own_system.attempt import Attempt
 from loadtest.load.own_system.calls import CallResult
-from loadtest.load.own_system.direct import DirectCalls, Owner
 from loadtest.load.own_system.environment import redirect_streams, unwrap_environment
 from loadtest.load.own_system.pool import NO_TURN, open_pool
 from loadtest.load.own_system.provoker import LOST, Provoker
@@ -56,7 +55,7 @@ class SystemConnections:
     It takes over the process's environment, working directory and output for the user's code.
     """
 
-    def __init__(self, plan: LoadPlan, system: SystemPlan, owner: Owner) -> None:
+    def __init__(self, plan: LoadPlan, system: SystemPlan, meter: Meter) -> None:
         unwrap_environment()
         redirect_streams(Path(system.log))
         sys.stdout = sys.stderr  # which is not buffered
@@ -64,7 +63,8 @@ class SystemConnections:
         self._terminals = plan.own_terminals
         own_share = range(plan.worker_index, system.max_connections, self._terminals.step)
         self._pool = open_pool(system.file, len(own_share) or math.inf)
-        self._lag = owner.meter.lag
+        self._lag = meter.lag
+        self._lag.measures_saturation = self._pool.is_asynchronous
         self._system = system
         self._file = system.file
         self._mix = plan.mix or SALES
@@ -72,7 +72,6 @@ class SystemConnections:
         self._traffic: dict[int, SystemTraffic] = {}
         self.nodes = Directory((system.file.name,))
         self.clients = [self]
-        self.direct = DirectCalls(self._pool, system.file, owner)
         self.take_blocked_ms = self._pool.code.blocking.take_ms
 
     def traffic(self, *, seed: int, number: int, tag: str, business_date: int) -> SystemTraffic:
@@ -127,27 +126,22 @@ class SystemConnections:
         if call.last is not None and cannot_connect and not self._is_endless(request):
             overdue = self._stop_retrying("deadline") if call.in_doubt else _NEVER_SENT
             return replace(overdue, exchange=earlier)
-        method, payment = METHODS[request.type], to_payment(request, request.key, call.is_repeat)
+        method, payment = METHODS[request.type], to_payment(request, call.is_repeat)
         attempt = Attempt(self._pool, earlier) if earlier else Attempt(self._pool)
         situation = situation_of(request)
         before = self._lag.tick
         blocked_before_s = self._pool.code.blocking.total_s
-        if handed_over := self.direct.handed_over.pop(call.call_id, None):
-            first, blocked_before_s = handed_over
-            self._pool.code.check_not_stuck()
-            if isinstance(first, InputError):
-                raise first
-            result = attempt.add(payment, first)
-        elif situation and not call.is_repeat:
+        if situation and not call.is_repeat:
             result = await self._provoker.send(situation, request, attempt, method, payment)
         else:
             result = await attempt.call(method, payment)
-        attempt.blocked_s = self._pool.code.blocking.total_s - blocked_before_s
-        if result.outcome is Outcome.APPROVED:
+        attempt.blocked_ms = 1000 * (self._pool.code.blocking.total_s - blocked_before_s)
+        if self._pool.is_asynchronous and result.outcome is Outcome.APPROVED:
             tick = self._lag.tick
             lag_ms = tick.peak_ms(before.at_ms, call.now_ms())
-            busy_ms = tick.busy_ms - before.busy_ms
-            attempt.blocked_s = time_held_ms(busy_ms, lag_ms, attempt.blocked_s) / 1000
+            attempt.blocked_ms = max(
+                attempt.blocked_ms, time_held_ms(tick.busy_ms - before.busy_ms, lag_ms)
+            )
         traffic = self._traffic[payment.terminal]
         is_original = request.type in (Type.SALE, Type.AUTHORISE) and not _is_deliberate_repeat(
             call

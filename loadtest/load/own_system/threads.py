@@ -9,15 +9,22 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from queue import SimpleQueue
 from typing import TypeVar
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, System
-from loadtest.load.own_system.calls import ADVICE, NO_REPLY, Call, CallResult, UserCode
+from loadtest.load.own_system.calls import (
+    ADVICE,
+    NO_REPLY,
+    Call,
+    CallResult,
+    StartBarrier,
+    UserCode,
+)
 from loadtest.load.own_system.file import create_instance
 
 _T = TypeVar("_T")
@@ -35,8 +42,7 @@ class ThreadConnection:
     ) -> None:
         self._code = code
         self._loop = asyncio.get_running_loop()
-        self._calls: deque[Call | None] = deque()
-        self._bell = threading.Lock()  # a queue would raise an exception at each timeout
+        self._calls: SimpleQueue[tuple[Call, StartBarrier | None] | None] = SimpleQueue()
         self._is_closing = False
         arguments = terminal, on_opened, on_closed
         try:
@@ -44,16 +50,14 @@ class ThreadConnection:
         except RuntimeError as problem:
             raise InputError(f"{code.path}: cannot start another thread; {ADVICE}") from problem
 
-    def start(self, call: Call) -> None:
+    def start(self, call: Call, barrier: StartBarrier | None) -> None:
         """Hand a call to the thread."""
-        self._calls.append(call)
-        self._ring()
+        self._calls.put((call, barrier))
 
     def close(self) -> None:
         """Have the thread close its instance and end, once it is free."""
         self._is_closing = True
-        self._calls.append(None)
-        self._ring()
+        self._calls.put(None)
 
     def _serve(
         self, terminal: int | None, on_opened: Callable[[str], None], on_closed: Callable[[], None]
@@ -66,45 +70,26 @@ class ThreadConnection:
             call_on_loop(self._loop, on_opened, code.log(problem))
             return
         call_on_loop(self._loop, on_opened, "")
-        reserved = None
-        while call := self._wait_for_call(reserved):
-            if call.gate:
-                call.gate.wait_on_thread(call.offset_s)
-                with call.gate.passing():
-                    result = self._send(instance, call)
-            else:
-                result = self._send(instance, call)
-            reserved = call.on_result(result)
+        for call, barrier in iter(self._calls.get, None):
+            if barrier:
+                barrier.wait_on_thread(call)
+            call_on_loop(self._loop, call.on_result, self._send(instance, call))
         try:
             instance.close()
         except BaseException as problem:
             code.log(problem)
         call_on_loop(self._loop, on_closed)
 
-    def _ring(self) -> None:
-        if self._bell.locked():
-            self._bell.release()
-
-    def _wait_for_call(self, reserved: Call | None) -> Call | None:
-        """Return the next call, or None once the connection is to close."""
-        while not self._calls:
-            if reserved is None:
-                self._bell.acquire()
-            elif (left_s := reserved.due_s - time.monotonic()) > 0.0:
-                self._bell.acquire(True, left_s)
-            elif reserved.confirm and reserved.confirm(self):
-                return reserved
-            else:
-                reserved = None
-        return self._calls.popleft()
-
     def _send(self, instance: System, call: Call) -> CallResult | InputError:
         if self._is_closing:  # this thread was starved until the timeout
             return NO_REPLY
+        call.began_s = time.monotonic()
         try:
             returned = getattr(instance, call.method)(call.payment)
         except BaseException as problem:
             return CallResult(Outcome.UNKNOWN, self._code.log(problem))
+        finally:
+            call.ended_s = time.monotonic()
         return self._code.to_result(call.method, returned)
 
 

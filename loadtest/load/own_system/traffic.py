@@ -11,13 +11,12 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.client.system import Payment
-from loadtest.evidence.charges import FOLLOW_UPS, METHODS, payment_id, terminal_number
+from loadtest.evidence.charges import FOLLOW_UPS, payment_id, terminal_number
 from loadtest.evidence.situations import (
     ABOUT_CAPTURES,
     ABOUT_REFUNDS,
@@ -41,23 +40,11 @@ _FULL_EVERY: Final = 3
 """One round in so many follows up with the whole amount, as some systems allow no part."""
 
 
-class Ordinary(msgspec.Struct, frozen=True):
-    """A request outside any situation, with what `DirectCalls` needs to send it."""
-
-    request: Request
-    again: bool
-    key: str
-    method: str
-    payment: Payment
-    traffic: SystemTraffic
-    companion: None = None  # so that it can stand for an `Action`
-
-
-def to_payment(request: Request, key: str, is_repeat: bool) -> Payment:
-    """Return a request with its key as the user's methods get it."""
+def to_payment(request: Request, is_repeat: bool) -> Payment:
+    """Return a request as the user's methods get it."""
     is_follow_up = request.type in FOLLOW_UPS
     return Payment(
-        payment_id(request.original_key if request.type == Type.REVERSAL else key),
+        payment_id(request.original_key if request.type == Type.REVERSAL else request.key),
         request.amount_minor,
         terminal_number(request.terminal),
         is_repeat,
@@ -97,8 +84,7 @@ class SystemTraffic(TrafficGenerator):
         # Apart from the amounts' generator, so that a seed gives the same sales in every release.
         self._mix_random = random.Random(f"choices/{seed}/{number}")
 
-    # An `Ordinary` has every field of an `Action`, and is cheaper to build than a subclass.
-    def next(self) -> Action | Ordinary:  # type: ignore[override]
+    def next(self) -> Action:
         """Return the next step of a situation, one that has become due, or a new request."""
         if action := next(self._actions, None):
             return action
@@ -117,16 +103,6 @@ class SystemTraffic(TrafficGenerator):
         self._latest = request, reference
         if request.type in self._originals and not request.memo:
             self._originals[request.type].append((time.monotonic() + self._settle_s, *self._latest))
-
-    def record_direct_approval(self, sent: Ordinary, reference: str) -> None:
-        """Note an approval that `DirectCalls` has recorded."""
-        if not (sent.again or sent.request.original_key):
-            self.record_original(sent.request, reference)
-
-    def _to_ordinary(self, request: Request, again: bool = False) -> Ordinary:
-        key = request.key
-        payment = to_payment(request, key, again)
-        return Ordinary(request, again, key, METHODS[request.type], payment, self)
 
     def record_giving_up(self) -> None:
         """Note that the terminal has given up a sale whose approval was withheld."""
@@ -155,11 +131,11 @@ class SystemTraffic(TrafficGenerator):
     def _is_approved(self, request: Request) -> bool:
         return self._latest is not None and self._latest[0] is request
 
-    def _pay(self) -> Action | Ordinary:
+    def _pay(self) -> Action:
         """Return a request of the mix, or now and then a deliberate repeat of the previous one."""
         repeat, self._repeat = self._repeat, None
         if repeat and self._is_approved(repeat):  # a declined one might rightly be charged now
-            return Action(repeat, again=True) if repeat.memo else self._to_ordinary(repeat, True)
+            return Action(repeat, again=True)
         place = bisect.bisect(self._cumulative, self._mix_random.random() * self._cumulative[-1])
         self._share = self._mix[place]
         kind = self._kinds[place]
@@ -169,13 +145,13 @@ class SystemTraffic(TrafficGenerator):
                 _, original, reference = chosen = self._random.choice(settled)
                 originals.remove(chosen)
                 follow_up = self.follow(original, kind, original.amount_minor)
-                return self._to_ordinary(replace(follow_up, target=reference))
+                return Action(replace(follow_up, target=reference))
             kind = FOLLOWS[kind]
         overlaps = self._mix_random.random() < self._plan.overlapped_share
         request = self._create(kind, Situation.OVERLAPPING_REPEAT.memo if overlaps else "")
         if self._mix_random.random() < self._plan.repeated_share:
             self._repeat = request
-        return Action(request) if overlaps else self._to_ordinary(request)
+        return Action(request)
 
     def _list_situations(self) -> Iterator[tuple[Situation, int]]:
         """Yield the situations in turn, each with the number of its round.

@@ -32,7 +32,7 @@ from loadtest.load.own_system.file import (
     running_user_code,
     to_reference,
 )
-from loadtest.load.own_system.pool import Lease, open_pool
+from loadtest.load.own_system.pool import PooledConnection, open_pool
 from loadtest.load.own_system.threads import call_on_thread
 from loadtest.runs.own_system import trial
 from loadtest.runs.own_system.fork_server import ForkServer, serve
@@ -200,8 +200,8 @@ async def _send_again(job: Repeat) -> dict[str, Reply]:
     pool = open_pool(job.file)
     replies = {}
     for payment in job.payments:
-        if isinstance(lease := await pool.acquire(payment.terminal), Lease):
-            result = await pool.call(lease, "pay", payment)
+        if isinstance(pooled := await pool.acquire(payment.terminal), PooledConnection):
+            result, _ = await pool.call(pooled, "pay", payment)
             replies[payment.id] = Reply(result.outcome or Outcome.UNKNOWN, result.reference)
     await pool.close()
     return replies

@@ -72,7 +72,7 @@ def test_scenario_chooses_the_requests_and_the_schedule_their_number(run, cli_ha
     requests = [each.request for each in history.intents]
     assert {(each.merchant, each.card_token) for each in requests} == {("SHOP-MINE", "tok-mine")}
     kinds = Counter((each.type, each.amount_minor) for each in requests)
-    assert kinds == {(Type.SALE, 250_000): 12, (Type.REFUND, 100): 8}
+    assert kinds == {(Type.SALE, 250_000): 10, (Type.REFUND, 100): 10}
     evidence = Path(json.loads(done.stdout)["evidence"])
     assert (evidence / "locust.log").read_text().count("terminal stopped") == 4
     assert recheck(evidence).holds

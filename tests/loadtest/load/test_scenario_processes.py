@@ -24,7 +24,9 @@ def describe(environment): print(NOTES)
 def check(body, processes=2):
     lines = "".join(f"    {line}\n" for line in body.splitlines())
     sources = {"shop.py": f"def count(environment):\n{lines}", "helpers.py": HELPERS}
-    MasterCheck(Failures("shop.py"), processes).check_sources(sources)
+    warnings = []
+    MasterCheck(Failures("shop.py"), processes, warnings.append).check_sources(sources)
+    return warnings
 
 
 @pytest.mark.parametrize(
@@ -102,16 +104,15 @@ def test_code_that_works_in_every_process_is_accepted(body):
         "total = environment.stats.total\nfile.write(str(total.num_requests))",
     ],
 )
-def test_code_that_cannot_decide_the_result_only_warns(body, caplog):
-    check(body)
-    assert "shop.py:2: " in caplog.text
+def test_code_that_cannot_decide_the_result_only_warns(body):
+    assert any("shop.py:2: " in warning for warning in check(body))
 
 
 def test_listener_that_needs_a_master_is_refused_only_if_it_can_decide():
     source = "def greet(): print('hello')\ndef gate(): assert False"
     listeners = {}
     exec(compile(source, "shop.py", "exec"), listeners)
-    master_check = MasterCheck(Failures("shop.py"), 2)
+    master_check = MasterCheck(Failures("shop.py"), 2, print)
     master_check.check_listener(listeners["greet"], "cannot fire")
     master_check.check_sources({"shop.py": source})
     with pytest.raises(ScenarioError, match="cannot fire"):

@@ -1,13 +1,9 @@
-"""A scenario's threads, waits and clocks work as under Locust, or fail the run with their line."""
+"""A scenario's threads and waits work as under Locust, or fail the run with their line."""
 
 import subprocess
-import sys
-from types import SimpleNamespace
 
 import pytest
 
-from loadtest.load import scenario_clock
-from loadtest.load.scenario_clock import TaskClock
 from tests.loadtest.load.test_load import load_command
 from tests.waiting import LIMIT_S
 
@@ -89,21 +85,6 @@ def serve(self):
     assert not thread.is_alive()
     self.sale()
 """
-TIMING = """
-from kessai_client.transport import monotonic_ms
-def serve(self):
-    true_start_ms = monotonic_ms()
-    with events.request.measure("flow", "checkout") as event:
-        start = time.time()
-        first, second = self.sale(), self.sale()
-        own_ms = (time.time() - start) * 1000
-    true_ms = monotonic_ms() - true_start_ms
-    in_flight_ms = sum(sale.heard_ms - sale.sent_ms for sale in (first, second))
-    for measured_ms in (own_ms, event["response_time"]):
-        assert in_flight_ms - 1 <= measured_ms
-    seen.append(true_ms - max(own_ms, event["response_time"]))
-def check(): assert max(seen) > 50
-"""
 DEADLINE = """
 def serve(self):
     end = time.monotonic() + 0.25
@@ -131,8 +112,6 @@ WORKING = {
     "task that polls": CONSUMER.format("queue.Queue", "while work.empty(): time.sleep(0.01)"),
     "user without work": "class Idle(Terminal): tasks = [lambda self: None]",
     "threads": THREADS,
-    "timing": TIMING,
-    "deadline": DEADLINE,
 }
 FAILING = {
     "pool that pays": "def serve(self): ThreadPoolExecutor().submit(lambda: self.pay(Service.DCC))",
@@ -154,78 +133,9 @@ def run(cli_harness):
     return run
 
 
-def test_deadline_that_a_loop_checks_after_each_request_arrives():
-    clock = TaskClock()
-    omitted_s = [clock.omitted_s(sys._getframe())]
-    for _ in range(3):
-        clock.waited_s += 1
-        omitted_s.append(clock.omitted_s(sys._getframe()))
-    assert omitted_s == [0, 1, 0, 0]
-
-
-def test_timing_inside_a_loop_omits_each_wait():
-    clock = TaskClock()
-    for _ in range(3):
-        before_s = clock.omitted_s(sys._getframe())
-        clock.waited_s += 1
-        assert clock.omitted_s(sys._getframe()) - before_s == 1
-
-
-SUBTRACTIONS = """
-import statistics
-assert end - 60 * second == 50 * second
-assert statistics.mean([middle, end]) - start == 7.5 * second
-assert [middle - start, end - middle, end - start] == [second, 2 * second, 3 * second]
-end -= start
-assert (end, type(end)) == (3 * second, type(second))
-cards = same = {1, 2}
-cards -= {2}
-assert same == {1}
-"""
-
-
-@pytest.mark.parametrize(("name", "second"), [("time", 1.0), ("time_ns", 10**9)])
-def test_timestamps_are_true_and_their_difference_omits_the_wait(monkeypatch, name, second):
-    clock = TaskClock()
-    times = iter([100 * second, 105 * second, 110 * second])
-    module = SimpleNamespace(**vars(scenario_clock.time) | {name: lambda: next(times)})
-    monkeypatch.setattr(scenario_clock, "time", module)
-    monkeypatch.setattr(scenario_clock, "getcurrent", lambda: SimpleNamespace(task_clock=clock))
-    scenario_clock.patch_clocks()
-    read = getattr(module, name)
-    start = read()
-    clock.waited_s += 4
-    middle = read()
-    clock.waited_s += 3
-    end = read()
-    assert (end, type(end)) == (110 * second, type(second))
-    names = {"start": start, "middle": middle, "end": end, "second": second}
-    exec(scenario_clock.compile_timed(SUBTRACTIONS, "shop.py"), names)
-
-
 @pytest.mark.soak(ci=True)
 def test_each_terminal_is_a_thread_of_its_own(run):
     done = run(IDENTITY)
-    assert done.returncode == 0, done.stderr
-
-
-ENCODING = """
-import msgspec, stopwatch
-def serve(self):
-    start = time.time()
-    self.sale()
-    end = time.time()
-    msgspec.json.encode([start, end, end - start, time.time_ns()])
-    assert stopwatch.elapsed(start, end) == end - start
-    seen.append(end > start + (end - start))
-def check(): assert any(seen)
-"""
-
-
-@pytest.mark.soak(ci=True)
-def test_timestamps_can_be_encoded_and_an_imported_file_omits_the_wait(run, cli_harness):
-    (cli_harness.home / "stopwatch.py").write_text("def elapsed(start, end): return end - start")
-    done = run(ENCODING)
     assert done.returncode == 0, done.stderr
 
 
@@ -236,6 +146,14 @@ def test_waiting_scenario_sends_the_whole_schedule(name, run, cli_harness):
     assert done.returncode == 0, done.stderr
     (history,) = cli_harness.histories()
     assert len(history.intents) == 20
+
+
+@pytest.mark.soak
+def test_deadline_that_a_loop_checks_after_each_request_arrives(run, cli_harness):
+    done = run(DEADLINE, "--duration=2.99")
+    assert done.returncode == 0, done.stderr
+    (history,) = cli_harness.histories()
+    assert len(history.intents) == 60
 
 
 @pytest.mark.soak

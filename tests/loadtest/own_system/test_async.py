@@ -11,7 +11,7 @@ from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, System
 from loadtest.load.own_system import blocking
 from loadtest.load.own_system.attempt import Attempt
-from loadtest.load.own_system.calls import APPROVED, NO_REPLY, CallResult, Gate, UserCode
+from loadtest.load.own_system.calls import APPROVED, NO_REPLY, CallResult, StartBarrier, UserCode
 from loadtest.load.own_system.pool import ConnectionPool
 from loadtest.runs.own_system.handle import OwnSystem
 from tests.loadtest.own_system.results import affected
@@ -74,9 +74,9 @@ async def test_exception_means_unknown_in_pay_and_not_sent_in_connect(error):
 @pytest.mark.parametrize("overlaps", [True, False])
 async def test_race_counts_only_if_its_calls_overlap(overlaps):
     pool = pool_of(asyncio.Barrier(2).wait if overlaps else block)
-    gate = Gate(0, LIMIT_S)
-    await asyncio.gather(pay(pool, gate=gate), pay(pool, gate=gate))
-    assert gate.has_overlapped == overlaps
+    barrier = StartBarrier(0, LIMIT_S)
+    await asyncio.gather(pay(pool, barrier=barrier), pay(pool, barrier=barrier))
+    assert barrier.has_overlapped == overlaps
 
 
 @pytest.mark.parametrize("work", [block, lambda: asyncio.create_task(block())])

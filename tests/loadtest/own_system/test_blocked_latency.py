@@ -7,14 +7,13 @@ import pytest
 
 from loadtest.client.system import Outcome, System
 from loadtest.evidence.delay import MeasuredDelay
-from loadtest.load.own_system.direct import DirectCalls
 from tests.loadtest.own_system.clients import load_one_payment
 
 pytestmark = pytest.mark.soak(ci=True)
 
 
-@pytest.mark.parametrize("path", ["direct", "handed over", "in a task"])
-async def test_many_short_blocks_are_excused_and_the_wait_for_the_system_is_not(monkeypatch, path):
+@pytest.mark.parametrize("first", [Outcome.APPROVED, Outcome.UNKNOWN])
+async def test_many_short_blocks_are_excused_and_the_wait_for_the_system_is_not(monkeypatch, first):
     class Client(System):
         async def pay(self, payment):
             if payment.is_repeat:
@@ -22,10 +21,8 @@ async def test_many_short_blocks_are_excused_and_the_wait_for_the_system_is_not(
             for _ in range(10):
                 time.sleep(0.03)  # noqa: ASYNC251
                 await asyncio.sleep(0.01)
-            return Outcome.UNKNOWN if path == "handed over" else Outcome.APPROVED
+            return first
 
-    if path == "in a task":
-        monkeypatch.setattr(DirectCalls, "send", lambda *_: False)
     history = await load_one_payment(Client, monkeypatch)
     (record,) = history.heard
     excused_ms = MeasuredDelay(history).of_response(record).generator_ms

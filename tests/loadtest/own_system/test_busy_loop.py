@@ -8,14 +8,12 @@ import pytest
 from loadtest.client.system import Outcome, System
 from loadtest.evidence.delay import MeasuredDelay
 from loadtest.load import meter
-from loadtest.load.own_system.direct import DirectCalls
 from node import loop_lag
 from tests.loadtest.own_system.clients import load_one_payment
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize("is_direct", [True, False])
-async def test_turns_of_a_saturated_loop_are_the_generators_time(monkeypatch, is_direct):
+async def test_turns_of_a_saturated_loop_are_the_generators_time(monkeypatch):
     class Client(System):
         async def pay(self, payment):
             for _ in range(20):
@@ -24,8 +22,6 @@ async def test_turns_of_a_saturated_loop_are_the_generators_time(monkeypatch, is
             return Outcome.APPROVED
 
     monkeypatch.setattr(loop_lag, "_count_sleeps", lambda: 0)
-    if not is_direct:
-        monkeypatch.setattr(DirectCalls, "send", lambda *_: False)
     history = await load_one_payment(Client, monkeypatch)
     assert MeasuredDelay(history).of_response(history.heard[0]).generator_ms >= 200
 
@@ -41,4 +37,4 @@ async def test_loop_that_has_slept_was_not_busy():
 
 @pytest.mark.parametrize(("busy_ms", "expected_ms"), [(50, 0), (300, 300), (9_000, 500)])
 def test_busy_time_counts_only_for_as_many_turns_as_a_client_can_need(busy_ms, expected_ms):
-    assert meter.time_held_ms(busy_ms, 10, blocked_s=0) == expected_ms
+    assert meter.time_held_ms(busy_ms, 10) == expected_ms

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import math
 import threading
+import time
 import weakref
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, System
 from loadtest.load.own_system import pool
 from loadtest.load.own_system.calls import CallResult, UserCode
-from loadtest.load.own_system.pool import NO_TURN, ConnectionPool, Lease
+from loadtest.load.own_system.pool import NO_TURN, ConnectionPool, PooledConnection
 from tests.waiting import LIMIT_S, until, until_async
 
 APPROVED = CallResult(Outcome.APPROVED)
@@ -52,14 +53,15 @@ class Client:
         self.pool = ConnectionPool(code, timeout_s, per_terminal=per_terminal, limit=limit)
 
     async def pay(self, terminal=0, **options):
-        lease = await self.pool.acquire(terminal, **options)
-        if not isinstance(lease, Lease):
-            return lease
-        return await self.pool.call(lease, "pay", Payment("ABCDE0000001", 100, terminal))
+        pooled = await self.pool.acquire(terminal, **options)
+        if not isinstance(pooled, PooledConnection):
+            return pooled
+        result, _ = await self.pool.call(pooled, "pay", Payment("ABCDE0000001", 100, terminal))
+        return result
 
     async def fill(self, count):
-        for lease in [await self.pool.acquire(0) for _ in range(count)]:
-            self.pool.release(lease)
+        for pooled in [await self.pool.acquire(0) for _ in range(count)]:
+            self.pool.release(pooled)
 
 
 def fail():
@@ -80,6 +82,30 @@ async def test_pool_of_a_slow_system_grows_without_waiting_for_the_pace(monkeypa
     assert await asyncio.gather(*(client.pay() for _ in range(50))) == [APPROVED] * 50
 
 
+@pytest.mark.parametrize(("has_failed", "at_once"), [(False, 50), (True, 4)])
+async def test_pool_starts_slowly_only_after_a_failure(monkeypatch, has_failed, at_once):
+    monkeypatch.setattr(pool, "_PACE_S", 1e6)
+    opens = threading.Event()
+    client = Client(connect=opens.wait)
+    if has_failed:
+        client.pool._count_failure()
+    paying = asyncio.gather(*(client.pay() for _ in range(50)))
+    await asyncio.sleep(0)
+    assert client.pool._counts[pool._State.OPENING] == at_once
+    opens.set()
+    assert await paying == [APPROVED] * 50
+
+
+async def test_reply_in_time_is_no_timeout_if_the_loop_reads_it_late():
+    client = Client(timeout_s=0.01)
+    await client.pool.warm_up(range(1))
+    paying = asyncio.ensure_future(client.pay())
+    await asyncio.sleep(0)
+    until(lambda: client.paid)
+    time.sleep(0.05)  # noqa: ASYNC251 - the loop stalls past the timeout
+    assert await paying == APPROVED
+
+
 @pytest.mark.parametrize("failing", ["connect", "pay"])
 async def test_outage_does_not_open_a_connection_for_each_waiting_payment(monkeypatch, failing):
     monkeypatch.setattr(pool, "_PACE_S", 1e6)
@@ -96,6 +122,7 @@ async def test_pool_finds_the_recovery_while_earlier_connections_hang(monkeypatc
     monkeypatch.setattr(pool, "_PACE_S", 0.001)
     returns = threading.Event()
     client = Client(connect=lambda: len(client.tried) > 10 or returns.wait())
+    client.pool._count_failure()
     assert await asyncio.gather(*(client.pay() for _ in range(20))) == [APPROVED] * 20
     returns.set()
 
@@ -114,10 +141,10 @@ async def test_limit_is_obeyed_also_while_connections_are_replaced():
 
 async def test_new_payment_gets_a_connection_before_a_retry():
     client = Client(limit=1)
-    lease = await client.pool.acquire(0)
+    pooled = await client.pool.acquire(0)
     waiting = [asyncio.ensure_future(client.pay(n, is_retry=n == 1)) for n in (1, 2)]
     await asyncio.sleep(0)
-    client.pool.release(lease)
+    client.pool.release(pooled)
     await asyncio.gather(*waiting)
     assert [terminal for _, terminal in client.lines] == [2, 1]
 
