@@ -106,14 +106,16 @@ class _Child:
             self._output.write(msgspec.json.encode(batch) + b"\n")
 
 
-async def _run() -> None:
+def _serve(runner: asyncio.Runner) -> None:
     """Serve the parent, which is connected to standard input by a socket."""
-    commands, output = await asyncio.open_unix_connection(
-        sock=socket.socket(fileno=os.dup(sys.stdin.fileno())), limit=_MAX_MESSAGE_BYTES
+    parent = socket.socket(fileno=os.dup(sys.stdin.fileno()))
+    commands, output = runner.run(
+        asyncio.open_unix_connection(sock=parent, limit=_MAX_MESSAGE_BYTES)
     )
-    setup = msgspec.json.decode(await commands.readline(), type=Setup)
+    setup = msgspec.json.decode(runner.run(commands.readline()), type=Setup)
     try:
-        await _Child(setup, output).run(commands)
+        child = _Child(setup, output)  # outside the loop, because it runs the user's file
+        runner.run(child.run(commands))
     except* (InputError, OSError, ScenarioError) as problems:
         # Not only to the log, which may be on the disk that is full.
         output.write(
@@ -121,10 +123,10 @@ async def _run() -> None:
         )
     output.close()
     with suppress(ConnectionError):  # the parent has exited
-        await output.wait_closed()
+        runner.run(output.wait_closed())
     os._exit(0)  # everything is written, and gRPC's teardown waits for its threads without a limit
 
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent drains the load
-    uvloop.run(_run())
+    _serve(asyncio.Runner(loop_factory=uvloop.new_event_loop))

@@ -13,15 +13,16 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, Self
 
 import msgspec
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, System
+from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.usage import BLOCKING_REMEDY
 from loadtest.load.own_system.blocking import STUCK_S, BlockingMeter
-from loadtest.load.own_system.file import check_reply
+from loadtest.load.own_system.file import check_reply, load_system
 
 ADVICE: Final = "give your client library a timeout, or use fewer terminals"
 _LOGGED_PER_TYPE: Final = 3
@@ -49,6 +50,16 @@ class UserCode:
         self.path = path
         self.blocking = BlockingMeter()
         self._exceptions: Counter[str] = Counter()
+
+    @classmethod
+    def load(cls, file: SystemFile) -> Self:
+        """Run the user's file. Raises `InputError`.
+
+        Call it on the main thread, and outside an event loop: the file may install a signal
+        handler, as Locust's import does, or run a loop of its own.
+        """
+        path = Path(file.path)
+        return cls(load_system(path, file.sha256)[1], path)
 
     def to_result(self, method: str, returned: object) -> CallResult | InputError:
         """Interpret what one of the user's methods has returned."""

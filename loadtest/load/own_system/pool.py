@@ -21,12 +21,10 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment
-from loadtest.evidence.charges import SystemFile
 from loadtest.load.own_system.calls import (
     ADVICE,
     NO_REPLY,
@@ -38,9 +36,8 @@ from loadtest.load.own_system.calls import (
 )
 from loadtest.load.own_system.declarations import is_asynchronous
 from loadtest.load.own_system.executors import watch_executors
-from loadtest.load.own_system.file import load_system
 from loadtest.load.own_system.tasks import TaskConnection
-from loadtest.load.own_system.threads import ThreadConnection, call_on_thread
+from loadtest.load.own_system.threads import ThreadConnection
 
 MAX_HANGING: Final = 10_000
 
@@ -386,13 +383,3 @@ def _set_first_result(future: asyncio.Future[Any], result: CallResult | InputErr
         future.set_exception(result)
     else:
         future.set_result(result)
-
-
-def open_pool(file: SystemFile, limit: float = math.inf) -> ConnectionPool:
-    """Run the user's file, and return a pool of its connections. Raises `InputError`."""
-    path = Path(file.path)
-    _, system = call_on_thread(load_system, path, file.sha256)  # it may run an event loop itself
-    per_terminal = file.connection == "terminal"
-    return ConnectionPool(
-        UserCode(system, path), file.timeout_s, per_terminal=per_terminal, limit=limit
-    )

@@ -28,9 +28,9 @@ from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
 from loadtest.evidence.situations import situation_of
 from loadtest.load.meter import Meter, time_held_ms
 from loadtest.load.own_system.attempt import Attempt
-from loadtest.load.own_system.calls import CallResult
+from loadtest.load.own_system.calls import CallResult, UserCode
 from loadtest.load.own_system.environment import redirect_streams, unwrap_environment
-from loadtest.load.own_system.pool import NO_TURN, open_pool
+from loadtest.load.own_system.pool import NO_TURN, ConnectionPool
 from loadtest.load.own_system.provoker import LOST, Provoker
 from loadtest.load.own_system.traffic import SALES, SystemTraffic, to_payment
 from loadtest.load.plan import LoadPlan, SystemPlan, new_tag
@@ -55,6 +55,8 @@ class SystemConnections:
     It takes over the process's environment, working directory and output for the user's code.
     """
 
+    _pool: ConnectionPool  # from `open` on
+
     def __init__(self, plan: LoadPlan, system: SystemPlan, meter: Meter) -> None:
         unwrap_environment()
         redirect_streams(Path(system.log))
@@ -62,9 +64,9 @@ class SystemConnections:
         raise_file_limit()
         self._terminals = plan.own_terminals
         own_share = range(plan.worker_index, system.max_connections, self._terminals.step)
-        self._pool = open_pool(system.file, len(own_share) or math.inf)
+        self._max_connections = len(own_share) or math.inf
+        self._code = UserCode.load(system.file)
         self._lag = meter.lag
-        self._lag.measures_saturation = self._pool.is_asynchronous
         self._system = system
         self._file = system.file
         self._mix = plan.mix or SALES
@@ -72,7 +74,7 @@ class SystemConnections:
         self._traffic: dict[int, SystemTraffic] = {}
         self.nodes = Directory((system.file.name,))
         self.clients = [self]
-        self.take_blocked_ms = self._pool.code.blocking.take_ms
+        self.take_blocked_ms = self._code.blocking.take_ms
 
     def traffic(self, *, seed: int, number: int, tag: str, business_date: int) -> SystemTraffic:
         """Create a terminal's traffic. The first one for each number hears of its approvals."""
@@ -84,6 +86,13 @@ class SystemConnections:
 
     async def open(self, inquiry: Request, policy: RetryPolicy) -> str:
         """Open the first connections. There is no leader to return."""
+        self._pool = ConnectionPool(
+            self._code,
+            self._file.timeout_s,
+            per_terminal=self._file.connection == "terminal",
+            limit=self._max_connections,
+        )
+        self._lag.measures_saturation = self._pool.is_asynchronous
         await self._pool.warm_up(self._terminals)
         if self._system.needs_trial:
             await self._send_trial()
@@ -130,12 +139,12 @@ class SystemConnections:
         attempt = Attempt(self._pool, earlier) if earlier else Attempt(self._pool)
         situation = situation_of(request)
         before = self._lag.tick
-        blocked_before_s = self._pool.code.blocking.total_s
+        blocked_before_s = self._code.blocking.total_s
         if situation and not call.is_repeat:
             result = await self._provoker.send(situation, request, attempt, method, payment)
         else:
             result = await attempt.call(method, payment)
-        attempt.blocked_ms = 1000 * (self._pool.code.blocking.total_s - blocked_before_s)
+        attempt.blocked_ms = 1000 * (self._code.blocking.total_s - blocked_before_s)
         if self._pool.is_asynchronous and result.outcome is Outcome.APPROVED:
             tick = self._lag.tick
             lag_ms = tick.peak_ms(before.at_ms, call.now_ms())

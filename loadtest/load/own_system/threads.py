@@ -10,10 +10,8 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import TypeVar
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, System
@@ -26,8 +24,6 @@ from loadtest.load.own_system.calls import (
     UserCode,
 )
 from loadtest.load.own_system.file import create_instance
-
-_T = TypeVar("_T")
 
 
 class ThreadConnection:
@@ -97,9 +93,3 @@ def call_on_loop(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *ar
     """Schedule a call from any thread, unless the loop has ended."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(call, *args)
-
-
-def call_on_thread(function: Callable[..., _T], *arguments: object) -> _T:
-    """Run a function on a new thread, and wait for its result."""
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(function, *arguments).result()

@@ -178,7 +178,7 @@ class OwnSystem:
 
         Raises `InputError`.
         """
-        job = probe.Repeat(self.file.path, self.file.sha256, self.file, tuple(payments))
+        job = probe.Repeat(self.file.path, self.file.sha256, tuple(payments))
         return probe.run(job, _START_S + 2 * len(payments) * self.file.timeout_s).replies
 
     def write_charges(

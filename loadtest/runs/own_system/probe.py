@@ -11,6 +11,7 @@ import math
 import numbers
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
 from decimal import Decimal
@@ -25,6 +26,7 @@ from deploy.inputs.values import InputError
 from deploy.state import PROJECT
 from loadtest.client.system import Commands, Outcome, Payment, Reply, System
 from loadtest.evidence.charges import Booking, SystemFile
+from loadtest.load.own_system.calls import UserCode
 from loadtest.load.own_system.file import (
     UserCodeFailed,
     describe_type,
@@ -32,8 +34,7 @@ from loadtest.load.own_system.file import (
     running_user_code,
     to_reference,
 )
-from loadtest.load.own_system.pool import PooledConnection, open_pool
-from loadtest.load.own_system.threads import call_on_thread
+from loadtest.load.own_system.pool import ConnectionPool, PooledConnection
 from loadtest.runs.own_system import trial
 from loadtest.runs.own_system.fork_server import ForkServer, serve
 from loadtest.runs.own_system.instance import Instance
@@ -64,7 +65,6 @@ class Trial(Job, frozen=True):
 class Repeat(Job, frozen=True):
     """Send each of these payments once more."""
 
-    file: SystemFile
     payments: tuple[Payment, ...]
 
 
@@ -170,15 +170,15 @@ def _answer(request: bytes) -> bytes:
 
 def _do(job: Job) -> Answer:
     """Load the file, and do the rest of the job. Raises `InputError`."""
+    file, kind = load_system(Path(job.path), job.sha256)
     if isinstance(job, Repeat):
         # Not `run`, which would wait for a task of the user's that ignores its cancellation.
-        replies = uvloop.new_event_loop().run_until_complete(_send_again(job))
-        return Answer(job.file, {}, replies=replies)
+        replies = uvloop.new_event_loop().run_until_complete(_send_again(kind, file, job))
+        return Answer(file, {}, replies=replies)
     if isinstance(job, Trial):
         # As in the load, so that code which needs the main thread fails here, with its line.
-        file, kind = call_on_thread(load_system, Path(job.path), job.sha256)
-        return call_on_thread(_try_out, kind, file, job)
-    file, kind = load_system(Path(job.path), job.sha256)
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(_try_out, kind, file, job).result()
     if isinstance(job, ListCharges):
         with _connected(kind, file) as system:
             return _write_charges(system, file, job)
@@ -195,9 +195,10 @@ def _connected(kind: type[System], file: SystemFile) -> Iterator[Instance]:
         system.call("close")
 
 
-async def _send_again(job: Repeat) -> dict[str, Reply]:
+async def _send_again(kind: type[System], file: SystemFile, job: Repeat) -> dict[str, Reply]:
     """Send the repeats in turn. One without a connection is left out. Raises `InputError`."""
-    pool = open_pool(job.file)
+    code = UserCode(kind, Path(file.path))
+    pool = ConnectionPool(code, file.timeout_s, per_terminal=file.connection == "terminal")
     replies = {}
     for payment in job.payments:
         if isinstance(pooled := await pool.acquire(payment.terminal), PooledConnection):

@@ -27,7 +27,7 @@ def pay(pool):
 async def load_one_payment(kind, monkeypatch):
     """Return the history of a load that has time for only one payment."""
     monkeypatch.setattr(terminals, "redirect_streams", lambda path: None)
-    monkeypatch.setattr(terminals, "open_pool", lambda *_: pool_for(kind))
+    monkeypatch.setattr(UserCode, "load", lambda _: UserCode(kind, Path("shop.py")))
     monkeypatch.setattr(sys, "stdout", sys.stdout)
     system = SystemPlan(system_file(timeout_s=LIMIT_S), "")
     plan = LoadPlan("run", NO_NODES, "", 1, 1, 1, TAG, 20270101, 0.01, constant=True, system=system)
