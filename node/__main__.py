@@ -6,7 +6,6 @@ If its data is damaged, it stays up as a halted node until it is stopped or rebu
 
 from __future__ import annotations
 
-import gc
 import os
 
 # gRPC's older listener uses 10% less CPU per request (docs/decisions/0006-front.md).
@@ -14,9 +13,6 @@ os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_listener")
 # uvloop starts a worker with fork(). gRPC would first wait for its threads, of which one may be
 # waiting for the GIL in a TLS handshake, and the node would hang. Workers exec at once anyway.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
-
-if __name__ == "__main__":
-    gc.disable()  # until `main`: imports leave almost no garbage
 
 import argparse
 import signal
@@ -27,6 +23,7 @@ from pathlib import Path
 import uvloop
 
 from coordinator.etcd.credentials import EtcdCredentials
+from coordinator.runtime.garbage import tune_garbage_collector
 from coordinator.runtime.installation import install_advice
 from coordinator.runtime.open_files import raise_file_limit
 from coordinator.runtime.settings import SettingsError
@@ -45,9 +42,6 @@ from node.storage.recovery import Lock
 
 SWITCH_INTERVAL_S = 0.0005
 """How long a thread may hold the interpreter: the store must not wait 5 ms for the event loop."""
-
-GARBAGE_THRESHOLD = 20_000
-"""Allocations between GC runs. The default of 700 collects every few requests."""
 
 
 def main() -> int:
@@ -134,9 +128,7 @@ def _tune_interpreter() -> None:
     """Raise the file limit, and tune thread switching and garbage collection for latency."""
     raise_file_limit()  # each terminal needs a connection
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    # What is there now stays; later garbage has few cycles, and each search for them is a stall.
-    gc.freeze()
-    gc.set_threshold(GARBAGE_THRESHOLD, 20, 50)
+    tune_garbage_collector()
 
 
 def _open_store(settings: Settings) -> tuple[Store, Recovered]:
@@ -152,6 +144,4 @@ def _open_store(settings: Settings) -> tuple[Store, Recovered]:
 
 
 if __name__ == "__main__":
-    gc.freeze()
-    gc.enable()
     sys.exit(main())

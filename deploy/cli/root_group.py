@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -10,7 +9,6 @@ from contextlib import contextmanager, nullcontext
 from functools import wraps
 from importlib import import_module
 from itertools import takewhile
-from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 import click
@@ -54,22 +52,10 @@ class LazyCommands(UserDict[str, Any]):
     def __getitem__(self, name: str) -> Any:
         """Returns the named command, importing its module on first use."""
         if isinstance(module := self.data[name], str):
-            self.data[name] = getattr(_import_without_collection(module), name.replace("-", "_"))
+            self.data[name] = getattr(import_module(module), name.replace("-", "_"))
             _add_language_option(self.data[name])
             _guard_printers(self.data[name], name, self._printers)
         return self.data[name]
-
-
-def _import_without_collection(module: str) -> ModuleType:
-    """Import a module, and spare the garbage collector from scanning its objects, now or later."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return import_module(module)
-    finally:
-        gc.freeze()
-        if was_enabled:
-            gc.enable()
 
 
 class RootGroup(click.Group):

@@ -7,7 +7,6 @@ leaves out the time in which real terminals search for it.
 from __future__ import annotations
 
 import asyncio
-import gc
 import itertools
 import ssl
 import threading
@@ -22,6 +21,7 @@ from typing import Final
 import msgspec
 import uvloop
 
+from coordinator.runtime.garbage import tune_garbage_collector
 from coordinator.tls.identity import Role
 from coordinator.tls.trust import CLUSTER_CA, SHOPS_CA
 from deploy.clusters.interface import Cluster
@@ -95,8 +95,8 @@ def measure(cluster: Cluster, plan: FleetPlan) -> FleetRound:
             terminal.prepare()
             terminal.dials = terminal.handshakes = 0
         # A full collection of so many terminals would stall all of them.
-        gc.freeze()
-        stack.callback(gc.unfreeze)
+        undo_tuning = tune_garbage_collector()
+        stack.callback(undo_tuning)
         killed_at_s = time.monotonic()
         cluster.kill([old.node])
         for terminal in fleet:

@@ -6,7 +6,6 @@ on downtime, so the verdict also measures it again without the machine's delay.
 
 from __future__ import annotations
 
-import gc
 import os
 import subprocess
 import sys
@@ -164,5 +163,4 @@ def _run_step(step: str, folder: Path, requests: int) -> StepCost:
 
 
 if __name__ == "__main__":
-    gc.freeze()  # as a command does after its imports
     print(msgspec.json.encode(_run_step(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))).decode())

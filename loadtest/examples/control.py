@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import os
 import subprocess
@@ -88,7 +87,6 @@ def command_line(example: Example, ctl_file: str) -> click.Group:
     @click.pass_context
     def ctl(context: click.Context) -> None:
         """Start, break, repair and stop this example's servers."""
-        gc.freeze()  # a drill runs many checks, and each would scan its imports when it exits
         os.chdir(Path(ctl_file).resolve().parent)
         context.with_resource(_plain_errors())
         needs_servers = context.invoked_subcommand not in _COMMANDS_WITHOUT_SERVERS

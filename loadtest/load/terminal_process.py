@@ -6,11 +6,6 @@ request. asyncio cannot run beside gevent's patches, so it gets a process of its
 
 from __future__ import annotations
 
-import gc
-
-if __name__ == "__main__":
-    gc.set_threshold(20_000)  # before the imports, which frequent collections would slow down too
-
 import asyncio
 import os
 import signal
@@ -23,6 +18,7 @@ from typing import Final
 import msgspec
 import uvloop
 
+from coordinator.runtime.garbage import tune_garbage_collector
 from deploy.inputs.values import InputError
 from kessai_client.transport import AsyncChannelPool
 from loadtest.client.history import Line, ResultRecord
@@ -53,7 +49,7 @@ class _Child:
     async def run(self, commands: asyncio.StreamReader) -> None:
         """Connect, run the load once it is begun, and send the last batch."""
         await self._terminals.connect()
-        gc.freeze()
+        tune_garbage_collector()
         self._send_batch()
         async with asyncio.TaskGroup() as tasks:
             reading = tasks.create_task(self._read_commands(commands))

@@ -12,14 +12,12 @@ The time limit of the liveness phase is 15 s. A node whose readmission is deferr
 
 from __future__ import annotations
 
-import gc
 import signal
 import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice, takewhile
@@ -46,8 +44,6 @@ _POLL_MS: Final = 250.0
 
 SIMULATOR_ERROR: Final = "fault in the simulator"
 """The invariant name reported when the simulator itself raises an exception."""
-
-_ALLOCATIONS_PER_COLLECTION: Final = 50_000
 
 _RUNS_PER_WORKER: Final = 8
 """Seeds submitted to the pool at a time, per worker."""
@@ -93,18 +89,6 @@ class RunResult:
     rounds: Counter[str] = field(default_factory=Counter)
 
 
-@contextmanager
-def _rare_garbage_collection() -> Iterator[None]:
-    """Collect less often during a run, which allocates millions of short-lived objects."""
-    thresholds = gc.get_threshold()
-    gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
-    try:
-        yield
-    finally:
-        gc.set_threshold(*thresholds)
-
-
-@_rare_garbage_collection()
 def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
     """Simulate one cluster setup and fault schedule; return any violation in the result."""
     counts: Counter[str] = Counter()
@@ -312,6 +296,5 @@ def worker_pool(jobs: int) -> ProcessPoolExecutor:
 
 
 def _prepare_worker() -> None:
-    """Ignore Ctrl-C, which the parent handles, and keep the imports out of garbage collection."""
+    """Ignore Ctrl-C, which the parent handles."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    gc.freeze()

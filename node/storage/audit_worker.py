@@ -5,7 +5,6 @@ Started by `audit_job`. It sends `WorkerMessage` lines, and exits when its input
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
 from contextlib import suppress
@@ -25,7 +24,6 @@ from node.storage.snapshot import freeze
 def main(kind: str, database: str, index: str) -> None:
     """Audit the ledger in the worker process, and send the report or error as JSON."""
     workers.exit_with_parent()
-    gc.set_threshold(200_000)  # batches are large and have no cycles
     try:
         _send_message(WorkerMessage(report=_audit(kind, Path(database), int(index))))
     except IndexPassed as problem:

@@ -6,7 +6,6 @@ to the command.
 
 from __future__ import annotations
 
-import gc
 import math
 import numbers
 import sys
@@ -154,7 +153,6 @@ def _describe(job: Job) -> str:
 
 def main() -> None:
     """Do the jobs on standard input, and answer on standard output."""
-    gc.freeze()  # a collection after a fork would copy every page
     serve(_answer)
 
 
