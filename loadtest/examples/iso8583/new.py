@@ -12,12 +12,11 @@ from loadtest.examples.iso8583 import wire
 OUTCOMES = {"00": Outcome.APPROVED, "12": Outcome.DECLINED}
 
 
-class New(System):
+class New(System, connection="terminal"):
     """A terminal's connection to the host."""
 
     host = "new"  # `./ctl up` writes its port to state/new.port
     on_unknown = "reverse"
-    connection = "terminal"
     timeout_s = 1
     faults: ClassVar[Mapping[str, Commands]] = {
         "lossy": Commands("./ctl lose new", "./ctl mend new", healthy="./ctl healthy new"),

@@ -15,14 +15,14 @@ HOST = "127.0.0.1"
 PORT = 8080
 
 
+# `class PaymentApi(System, retries=2)` lets a terminal retry twice before it reverses or gives up.
+# With `connection="terminal"` there, each terminal has its own instance, and `self.terminal` is set.
 class PaymentApi(System):
     """One connection. Kessai makes one call at a time on it, and drops it after a timeout."""
 
     # What your real terminals do when they get no reply: "retry", "reverse" or "give up".
     # "reverse" also needs a method `reverse(self, payment)`, which is written like `pay`.
     on_unknown = "retry"
-    # With "reverse" or "give up", `retries = 2` lets a terminal retry twice first.
-    # The terminals share a pool. With `connection = "terminal"`, each has its own `self.terminal`.
     timeout_s = 2  # how long a terminal waits for a reply
     settle_s = 1  # how long a booking can take to appear in `charges`
 

@@ -73,7 +73,7 @@ class OwnSystem:
         """Raise `InputError` if the number of connections is limited, but there is no pool."""
         if limit and self.file.connection == "terminal":
             raise InputError(
-                f'{self.file.path} has connection = "terminal", so set the number of terminals, '
+                f'{self.file.path} has connection="terminal", so set the number of terminals, '
                 "and not that of connections"
             )
 
