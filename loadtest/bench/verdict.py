@@ -31,8 +31,8 @@ from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds
 from loadtest.reports import load_test
 from loadtest.runs.memory import peak_memory_mib
-from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.own_system.listing import save_charges
+from loadtest.runs.own_system.system import OwnSystem
 from loadtest.runs.seal import EVENTS, VERDICT, write_json
 
 _SYSTEM_FILE: Final = "generated.py"

@@ -25,9 +25,9 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check, display
 from loadtest.reports.junit import load_junit_xml
 from loadtest.reports.later_listing import conclude
-from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.runs.own_system.jobs import sharing_start_up
 from loadtest.runs.own_system.later_listing import list_later
-from loadtest.runs.own_system.probe import sharing_start_up
+from loadtest.runs.own_system.system import OwnSystem
 from loadtest.verdicts.checks import check_finding
 
 LISTINGS = STATE / "listings"

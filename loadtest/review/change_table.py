@@ -14,7 +14,7 @@ from loadtest.review.decision import Decision
 from loadtest.review.purchases import AUTOMATIC_FAILOVER, REPLACEMENT, STANDBY
 from loadtest.review.summary import Review
 from loadtest.review.words import joined, text
-from loadtest.review.worth import Worth
+from loadtest.review.worth import CostBenefit
 from loadtest.review.yearly_cells import (
     count_cell,
     duration_cell,
@@ -82,7 +82,7 @@ def _explain(decision: Decision) -> BilingualText:
     return words.paragraph(sentences)
 
 
-def _worth_cells(worth: Worth, decision: Decision, mark: str) -> list[Cell]:
+def _worth_cells(worth: CostBenefit, decision: Decision, mark: str) -> list[Cell]:
     """Build the cells of a cost, its savings, and their value in money."""
     currency = decision.business.currency
     value = modelled_cell("–")

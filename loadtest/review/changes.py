@@ -26,7 +26,7 @@ from loadtest.review.purchases import (
 )
 from loadtest.review.summary import MAX_DOWNTIME_MS, Review
 from loadtest.review.targets import TargetStatus, judge
-from loadtest.review.worth import Worth
+from loadtest.review.worth import CostBenefit
 
 _INPUTS: Final = {
     THIRD_NODE: "node.per_year",
@@ -78,7 +78,7 @@ class Change:
     undetermined: tuple[str, ...]
     unattainable: tuple[str, ...]
     break_even: BreakEven | None
-    worth: Worth
+    worth: CostBenefit
 
 
 def change_targets(targets: Targets) -> Targets:
@@ -130,7 +130,7 @@ def list_candidates(review: Review, old: str) -> list[str]:
 
 def rank_purchases(
     review: Review, designs: Mapping[str, Design], old: str, unwanted: Container[str]
-) -> dict[str, Worth]:
+) -> dict[str, CostBenefit]:
     """Rank the purchases. Without an old system, start from the design without its changes."""
     if not (changes := systems_without(review)):
         return {}
@@ -147,7 +147,10 @@ def rank_purchases(
 
 
 def assess_changes(
-    review: Review, estimates: Mapping[str, Estimate], targets: Targets, worths: Mapping[str, Worth]
+    review: Review,
+    estimates: Mapping[str, Estimate],
+    targets: Targets,
+    worths: Mapping[str, CostBenefit],
 ) -> Iterator[Change]:
     """Judge the design without each of its changes."""
     percent = targets.availability_percent or _DEFAULT_PERCENT

@@ -12,7 +12,7 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.review import words
 from loadtest.review.changes import list_candidates
 from loadtest.review.decision import Decision
-from loadtest.review.ranges import Case
+from loadtest.review.ranges import SensitivityCase
 from loadtest.review.summary import Review
 from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
@@ -112,7 +112,7 @@ def _conditions(
         compared = [estimates[each] for each in (name, old) if each]
         return words.describe_assumption(key, compared, estimates.values())
 
-    def suppose(case: Case) -> BilingualText:
+    def suppose(case: SensitivityCase) -> BilingualText:
         if case.input == NETWORK_FAILOVER:
             return text("if_failover" if case.factor else "if_no_failover")
         return text("if_doubled" if case.factor > 1 else "if_halved", assumption(case.input))
@@ -129,7 +129,7 @@ def _conditions(
         }
     # Without targets, the order of the whole designs has no bearing on a partial renewal.
     if found and not found.holds and (decision.designs[name].targets or not bought):
-        changing = Case(found.input, found.factor)
+        changing = SensitivityCase(found.input, found.factor)
         other = text("none_meets")
         if found.becomes:
             other = text("choose", _describe(review, decision, found.becomes))

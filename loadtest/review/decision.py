@@ -25,11 +25,11 @@ from loadtest.review.changes import (
 )
 from loadtest.review.costs import Cost, count_items, price, subtract
 from loadtest.review.purchases import REPLACEMENT, Design
-from loadtest.review.ranges import Case, Range, YearlyFigures
+from loadtest.review.ranges import Range, SensitivityCase, YearlyFigures
 from loadtest.review.recommendation import Recommendation, recommend
 from loadtest.review.summary import Review
 from loadtest.review.targets import NOISE, Figure, TargetStatus, can_meet_availability, judge, worst
-from loadtest.review.worth import Worth, assess_worth
+from loadtest.review.worth import CostBenefit, assess_worth
 from loadtest.review.yearly import measurements
 
 _RESPONSE: Final = "operator.response_s"
@@ -49,7 +49,7 @@ class Assessment:
     figures: dict[str, Figure]
     downtime_s: Range
     single_copy_s: Range
-    worth: Worth | None
+    worth: CostBenefit | None
     reduced_service_s: Range
     reduced_service_cost: Range | None
 
@@ -80,10 +80,10 @@ class Decision:
     change_targets: Targets
     business: Business
     old_system: str
-    remainder: Worth | None
+    remainder: CostBenefit | None
     recommendation: Recommendation | None
     largest_influence: str
-    purchases: dict[str, Worth]
+    purchases: dict[str, CostBenefit]
     not_recommended: tuple[str, ...]  # the purchases that no recommended design includes
 
     @property
@@ -92,7 +92,7 @@ class Decision:
         return self.recommendation.designs if self.recommendation else ()
 
     @property
-    def partial_renewal(self) -> dict[str, Worth]:
+    def partial_renewal(self) -> dict[str, CostBenefit]:
         """The first few purchases, if stopping after them gains more than any whole design."""
         if not (self.chosen and self.old_system):
             return {}
@@ -150,7 +150,9 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
     candidates = {name: designs[name] for name in names if name in listed}
     # A fault that stops every design alike has no bearing on the choice.
     influence = yearly.find_largest_influence(
-        lambda case: yearly.harm(review.design, case) - (yearly.harm(old, case) if old else 0)
+        lambda case: (
+            yearly.outage_cost(review.design, case) - (yearly.outage_cost(old, case) if old else 0)
+        )
     )
     recommendation = _recommend(review, candidates, estimates, assumptions, influence)
     chosen = [own[name] for name in recommendation.designs if name != old] if recommendation else []
@@ -220,7 +222,7 @@ def _recommend(
             each.status in (None, TargetStatus.MET) or each.doubt in NOISE for each in figures
         )
 
-    def meets_targets(name: str, case: Case) -> bool:
+    def meets_targets(name: str, case: SensitivityCase) -> bool:
         """Whether a design meets every target in one case."""
         available = 100 * (1 - yearly.at(name, case).downtime_s / YEAR_S)
         is_available = name in eligible and available >= (percent or 0)

@@ -19,8 +19,8 @@ from loadtest.availability.comparison import fails_over_alike
 from loadtest.availability.estimate import Estimate, estimate_in_stages, fails_over_by_itself
 from loadtest.availability.measurements import Measurement
 from loadtest.review.costs import Cost, count_items, price
-from loadtest.review.ranges import Case, YearlyFigures
-from loadtest.review.worth import Worth, assess_worth
+from loadtest.review.ranges import SensitivityCase, YearlyFigures
+from loadtest.review.worth import CostBenefit, assess_worth
 
 THIRD_NODE: Final = "third_node"
 SECOND_SWITCH: Final = "second_switch"
@@ -78,7 +78,7 @@ class Renewal:
         self._new = new
         self._changes = [change for change in changes if not old.has(change)]
 
-    def rank(self, unwanted: Container[str] = ()) -> dict[str, Worth]:
+    def rank(self, unwanted: Container[str] = ()) -> dict[str, CostBenefit]:
         """Return the worth of each purchase, in the order in which to buy.
 
         The first is the best single one. After it the `unwanted` come last, because bought early
@@ -86,7 +86,7 @@ class Renewal:
         """
         purchases = [*self._changes, REPLACEMENT] if self._needs_replacement() else self._changes
         business = self._new.assumptions.business
-        bought: dict[str, Worth] = {}
+        bought: dict[str, CostBenefit] = {}
         present = self._old
         _, add_ranges = present.solve()
         before = add_ranges()
@@ -103,7 +103,7 @@ class Renewal:
                 {change: quick for change, (quick, _) in stages.items()}, business
             )
             costs = {change: self._price(change, present, offers[change]) for change in stages}
-            totals = {change: yearly.harm(change, Case()) for change in stages}
+            totals = {change: yearly.outage_cost(change, SensitivityCase()) for change in stages}
             if business.has_costs:
                 for change, cost in costs.items():
                     totals[change] += cost.yearly_yen or 0

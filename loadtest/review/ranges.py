@@ -14,7 +14,7 @@ from loadtest.availability.assumptions import NETWORK_FAILOVER, Business
 from loadtest.availability.estimate import Estimate, Variation
 
 
-class Case(NamedTuple):
+class SensitivityCase(NamedTuple):
     """One input multiplied by `factor`, or a yes or no set to it. The default changes nothing."""
 
     input: str = ""
@@ -23,7 +23,7 @@ class Case(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """A figure at the assumed inputs, and its least and greatest value in any `Case`."""
+    """A figure at the assumed inputs, and its least and greatest value in any case."""
 
     value: float
     low: float
@@ -43,7 +43,7 @@ class YearlyFigures:
         self._estimates = estimates
         self._varied = {
             name: {
-                Case(each.input, each.factor): each
+                SensitivityCase(each.input, each.factor): each
                 for each in (*estimate.reversals, *estimate.variations)
                 if not estimate.inputs[each.input].measured
             }
@@ -51,11 +51,11 @@ class YearlyFigures:
         }
         self.cases = list(dict.fromkeys(case for each in self._varied.values() for case in each))
 
-    def at(self, name: str, case: Case) -> Estimate | Variation:
+    def at(self, name: str, case: SensitivityCase) -> Estimate | Variation:
         """Return a design's figures in one case."""
         return self._varied[name].get(case) or self._estimates[name]
 
-    def harm(self, name: str, case: Case) -> float:
+    def outage_cost(self, name: str, case: SensitivityCase) -> float:
         """Return the cost of a design's outages, or their seconds if the centre gave no costs."""
         figures = self.at(name, case)
         seconds = figures.downtime_s + figures.weighted_reduced_service_s
@@ -66,18 +66,20 @@ class YearlyFigures:
         per_s = (self.business.downtime_per_hour or 0) / 3600
         return downtime_s * per_s + lost_payments * (self.business.lost_payment or 0)
 
-    def rank_cases(self, first_input: str) -> list[Case]:
+    def rank_cases(self, first_input: str) -> list[SensitivityCase]:
         """List the cases in the order in which to report one: a yes or no, then `first_input`."""
         ranks = {NETWORK_FAILOVER: 0, first_input: 1}
         return sorted(self.cases, key=lambda case: ranks.get(case.input, 2))
 
-    def range_of(self, figure: Callable[[Case], float]) -> Range:
+    def range_of(self, figure: Callable[[SensitivityCase], float]) -> Range:
         """Evaluate a figure in every case."""
-        values = [figure(case) for case in (Case(), *self.cases)]
+        values = [figure(case) for case in (SensitivityCase(), *self.cases)]
         return Range(values[0], min(values), max(values))
 
-    def find_largest_influence(self, figure: Callable[[Case], float]) -> str:
+    def find_largest_influence(self, figure: Callable[[SensitivityCase], float]) -> str:
         """Return the assumed input that moves a figure most; "" if none does."""
-        expected = figure(Case())
-        largest = max((Case(), *self.cases), key=lambda case: abs(figure(case) - expected))
+        expected = figure(SensitivityCase())
+        largest = max(
+            (SensitivityCase(), *self.cases), key=lambda case: abs(figure(case) - expected)
+        )
         return largest.input

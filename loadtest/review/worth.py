@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from loadtest.review.costs import Cost
-from loadtest.review.ranges import Case, Range, YearlyFigures
+from loadtest.review.ranges import Range, SensitivityCase, YearlyFigures
 
 
 @dataclass(frozen=True, slots=True)
-class Worth:
+class CostBenefit:
     """A yearly cost, and what it buys.
 
     `net_gain` is the value of the savings less the cost. It needs the centre's cost of downtime or
@@ -25,10 +25,10 @@ class Worth:
     net_gain: Range | None
     price_per_hour: Range | None
     saved_reduced_service_s: Range
-    reversal: tuple[Case, float] | None
+    reversal: tuple[SensitivityCase, float] | None
 
 
-def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> Worth:
+def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> CostBenefit:
     """Value what the design `after` saves against `before`, at this cost."""
 
     def saved(figure: str) -> Range:
@@ -37,8 +37,8 @@ def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> 
             lambda case: read(yearly.at(before, case)) - read(yearly.at(after, case))
         )
 
-    def gain(case: Case) -> float:
-        return yearly.harm(before, case) - yearly.harm(after, case) - price
+    def gain(case: SensitivityCase) -> float:
+        return yearly.outage_cost(before, case) - yearly.outage_cost(after, case) - price
 
     price = cost.yearly_yen or 0
     downtime = saved("downtime_s")
@@ -47,10 +47,12 @@ def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> 
         if yearly.business.has_costs:
             net_gain = yearly.range_of(gain)
             cases = yearly.rank_cases(yearly.find_largest_influence(gain))
-            opposite = ((case, gain(case)) for case in cases if gain(case) * gain(Case()) < 0)
+            opposite = (
+                (case, gain(case)) for case in cases if gain(case) * gain(SensitivityCase()) < 0
+            )
             reversal = next(opposite, None)
         if downtime.low > 0 and cost.yearly_yen is not None:
             price_per_hour = downtime.map(lambda seconds: price * 3600 / seconds)
     payments = saved("lost_payments")
     reduced = saved("reduced_service_s")
-    return Worth(cost, downtime, payments, net_gain, price_per_hour, reduced, reversal)
+    return CostBenefit(cost, downtime, payments, net_gain, price_per_hour, reduced, reversal)

@@ -20,7 +20,7 @@ from deploy.state import PROJECT
 from loadtest.cli.validate.command import validate
 from loadtest.drills.definition import drill
 from loadtest.drills.own_system import definition
-from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.runs.own_system.system import OwnSystem
 
 RESULTS = "results.json"
 _SYSTEM = "template-system.py"

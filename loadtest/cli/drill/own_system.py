@@ -24,10 +24,10 @@ from loadtest.drills.own_system.runner import SystemDrillRunner
 from loadtest.drills.own_system.time_limits import fit_limits, list_holds
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.base import describe_step
-from loadtest.load.own_system.offer import check_mix, list_methods
+from loadtest.load.own_system.capabilities import check_mix, list_methods
 from loadtest.load.own_system.traffic import SALES
-from loadtest.runs.own_system.handle import OwnSystem
-from loadtest.runs.own_system.probe import sharing_start_up
+from loadtest.runs.own_system.jobs import sharing_start_up
+from loadtest.runs.own_system.system import OwnSystem
 from loadtest.runs.progress import ProgressReporter
 
 _CLUSTER_OPTIONS: Final = {

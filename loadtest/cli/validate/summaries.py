@@ -34,7 +34,7 @@ from loadtest.load.mix_file import read_mix
 from loadtest.load.rate_table import load_rate_table
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.summary import Total, report_warnings
-from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.runs.own_system.system import OwnSystem
 from node.ledger.services import BEGINS
 
 _OTHER_ROWS: Final[Mapping[str, str]] = {

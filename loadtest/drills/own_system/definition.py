@@ -30,7 +30,7 @@ from loadtest.drills.own_system.time_limits import fit_timeout, list_conflicts
 from loadtest.drills.steps.base import Step, describe_step
 from loadtest.drills.steps.load import Hold, Rate, Steady
 from loadtest.drills.steps.repair import Heal
-from loadtest.load.own_system.offer import check_mix
+from loadtest.load.own_system.capabilities import check_mix
 
 SystemStep = Steady | Hold | Rate | Heal
 """The steps that take only a `LoadContext`."""

@@ -21,7 +21,7 @@ from loadtest.drills.own_system.health import TIMES, Check
 from loadtest.drills.own_system.operations import Operations, describe_done_already
 from loadtest.drills.own_system.shell import Guardian
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, Observed, Stopped
-from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.runs.own_system.system import OwnSystem
 from loadtest.runs.watch import POLL_INTERVAL_S, DrillFailed, StepCheckFailed
 
 _READY_WITHIN_S: Final = 5.0  # before the load, a system has nothing to catch up with

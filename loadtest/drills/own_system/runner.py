@@ -26,12 +26,12 @@ from loadtest.evidence.losses import list_commands
 from loadtest.evidence.operations import State, list_states
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.plots import PLOTS
+from loadtest.load.own_system.capabilities import list_methods, list_situations
 from loadtest.load.own_system.environment import open_log
-from loadtest.load.own_system.offer import list_methods, list_situations
 from loadtest.load.plan import LoadPlan, Progress, new_tag
 from loadtest.runs.own_system.checkpoint import save_checkpoint
-from loadtest.runs.own_system.handle import OwnSystem, close_log, log_path
 from loadtest.runs.own_system.listing import save_charges, skip_charges
+from loadtest.runs.own_system.system import OwnSystem, close_log, log_path
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.seal import write_json
 from loadtest.runs.watch import DrillFailed
@@ -167,7 +167,7 @@ class SystemDrillRunner(DrillRunner):
         if not system.file.can_list:
             return
         self._log.note(f"waiting for the charges to settle, to list them before {name}")
-        due_ms = ended_ms + 1000 * (system.patience_s + _JUDGED_AFTER_S)
+        due_ms = ended_ms + 1000 * (system.quiet_period_s + _JUDGED_AFTER_S)
         self._load.hold(max(0.0, due_ms - self._clock.now_ms()) / 1000)
         try:
             checked = self._checkpoints[-1].commands if self._checkpoints else 0

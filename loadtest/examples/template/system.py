@@ -16,7 +16,7 @@ PORT = 8080
 
 
 # `class PaymentApi(System, retries=2)` lets a terminal retry twice before it reverses or gives up.
-# With `connection="terminal"` there, each terminal has its own instance, and `self.terminal` is set.
+# With `connection="terminal"` there, each terminal has its own instance and `self.terminal`.
 class PaymentApi(System):
     """One connection. Kessai makes one call at a time on it, and drops it after a timeout."""
 

@@ -22,7 +22,7 @@ from loadtest.client.system import Outcome, Payment, System
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.usage import BLOCKING_REMEDY
 from loadtest.load.own_system.blocking import STUCK_S, BlockingMeter
-from loadtest.load.own_system.file import check_reply, load_system
+from loadtest.load.own_system.loader import check_reply, load_system
 
 ADVICE: Final = "give your client library a timeout, or use fewer terminals"
 _LOGGED_PER_TYPE: Final = 3

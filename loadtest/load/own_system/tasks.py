@@ -15,7 +15,7 @@ from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, System
 from loadtest.load.own_system.calls import Call, CallResult, StartBarrier, UserCode
 from loadtest.load.own_system.executors import CURRENT_CALL
-from loadtest.load.own_system.file import call_method, open_async_instance
+from loadtest.load.own_system.loader import call_method, open_async_instance
 
 _TASKS: Final[set[asyncio.Task[None]]] = set()  # the loop keeps only weak references
 _CANCELLED: Final = CallResult(Outcome.UNKNOWN, "CancelledError")

@@ -6,7 +6,7 @@ import math
 import sys
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Final
 
@@ -55,8 +55,6 @@ class SystemConnections:
     It takes over the process's environment, working directory and output for the user's code.
     """
 
-    _pool: ConnectionPool  # from `open` on
-
     def __init__(self, plan: LoadPlan, system: SystemPlan, meter: Meter) -> None:
         unwrap_environment()
         redirect_streams(Path(system.log))
@@ -76,6 +74,14 @@ class SystemConnections:
         self.clients = [self]
         self.take_blocked_ms = self._code.blocking.take_ms
 
+    @cached_property
+    def _pool(self) -> ConnectionPool:
+        """It needs the event loop, which does not run yet when the file is loaded."""
+        per_terminal = self._file.connection == "terminal"
+        return ConnectionPool(
+            self._code, self._file.timeout_s, per_terminal=per_terminal, limit=self._max_connections
+        )
+
     def traffic(self, *, seed: int, number: int, tag: str, business_date: int) -> SystemTraffic:
         """Create a terminal's traffic. The first one for each number hears of its approvals."""
         traffic = SystemTraffic(
@@ -86,12 +92,6 @@ class SystemConnections:
 
     async def open(self, inquiry: Request, policy: RetryPolicy) -> str:
         """Open the first connections. There is no leader to return."""
-        self._pool = ConnectionPool(
-            self._code,
-            self._file.timeout_s,
-            per_terminal=self._file.connection == "terminal",
-            limit=self._max_connections,
-        )
         self._lag.measures_saturation = self._pool.is_asynchronous
         await self._pool.warm_up(self._terminals)
         if self._system.needs_trial:

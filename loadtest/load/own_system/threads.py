@@ -23,7 +23,7 @@ from loadtest.load.own_system.calls import (
     StartBarrier,
     UserCode,
 )
-from loadtest.load.own_system.file import create_instance
+from loadtest.load.own_system.loader import create_instance
 
 
 class ThreadConnection:

@@ -1,6 +1,6 @@
 """Lists a drill's charges between two of its commands, while the load goes on.
 
-Such a list never stops changing, so it judges only payments that ended `patience_s` earlier. New
+Such a list never stops changing, so it judges only payments that ended a quiet period ago. New
 payments also shift the pages of a list, and a row can then come twice. A payment is therefore
 wrong only if each of several lists shows that.
 """
@@ -18,8 +18,8 @@ from loadtest.client import history_file
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import PREFIX_LENGTH, Booking, Checkpoint
 from loadtest.evidence.events import CheckFailed, EventLog, Injected, now_ms
-from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.own_system.listing import TRIAL_LOST, ChargeReader
+from loadtest.runs.own_system.system import OwnSystem
 
 _SECOND_OPINIONS: Final = 2
 
@@ -32,7 +32,7 @@ def save_checkpoint(
     Raises `InputError`, `HistoryError` and `OSError`.
     """
     commands = [event for event in log.events if isinstance(event, Injected)]
-    checkpoint = Checkpoint(len(commands), round(now_ms() - 1000 * system.patience_s, 3))
+    checkpoint = Checkpoint(len(commands), round(now_ms() - 1000 * system.quiet_period_s, 3))
     out = folder / checkpoint.file_name
     try:
         reader = ChargeReader(system, history_file.scan(folder), tag[:PREFIX_LENGTH], out)

@@ -13,7 +13,7 @@ import uvloop
 
 from loadtest.client.system import System
 from loadtest.load.own_system.declarations import is_asynchronous
-from loadtest.load.own_system.file import (
+from loadtest.load.own_system.loader import (
     call_method,
     create_instance,
     open_async_instance,

@@ -27,8 +27,8 @@ from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import LoadPlan
 from loadtest.runs.folders import create_evidence_folder
-from loadtest.runs.own_system.handle import OwnSystem
 from loadtest.runs.own_system.listing import list_again
+from loadtest.runs.own_system.system import OwnSystem
 from loadtest.runs.seal import (
     EVENTS,
     VERDICT,

@@ -4,8 +4,8 @@ A system may still be catching up when the load ends. One list could then lack p
 not lost, or duplicates that are on their way. So:
 
 1. Lists are read `settle_s` apart until two in a row agree.
-2. That list must also stay unchanged for `patience_s` if it breaks the rule, or if an attempt went
-   unanswered, because the system may still book that attempt.
+2. That list must also stay unchanged for `quiet_period_s` if it breaks the rule, or if an attempt
+   went unanswered, because the system may still book that attempt.
 3. A list that lacks payments may be cut at one page, and then proves nothing. It is cut if asking
    for a missing payment's own id finds it. If `charges` ignores its prefix, it is cut if it does
    not show new payments either.
@@ -51,10 +51,10 @@ from loadtest.evidence.charges import (
 )
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, now_ms
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
-from loadtest.load.own_system.file import UserCodeFailed
+from loadtest.load.own_system.loader import UserCodeFailed
 from loadtest.load.own_system.provoker import LOST
-from loadtest.runs.own_system.handle import OwnSystem
-from loadtest.runs.own_system.probe import sharing_start_up
+from loadtest.runs.own_system.jobs import sharing_start_up
+from loadtest.runs.own_system.system import OwnSystem
 from loadtest.runs.seal import write_json
 
 TRIAL_LOST: Final = "the trial payment from before the drill has lost its right charge"
@@ -196,7 +196,7 @@ class ChargeReader:
     def read_until_settled(self) -> None:
         """Leave the list that the verdict uses in `out`."""
         # Each list takes its own time on top, because a large one is slow.
-        self._waits_left_s = self._system.file.recover_s + 3 * self._system.patience_s
+        self._waits_left_s = self._system.file.recover_s + 3 * self._system.quiet_period_s
         while True:
             if self._read_again() and self._is_final():
                 return
@@ -304,7 +304,7 @@ class ChargeReader:
         # Asked first: if a payment has only now been booked, the full list changes too.
         found = [id_ for id_, net in missing.items() if self._is_listed_alone(id_, net)]
         while self._read_again():
-            if self.read_at_ms - self._changed_at_ms >= 1000 * self._system.patience_s:
+            if self.read_at_ms - self._changed_at_ms >= 1000 * self._system.quiet_period_s:
                 if missing:
                     self._require_whole_list(found)
                 return True

@@ -11,7 +11,7 @@ from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, Reply
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.situations import MAX_FOLLOW_UP_WAIT_S
-from loadtest.load.own_system.file import check_reply, running_user_code
+from loadtest.load.own_system.loader import check_reply, running_user_code
 from loadtest.runs.own_system.instance import Instance
 
 _AMOUNT: Final = 1234

@@ -15,8 +15,8 @@ from loadtest.evidence.events import SituationsPlanned
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.target import RunTarget
 from loadtest.load.own_system import provoker, terminals, traffic
-from loadtest.load.own_system.file import load_system
-from loadtest.load.own_system.offer import list_situations
+from loadtest.load.own_system.capabilities import list_situations
+from loadtest.load.own_system.loader import load_system
 from loadtest.load.plan import NO_NODES, LoadPlan, Stop, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
 from tests.loadtest.own_system.bank import serving

@@ -13,7 +13,7 @@ from loadtest.load.own_system import blocking
 from loadtest.load.own_system.attempt import Attempt
 from loadtest.load.own_system.calls import APPROVED, NO_REPLY, CallResult, StartBarrier, UserCode
 from loadtest.load.own_system.pool import ConnectionPool
-from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.runs.own_system.system import OwnSystem
 from tests.loadtest.own_system.results import affected
 from tests.waiting import LIMIT_S, until_async
 

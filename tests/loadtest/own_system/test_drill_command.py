@@ -50,7 +50,7 @@ def test_drill_of_the_guide_has_a_verdict_for_a_system_that_takes_250_ms(shop):
 
 @pytest.mark.soak(ci=True)
 def test_repeats_after_a_fault_hide_no_loss(shop):
-    shop.shorten_patience()
+    shop.shorten_quiet_period()
     shop.write("faults = {'down': Commands('touch down; rm book', 'rm down', 'test ! -e down')}")
     done = shop.run(*shop.drill_arguments, "--json")
     (result,) = json.loads(done.stdout)["runs"]
@@ -61,7 +61,7 @@ def test_repeats_after_a_fault_hide_no_loss(shop):
 
 @pytest.mark.soak(ci=True)
 def test_dead_shard_fails_a_drill_and_the_report_counts_its_customers(shop):
-    shop.shorten_patience()
+    shop.shorten_quiet_period()
     dead = "os.path.exists('down') and payment.terminal % 4 == 1"
     shop.write(
         "on_unknown = 'reverse'\n"

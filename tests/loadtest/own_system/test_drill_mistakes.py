@@ -71,7 +71,7 @@ def answer_if(condition, reply):
     ],
 )
 def test_only_a_correct_system_and_file_pass_a_drill(shop, members, status, words):
-    shop.shorten_patience()
+    shop.shorten_quiet_period()
     shop.write(members)
     done = shop.run(*shop.drill_arguments)
     assert (done.returncode, shop.is_down) == (status, False), done.stdout + done.stderr

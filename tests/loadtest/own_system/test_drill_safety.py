@@ -105,7 +105,7 @@ def test_batch_runs_only_what_was_confirmed(shop, edited):
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("repair", "runs"), [("rm down", 2), ("true", 1)])
 def test_series_goes_on_after_a_failure_only_if_the_system_is_healthy_again(shop, repair, runs):
-    shop.shorten_patience()
+    shop.shorten_quiet_period()
     commands = f"Commands('touch down', {repair!r}, 'test ! -e down')"
     shop.write(f"recover_s = 5\nfaults = {{'down': {commands}}}\non_unknown = 'give up'")
     done = shop.run(*shop.drill_arguments, "--repeat=2", "--json")

@@ -26,7 +26,7 @@ from loadtest.evidence.events import EventLog, Healed
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import RunTarget
 from loadtest.load.own_system.environment import open_log
-from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.runs.own_system.system import OwnSystem
 from loadtest.runs.watch import DrillFailed
 from tests.loadtest.drills.test_verdict import figures
 from tests.loadtest.own_system.shop import is_alive

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from deploy.inputs.values import InputError
-from loadtest.runs.own_system import probe
+from loadtest.runs.own_system import jobs
 from tests.loadtest.own_system.shop import is_alive
 from tests.waiting import LIMIT_S, until
 
@@ -25,7 +25,7 @@ book(random.random(), os.getppid())
 
 
 def load(shop, members="", within_s=LIMIT_S):
-    return probe.run(probe.Job(str(shop.write(members)), ""), within_s)
+    return jobs.run(jobs.Job(str(shop.write(members)), ""), within_s)
 
 
 def booked_pids(shop):
@@ -34,7 +34,7 @@ def booked_pids(shop):
 
 
 def test_job_is_unaffected_by_earlier_ones_that_changed_ended_or_hung_their_process(shop):
-    with probe.sharing_start_up():
+    with jobs.sharing_start_up():
         load(shop, LEAVES_TRACES)
         with pytest.raises(InputError, match="ended its process"):
             load(shop, "os._exit(0)")
@@ -47,7 +47,7 @@ def test_job_is_unaffected_by_earlier_ones_that_changed_ended_or_hung_their_proc
 
 
 def test_server_that_was_killed_between_jobs_is_replaced(shop):
-    with probe.sharing_start_up():
+    with jobs.sharing_start_up():
         load(shop, LEAVES_TRACES)
         (server,) = booked_pids(shop)
         os.kill(server, signal.SIGKILL)
@@ -58,7 +58,7 @@ def test_server_that_was_killed_between_jobs_is_replaced(shop):
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_job_and_what_it_started_end_with_the_command(shop, number):
     path = shop.write("os.system('echo shell $$ >book; exec sleep 600')")
-    program = f"import {probe.__name__} as probe; probe.run(probe.Job({str(path)!r}, ''), 600)"
+    program = f"import {jobs.__name__} as jobs; jobs.run(jobs.Job({str(path)!r}, ''), 600)"
     with subprocess.Popen([sys.executable, "-c", program]) as command:
         until(lambda: booked_pids(shop))
         started = psutil.Process(command.pid).children(recursive=True)

@@ -21,7 +21,7 @@ from loadtest.evidence import bundle
 from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.charges import Charges, Listing
 from loadtest.evidence.ledger import Evidence
-from loadtest.runs.own_system import handle
+from loadtest.runs.own_system import system as own_system
 from loadtest.runs.seal import versions, write_json
 from tests.loadtest.own_system.results import affected
 from tests.loadtest.own_system.shop import Shop, approved, id_of
@@ -53,7 +53,7 @@ def loaded(tmp_path_factory):
 @pytest.fixture
 def migrate(loaded, shop, monkeypatch):
     """Copy the book to another shop through a function, and verify the run there."""
-    monkeypatch.setattr(handle, "_PATIENCE_S", 0)
+    monkeypatch.setattr(own_system, "_QUIET_PERIOD_S", 0)
     monkeypatch.setattr(later_listing, "LISTINGS", shop.state)
 
     def migrate(change=lambda rows: rows, members="", run=loaded.evidence):
@@ -157,7 +157,7 @@ def write_history(folder, lines):
 @pytest.fixture
 def list_later(shop, monkeypatch):
     """Seal a run with its own bookings, and verify it against a system that lists `rows`."""
-    monkeypatch.setattr(handle, "_PATIENCE_S", 0)
+    monkeypatch.setattr(own_system, "_QUIET_PERIOD_S", 0)
     monkeypatch.setattr(later_listing, "LISTINGS", shop.state)
 
     def list_later(lines, bookings, rows, kinds=("sale",)):
@@ -198,7 +198,7 @@ def test_refund_that_the_run_had_lost_is_not_blamed_on_the_migration(list_later)
 def test_run_of_0_5_0_is_listed_again_and_reported_with_its_listing(
     shop, monkeypatch, tmp_path, name, wrong
 ):
-    monkeypatch.setattr(handle, "_PATIENCE_S", 0)
+    monkeypatch.setattr(own_system, "_QUIET_PERIOD_S", 0)
     monkeypatch.setattr(later_listing, "LISTINGS", shop.state)
     unpack("7", tmp_path / "old")
     run = tmp_path / "old" / name

@@ -11,9 +11,10 @@ from loadtest.client.history_file import Recorder
 from loadtest.evidence import bundle
 from loadtest.evidence.charges import CHARGES, LISTING, Kind, Listing, SystemFile
 from loadtest.evidence.events import EventLog, Healed
-from loadtest.load.own_system.file import UserCodeFailed
-from loadtest.runs.own_system import handle, listing, probe
-from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.load.own_system.loader import UserCodeFailed
+from loadtest.runs.own_system import jobs, listing
+from loadtest.runs.own_system import system as own_system
+from loadtest.runs.own_system.system import OwnSystem
 from tests.loadtest.own_system.shop import PREFIX, TAG, history_lines, id_of
 
 ALL = [(id_of(number), 100) for number in range(20)]
@@ -39,9 +40,9 @@ class ScriptedSystem:
         self.system = OwnSystem(FILE, {}, FILE.settle_s)
         clock = SimpleNamespace(sleep=self._sleep, monotonic=lambda: self.now_s)
         monkeypatch.setattr(listing, "time", clock)
-        monkeypatch.setattr(handle, "time", clock)
+        monkeypatch.setattr(own_system, "time", clock)
         monkeypatch.setattr(listing, "now_ms", lambda: 1000 * self.now_s)
-        monkeypatch.setattr(probe, "run", self._run)
+        monkeypatch.setattr(jobs, "run", self._run)
         self.trials = []
         self.write_history([Result.OK] * len(ALL))
 
@@ -56,14 +57,14 @@ class ScriptedSystem:
         self.now_s += seconds
 
     def _run(self, job, within_s):
-        if isinstance(job, probe.Trial):
+        if isinstance(job, jobs.Trial):
             self.trials.append((f"{job.prefix}1", 1234))
-            return probe.Answer(FILE, {}, {f"{job.prefix}1": 1234})
+            return jobs.Answer(FILE, {}, {f"{job.prefix}1": 1234})
         listed = self.rows(self.now_s, job.prefix)
         rows = [row for row in listed if row[0].startswith(job.prefix)]
         with open(job.out, "wb") as out:
             out.write(msgspec.json.Encoder().encode_lines(rows))
-        return probe.Answer(FILE, {}, ignored=len(listed) - len(rows))
+        return jobs.Answer(FILE, {}, ignored=len(listed) - len(rows))
 
     def save(self, rows):
         """Return the listing and, if there is one, the list."""
@@ -113,7 +114,7 @@ def test_duplicate_that_arrives_between_two_lists_is_seen(scripted):
     assert len(scripted.save(lambda at_s, _: ALL + ALL[:1] * (at_s > 1))[1]) == 21
 
 
-def test_real_loss_is_listed_after_the_patience(scripted):
+def test_real_loss_is_listed_after_the_quiet_period(scripted):
     found, bookings = scripted.save(lambda _, p: [e for e in ALL[3:] if e[0].startswith(p)])
     assert (found.problem, found.after_s, bookings) == ("", 12.0, sorted(ALL[3:]))
 

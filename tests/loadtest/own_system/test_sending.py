@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from loadtest.client.history import Intent, Result, ResultRecord, gathered
 from loadtest.load.own_system import terminals
-from loadtest.load.own_system.file import load_system
+from loadtest.load.own_system.loader import load_system
 from loadtest.load.plan import NO_NODES, LoadPlan, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
 from tests.loadtest.own_system.shop import TAG

@@ -14,7 +14,7 @@ from loadtest.client.history import Result, gathered
 from loadtest.evidence.attribution import Stage, attribute
 from loadtest.load import terminal_loop
 from loadtest.load.own_system import environment, terminals
-from loadtest.load.own_system.file import load_system
+from loadtest.load.own_system.loader import load_system
 from loadtest.load.own_system.pool import NO_TURN, ConnectionPool
 from loadtest.load.own_system.traffic import SALES, SystemTraffic
 from loadtest.load.plan import NO_NODES, LoadPlan, SystemPlan

@@ -9,8 +9,8 @@ import pytest
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Reply
 from loadtest.load.mix_file import parse_mix
-from loadtest.load.own_system.file import check_reply, load_system
-from loadtest.load.own_system.offer import check_mix
+from loadtest.load.own_system.capabilities import check_mix
+from loadtest.load.own_system.loader import check_reply, load_system
 from loadtest.runs.own_system.instance import Instance
 from loadtest.runs.own_system.trial import Trial
 from tests.loadtest.own_system.shop import PREFIX

@@ -9,7 +9,7 @@ from loadtest.evidence import bundle
 from loadtest.evidence.charges import LISTING, SYSTEM, Listing, terminal_of
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import NO_NODES, LoadPlan, Workers
-from loadtest.runs.own_system import handle
+from loadtest.runs.own_system import system as own_system
 from loadtest.runs.own_system.later_listing import VERDICT, list_later
 from loadtest.runs.seal import versions, write_json
 from tests.loadtest.own_system.shop import TAG, history_lines, id_of
@@ -37,9 +37,9 @@ def verify(tmp_path, monkeypatch):
         def write_charges(self, prefix, out, *_):
             out.write_text("".join(f'["{id_}",100]\n' for id_ in listed))
 
-        monkeypatch.setattr(handle, "_PATIENCE_S", 0)
-        monkeypatch.setattr(handle.OwnSystem, "write_charges", write_charges)
-        return list_later(run, handle.OwnSystem(file, {}, 0), tmp_path, "", print)[0].ruling
+        monkeypatch.setattr(own_system, "_QUIET_PERIOD_S", 0)
+        monkeypatch.setattr(own_system.OwnSystem, "write_charges", write_charges)
+        return list_later(run, own_system.OwnSystem(file, {}, 0), tmp_path, "", print)[0].ruling
 
     return verify
 

@@ -8,9 +8,9 @@ import psutil
 import pytest
 
 from deploy.inputs.values import InputError
-from loadtest.load.own_system.file import load_system
-from loadtest.runs.own_system import probe
-from loadtest.runs.own_system.handle import OwnSystem
+from loadtest.load.own_system.loader import load_system
+from loadtest.runs.own_system import jobs
+from loadtest.runs.own_system.system import OwnSystem
 from tests.loadtest.own_system.shop import PREFIX
 
 pytestmark = pytest.mark.usefixtures("in_process")
@@ -79,7 +79,7 @@ def test_text_of_an_exception_goes_only_to_standard_error(shop, capfd):
 
 def run_trial(path):
     """Do in this process what the child process does."""
-    return probe._do(probe.Trial(str(path), "", PREFIX)).due
+    return jobs._do(jobs.Trial(str(path), "", PREFIX)).due
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def list_rows(shop, expression, max_rows=10):
         f"def charges(self, p):\n    from decimal import Decimal\n    return {expression}"
     )
     out = shop.folder / "out"
-    probe._do(probe.ListCharges(str(path), "", PREFIX, str(out), max_rows))
+    jobs._do(jobs.ListCharges(str(path), "", PREFIX, str(out), max_rows))
     return list(map(json.loads, out.read_text().splitlines()))
 
 
@@ -170,12 +170,12 @@ def test_any_row_is_parsed_exactly_or_refused():
         1j,
         (),
     ]
-    job = probe.ListCharges("shop.py", "", PREFIX, "", 1)
+    job = jobs.ListCharges("shop.py", "", PREFIX, "", 1)
     parsed = 0
     for _ in range(2_000):
         row = draw.choice([draw.choice(values), draw.choices(values, k=draw.randint(1, 3))])
         try:
-            booking = probe._parse_booking(probe._to_fields(row), job)
+            booking = jobs._parse_booking(jobs._to_fields(row), job)
         except InputError:
             continue
         if booking:
@@ -205,7 +205,7 @@ def test_code_that_hangs_is_ended_with_what_it_started(shop):
     before = set(psutil.Process().children(recursive=True))
     path = shop.write("os.system('sleep 600')")
     with pytest.raises(InputError, match="did not return within 1 s"):
-        probe.run(probe.Job(str(path), ""), 1.0)
+        jobs.run(jobs.Job(str(path), ""), 1.0)
     assert set(psutil.Process().children(recursive=True)) <= before
 
 

@@ -26,7 +26,7 @@ from deploy.state import PROJECT
 from loadtest.client.system import Commands, Outcome, Payment, Reply, System
 from loadtest.evidence.charges import Booking, SystemFile
 from loadtest.load.own_system.calls import UserCode
-from loadtest.load.own_system.file import (
+from loadtest.load.own_system.loader import (
     UserCodeFailed,
     describe_type,
     load_system,

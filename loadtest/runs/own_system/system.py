@@ -19,14 +19,14 @@ from loadtest.client.system import Commands, Payment, Reply
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import PREFIX_LENGTH, SystemFile
 from loadtest.load.plan import SystemPlan, new_tag
-from loadtest.runs.own_system import probe
+from loadtest.runs.own_system import jobs
 
 _START_S: Final = 60.0
 _LIST_S: Final = 120.0
 _LIST_S_PER_REQUEST: Final = 0.001
 _MAX_BOOKINGS_PER_REQUEST: Final = 100
 _MIN_INTERVAL_S: Final = 0.5
-_PATIENCE_S: Final = 10.0
+_QUIET_PERIOD_S: Final = 10.0
 
 
 @dataclass(slots=True)
@@ -48,7 +48,7 @@ class OwnSystem:
     usual_strangers: int = 0
     """How many `strangers` a list had before the payments that are to be checked."""
 
-    _latest_list: probe.Answer | None = None
+    _latest_list: jobs.Answer | None = None
     _trial_references: dict[str, str] = field(default_factory=dict)
     _trial_prefix: str = ""
     _trial_due: dict[str, int] = field(default_factory=dict)
@@ -56,7 +56,7 @@ class OwnSystem:
     @classmethod
     def load(cls, path: Path) -> Self:
         """Check the file without connecting. Raises `InputError`."""
-        answer = probe.run(probe.Job(str(path.absolute()), ""), _START_S)
+        answer = jobs.run(jobs.Job(str(path.absolute()), ""), _START_S)
         return cls(answer.file, answer.faults, max(_MIN_INTERVAL_S, answer.file.settle_s))
 
     @property
@@ -65,9 +65,9 @@ class OwnSystem:
         return frozenset(name for name, commands in self.faults.items() if not commands.repair)
 
     @property
-    def patience_s(self) -> float:
+    def quiet_period_s(self) -> float:
         """How long a doubtful list must stay unchanged, in case the system books in batches."""
-        return self.settle_s + _PATIENCE_S
+        return self.settle_s + _QUIET_PERIOD_S
 
     def check_connections(self, limit: int | None) -> None:
         """Raise `InputError` if the number of connections is limited, but there is no pool."""
@@ -88,7 +88,7 @@ class OwnSystem:
             )
         return SystemPlan(self.file, str(log), max_connections=connections or 0)
 
-    @probe.sharing_start_up()
+    @jobs.sharing_start_up()
     def try_out(
         self,
         say: Callable[[str], None],
@@ -110,10 +110,11 @@ class OwnSystem:
             say(f"warning: {self.file.path} has no method charges, so this run cannot pass")
         elif (found := self._await_charges(prefix, expected)) != expected:
             raise InputError(
-                f"{self.file.path}: {self.patience_s:.0f} s after the trial, charges({prefix!r}) "
-                f"lists {_describe(found)}, but should list {_describe(expected)}. Correct its "
-                "ids, unit or signs, or raise settle_s. It runs in a process of its own, and sees "
-                "no variable that pay has set; to be given each id, write look_up instead"
+                f"{self.file.path}: {self.quiet_period_s:.0f} s after the trial, "
+                f"charges({prefix!r}) lists {_describe(found)}, but should list "
+                f"{_describe(expected)}. Correct its ids, unit or signs, or raise settle_s. It "
+                "runs in a process of its own, and sees no variable that pay has set; to be given "
+                "each id, write look_up instead"
             )
         if latest := self._latest_list:
             self.usual_strangers = latest.ignored + latest.by_reference
@@ -144,18 +145,18 @@ class OwnSystem:
     ) -> tuple[str, dict[str, int]]:
         """Return the trial's prefix, and the net charges that are due. Raises `InputError`."""
         prefix = new_tag()[:PREFIX_LENGTH]
-        job = probe.Trial(self.file.path, self.file.sha256, prefix, methods, exceeds)
-        answer = probe.run(job, _START_S + 3 * (1 + len(methods)) * self.file.timeout_s)
+        job = jobs.Trial(self.file.path, self.file.sha256, prefix, methods, exceeds)
+        answer = jobs.run(job, _START_S + 3 * (1 + len(methods)) * self.file.timeout_s)
         self._trial_references = answer.references
         self._trial_prefix, self._trial_due = prefix, answer.due
         return prefix, _drop_zeros(answer.due)
 
     def _await_charges(self, prefix: str, expected: Mapping[str, int]) -> dict[str, int]:
-        """List until the charges are as expected or patience runs out, and return the last."""
+        """List until the charges are as expected or the quiet period ends, and return the last."""
         paid_s = time.monotonic()
         waited_s = 0.0
         while (found := self.read_net_charges(prefix)) != expected:
-            if waited_s >= self.patience_s:
+            if waited_s >= self.quiet_period_s:
                 return found
             time.sleep(self.settle_s / 2)
             waited_s = time.monotonic() - paid_s
@@ -178,8 +179,8 @@ class OwnSystem:
 
         Raises `InputError`.
         """
-        job = probe.Repeat(self.file.path, self.file.sha256, tuple(payments))
-        return probe.run(job, _START_S + 2 * len(payments) * self.file.timeout_s).replies
+        job = jobs.Repeat(self.file.path, self.file.sha256, tuple(payments))
+        return jobs.run(job, _START_S + 2 * len(payments) * self.file.timeout_s).replies
 
     def write_charges(
         self,
@@ -206,10 +207,10 @@ class OwnSystem:
                 sent.writelines(f"{id_}\n" for id_ in ids)
                 sent.flush()
                 per_request_s = file.timeout_s
-            job = probe.ListCharges(
+            job = jobs.ListCharges(
                 file.path, file.sha256, prefix, str(out), max_rows, known.name, sent.name
             )
-            answer = probe.run(job, _LIST_S + per_request_s * requests)
+            answer = jobs.run(job, _LIST_S + per_request_s * requests)
         self.ignores_prefix |= answer.ignored > 0
         self.lists_references |= answer.by_reference > 0
         self._latest_list = answer
