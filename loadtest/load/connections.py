@@ -31,6 +31,9 @@ class Connections:
     traffic = None
     """A cluster takes whatever traffic the plan describes."""
 
+    batch_size = 1
+    """Under sustained load, `grpc.aio` takes in one response per iteration of the loop."""
+
     def __init__(self, plan: LoadPlan, shared: AsyncChannelPool) -> None:
         self.nodes = plan.nodes
         self._shared = shared

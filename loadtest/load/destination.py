@@ -31,6 +31,10 @@ class Destination(Protocol):
     def traffic(self) -> Callable[..., TrafficGenerator] | None:
         """Creates a terminal's traffic, if the destination takes only traffic of its own."""
 
+    @property
+    def batch_size(self) -> int:
+        """How many late requests may start together."""
+
     def take_blocked_ms(self) -> dict[str, float]:
         """Return how long each of the user's methods has blocked the loop since the last call."""
 

@@ -38,6 +38,7 @@ from loadtest.load.background_calls import RetryTurns
 from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
+from loadtest.load.precise_timer import PreciseTimer
 from loadtest.load.scenario import Scenario
 from loadtest.load.scenario_driver import ScenarioDriver
 from loadtest.load.sources import Sources
@@ -111,7 +112,7 @@ class TerminalLoop:
         self._calls: set[RecordedCall] = set()
         self._turns = RetryTurns()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._timer: asyncio.Handle | None = None
+        self._timer: PreciseTimer | None = None
         self._timer_due_ms = math.inf
         self._is_finishing = False
         self._dates_closed = 0
@@ -147,6 +148,7 @@ class TerminalLoop:
         self._write(Mark("load began", now_ms))
         self._timetable.begin(now_ms, 0.0 if self._stopping.is_set() else plan.duration_s * 1000.0)
         self._meter.start()
+        self._timer = PreciseTimer(self._start_due_requests)
         self._reschedule()
         await wait_for_event(self._stopping, plan.duration_s)
         self._stopping.set()
@@ -158,6 +160,8 @@ class TerminalLoop:
             await self._driver.stop_terminals(plan.drain_s)
         if plan.finish_s:
             await wait_for_event(self._drained, plan.finish_s)
+        self._timer.close()
+        self._timer = None
         self._abandon_calls()
         self._meter.stop()
         await self._connections.close()
@@ -241,34 +245,37 @@ class TerminalLoop:
 
     def _reschedule(self) -> None:
         """Look for due requests in the next iteration of the event loop."""
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._loop.call_soon(self._start_due_request)
-        self._timer_due_ms = -math.inf
+        if self._timer_due_ms > -math.inf:  # otherwise that is already planned
+            self._set_timer(-math.inf)
+            self._loop.call_soon(self._start_due_requests)
 
-    def _start_due_request(self) -> None:
-        """Start the oldest request that is due, and set the timer for the next.
+    def _set_timer(self, due_ms: float) -> None:
+        self._timer_due_ms = due_ms
+        if self._timer:
+            self._timer.set(due_ms if math.isfinite(due_ms) else None)
 
-        Under sustained load, `grpc.aio` takes in one response per iteration of the loop. Late
-        requests therefore start in every second one. Past the generator's limit, the backlog then
+    def _start_due_requests(self) -> None:
+        """Start the oldest requests that are due, and set the timer for the next.
+
+        Late requests start only in every second iteration of the loop, and only as many as the
+        destination can take in responses meanwhile. Past the generator's limit, the backlog then
         stays in the schedule, instead of growing into unread responses, timeouts and retries.
         """
-        now_ms = monotonic_ms()
-        if (due_ms := self._next_due_ms()) <= now_ms:
+        now_ms, due_ms = monotonic_ms(), self._next_due_ms()
+        for _ in range(self._connections.batch_size):
+            if due_ms > now_ms:
+                break
             try:
                 self._start_turn(self._timetable.take_next(), due_ms)
             except Exception as failure:  # the event loop would only log it
                 self._fail(failure)
             due_ms = self._next_due_ms()
-        if self._timer is not None:  # a scenario may have rescheduled meanwhile
-            self._timer.cancel()
-        self._timer_due_ms = due_ms
         if due_ms <= now_ms:
-            self._timer = self._loop.call_soon(self._reschedule)
-        elif due_ms < math.inf:
-            delay_s = math.ceil(due_ms - now_ms) / 1000.0  # uvloop spins through less than 1 ms
-            self._timer = self._loop.call_later(delay_s, self._start_due_request)
-        elif self._stopping.is_set() and not self._has_work:
+            self._set_timer(-math.inf)
+            self._loop.call_soon(self._loop.call_soon, self._start_due_requests)
+            return
+        self._set_timer(due_ms)
+        if due_ms == math.inf and self._stopping.is_set() and not self._has_work:
             self._drained.set()
 
     @property
@@ -328,16 +335,20 @@ class TerminalLoop:
     def _send(self, index: int, action: Action, due_ms: float) -> None:
         """Start a request of a terminal that is withdrawn from the timetable."""
         terminal = self._terminals[index]
-        create_call = partial(
-            RecordedCall,
-            intended_ms=due_ms,
-            selector=terminal.selector,
-            policy=self._connections.allow_for_lag(self._policy, self._meter.lag.peak_ms),
-            context=terminal.context,
-            again=action.again,
-        )
         call_id = f"{terminal.traffic.terminal}/{terminal.sent}"
         terminal.sent += 1
+
+        def create_call(call_id: str, request: Request) -> RecordedCall:
+            return RecordedCall(
+                call_id,
+                request,
+                intended_ms=due_ms,
+                selector=terminal.selector,
+                policy=self._connections.allow_for_lag(self._policy, self._meter.lag.peak_ms),
+                context=terminal.context,
+                again=action.again,
+            )
+
         call = create_call(call_id, action.request)
         self._spawn(self._serve(index, call, action.again, max(due_ms, terminal.free_at_ms)))
         if action.companion:

@@ -11,8 +11,6 @@ from loadtest.client.system import Outcome, Payment
 from loadtest.load.own_system.calls import CallResult, StartBarrier
 from loadtest.load.own_system.pool import ConnectionPool, PooledConnection
 
-_LEAST_CONNECT_MS: Final = 0.1  # an idle connection is taken faster than this
-
 _MAX_REFERENCES: Final = 4
 """Two already show a duplicate."""
 
@@ -24,7 +22,7 @@ class Attempt:
     """Sends calls through a pool. `earlier` is what the payment's previous attempts have noted."""
 
     pool: ConnectionPool
-    earlier: Exchange = _NOTHING
+    earlier: Exchange | None = None
     connect_ms: float = 0.0
     unanswered: int = 0
     resent: int = 0
@@ -45,10 +43,12 @@ class Attempt:
         is_spare: bool = False,
     ) -> CallResult:
         """Run one of the user's methods. With `close_after`, its connection is not reused."""
-        began_ms = monotonic_ms()
-        is_retry = payment.is_repeat or method == "reverse"
-        pooled = await self.pool.acquire(payment.terminal, is_retry=is_retry, is_spare=is_spare)
-        self.connect_ms = monotonic_ms() - began_ms
+        self.connect_ms = 0.0
+        pooled: PooledConnection | CallResult | None
+        if (pooled := self.pool.take_idle(payment.terminal, is_spare=is_spare)) is None:
+            began_ms, is_retry = monotonic_ms(), payment.is_repeat or method == "reverse"
+            pooled = await self.pool.acquire(payment.terminal, is_retry=is_retry, is_spare=is_spare)
+            self.connect_ms = monotonic_ms() - began_ms
         if not isinstance(pooled, PooledConnection):
             if barrier:
                 barrier.abort()
@@ -66,9 +66,13 @@ class Attempt:
 
     def to_exchange(self) -> Exchange | None:
         """Return what is noted about the payment so far; None if that is nothing."""
-        earlier = self.earlier
-        exchange = Exchange(
-            connect_ms=round(self.connect_ms, 2) if self.connect_ms >= _LEAST_CONNECT_MS else 0.0,
+        has_waited = self.connect_ms or self.blocked_ms or self.queued_ms
+        has_news = self.unanswered or self.resent or self.references or self.note or self.story
+        if not (self.earlier or has_waited or has_news or self.is_provoked):
+            return None
+        earlier = self.earlier or _NOTHING
+        return Exchange(
+            connect_ms=round(self.connect_ms, 2),
             unanswered=earlier.unanswered + self.unanswered,
             resent=earlier.resent + self.resent,
             references=tuple(dict.fromkeys((*earlier.references, *self.references)))[
@@ -80,4 +84,3 @@ class Attempt:
             blocked_ms=round(earlier.blocked_ms + self.blocked_ms, 1),
             queued_ms=round(earlier.queued_ms + self.queued_ms, 1),
         )
-        return None if exchange == _NOTHING else exchange

@@ -173,6 +173,14 @@ class ConnectionPool:
 
         A terminal with its own connection uses a spare one while it has abandoned that in mid-call.
         """
+        if pooled := self.take_idle(terminal, is_spare=is_spare):
+            return pooled
+        return await self._wait(
+            self._shared or self._groups[terminal, is_spare], is_retry, within_s
+        )
+
+    def take_idle(self, terminal: int, *, is_spare: bool = False) -> PooledConnection | None:
+        """Return a connection that needs no waiting, if there is one."""
         group = self._shared or self._groups.get((terminal, is_spare))
         if group is None:
             group = self._groups[terminal, is_spare] = _Group(terminal, 1, is_spare)
@@ -180,7 +188,7 @@ class ConnectionPool:
         idle = group.idle
         while len(idle) > 1 and idle[0].idle_since_s < time.monotonic() - _MAX_IDLE_S:
             self.discard(idle.popleft())
-        return idle.popleft() if idle else await self._wait(group, is_retry, within_s)
+        return idle.popleft() if idle else None
 
     async def _wait(
         self, group: _Group, is_retry: bool, within_s: float | None

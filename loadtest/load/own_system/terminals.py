@@ -6,7 +6,7 @@ import math
 import sys
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -41,6 +41,7 @@ _DECLINED: Final = AttemptResult(
     Refused(), Result.REFUSED, code=DECLINED_BY_SYSTEM, detail="by the system"
 )
 _DECLINED_AS_EXPECTED: Final = AttemptResult(Responded(), Result.DECLINED, code=DECLINED_BY_SYSTEM)
+_ORIGINALS: Final = frozenset({Type.SALE, Type.AUTHORISE})
 _TRIALS: Final = 3  # a system may decline a few at random
 _TRIAL_AMOUNT: Final = 2345
 _NOT_SENT: Final = "NOT_SENT"
@@ -54,6 +55,9 @@ class SystemConnections:
 
     It takes over the process's environment, working directory and output for the user's code.
     """
+
+    batch_size = 8
+    """An iteration of the event loop costs about as much as a payment, so several share one."""
 
     def __init__(self, plan: LoadPlan, system: SystemPlan, meter: Meter) -> None:
         unwrap_environment()
@@ -72,6 +76,7 @@ class SystemConnections:
         self._traffic: dict[int, SystemTraffic] = {}
         self.nodes = Directory((system.file.name,))
         self.clients = [self]
+        self._policies = RetryPolicy(), RetryPolicy()  # the latest that was given, and its copy
         self.take_blocked_ms = self._code.blocking.take_ms
 
     @cached_property
@@ -121,7 +126,9 @@ class SystemConnections:
 
         An overdue call backs off no further, because its wait would count as the system's outage.
         """
-        return _without_longer_backoff(policy)
+        if policy is not self._policies[0]:  # hashing it for each call would be slow
+            self._policies = policy, replace(policy, overdue_backoff_cap_ms=policy.backoff_cap_ms)
+        return self._policies[1]
 
     async def send(
         self, call: RecordedCall, send: Send, within_ms: float = math.inf
@@ -130,38 +137,35 @@ class SystemConnections:
 
         What was not sent is tried again until the call's deadline, under every policy.
         """
-        request, earlier = call.request, call.attempt.exchange
-        cannot_connect = call.attempt.code == _NOT_SENT and call.attempt.detail != NO_TURN.cause
-        if call.last is not None and cannot_connect and not self._is_endless(request):
-            overdue = self._stop_retrying("deadline") if call.in_doubt else _NEVER_SENT
+        request, earlier, is_repeat = call.request, call.attempt.exchange, call.is_repeat
+        if call.last is not None and (overdue := self._end_overdue_call(call)):
             return replace(overdue, exchange=earlier)
-        method, payment = METHODS[request.type], to_payment(request, call.is_repeat)
-        attempt = Attempt(self._pool, earlier) if earlier else Attempt(self._pool)
-        situation = situation_of(request)
-        before = self._lag.tick
-        blocked_before_s = self._code.blocking.total_s
-        if situation and not call.is_repeat:
+        method, payment = METHODS[request.type], to_payment(request, is_repeat)
+        attempt = Attempt(self._pool, earlier)
+        before, blocked_before_s = self._lag.tick, self._code.blocking.total_s
+        if not is_repeat and (situation := situation_of(request)):
             result = await self._provoker.send(situation, request, attempt, method, payment)
         else:
             result = await attempt.call(method, payment)
         attempt.blocked_ms = 1000 * (self._code.blocking.total_s - blocked_before_s)
-        if self._pool.is_asynchronous and result.outcome is Outcome.APPROVED:
-            tick = self._lag.tick
-            lag_ms = tick.peak_ms(before.at_ms, call.now_ms())
-            attempt.blocked_ms = max(
-                attempt.blocked_ms, time_held_ms(tick.busy_ms - before.busy_ms, lag_ms)
-            )
-        traffic = self._traffic[payment.terminal]
-        is_original = request.type in (Type.SALE, Type.AUTHORISE) and not _is_deliberate_repeat(
-            call
-        )
-        if result is LOST:
-            traffic.record_giving_up()
-        elif is_original and result.outcome is Outcome.APPROVED:
-            traffic.record_original(request, result.reference)
+        if result.outcome is Outcome.APPROVED:
+            if busy_ms := self._lag.tick.busy_ms - before.busy_ms:
+                lag_ms = self._lag.tick.peak_ms(before.at_ms, call.now_ms())
+                attempt.blocked_ms = max(attempt.blocked_ms, time_held_ms(busy_ms, lag_ms))
+            if request.type in _ORIGINALS and not _is_deliberate_repeat(call):
+                self._traffic[payment.terminal].record_original(request, result.reference)
+        elif result is LOST:
+            self._traffic[payment.terminal].record_giving_up()
         exchange = attempt.to_exchange()
         translated = self._translate(call, result, exchange.unanswered if exchange else 0)
         return replace(translated, exchange=exchange) if exchange else translated
+
+    def _end_overdue_call(self, call: RecordedCall) -> AttemptResult | None:
+        """Return the end of a sale that is past its deadline, if it cannot even connect."""
+        cannot_connect = call.attempt.code == _NOT_SENT and call.attempt.detail != NO_TURN.cause
+        if not cannot_connect or self._is_endless(call.request):
+            return None
+        return self._stop_retrying("deadline") if call.in_doubt else _NEVER_SENT
 
     def _translate(self, call: RecordedCall, result: CallResult, unanswered: int) -> AttemptResult:
         """Say what a terminal does after an attempt."""
@@ -186,18 +190,13 @@ class SystemConnections:
 
     def _is_endless(self, request: Request) -> bool:
         """Whether a request is retried until it has an answer, as every follow-up is."""
-        return request.type not in (Type.SALE, Type.AUTHORISE) or self._file.on_unknown == "retry"
+        return request.type not in _ORIGINALS or self._file.on_unknown == "retry"
 
     def _stop_retrying(self, cause: str) -> AttemptResult:
         """Reverse a sale whose outcome is unknown, or give it up."""
         if self._file.on_unknown == "reverse":
             return AttemptResult(GiveUp(reverse=True), code="UNKNOWN", detail=cause)
         return AttemptResult(Refused(), Result.REFUSED, code="GAVE_UP", detail=cause)
-
-
-@cache
-def _without_longer_backoff(policy: RetryPolicy) -> RetryPolicy:
-    return replace(policy, overdue_backoff_cap_ms=policy.backoff_cap_ms)
 
 
 def _is_deliberate_repeat(call: RecordedCall) -> bool:
