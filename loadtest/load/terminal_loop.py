@@ -302,7 +302,7 @@ class TerminalLoop:
         self._timetable.release(index)
         if self._driver:
             self._driver.advance(index, result)
-        if self._next_due_ms() < self._timer_due_ms:
+        if self._timer_due_ms > -math.inf and self._next_due_ms() < self._timer_due_ms:
             self._reschedule()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

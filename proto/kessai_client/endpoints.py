@@ -183,7 +183,7 @@ class EndpointSelector:
 
     def path(self, endpoint: str) -> str:
         """Return `address` as a `Send` carries it: empty for the node's main address."""
-        address = self.address(endpoint)
+        address = self.address(endpoint) if self.paths else endpoint
         return "" if address == endpoint else address
 
     def is_suspect(self, endpoint: str, now_ms: float) -> bool:
@@ -227,8 +227,7 @@ class EndpointSelector:
 
     def prefer_address(self, endpoint: str, address: str) -> None:
         """Reach a node at `address`, and its site over the same path. Ignore an unknown address."""
-        addresses = self._addresses(endpoint)
-        if len(addresses) > 1 and address in addresses:
+        if self.paths.get(endpoint) and address in (addresses := self._addresses(endpoint)):
             self.working_path[self._site(endpoint)] = addresses.index(address)
             self.path_failures.pop(endpoint, None)
 

@@ -90,7 +90,7 @@ def create_instance(system: type[System], terminal: int | None) -> System:
 async def call_method(method: Callable[..., Any], *arguments: object) -> Any:
     """Call a method of an asynchronous class, and await what it returns if that is needed."""
     returned = method(*arguments)
-    while hasattr(type(returned), "__await__"):
+    while not isinstance(returned, Outcome) and hasattr(type(returned), "__await__"):
         returned = await returned
     return returned
 
