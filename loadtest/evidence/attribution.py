@@ -128,7 +128,7 @@ def split_response_time(record: ResultRecord) -> ResponseTime:
     is_starved = node is not None and record.lag_ms >= STARVED_MS  # it may have lagged many times
     of_last_ms = unreported_ms if is_starved else min(lagged_ms, unreported_ms)
     if record.exchange:  # the wait for a thread of the client's own
-        of_last_ms = min(of_last_ms + record.exchange.queued_ms, unreported_ms)
+        of_last_ms = min(max(of_last_ms, record.exchange.queued_ms), unreported_ms)
     of_retry_ms = min(max(0.0, lagged_ms - of_last_ms), retry_ms)
     return ResponseTime(of_last_ms + of_retry_ms, retry_ms - of_retry_ms, last_ms - of_last_ms)
 

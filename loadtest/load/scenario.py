@@ -139,10 +139,10 @@ class Scenario:
             if self._stuck:
                 self._failures.add(self._stuck)
 
-    def _note_wait_inside(self, location: str) -> None:
+    def _note_wait_inside(self, location: str, reason: str) -> None:
         self._note(
-            f"{location}: this request had to wait for its turn, so the scenario's own timers "
-            "around it include that wait; Kessai's latencies do not"
+            f"{location}: this request had to wait for its turn, because {reason}. The scenario's "
+            "own timers around it include that wait, and Kessai's latencies do not"
         )
 
     def _note(self, text: str) -> None:

@@ -41,10 +41,11 @@ _Group = dict["ScriptedTerminal", None]
 class TerminalStates:
     """Sorts the terminals by what they wait for. One with a request in flight is in no group.
 
-    `on_wait_inside` gets the location of a request that must wait for its turn within a task.
+    `on_wait_inside` gets the location of a request that must wait for its turn within a task, and
+    the reason.
     """
 
-    def __init__(self, on_wait_inside: Callable[[str], None]) -> None:
+    def __init__(self, on_wait_inside: Callable[[str, str], None]) -> None:
         self.on_wait_inside = on_wait_inside
         self.running: _Group = {}  # which includes those that are blocked
         self.ready: _Group = {}  # with a request that may be sent at once
@@ -231,6 +232,7 @@ class ScriptedTerminal:
 
     def begin_task(self, task: object) -> None:
         """Wait for a turn before Locust runs a task, unless the terminal still has one."""
+        self._states.long_tasks.discard(self._task)  # it has ended, so it is no endless loop
         self._task = task
         self._requests_in_task = 0
         self.is_starting = False
@@ -304,9 +306,16 @@ class ScriptedTerminal:
         else:
             if self._noted_task is not self._task:  # reading the stack is too slow for each request
                 self._noted_task = self._task
-                self._states.on_wait_inside(self._failures.locate())
+                self._states.on_wait_inside(self._failures.locate(), self._explain_wait())
             self._join(self._states.with_request)
         return self._wait_for_result()
+
+    def _explain_wait(self) -> str:
+        if self._task is None:
+            return "on_start sent it"
+        if self._task in self._states.long_tasks:
+            return f"its task sends more than {1 + MAX_BORROWED} requests"
+        return "many tasks were blocked at once"
 
     def _wait_for_result(self) -> ResultRecord:
         """Wait until the event loop has sent the request, and has its result.

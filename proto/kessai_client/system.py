@@ -132,6 +132,11 @@ class System:
         connection: Literal["pool", "terminal"] | None = None,
         **others: object,
     ) -> None:
+        if others and cls.__mro__[-2] is System:  # no later base class can take them
+            raise TypeError(
+                f"{', '.join(others)} is not a keyword of System. Its keywords are retries and "
+                "connection; everything else goes into the body of the class"
+            )
         super().__init_subclass__(**others)
         keywords = {"retries": retries, "connection": connection}
         given = {name: value for name, value in keywords.items() if value is not None}

@@ -51,7 +51,7 @@ def read_declarations(system: type[System], path: Path, sha256: str) -> SystemFi
         looks_up=looks_up,
         connection=members.read_connection(),
         retries=members.read_retries(),
-        methods=tuple(filter(members.has_method, _OPTIONAL_METHODS)),
+        methods=members.read_methods(),
         ignored=tuple(members.ignored),
     )
 
@@ -63,6 +63,13 @@ class _Members:
         self._system = system
         self._keywords = system.__class_keywords__
         self.ignored: list[str] = []
+
+    def read_methods(self) -> tuple[str, ...]:
+        """Return the optional methods that send a payment."""
+        methods = tuple(filter(self.has_method, _OPTIONAL_METHODS))
+        if "authorize" in vars(self._system) and "authorise" not in methods:
+            self._ignore("authorize", "Kessai calls that method `authorise`")
+        return methods
 
     def has_method(self, name: str) -> bool:
         """Whether the class has this method for Kessai. An SDK's would get real payments."""
