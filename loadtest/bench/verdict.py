@@ -26,7 +26,8 @@ from loadtest.evidence.events import EventLog
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.scope import RunScope
 from loadtest.gate.baseline import Workload
-from loadtest.gate.result import Criteria, LoadResult, evaluate, seal
+from loadtest.gate.result import HISTORY, Criteria, LoadResult, evaluate, seal
+from loadtest.load.plan import NO_NODES, LoadPlan
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds
 from loadtest.reports import load_test
@@ -112,7 +113,17 @@ def _collect(folder: Path, requests: int) -> None:
     if (folder / _SYSTEM_FILE).exists():
         system = OwnSystem.load(folder / _SYSTEM_FILE)
         write_json(folder / SYSTEM, system.file)
-        save_charges(system, folder, generated_run.TAG, EventLog(folder / EVENTS))
+        plan = LoadPlan(
+            run=folder.name,
+            nodes=NO_NODES,
+            history=str(folder / HISTORY),
+            rate=1.0,
+            terminals=1,
+            seed=0,
+            tag=generated_run.TAG,
+            business_date=0,
+        )
+        save_charges(system, plan, EventLog(folder / EVENTS))
         return
     history = history_file.scan(folder)
     history.unresolved()

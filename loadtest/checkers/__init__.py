@@ -123,7 +123,8 @@ def run_checker(checker: Checker, evidence: Evidence) -> Finding:
     verdict = Verdict.FAIL if result.problems else Verdict.PASS
     if verdict is Verdict.PASS and not result.looked_at:
         nothing = ("there was no data to check",)
-        return Finding(name, question, Verdict.UNKNOWN, 0, nothing)
+        advice = result.notes if evidence.charges else ()
+        return Finding(name, question, Verdict.UNKNOWN, 0, nothing, notes=advice)
     notes = result.notes
     if verdict is Verdict.PASS and evidence.missing:
         # The other replicas prove nothing about one that was not exported.

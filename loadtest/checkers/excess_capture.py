@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm
-from loadtest.evidence.charges import Kind, find_exceeded
+from loadtest.evidence.charges import Kind
 from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.wrong_charges import advise_on_declines, find_exceeded
 
 COUNTS: Final = Harm.EXCESS_CAPTURE
 QUESTION: Final = (
@@ -26,4 +27,5 @@ def applies_to(evidence: Evidence) -> bool:
 
 def check(evidence: Evidence) -> CheckResult:
     """Add up the captures that are booked for each original."""
-    return CheckResult(*find_exceeded(evidence.history, evidence.listed_charges(), Kind.CAPTURE))
+    found = find_exceeded(evidence.history, evidence.listed_charges(), Kind.CAPTURE)
+    return CheckResult(*found, notes=() if found.looked_at else (advise_on_declines(Kind.CAPTURE),))

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm
-from loadtest.evidence.charges import CHARGING, find_wrong, list_balances
+from loadtest.evidence.charges import CHARGING, list_balances
 from loadtest.evidence.ledger import ChargesNotListed, Evidence
+from loadtest.evidence.wrong_charges import find_wrong
 
 COUNTS: Final = Harm.DUPLICATE
 QUESTION: Final = (
@@ -34,12 +35,18 @@ def check(evidence: Evidence) -> CheckResult:
             f"charges lists references, and {listing.unseen:,} unanswered attempts have none; "
             "store payment.id with each booking, and list that"
         )
+    if listing.unknown_charges and not found.affected:
+        raise ChargesNotListed(
+            f"charges has gained {listing.unknown_charges:,} rows that name none of the payments, "
+            "but have their amounts, and so may be second charges; store payment.id with each "
+            "booking, and list only the ids that start with the prefix"
+        )
     notes = []
     if listing.repeated and found.affected:
         balances = list_balances(evidence.history, charges)
         if doubled := sum(each.excess > 0 and each.id in listing.repeated for each in balances):
             notes.append(
-                f"{doubled} of {len(listing.repeated)} payments from before the fault were charged "
-                "again when repeated after it; does the standby have the idempotency keys?"
+                f"{doubled} of {len(listing.repeated)} payments were charged again when they were "
+                "sent once more; has the system lost their idempotency keys?"
             )
     return CheckResult(*found, tuple(notes))

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm
-from loadtest.evidence.charges import Kind, find_wrong
+from loadtest.evidence.charges import Kind
 from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.wrong_charges import find_wrong
 
 COUNTS: Final = Harm.DUPLICATE_REFUND
 QUESTION: Final = (

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm
-from loadtest.evidence.charges import Kind, find_wrong
+from loadtest.evidence.charges import Kind
 from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.wrong_charges import advise_on_declines, find_wrong
 
 COUNTS: Final = Harm.LOST_REFUND
 QUESTION: Final = (
@@ -26,6 +27,5 @@ def applies_to(evidence: Evidence) -> bool:
 
 def check(evidence: Evidence) -> CheckResult:
     """Compare each refund's bookings with what is due."""
-    return CheckResult(
-        *find_wrong(evidence.history, evidence.listed_charges(), {Kind.REFUND}, is_short=True)
-    )
+    found = find_wrong(evidence.history, evidence.listed_charges(), {Kind.REFUND}, is_short=True)
+    return CheckResult(*found, notes=() if found.looked_at else (advise_on_declines(Kind.REFUND),))

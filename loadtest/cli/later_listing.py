@@ -17,13 +17,13 @@ from deploy.inputs.values import InputError
 from deploy.signals import interrupt_on_signals
 from deploy.state import COMMAND, STATE
 from loadtest.checkers import Verdict
-from loadtest.cli.output import COLOURS, print_finding_with_problems
+from loadtest.cli.output import COLOURS, print_claims, print_finding_with_problems
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check, display
-from loadtest.reports.junit import load_junit_xml
+from loadtest.reports.junit import describe_scope, load_junit_xml
 from loadtest.reports.later_listing import conclude
 from loadtest.runs.own_system.jobs import sharing_start_up
 from loadtest.runs.own_system.later_listing import list_later
@@ -54,7 +54,8 @@ def verify_system(run: Path, path: Path, junit: Path | None, *, as_json: bool) -
     conclusion = conclude(result)
     if junit:
         checks = [display(check_finding(each)) for each in result.findings]
-        xml = load_junit_xml(checks, conclusion, time.monotonic() - began_s, name="verify")
+        summary = "\n".join([conclusion, *describe_scope(result.claims, result.warnings)])
+        xml = load_junit_xml(checks, summary, time.monotonic() - began_s, name="verify")
         junit.write_text(xml, encoding="utf-8")
     if as_json:
         print_json({**msgspec.to_builtins(result), "reason": conclusion, "evidence": str(folder)})
@@ -62,6 +63,7 @@ def verify_system(run: Path, path: Path, junit: Path | None, *, as_json: bool) -
     for finding in result.findings:
         if finding.verdict is not Verdict.PASS:
             print_finding_with_problems(console, finding)
+    print_claims(console, result.claims, result.warnings)
     if result.losses:
         console.print(Text(f"\nEvery wrong payment: {folder / WRONG_PAYMENTS}\n"), soft_wrap=True)
     console.print(

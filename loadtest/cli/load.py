@@ -75,7 +75,7 @@ from loadtest.load.plan import NO_NODES, LoadPlan, Workers, new_tag
 from loadtest.load.replay.row_index import save_index
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
-from loadtest.reports.junit import load_junit_xml
+from loadtest.reports.junit import describe_scope, load_junit_xml
 from loadtest.runs.progress import ProgressReporter
 from loadtest.verdicts.customer_text import describe_exercised
 
@@ -316,7 +316,7 @@ def _report(
         _write_not_run(junit, "interrupted")
     elif junit:
         elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
-        summary += "".join(f"\nwarning: {text}" for text in result.warnings)
+        summary = "\n".join([summary, *describe_scope(result.claims, result.warnings)])
         xml = load_junit_xml(result.checks, summary, elapsed_s, cluster=tested)
         junit.write_text(xml, encoding="utf-8")
     if as_json:

@@ -215,8 +215,7 @@ class SystemTarget:
         folder = Path(plan.history).parent
         if criteria.verify:
             log = EventLog(folder / EVENTS, reporter.log)
-            workers = plan.workers.count if plan.workers and plan.workers.remote else 0
-            save_charges(self._system, folder, plan.tag, log, workers=workers)
+            save_charges(self._system, plan, log)
         else:
             write_json(folder / LISTING, Listing(problem="add --verify"))
 

@@ -25,10 +25,12 @@ from loadtest.evidence.usage import OUTSIDE_SHARE
 from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
+from loadtest.reports.junit import describe_scope
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import word
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
-from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
+from loadtest.verdicts.claims import Claim, describe_claims
+from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.loss_text import describe_losses
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
@@ -36,7 +38,6 @@ from loadtest.verdicts.text import (
     FOLLOW_UP_HARMS,
     count_follow_up_harms,
     describe_check,
-    describe_listing,
     label_check,
 )
 
@@ -153,23 +154,17 @@ def explain(
 
 
 def describe_charges(result: LoadResult) -> str:
-    """Say what was found in the charges of a user's own system, and when; "" for a cluster."""
+    """Say what was found in the charges of a user's own system; "" for a cluster."""
     if result.listing is None:
         return ""
-    listed = describe_listing(result.listing).en
     lost = count_harm(result.findings, Harm.LOST)
     duplicates = count_harm(result.findings, Harm.DUPLICATE)
     if lost is None or duplicates is None:
-        return f"charges are {listed}{_describe_customers(result)}"
+        return f"the charges were not checked{_describe_customers(result)}"
     counts = count_of(lost, "lost payment"), count_of(duplicates, "duplicate charge")
     harms = count_follow_up_harms(result.findings).items()
     others = "".join(f"{FOLLOW_UP_HARMS[harm].en}: {count:,}; " for harm, count in harms if count)
-    text = f"{others}{' and '.join(counts)}, {listed}"
-    repeats = result.figures.repeats + (result.impact.retried if result.impact else 0)
-    if duplicates and result.figures.repeats:
-        text += f"; to test idempotency, {count_of(repeats, 'payment')} had been sent again"
-    elif result.impact and describe_exercised(result.impact, result.figures.repeats) is NOT_TESTED:
-        text += f"; {NOT_TESTED.en}"
+    text = f"{others}{' and '.join(counts)}"
     text += _describe_customers(result)
     if result.losses:
         explained = " ".join(each.en for each in describe_losses(result.losses))
@@ -198,7 +193,7 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
     ]
     checks.sort(key=lambda each: each.status is Status.MISSED)
     lines = [f"{_MARKS[e.status.ruling]}  {describe_check(e, _label(e))}" for e in checks]
-    lines[:0] = [f"warning: {text}" for text in result.warnings]
+    lines[:0] = describe_scope(result.claims, result.warnings)
     reason = result.reason or describe_charges(result)
     missed = [e for e in checks if e.status is Status.MISSED and e.metric is not Metric.VIOLATIONS]
     if result.listing and missed:
@@ -237,8 +232,6 @@ def show(console: Console, result: DrillResult) -> None:
         console.print(Text(f"not run as written: {verdict.course.unplayed}"), soft_wrap=True)
     _print_situations(console, verdict.situations)
     _print_main_figures(console, verdict)
-    for text in verdict.warnings:
-        console.print(Text(f"  {tr('warning', '警告')}: {text}", "yellow"), soft_wrap=True)
     console.print(Text(f"\n{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
     if verdict.losses:
         label = tr("Every wrong payment", "誤った決済の一覧")
@@ -251,7 +244,18 @@ def show(console: Console, result: DrillResult) -> None:
         ),
         soft_wrap=True,
     )
+    print_claims(console, verdict.claims, verdict.warnings)
     _print_verdict_line(console, result)
+
+
+def print_claims(console: Console, claims: Sequence[Claim], warnings: Sequence[str]) -> None:
+    """Print what a result has checked and what it has not, and then its warnings."""
+    if claims:
+        console.print()
+    for line in describe_claims(claims, tr):
+        console.print(Text(line), soft_wrap=True)
+    for text in warnings:
+        console.print(Text(f"  {tr('warning', '警告')}: {text}", "yellow"), soft_wrap=True)
 
 
 def _print_verdict_line(console: Console, result: DrillResult) -> None:

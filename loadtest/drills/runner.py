@@ -261,6 +261,12 @@ class DrillRunner(ABC):
         """Wrap a command to run on the terminals' host."""
         return command
 
+    def _before_load_ends(self) -> None:
+        """Send the rest of a traffic file. Raises `DrillFailed`."""
+        if self._file_sender:
+            with self._all_guards():
+                self._file_sender.finish(self._drill.thresholds)
+
     @contextmanager
     def _all_guards(self) -> Iterator[None]:
         """Within the block, abort the drill if a safety limit or Prometheus condition is hit."""
@@ -311,8 +317,7 @@ class DrillRunner(ABC):
             )
             context = self._create_context()
             run_steps(drill.steps, context, drill.longest_s, self._begin_step, self._all_guards)
-            if self._file_sender:
-                self._finish_file_traffic(self._file_sender)
+            self._finish_under_load()
             log.note(ENDED)
             generator.stop()
             generator.wait()
@@ -322,17 +327,17 @@ class DrillRunner(ABC):
         added = self._file_sender.generator if self._file_sender else None
         return [each.pid for each in (self._generator, added) if each]
 
-    def _finish_file_traffic(self, sender: FileTrafficSender) -> None:
-        """Send the rest of the traffic file unless the drill has already failed, then stop."""
+    def _finish_under_load(self) -> None:
+        """Do what must precede the end of the load, unless the drill has already failed."""
         try:
             if not any(isinstance(each, CheckFailed | Stopped) for each in self._log.events):
-                with self._all_guards():
-                    sender.finish(self._drill.thresholds)
+                self._before_load_ends()
         except StepCheckFailed as broken:
             self._log.add(CheckFailed(str(broken)))
         except DrillFailed as problem:
             self._log.add(Stopped(str(problem)))
-        sender.stop()
+        if self._file_sender:
+            self._file_sender.stop()
 
     def _begin_step(self, current: CurrentStep) -> None:
         """Report a drill step, and start the traffic file's load at the first step after warm-up.

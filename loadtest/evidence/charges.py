@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 import string
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter, itemgetter
 from typing import Final, Literal, NamedTuple
@@ -20,7 +20,7 @@ import msgspec
 
 from kessai_client.records import Exchange
 from loadtest.client.history import History, Result
-from loadtest.client.request import Type
+from loadtest.client.request import Request, Type
 
 SYSTEM: Final = "system.json"
 LISTING: Final = "listing.json"
@@ -31,7 +31,6 @@ _DIGITS: Final = string.digits + string.ascii_uppercase
 _PAIRS: Final = [first + second for first in _DIGITS for second in _DIGITS]  # in base 36
 _PAIR: Final = len(_PAIRS)
 _SHOWN_BOOKINGS: Final = 5
-_SHOWN_PAYMENTS: Final = 100
 _NO_EXCHANGE: Final = Exchange()
 
 Booking = tuple[str, int]
@@ -53,6 +52,7 @@ KINDS: Final[dict[int, Kind]] = {
     Type.AUTHORISE: Kind.AUTHORISATION,
     Type.CAPTURE: Kind.CAPTURE,
 }
+ORIGINALS: Final = frozenset({Type.SALE, Type.AUTHORISE})
 FOLLOW_UPS: Final = frozenset({Type.REFUND, Type.CAPTURE})
 CHARGING: Final = frozenset(Kind) - {Kind.REFUND}
 
@@ -92,9 +92,13 @@ class SystemFile(msgspec.Struct, frozen=True, kw_only=True):
         """Whether its terminals can send a sale twice, and so rely on idempotency."""
         return self.on_unknown == "retry" or self.retries > 0
 
+    def retries_until_answered(self, request_type: int) -> bool:
+        """Whether its terminals never give up such a request, as is true of every follow-up."""
+        return request_type not in ORIGINALS or self.on_unknown == "retry"
+
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """A list that was read under load, after so many `commands` of the drill.
+    """A list that was read after so many `commands` of the drill.
 
     A rollback brings back the payments that its cutover left behind, so the last list would hide
     them. This one judges the payments that had ended by `until_ms`.
@@ -134,7 +138,7 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     repair_failed: bool = False
 
     repeated: dict[str, str] = {}
-    """The payments from before a fault that were sent again, with the reference of each reply."""
+    """The payments that were sent again after the load, with the reference of each reply."""
 
     kinds: tuple[Kind, ...] = ()
     """What the run sent. Evidence before format 8 has only sales, and does not say so."""
@@ -146,6 +150,24 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
 
     strangers: int = 0
     """The listed rows of other runs, or with unknown references."""
+
+    unknown_charges: int = 0
+    """The strangers that are new since the trial, and have the amount of one of the payments."""
+
+    shared_references: int = 0
+    """The sales that were given a reference which an earlier one had."""
+
+    shared_since_s: float | None = None
+    """When the first of them was approved, from the start of the load."""
+
+    repeatable: int = 0
+    """The approved payments that could have been sent again after the last command."""
+
+    confirmed: int = 0
+    """How many of them were sent again then, and were approved again."""
+
+    unconfirmed: tuple[str, ...] = ()
+    """The payments in `repeated` whose repeat was declined, or got no answer."""
 
 
 NOT_LISTED: Final = Listing(problem="the charges were not listed")
@@ -253,6 +275,11 @@ def payment_id(key: str) -> str:
     high, low = divmod(int(stan), _PAIR)
     prefix = terminal[1 : 1 + PREFIX_LENGTH]
     return f"{prefix}{_DIGITS[first]}{_PAIRS[rest]}{_PAIRS[high]}{_PAIRS[low]}"
+
+
+def to_id(request: Request) -> str:
+    """Return the id that the user's methods get with a request. A reversal has its sale's."""
+    return payment_id(request.original_key if request.type == Type.REVERSAL else request.key)
 
 
 def terminal_of(id_: str) -> int:
@@ -400,69 +427,3 @@ def _compare(history: History, charges: Charges) -> Compared:
             yield from balance.faults
 
     return Compared(payments, due, history.scratch.store(list_faults(), Balance))
-
-
-class Found(NamedTuple):
-    """How many payments a rule was applied to, the first that break it, and their number."""
-
-    looked_at: int
-    problems: tuple[str, ...]
-    affected: int
-
-
-def find_wrong(
-    history: History, charges: Charges, kinds: Collection[Kind], *, is_short: bool
-) -> Found:
-    """Find the payments of some kinds for which too little was booked, or else too much."""
-    problems = _FirstProblems()
-    compared = charges.compare(history)
-    for fault in compared.faults:
-        if fault.kind in kinds and (fault.excess < 0) == is_short:
-            problems.add(str(fault))
-    looked_at = sum((compared.due if is_short else compared.payments)[kind] for kind in kinds)
-    return Found(looked_at, problems.first, problems.count)
-
-
-def find_exceeded(history: History, charges: Charges, kind: Kind) -> Found:
-    """Find the originals whose refunds, or captures, add up to more than their amount."""
-    # An original comes under its own id, and each follow-up under its original's.
-    rows = (
-        (each.original_id, each.followed_up, False)
-        if each.kind is kind
-        else (each.id, each.amount, True)
-        for each in list_balances(history, charges)
-    )
-    problems = _FirstProblems()
-    looked_at = 0
-    for partition in history.scratch.partition(rows, tuple[str, int, bool], itemgetter(0)):
-        amounts: dict[str, int] = {}
-        used: defaultdict[str, list[int]] = defaultdict(list)
-        for id_, amount, is_original in partition:
-            if is_original:
-                amounts[id_] = amount
-            elif amount:
-                used[id_].append(amount)
-        looked_at += len(used)
-        for id_, parts in used.items():
-            if sum(parts) > amounts.get(id_, 0):
-                listed = " + ".join(map(str, sorted(parts)))
-                problems.add(f"{id_}: {kind}s of {listed} exceed its {amounts.get(id_, 0)}")
-    return Found(looked_at, problems.first, problems.count)
-
-
-class _FirstProblems:
-    """Counts problems, and keeps the first by id, so that memory stays bounded."""
-
-    def __init__(self) -> None:
-        self.count = 0
-        self._first: list[str] = []
-
-    def add(self, problem: str) -> None:
-        self.count += 1
-        self._first.append(problem)
-        if len(self._first) >= 2 * _SHOWN_PAYMENTS:
-            self._first = list(self.first)
-
-    @property
-    def first(self) -> tuple[str, ...]:
-        return tuple(sorted(self._first)[:_SHOWN_PAYMENTS])

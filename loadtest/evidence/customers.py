@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -37,7 +37,14 @@ _MAX_USUAL_SHARE: Final = 0.9
 _FLAWLESS_SHARE: Final = 0.004
 """The usual share of a system that affected nobody outside its faults, so that fewer show."""
 
+_SEEN_SHARE: Final = 0.06
+_SEEN_PER_S: Final = 3.0
+_SEEN_TIMES_USUAL: Final = 2.0
+"""An outage is seen if it affects both that share and so many sales a second, plus this multiple of
+the usual share. The three are from simulated drills, in `test_outages.py`."""
+
 _BACKLOG_TIMEOUTS: Final = 5
+"""A healthy system whose replies take nearly `timeout_s` seldom queues so many at one terminal."""
 
 _MIN_TERMINAL_EVIDENCE: Final = 6.0
 """The log of the odds against a run at one terminal. Among 100, three stray errors reach it."""
@@ -78,6 +85,9 @@ class Impact:
 
     periods: tuple[Period, ...] = ()
     """One for each fault and planned operation."""
+
+    smallest_share: float | None = field(default=None, compare=False)
+    """An outage that turns away a smaller share of the sales may have gone unseen."""
 
     @property
     def bounded_outage_ms(self) -> float | None:
@@ -152,7 +162,8 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
     sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
     affected = _find_affected(history, sales, conditions)
     measured = [sale for sale in affected if sales[sale.position].due_ms >= conditions.steady_ms]
-    outages = list(_list_outages(measured, sales, _usual_share(affected, sales, conditions)))
+    usual_share = _usual_share(affected, sales, conditions)
+    outages = list(_list_outages(measured, sales, usual_share))
     end_ms = max((line.heard_ms for line in history.heard), default=0.0)
     length_ms, at_ms = max(
         ((min(end_ms, outage.to_ms) - outage.from_ms, outage.from_ms) for outage in outages),
@@ -177,7 +188,15 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
         retried=sum(sale.is_retried for sale in sales),
         reversed=sum(bool(intent.instead_of) for intent in history.intents),
         periods=tuple(_list_periods(affected, outages, conditions, end_ms)),
+        smallest_share=_find_smallest_share(sales, usual_share),
     )
+
+
+def _find_smallest_share(sales: Sequence[_Sale], usual_share: float) -> float:
+    """Return the least share of the sales whose outage is measured reliably."""
+    seconds = (sales[len(sales) - 1].due_ms - sales[0].due_ms) / 1000 if sales else 0.0
+    for_this_rate = _SEEN_PER_S * seconds / len(sales) if seconds else 1.0
+    return round(min(1.0, max(_SEEN_SHARE, for_this_rate) + _SEEN_TIMES_USUAL * usual_share), 3)
 
 
 def list_waits(history: History, conditions: Conditions) -> list[tuple[float, float]]:

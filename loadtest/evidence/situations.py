@@ -8,7 +8,10 @@ from __future__ import annotations
 import enum
 from typing import Final
 
+from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Request
+from loadtest.evidence.charges import SystemFile
+from loadtest.evidence.outcomes import UNANSWERED_REPEAT
 
 _MEMO: Final = "situation:"
 
@@ -83,6 +86,14 @@ _ABANDONED: Final = frozenset(each.memo for each in (*ABOUT_REVERSALS, Situation
 def situation_of(request: Request) -> Situation | None:
     """Return the situation that a request belongs to, if any."""
     return _BY_MEMO.get(request.memo)
+
+
+def lacks_answer(request: Request, last: ResultRecord, file: SystemFile) -> bool:
+    """Whether a provoked retry ended without an answer, where a real terminal would go on."""
+    story = last.exchange.story if last.exchange else ()
+    is_unanswered = NO_RETRY_ANSWERED in story or last.code == UNANSWERED_REPEAT
+    is_provoked = situation_of(request) is not None and last.result is Result.OK
+    return is_unanswered and is_provoked and file.retries_until_answered(request.type)
 
 
 def is_abandoned(request: Request) -> bool:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from loadtest.evidence.charges import Listing, SystemFile
+from loadtest.evidence.references import SharedReferences
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,8 +38,12 @@ class RunTarget:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """What every result must say about the way in which the user's file was read."""
-        return self.system.ignored if self.system else ()
+        """What every result must say about the user's file and system. It decides nothing."""
+        warnings = self.system.ignored if self.system else ()
+        if self.listing and self.listing.shared_references:
+            shared = SharedReferences(self.listing.shared_references, self.listing.shared_since_s)
+            warnings += (f"{shared.describe()}, so a refund by reference could reach another sale",)
+        return warnings
 
     @classmethod
     def of_system(cls, system: SystemFile, listing: Listing) -> RunTarget:

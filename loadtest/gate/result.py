@@ -22,7 +22,9 @@ from loadtest.evidence.events import Stopped
 from loadtest.evidence.losses import Loss, explain_run, write_csv
 from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.notes import list_scenario_notes
+from loadtest.evidence.outcomes import UNANSWERED_REPEAT
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.target import RunTarget
 from loadtest.evidence.usage import Limit, Usage, summarise_usage
 from loadtest.gate import delays, old_formats, ramp, unfinished
 from loadtest.gate.advice import advise_workers
@@ -49,6 +51,7 @@ from loadtest.verdicts.checks import (
     compare,
     without_result,
 )
+from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import rule
 from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.text import describe_check, describe_source
@@ -94,6 +97,7 @@ class LoadResult:
     losses: tuple[Loss, ...] = ()
     advice: str = ""
     warnings: tuple[str, ...] = ()
+    claims: tuple[Claim, ...] = ()
 
     @property
     def degradation(self) -> str:
@@ -157,7 +161,7 @@ def _evaluate_history(
         steps = ramp.without_sliver(steps, figures, criteria.profile)
     ruling = rule(checks)
     is_inconclusive = ruling is Ruling.INCONCLUSIVE
-    return LoadResult(
+    result = LoadResult(
         ruling=ruling,
         checks=tuple(map(display, checks)),
         requests=figures.slots,
@@ -184,6 +188,23 @@ def _evaluate_history(
         measured_checks=tuple(checks),
         latency_ranges=measured.ranges or {},
     )
+    return with_claims(result, target, history)
+
+
+def with_claims(result: LoadResult, target: RunTarget, history: History) -> LoadResult:
+    """Add what a load test on a user's own system has checked, and what it has not."""
+    if not (target.system and target.listing):
+        return result
+    unanswered = sum(line.code == UNANSWERED_REPEAT for line in history.heard)
+    scope = Scope(
+        system=target.system,
+        listing=target.listing,
+        findings=result.findings,
+        impact=result.impact,
+        answered_repeats=max(0, result.figures.repeats - unanswered),
+        has_downtime_limit=any(check.metric is Metric.OUTAGE for check in result.measured_checks),
+    )
+    return replace(result, claims=list_claims(scope))
 
 
 def _check_health(cluster: ClusterHealth | None) -> MeasuredCheck:
@@ -279,8 +300,11 @@ def recheck(folder: Path) -> VerificationResult:
 
 def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     """Flatten a load test's result into named values, to compare it with the stored result."""
-    # The breakdown, the reason and the advice decide nothing, and may improve between releases.
-    values = asdict(replace(result, latency_breakdown=None, reason="", advice=""))
+    # The breakdown and the wording decide nothing, and may improve between releases.
+    impact = result.impact and replace(result.impact, smallest_share=None)
+    values = asdict(replace(result, latency_breakdown=None, impact=impact))
+    for name in ("reason", "advice", "warnings", "claims"):
+        del values[name]
     for name in ("figures", "findings", "checks", "measured_checks"):
         del values[name]
     for number, each in enumerate(result.checks, 1):

@@ -17,7 +17,7 @@ MAX_RATE: Final = 1_000_000
 MAX_TERMINALS: Final = 5000
 NEAR_PEAK: Final = 0.9
 _ARRIVALS_AT_ONCE: Final = 16
-_PAUSED: Final = 1e-12  # the multiplier for a rate of 0, which `ScheduleClock` cannot invert
+PAUSED: Final = 1e-12  # the multiplier for a rate of 0, which `ScheduleClock` cannot invert
 
 
 def arrivals(*, seed: int, terminal: int, terminals: int, rate: float) -> Iterator[float]:
@@ -119,9 +119,9 @@ class Profile:
     def tempo(self) -> tuple[tuple[float, float], ...]:
         """Return (start in seconds, fraction of the peak rate) for each step of the load.
 
-        A pause has the fraction `_PAUSED` instead of 0.
+        A pause has the fraction `PAUSED` instead of 0.
         """
-        return tuple((start, share or _PAUSED) for start, _, share in self.intervals)
+        return tuple((start, share or PAUSED) for start, _, share in self.intervals)
 
 
 _PROFILES: Final = (

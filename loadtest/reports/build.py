@@ -18,7 +18,7 @@ from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.verdict.measurement import find_conditions
 from loadtest.drills.verdict.record import DrillEvidence
-from loadtest.drills.verdict.result import DrillVerdict, Row
+from loadtest.drills.verdict.result import DrillVerdict, Row, with_claims
 from loadtest.evidence.customers import list_waits
 from loadtest.evidence.downtime import DowntimeEnd, ended_by
 from loadtest.evidence.events import (
@@ -215,6 +215,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         wrong_examples=list_examples(evidence.wrong, figures.began_ms) if figures else (),
         operations=verdict.operations,
         warnings=verdict.warnings,
+        claims=verdict.claims or with_claims(verdict, drill.thresholds, evidence.target).claims,
     )
 
 

@@ -13,6 +13,7 @@ from loadtest.drills.verdict.result import row_label
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check
+from loadtest.verdicts.claims import Claim, describe_claims
 from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
@@ -42,7 +43,8 @@ def junit_xml(drills: Sequence[Document]) -> str:
             if run["ruling"] != "pass":
                 _add_problem(case, run["ruling"], list(_failure_reasons(run)) or [run["ruling"]])
             metrics = [f"{row_label(row['what'])}: {row['value']}" for row in run["rows"]]
-            metrics += [f"warning: {text}" for text in run.get("warnings", ())]
+            claims = msgspec.convert(run.get("claims", ()), tuple[Claim, ...])
+            metrics += describe_scope(claims, run.get("warnings", ()))
             output = SubElement(case, "system-out")
             output.text = "\n".join([*metrics, f"evidence: {run['evidence']}"])
             for result in msgspec.convert(run.get("situations", ()), tuple[SituationResult, ...]):
@@ -73,6 +75,11 @@ def load_junit_xml(
         SubElement(case, "system-out").text = check.text
     SubElement(suite, "system-out").text = summary
     return _serialise(root)
+
+
+def describe_scope(claims: Sequence[Claim], warnings: Sequence[str]) -> list[str]:
+    """Return the lines of a test's output that say what it has checked, and its warnings."""
+    return [*describe_claims(claims), *(f"warning: {text}" for text in warnings)]
 
 
 def _add_situation(suite: Element, drill: str, result: SituationResult) -> None:

@@ -20,7 +20,8 @@ def read_row(folder: Path) -> ListingRow:
     result = bundle.read_json(folder / VERDICT, LaterListing)
     started_at = bundle.read_manifest(folder).started_at
     altered = tuple(bundle.altered(folder))
-    return ListingRow(folder.resolve().name, started_at, result.ruling, conclude(result), altered)
+    name = folder.resolve().name
+    return ListingRow(name, started_at, result.ruling, conclude(result), altered, result.claims)
 
 
 def conclude(result: LaterListing) -> str:

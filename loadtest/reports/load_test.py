@@ -12,7 +12,7 @@ from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.result import LoadResult, evaluate
+from loadtest.gate.result import LoadResult, evaluate, with_claims
 from loadtest.gate.unfinished import is_unsealed, read_unsealed
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.reports import page
@@ -55,7 +55,10 @@ def _build(
     """Compute the report's tables and plots. Raises `EvidenceError` and `OSError`."""
     history = history_file.scan(folder)
     figures = result.figures
-    system = bundle.read_target(folder).system
+    target = bundle.read_target(folder)
+    system = target.system
+    if not result.claims:  # evidence before format 9
+        result = with_claims(result, target, history)
     return LoadTestReport(
         folder=folder.name,
         system_name=system.name if system else "",

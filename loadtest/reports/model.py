@@ -24,6 +24,7 @@ from loadtest.evidence.plots import Plot
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.latency_plot import LatencyPlot
 from loadtest.reports.usage_plot import UsagePlot
+from loadtest.verdicts.claims import Claim
 from loadtest.verdicts.situations import SituationResult
 
 
@@ -217,6 +218,7 @@ class DrillReport:
     wrong_examples: tuple[WrongExample, ...] = ()
     operations: tuple[OperationResult, ...] = ()
     warnings: tuple[str, ...] = ()
+    claims: tuple[Claim, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,6 +277,7 @@ class ListingRow:
     ruling: Ruling
     conclusion: str
     altered: tuple[str, ...]
+    claims: tuple[Claim, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

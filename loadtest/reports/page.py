@@ -21,10 +21,9 @@ from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
 from loadtest.reports.usage_panels import build_panels
 from loadtest.reports.words import fault_label, filled, word
-from loadtest.verdicts.customer_text import describe_affected, describe_exercised
+from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.loss_text import describe_loss, suggest_cause
 from loadtest.verdicts.situation_text import LESSONS
-from loadtest.verdicts.text import describe_listing
 
 FORMAT: Final = 1
 _TEMPLATES: Final = Path(__file__).parent / "templates"
@@ -124,14 +123,12 @@ def environment(*folders: Path) -> jinja2.Environment:
         gap_ended=compare.gap_ended,
         shown=_SHOWN,
         timelines_of=cutover.list_timelines,
-        listed=describe_listing,
         affected=describe_affected,
         lessons=LESSONS,
         describe_loss=describe_loss,
         suggest_cause=suggest_cause,
         csv_name=WRONG_PAYMENTS,
         same=same,
-        exercised=describe_exercised,
         asked=_checker_description,
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),
         script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),

@@ -6,16 +6,16 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from deploy.bilingual import BilingualText
-from loadtest.checkers import Harm, Verdict, count_harm
+from loadtest.checkers import Harm, Verdict
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.operations import State
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.words import describe_limit, filled, paragraph, word
-from loadtest.verdicts.customer_text import NOT_TESTED, describe_affected, describe_exercised
+from loadtest.verdicts.claims import count_judged
+from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.loss_text import describe_losses
 from loadtest.verdicts.situation_text import LESSONS
-from loadtest.verdicts.text import describe_listing
 
 _NAMED_SITUATIONS: Final = 2
 
@@ -40,46 +40,30 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     ]
     if verdict.course.needed_repair:
         remarks.append(word("some_needed_repair" if verdict.partial_outage_ms else "needed_repair"))
-    return paragraph([text, *remarks, filled("charges_are", describe_listing(verdict.listing))])
+    return paragraph([text, *remarks])
 
 
 def _describe_operations(verdict: DrillVerdict) -> Iterator[BilingualText]:
-    """Yield the sentences that say which planned operations ran."""
-    for state in State:
+    """Yield the sentences that say which planned operations were not done."""
+    for state in (State.UNFINISHED, State.NOT_STARTED):
         if names := [each.name for each in verdict.operations if each.state is state]:
             yield filled(f"operations_{state.name.lower()}", ", ".join(names))
 
 
 def _describe_situations(verdict: DrillVerdict) -> Iterator[BilingualText]:
-    """Yield the sentences that name the situations which went wrong, or say what was tried."""
-    results = verdict.situations
-    for key, named in (
-        ("situations_wrong", [result for result in results if result.wrong]),
-        ("situations_unexercised", [result for result in results if not result.ran]),
-    ):
-        if len(named) > _NAMED_SITUATIONS:
-            yield filled(f"{key}_many", len(named), len(results))
-        elif titles := [LESSONS[result.situation].title for result in named]:
-            en, ja = "; ".join(each.en for each in titles), "、".join(each.ja for each in titles)
-            yield filled(key, BilingualText(en, ja))
-    if results and all(result.ran and not result.wrong for result in results):
-        yield filled("situations_held", len(results), f"{sum(each.ran for each in results):,}")
-    if late_s := max((each.late_s or 0.0 for each in results if not each.wrong), default=0.0):
-        yield filled("retried_late", f"{late_s:.0f}")
+    """Yield the sentence that names the situations which went wrong, if any did."""
+    titles = [LESSONS[result.situation].title for result in verdict.situations if result.wrong]
+    if len(titles) > _NAMED_SITUATIONS:
+        yield filled("situations_wrong_many", len(titles), len(verdict.situations))
+    elif titles:
+        en, ja = "; ".join(each.en for each in titles), "、".join(each.ja for each in titles)
+        yield filled("situations_wrong", BilingualText(en, ja))
 
 
 def _describe_customers(verdict: DrillVerdict) -> Iterator[BilingualText]:
-    """Yield the sentences that say whom a drill affected, and if it tested no duplicate."""
-    if verdict.impact and verdict.figures:
+    """Yield the sentence that says whom a drill affected, if anybody."""
+    if verdict.impact and verdict.impact.affected and verdict.figures:
         yield _as_sentence(describe_affected(verdict.impact, verdict.figures.longest_gap_ms))
-    if _has_tested_no_duplicate(verdict):
-        yield _as_sentence(NOT_TESTED)
-
-
-def _has_tested_no_duplicate(verdict: DrillVerdict) -> bool:
-    if not (verdict.impact and verdict.listing) or count_harm(verdict.findings, Harm.DUPLICATE):
-        return False
-    return describe_exercised(verdict.impact, len(verdict.listing.repeated)) is NOT_TESTED
 
 
 def _as_sentence(clause: BilingualText) -> BilingualText:
@@ -105,8 +89,10 @@ def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualTex
         )
     if summary.carried:
         return _capacity_sentence(summary.carried, is_sampled=is_sampled)
+    payments = count_judged(verdict.findings, Harm.DUPLICATE, Harm.DUPLICATE_REFUND)
+    all_right = filled("all_right", f"{payments:,}")
     if verdict.is_only_provoked:
-        return word("no_wrong_charge")
+        return all_right
     gap_ms = verdict.figures.longest_gap_ms if verdict.figures else 0.0
     gap = f"{(verdict.partial_outage_ms or gap_ms) / 1000:.2f}"
     if verdict.figures and verdict.figures.downtime_ongoing:  # it passes only without a threshold
@@ -114,11 +100,8 @@ def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualTex
             f"Payments stopped for at least {gap} s and did not resume; no threshold limits that.",
             f"決済は {gap} 秒以上停止し、再開しませんでした。これを制限するしきい値はありません。",
         )
-    if _has_tested_no_duplicate(verdict):
-        return BilingualText(
-            f"The longest downtime was {gap} s, with no lost payments or unknown outcomes.",
-            f"決済できなかった時間は最長 {gap} 秒。承認の消失と結果不明はありません。",
-        )
+    if verdict.listing:
+        return paragraph([all_right, filled("longest_downtime", gap)])
     return BilingualText(
         f"The longest downtime was {gap} s, with no lost payments, duplicate charges "
         "or unknown outcomes.",

@@ -90,7 +90,7 @@ ABOUT_RATE: Final = frozenset(
 
 ABOUT_TIME: Final = ABOUT_RATE | (
     {metric for metric in Metric if metric.endswith("_ms")}
-    | {Metric.TIMEOUTS, Metric.FAILED_STEPS}
+    | {Metric.TIMEOUTS, Metric.FAILED_STEPS, Metric.NEEDED_REPAIR}
     | {Metric.GOODPUT, Metric.P50_RATIO, Metric.ACQUIRER_P99_RATIO}
 )
 """Delay can explain a miss of these, and of no others."""

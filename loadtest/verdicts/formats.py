@@ -42,6 +42,12 @@ class Rules:
     judges_customers: bool
     """On a user's own system, the downtime limit also bounds the outage of some customers."""
 
+    needs_answered_retries: bool
+    """A provoked retry without an answer leaves its situation without a result."""
+
+    excuses_late_failover: bool
+    """Measured delay can explain why an outage lasted until the repair."""
+
 
 def rules_of(evidence_format: int) -> Rules:
     """Return the rules with which evidence of a format was sealed."""
@@ -57,4 +63,6 @@ def rules_of(evidence_format: int) -> Rules:
         is_read_from_disk=evidence_format >= 6,
         is_unified=evidence_format >= 6,
         judges_customers=evidence_format >= 8,
+        needs_answered_retries=evidence_format >= 9,
+        excuses_late_failover=evidence_format >= 9,
     )

@@ -124,30 +124,37 @@ LESSONS: Final = {
 }
 
 
-def describe_unexercised(situation: Situation) -> str:
-    """Say that a situation did not happen, and what can have prevented it."""
-    causes = ["all were declined"]
+def describe_unexercised(situation: Situation, unconfirmed: int = 0) -> str:
+    """Say that a situation did not happen, or not to its end, and what can have prevented it."""
+    if unconfirmed:
+        return (
+            f'"{LESSONS[situation].title.en}" was not exercised to its end: in {unconfirmed:,} '
+            "cases no retry got an answer, so a real terminal would still be retrying. If your "
+            'system answers a known id with an error that means "already paid", such as HTTP 409, '
+            "return Outcome.APPROVED for that error"
+        )
+    causes = []
     if situation in (*AT_ONCE, *OVERLAPPING_RETRIES, Situation.OVERLAPPING_REVERSAL):
         causes.append(
             "the calls never overlapped, as when your client sends them through one thread"
         )
     if situation is Situation.LATE_RETRY:
         causes.append(f"the load did not last {LATE_RETRY_S:g} s more")
-    causes.append("too few were sent")
+    causes.append("too few of its payments were approved")
     return f'"{LESSONS[situation].title.en}" was not exercised: {", or ".join(causes)}'
 
 
-def describe_count(ran: int, wrong: int, late_s: float | None, unanswered: int) -> BilingualText:
+def describe_count(ran: int, wrong: int, late_s: float | None, unconfirmed: int) -> BilingualText:
     """Say how often a situation ran, and how often it went wrong."""
-    if not ran:
-        return BilingualText("not exercised", "未実施")
-    en, ja = f"{wrong:,} of {ran:,} went wrong", f"{ran:,} 回中 {wrong:,} 回が誤り"
+    en, ja = "not exercised", "未実施"
+    if ran:
+        en, ja = f"{wrong:,} of {ran:,} went wrong", f"{ran:,} 回中 {wrong:,} 回が誤り"
     if late_s:
         en += f", up to {late_s:.0f} s late"
         ja += f"（最大 {late_s:.0f} 秒後）"
-    if unanswered:
-        en += f"; in {unanswered:,}, no retry got an answer"
-        ja += f"（{unanswered:,} 回は再送に応答なし）"
+    if unconfirmed:
+        en += f"; in {unconfirmed:,}{' more' if ran else ''}, no retry got an answer"
+        ja += f"（{'ほかに' if ran else ''}{unconfirmed:,} 回は再送に応答なし）"
     return BilingualText(en, ja)
 
 

@@ -15,7 +15,7 @@ from deploy.bilingual import BilingualText
 from kessai_client.records import Exchange
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.request import Type
-from loadtest.evidence.charges import Balance, list_balances, payment_id
+from loadtest.evidence.charges import Balance, SystemFile, list_balances, payment_id, to_id
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.evidence.situations import (
@@ -24,6 +24,7 @@ from loadtest.evidence.situations import (
     NO_RETRY_ANSWERED,
     OVERLAPPING_RETRIES,
     Situation,
+    lacks_answer,
     situation_of,
 )
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, compare
@@ -50,7 +51,9 @@ class SituationResult:
     """How often a situation `ran` and went `wrong`, with the story of its worst case.
 
     `late_s` is the longest time after which a late retry was sent. `unanswered` counts the cases
-    in which no retry got an answer. `follows` is a simpler situation that explains the failure.
+    in which no retry got an answer under load, and `unconfirmed` those that were not approved
+    after the load either. These have not run.
+    `follows` is a simpler situation that explains the failure.
     """
 
     situation: Situation
@@ -60,11 +63,17 @@ class SituationResult:
     late_s: float | None = None
     unanswered: int = 0
     follows: Situation | None = None
+    unconfirmed: int = 0
+
+    @property
+    def is_exercised(self) -> bool:
+        """Whether it has happened, and every case has come to an end."""
+        return self.ran > 0 and not self.unconfirmed
 
     @property
     def count(self) -> BilingualText:
         """How often it ran and went wrong."""
-        return describe_count(self.ran, self.wrong, self.late_s, self.unanswered)
+        return describe_count(self.ran, self.wrong, self.late_s, self.unconfirmed)
 
     @property
     def remedy(self) -> BilingualText:
@@ -73,8 +82,8 @@ class SituationResult:
 
     def to_check(self) -> MeasuredCheck:
         """Return its check. What was not exercised has no result, and so does not pass."""
-        if not self.ran:
-            detail = describe_unexercised(self.situation)
+        if not (self.wrong or self.is_exercised):
+            detail = describe_unexercised(self.situation, self.unconfirmed)
             return MeasuredCheck(
                 Metric.SITUATION, Status.UNKNOWN, limit=0, subject=self.situation, detail=detail
             )
@@ -85,6 +94,7 @@ class SituationResult:
 class _Case:
     situation: Situation
     calls: list[tuple[Intent, ResultRecord | None]] = field(default_factory=list)
+    is_unconfirmed: bool = False
 
     @property
     def ids(self) -> list[str]:
@@ -132,14 +142,24 @@ class _Case:
 
 
 def judge_situations(
-    planned: Sequence[Situation], evidence: Evidence, *, has_faults: bool
+    planned: Sequence[Situation], evidence: Evidence, *, has_faults: bool, system: SystemFile | None
 ) -> tuple[SituationResult, ...]:
-    """Return a result for each planned situation; none if the charges are unknown."""
+    """Return a result for each planned situation; none if the charges are unknown.
+
+    Without the `system`, a retry needs no answer, as in evidence format 8.
+    """
     if not planned or evidence.charges is None or evidence.charges.listing.problem:
         return ()
     balances = {each.id: each for each in list_balances(evidence.history, evidence.charges)}
     by_situation: defaultdict[Situation, list[_Case]] = defaultdict(list)
+    listing = evidence.charges.listing
+    confirmed = listing.repeated.keys() - set(listing.unconfirmed)
     for case in _list_cases(evidence):
+        case.is_unconfirmed = system is not None and any(
+            to_id(intent.request) not in confirmed
+            for intent, last in case.calls
+            if last and lacks_answer(intent.request, last, system)
+        )
         by_situation[case.situation].append(case)
     results = {
         situation: _judge(situation, by_situation[situation], balances, has_faults=has_faults)
@@ -172,12 +192,15 @@ def _judge(
 ) -> SituationResult:
     sound: list[_Case] = []
     wrong: list[_Case] = []
+    unconfirmed: list[_Case] = []
     for case in cases:
         if _is_wrong(case, [balances[id_] for id_ in case.ids], has_faults=has_faults):
             wrong.append(case)
+        elif case.is_unconfirmed:
+            unconfirmed.append(case)
         elif case.has_run:
             sound.append(case)
-    told = next(iter(wrong or sound), None)
+    told = next(iter(wrong or unconfirmed or sound), None)
     late_s = max((case.late_s or 0.0 for case in (*sound, *wrong)), default=0.0)
     return SituationResult(
         situation,
@@ -186,8 +209,11 @@ def _judge(
         story=_tell(told, [balances[id_] for id_ in told.ids]) if told else "",
         late_s=round(late_s, 1) or None,
         unanswered=sum(
-            NO_RETRY_ANSWERED in each.story for case in sound for each in case.exchanges
+            NO_RETRY_ANSWERED in each.story
+            for case in (*sound, *unconfirmed)
+            for each in case.exchanges
         ),
+        unconfirmed=len(unconfirmed),
     )
 
 

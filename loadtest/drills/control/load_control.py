@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, Protocol
 
 from deploy.clusters.clock import Clock
@@ -20,7 +21,7 @@ from loadtest.evidence.events import EventLog, LoadFitted, Steady
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
 from loadtest.evidence.usage import Limit
 from loadtest.load.plan import Progress
-from loadtest.load.schedule import MAX_TERMINALS
+from loadtest.load.schedule import MAX_TERMINALS, PAUSED
 from loadtest.runs.watch import DrillFailed, MachineTooSlow, WaitTimeout
 
 STEADY_SHARE: Final = 0.8
@@ -145,6 +146,19 @@ class LoadControl:
         """Set the request rate to `times` the drill's base rate, and return it in requests/s."""
         self._set_rate(self._fitted_rate * times)
         return self._rate
+
+    @contextmanager
+    def paused(self, within_s: float) -> Iterator[None]:
+        """Start no request in the block. Those in flight first get `within_s` to end."""
+        until_ms = self._clock.now_ms() + 1000 * within_s
+        self.generator.change_rate(PAUSED)
+        try:
+            self._next_second()  # which may be from before the pause
+            while self._next_second().waiting and self._clock.now_ms() < until_ms:
+                pass
+            yield
+        finally:
+            self._set_rate(self._rate)
 
     def roll_over(self) -> int:
         """Move the load generator to the next business date, and return that date."""

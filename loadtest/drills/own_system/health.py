@@ -35,7 +35,13 @@ class Check:
         self.max_run_s = max_run_s
         self.flicker_s = 0.0
         self.last_failure = 0
+        self.failed_at_ms = -math.inf
         self.has_glimpsed = False
+
+    @property
+    def usual_failure_s(self) -> float:
+        """How long the command may keep failing without any fault."""
+        return max(_BLIP_S, self.flicker_s)
 
     def settles(self, *, succeeds: bool, within_s: float, times: int = TIMES) -> bool:
         """Wait until the command succeeds, or fails, so many `times` in a row."""
@@ -61,9 +67,7 @@ class Check:
             self.has_glimpsed |= streak > 0
             return not stop.wait(_PAUSE_S)
 
-        return self._repeat(
-            succeeds, TIMES, 0.0 if succeeds else max(_BLIP_S, self.flicker_s), go_on
-        )
+        return self._repeat(succeeds, TIMES, 0.0 if succeeds else self.usual_failure_s, go_on)
 
     def learn_usual(self, within_s: float) -> bool:
         """Run the command under load until it has succeeded `TIMES` times, and return if it has.
@@ -105,5 +109,6 @@ class Check:
 
     def _succeeds(self) -> bool:
         status = self._run(self.max_run_s)
-        self.last_failure = status or self.last_failure
+        if status:
+            self.last_failure, self.failed_at_ms = status, self._clock.now_ms()
         return status == 0

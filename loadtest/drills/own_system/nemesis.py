@@ -74,6 +74,7 @@ class CommandNemesis:
         self._recovering: _ActiveFault | None = None
         self._watcher: threading.Thread | None = None
         self._repaired: dict[str, Check] = {}
+        self._healthy_under_load: set[str] = set()
         self._has_recovered = True
         self.unrepaired = ""
         self.troubled_ms = -math.inf
@@ -160,14 +161,39 @@ class CommandNemesis:
         except DrillFailed as problem:
             self._log.add(Stopped(str(problem)))
 
-    def await_rest(self) -> bool:
-        """After the load, wait until the system stays healthy, and return whether it does."""
+    def check_under_load(self) -> bool:
+        """Before the load ends, wait for health once more. Return whether the check has failed.
+
+        A check of lag may clear only without load, so `await_rest` has the last word.
+        """
+        began_ms = self._clock.now_ms()
+        for name, healthy in self._repaired.items():
+            if healthy.recovers(self._recover_s):
+                self._healthy_under_load.add(name)
+        return any(healthy.failed_at_ms >= began_ms for healthy in self._repaired.values())
+
+    def await_rest(self, allowed_s: float) -> bool:
+        """After the load, wait until the system stays healthy, and return whether it does.
+
+        If it turns unhealthy now, for longer than the `allowed_s` of an outage, nothing has
+        measured that outage, and the drill cannot pass.
+        """
         if self.operations.unfinished:
             return False
         for name, healthy in self._repaired.items():
+            began_ms = self._clock.now_ms()
             if self._has_recovered and not healthy.settles(succeeds=True, within_s=self._recover_s):
                 self._has_recovered = False
                 self._log.add(CheckFailed(self._describe_no_recovery(name)))
+            failed_s = (healthy.failed_at_ms - began_ms) / 1000
+            is_outage = self._has_recovered and failed_s > max(allowed_s, healthy.usual_failure_s)
+            if is_outage and name in self._healthy_under_load:
+                why = (
+                    f"`healthy` of {name} failed for {failed_s:.0f} s after the load had ended, so "
+                    "no payment measured that time; make the command wait until its work is done, "
+                    "or raise hold_s"
+                )
+                self._log.add(Stopped(why))
         return self._has_recovered and not self.unrepaired
 
     def _watch(self, active: _ActiveFault) -> None:

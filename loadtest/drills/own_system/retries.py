@@ -30,7 +30,7 @@ def create_drill(system: str) -> Drill:
         title_ja="応答の消失、再送、競合",
         about="Loses replies and delays requests on purpose, without touching a server.",
         steps=(),
-        load=Load(rate=_RATE, terminals=_TERMINALS, constant=True, provoke_percent=100),
+        load=Load(rate=_RATE, terminals=_TERMINALS, provoke_percent=100),
         topology=system,
     )
     return fit_to_rate(drill)

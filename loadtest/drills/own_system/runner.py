@@ -41,8 +41,16 @@ _STALL_FACTOR: Final = 3
 
 _STEADY_WITHIN_S: Final = 30.0
 
-_JUDGED_AFTER_S: Final = 2.0
-"""A list between two commands judges the payments of at least so long after the first."""
+_OBSERVED_S: Final = 12.0
+"""The least load after a command, before the list that judges it. A client that was missed in a
+cutover may need some seconds to reconnect to the old system."""
+
+_RUN_UP_S: Final = 1.0
+"""The load between that list and the next command, which must not meet an idle system: a copy that
+lags would have caught up. Only the later list judges these payments."""
+
+_AFTER_OUTAGE_S: Final = 3.0  # as at the end of a drill file's `method`
+_DRAIN_S: Final = 15.0  # a request is overdue after 10 s
 
 _RATE_REMEDY: Final = (
     "a steady load also needs a median under 1 s and half of the terminals free, so lower the "
@@ -73,6 +81,7 @@ class SystemDrillRunner(DrillRunner):
     """Sends exactly the drill's rate, because a calibration would send three times as much."""
 
     _nemesis: CommandNemesis
+    _plan: LoadPlan
 
     is_healthy = False
     """Whether the drill has left the system repaired and healthy."""
@@ -90,7 +99,7 @@ class SystemDrillRunner(DrillRunner):
         self._load.rate_remedy = _RATE_REMEDY
         self._load.is_rate_required = not drill.is_only_provoking
         self._system = system
-        self._tag = new_tag()
+        self._limit_s = (drill.thresholds.longest_gap_ms or 0.0) / 1000
         self._served_at_s = 0.0
         self._stall_ms = SLOW_MS
         self._guard = AbortGuard(clock, self._log, limits)
@@ -162,19 +171,25 @@ class SystemDrillRunner(DrillRunner):
         if not earlier or system.operations.isdisjoint((self._commands[earlier - 1], name)):
             return
         ended_ms = list_commands(self._log.events)[-1].to_ms
-        limit_s = (self._drill.thresholds.longest_gap_ms or 0.0) / 1000
-        self._load.await_steady(max(_STEADY_WITHIN_S, limit_s))
+        self._load.await_steady(max(_STEADY_WITHIN_S, self._limit_s))
         if not system.file.can_list:
             return
-        self._log.note(f"waiting for the charges to settle, to list them before {name}")
-        due_ms = ended_ms + 1000 * (system.quiet_period_s + _JUDGED_AFTER_S)
-        self._load.hold(max(0.0, due_ms - self._clock.now_ms()) / 1000)
-        try:
-            checked = self._checkpoints[-1].commands if self._checkpoints else 0
-            checkpoint = save_checkpoint(system, self.folder, self._tag, self._log, checked)
-            self._checkpoints.append(checkpoint)
-        except (InputError, HistoryError) as problem:  # no reason to leave out a rollback
-            self._log.add(Stopped(f"the charges before {name} are unknown: {problem}"))
+        self._load.hold(max(0.0, _OBSERVED_S - (self._clock.now_ms() - ended_ms) / 1000))
+        self._log.note(f"pausing the load, to check every charge before {name}")
+        with self._load.paused(_DRAIN_S):
+            try:
+                checkpoint = save_checkpoint(system, self._plan, self._log, self._checkpoints)
+                self._checkpoints.append(checkpoint)
+            except (InputError, HistoryError) as problem:  # no reason to leave out a rollback
+                self._log.add(Stopped(f"the charges before {name} are unknown: {problem}"))
+        self._load.hold(_RUN_UP_S)
+
+    def _before_load_ends(self) -> None:
+        """Keep the load on through an outage that has begun since the last command returned."""
+        with self._all_guards():
+            if self._nemesis.check_under_load():
+                self._load.await_steady(_STEADY_WITHIN_S)
+                self._load.hold(_AFTER_OUTAGE_S)
 
     def _address(self, plan: LoadPlan) -> LoadPlan:
         """Send no plain repeats under load: one could book a lost payment again, and hide that."""
@@ -187,7 +202,8 @@ class SystemDrillRunner(DrillRunner):
             system = replace_fields(system, situations=situations, provoked_share=percent / 100)
         if drill.is_only_provoking:  # what a slow system had no time for is not sent afterwards
             plan = replace_fields(plan, drain_s=0.0)
-        return replace_fields(plan, tag=self._tag, system=system)
+        self._plan = replace_fields(plan, tag=new_tag(), system=system)
+        return self._plan
 
     def _create_context(self) -> SystemContext:
         """Give the steps the load and the user's commands."""
@@ -213,14 +229,13 @@ class SystemDrillRunner(DrillRunner):
             for plot in plots:
                 if not plot.lines:
                     self._log.note(f"warning: the report cannot draw {plot.query}", plot.remark)
-        self.is_healthy = self._nemesis.await_rest()
+        self.is_healthy = self._nemesis.await_rest(self._limit_s)
         if name := self._nemesis.unrepaired:
             skip_charges(self.folder, f"{name} was not repaired", self._log, repair_failed=True)
         else:
             save_charges(
                 self._system,
-                self.folder,
-                self._tag,
+                self._plan,
                 self._log,
                 repeats=self.is_healthy,
                 checkpoints=self._checkpoints,

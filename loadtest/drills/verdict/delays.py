@@ -34,12 +34,15 @@ def estimate(drill: RecordedDrill, measured: Measurements) -> Iterator[WithoutDe
     if summary.steady_p50_ms and medians.steady_p50_ms and medians.fault_p50_ms:
         fault_ms = medians.fault_p50_ms * medians.steady_p50_ms / summary.steady_p50_ms
         medians = replace(medians, fault_p50_ms=fault_ms)
+    impact = drill.measure_impact(run.history)
+    if impact and drill.rules.excuses_late_failover:
+        medians = replace(medians, needed_repair=drill.needed_repair(figures, impact))
     best = replace(
         measured,
         figures=figures,
         summary=_shorten_steps(medians, drill.events, run.delay),
         acquirers=_measure_acquirers(drill, measured.acquirers, run),
-        impact=drill.measure_impact(run.history),
+        impact=impact,
     )
     yield WithoutDelay(run.source, list_checks(drill.thresholds, best, drill.rules))
 

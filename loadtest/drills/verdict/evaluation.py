@@ -93,7 +93,11 @@ def _evaluate_incomplete(
             if rules.is_unified and judged.ruling is not Ruling.FAIL:
                 evidence = Evidence(history, (), (), acquirers=bundle.list_acquirers(folder))
                 judged = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged)
-    return judged if judged.ruling is Ruling.FAIL else unmeasured
+    chosen = judged if judged.ruling is Ruling.FAIL else unmeasured
+    with suppress(EvidenceError):
+        target = bundle.read_target(folder)
+        return replace(verdict.with_claims(chosen, thresholds, target), warnings=target.warnings)
+    return chosen
 
 
 def evaluate_evidence(

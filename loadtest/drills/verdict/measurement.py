@@ -67,13 +67,11 @@ class RecordedDrill:
         )
         payments = payments_of(history)
         until_ms = downtime_horizon(history, payments, figures.stopped_ms)
-        ending = ended_by(figures.longest_gap_at_ms, figures.longest_gap_ms, self.events)
         impact = self.measure_impact(history)
-        needed_repair = ending is DowntimeEnd.REPAIR or bool(impact and impact.needed_repair)
         summary = replace(
             summary,
             downtime_parts=split_downtime(payments, self.events, until_ms),
-            needed_repair=needed_repair and not figures.downtime_ongoing,
+            needed_repair=self.needed_repair(figures, impact),
         )
         if figures.undecided and self.rules.is_unified:
             counts_failover = self.thresholds.failover_declines is not None
@@ -93,10 +91,21 @@ class RecordedDrill:
             self.measure_acquirers(history),
             target=self.target,
             impact=impact,
-            situations=judge_situations(self._planned, evidence, has_faults=self._has_faults),
+            situations=judge_situations(
+                self._planned,
+                evidence,
+                has_faults=self._has_faults,
+                system=self.target.system if self.rules.needs_answered_retries else None,
+            ),
             losses=losses,
             operations=tuple(measure_operations(self.events, payments, periods, known, until_ms)),
         )
+
+    def needed_repair(self, figures: Figures, impact: Impact | None) -> bool:
+        """Whether it was a repair that ended the downtime, or the outage of some customers."""
+        ending = ended_by(figures.longest_gap_at_ms, figures.longest_gap_ms, self.events)
+        has_waited = ending is DowntimeEnd.REPAIR or bool(impact and impact.needed_repair)
+        return has_waited and not figures.downtime_ongoing
 
     @property
     def _planned(self) -> list[Situation]:

@@ -28,6 +28,7 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.evidence.usage import Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Status
+from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
 from loadtest.verdicts.formats import rules_of
 from loadtest.verdicts.situations import SituationResult
@@ -62,6 +63,7 @@ class DrillVerdict:
     losses: tuple[Loss, ...] = ()
     operations: tuple[OperationResult, ...] = ()
     warnings: tuple[str, ...] = ()
+    claims: tuple[Claim, ...] = ()
 
     @property
     def partial_outage_ms(self) -> float | None:
@@ -127,6 +129,7 @@ def compute_verdict(
         measured_checks=tuple(checks),
         warnings=target.warnings,
     )
+    verdict = with_claims(verdict, thresholds, target)
     if verdict.ruling is not Ruling.INCONCLUSIVE:
         return verdict
     reasons = [each.detail for each in checks if each.status is Status.UNKNOWN][:1]
@@ -136,6 +139,22 @@ def compute_verdict(
         remedy = describe_source(source, usage)
         reasons.append(f"{remedy}. That delay explains what was missed: {'; '.join(missed)}")
     return replace(verdict, reason="; ".join(reasons), limited_by=source or summary.stopped_by)
+
+
+def with_claims(verdict: DrillVerdict, thresholds: Thresholds, target: RunTarget) -> DrillVerdict:
+    """Add what a drill on a user's own system has checked, and what it has not."""
+    if not (target.system and target.listing):
+        return verdict
+    scope = Scope(
+        system=target.system,
+        listing=target.listing,
+        findings=verdict.findings,
+        impact=verdict.impact,
+        situations=verdict.situations,
+        observed=verdict.course.observed,
+        has_downtime_limit=thresholds.longest_gap_ms is not None,
+    )
+    return replace(verdict, claims=list_claims(scope))
 
 
 def _with_halts(summary: RunSummary, halts: Halts) -> RunSummary:

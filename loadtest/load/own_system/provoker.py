@@ -100,7 +100,11 @@ class Provoker:
         return second
 
     async def _retry(self, attempt: Attempt, method: str, payment: Payment) -> CallResult | None:
-        """Retry a few times; None without an answer, as some APIs give a known id only errors."""
+        """Retry as the terminal would, and return what it hears.
+
+        Return None if it would go on retrying, which could hold up the drill for ever. The payment
+        is then sent again after the load.
+        """
         is_limited = method == "pay" and self._file.on_unknown != "retry"
         left = self._file.retries - attempt.resent if is_limited else None
         for pause_s in _RETRY_PAUSES_S[:left]:
@@ -109,8 +113,8 @@ class Provoker:
             if result.outcome in _ANSWERS:
                 attempt.story.append(f"the retry {_describe(result)}")
                 return result
-        attempt.story.append(NO_RETRY_ANSWERED)
-        return None
+        attempt.story.append("no retry got an answer" if is_limited else NO_RETRY_ANSWERED)
+        return LOST if is_limited else None
 
     async def _overlap_repeat(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
         """Return either approval, as the loser of the race may rightly get an error."""

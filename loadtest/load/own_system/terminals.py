@@ -17,11 +17,12 @@ from kessai_client.endpoints import Directory
 from kessai_client.retry import AttemptFailed, GiveUp, Refused, Responded, RetryPolicy, Send
 from kessai_client.wire import AttemptResult
 from loadtest.client.history import Result
-from loadtest.client.request import Request, Type
+from loadtest.client.request import Request
 from loadtest.client.system import Outcome, Payment
 from loadtest.evidence.charges import (
     FOLLOW_UPS,
     METHODS,
+    ORIGINALS,
     PREFIX_LENGTH,
 )
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
@@ -41,9 +42,8 @@ _DECLINED: Final = AttemptResult(
     Refused(), Result.REFUSED, code=DECLINED_BY_SYSTEM, detail="by the system"
 )
 _DECLINED_AS_EXPECTED: Final = AttemptResult(Responded(), Result.DECLINED, code=DECLINED_BY_SYSTEM)
-_ORIGINALS: Final = frozenset({Type.SALE, Type.AUTHORISE})
-_TRIALS: Final = 3  # a system may decline a few at random
-_TRIAL_AMOUNT: Final = 2345
+WORKERS_TRIAL_AMOUNTS: Final = range(2345, 2348)
+"""There are several, because a system may decline a few payments at random."""
 _NOT_SENT: Final = "NOT_SENT"
 _NEVER_SENT: Final = AttemptResult(
     Refused(), Result.REFUSED, code=_NOT_SENT, detail="no connection before the deadline"
@@ -107,8 +107,8 @@ class SystemConnections:
     async def _send_trial(self) -> None:
         """Raise `InputError` if this machine cannot pay, which is no fault of the system."""
         prefix = new_tag()[:PREFIX_LENGTH]
-        for number in range(_TRIALS):
-            payment = Payment(f"{prefix}{number:07d}", _TRIAL_AMOUNT + number, self._terminals[0])
+        for number, amount in enumerate(WORKERS_TRIAL_AMOUNTS):
+            payment = Payment(f"{prefix}{number:07d}", amount, self._terminals[0])
             result = await Attempt(self._pool).call("pay", payment)
             if result.outcome is Outcome.APPROVED:
                 return
@@ -152,7 +152,7 @@ class SystemConnections:
             if busy_ms := self._lag.tick.busy_ms - before.busy_ms:
                 lag_ms = self._lag.tick.peak_ms(before.at_ms, call.now_ms())
                 attempt.blocked_ms = max(attempt.blocked_ms, time_held_ms(busy_ms, lag_ms))
-            if request.type in _ORIGINALS and not _is_deliberate_repeat(call):
+            if request.type in ORIGINALS and not _is_deliberate_repeat(call):
                 self._traffic[payment.terminal].record_original(request, result.reference)
         elif result is LOST:
             self._traffic[payment.terminal].record_giving_up()
@@ -163,7 +163,7 @@ class SystemConnections:
     def _end_overdue_call(self, call: RecordedCall) -> AttemptResult | None:
         """Return the end of a sale that is past its deadline, if it cannot even connect."""
         cannot_connect = call.attempt.code == _NOT_SENT and call.attempt.detail != NO_TURN.cause
-        if not cannot_connect or self._is_endless(call.request):
+        if not cannot_connect or self._file.retries_until_answered(call.request.type):
             return None
         return self._stop_retrying("deadline") if call.in_doubt else _NEVER_SENT
 
@@ -184,13 +184,10 @@ class SystemConnections:
             is_provoked_follow_up = request.type in FOLLOW_UPS and situation_of(request)
             return _DECLINED_AS_EXPECTED if is_provoked_follow_up else _DECLINED
         cause = result.cause or "returned by the file"
-        if self._is_endless(request) or (unanswered <= self._file.retries and result is not LOST):
+        has_retries_left = unanswered <= self._file.retries and result is not LOST
+        if has_retries_left or self._file.retries_until_answered(request.type):
             return AttemptResult(AttemptFailed(), code="UNKNOWN", detail=cause)
         return self._stop_retrying(cause)
-
-    def _is_endless(self, request: Request) -> bool:
-        """Whether a request is retried until it has an answer, as every follow-up is."""
-        return request.type not in _ORIGINALS or self._file.on_unknown == "retry"
 
     def _stop_retrying(self, cause: str) -> AttemptResult:
         """Reverse a sale whose outcome is unknown, or give it up."""

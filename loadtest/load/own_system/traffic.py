@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.client.system import Payment
-from loadtest.evidence.charges import FOLLOW_UPS, payment_id, terminal_number
+from loadtest.evidence.charges import FOLLOW_UPS, payment_id, terminal_number, to_id
 from loadtest.evidence.situations import (
     ABOUT_CAPTURES,
     ABOUT_REFUNDS,
@@ -44,7 +44,7 @@ def to_payment(request: Request, is_repeat: bool) -> Payment:
     """Return a request as the user's methods get it."""
     is_follow_up = request.type in FOLLOW_UPS
     return Payment(
-        payment_id(request.original_key if request.type == Type.REVERSAL else request.key),
+        to_id(request),
         request.amount_minor,
         terminal_number(request.terminal),
         is_repeat,

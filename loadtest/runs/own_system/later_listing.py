@@ -39,6 +39,7 @@ from loadtest.runs.seal import (
     write_json,
 )
 from loadtest.verdicts.checks import check_finding
+from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import rule
 
 _SOURCE: Final = "listed-run.json"
@@ -72,6 +73,8 @@ class LaterListing:
     findings: tuple[Finding, ...]
     losses: tuple[Loss, ...]
     wrong_in_run: int | None
+    warnings: tuple[str, ...] = ()
+    claims: tuple[Claim, ...] = ()
 
     @property
     def has_found_nothing(self) -> bool:
@@ -210,4 +213,6 @@ def _evaluate(folder: Path, run: Path, history: History) -> LaterListing:
         if is_wrong
         else (),
         wrong_in_run=sum(each.affected for each in in_run) if was_checked else None,
+        warnings=target.warnings,
+        claims=list_claims(Scope(system=target.system, listing=target.listing, findings=findings)),
     )

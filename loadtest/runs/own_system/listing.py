@@ -7,11 +7,10 @@ not lost, or duplicates that are on their way. So:
 2. That list must also stay unchanged for `quiet_period_s` if it breaks the rule, or if an attempt
    went unanswered, because the system may still book that attempt.
 3. A list that lacks payments may be cut at one page, and then proves nothing. It is cut if asking
-   for a missing payment's own id finds it. If `charges` ignores its prefix, it is cut if it does
-   not show new payments either.
-4. If terminals retry, the last payments before each fault are then sent again, and the charges are
-   listed once more. A standby that lacks their idempotency keys charges them twice. Only payments
-   that the first list shows rightly are repeated, so no repeat can book a lost payment again.
+   for a missing payment's own id finds it. If `charges` ignores its prefix, it is cut if a new
+   payment does not make it longer.
+4. In a drill, the approved payments are then sent again (`repeats`), and the charges are listed
+   once more. A standby that lacks their idempotency keys charges them twice.
 5. If the list is right, the trial payment is looked for again. It stands for every payment from
    before the run, which a migration may have dropped.
 """
@@ -19,19 +18,21 @@ not lost, or duplicates that are on their way. So:
 from __future__ import annotations
 
 import hashlib
-import heapq
 import math
 import time
-from collections.abc import Iterable, Iterator, Sequence
-from operator import itemgetter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
+
+from msgspec.structs import replace
 
 from deploy.inputs.values import InputError
+from kessai_client.system import Reply
 from loadtest.client import history_file
 from loadtest.client.history import History, Result, ResultRecord
 from loadtest.client.request import Type
-from loadtest.client.system import Outcome, Payment
+from loadtest.client.system import Outcome
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import (
     CHARGES,
@@ -42,27 +43,27 @@ from loadtest.evidence.charges import (
     Booking,
     Charges,
     Checkpoint,
-    Kind,
     Listing,
     list_balances,
     payment_id,
-    terminal_number,
     terminal_of,
+    to_id,
 )
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, now_ms
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
+from loadtest.evidence.references import SharedReferences, find_shared_references
 from loadtest.load.own_system.loader import UserCodeFailed
 from loadtest.load.own_system.provoker import LOST
+from loadtest.load.own_system.terminals import WORKERS_TRIAL_AMOUNTS
+from loadtest.load.plan import LoadPlan
 from loadtest.runs.own_system.jobs import sharing_start_up
+from loadtest.runs.own_system.repeats import choose_repeats
 from loadtest.runs.own_system.system import OwnSystem
 from loadtest.runs.seal import write_json
 
 TRIAL_LOST: Final = "the trial payment from before the drill has lost its right charge"
 
 _MAX_FAILURES: Final = 3
-
-_REPEATS_PER_FAULT: Final = 20
-"""Keys that replicate late are missing for the last payments, and keys that do not for all."""
 
 _Digest = tuple[int, int]
 """The number of a list's rows and the sum of their hashes, which ignore the order."""
@@ -71,51 +72,47 @@ _Digest = tuple[int, int]
 @sharing_start_up()
 def save_charges(
     system: OwnSystem,
-    folder: Path,
-    tag: str,
+    plan: LoadPlan,
     log: EventLog,
     *,
     repeats: bool = False,
     checkpoints: Sequence[Checkpoint] = (),
-    workers: int = 0,
 ) -> None:
-    """Write the charges of the run with this `tag`, or why they are unknown. Raises `OSError`.
+    """Write the charges of a plan's run, or why they are unknown. Raises `OSError`.
 
-    With `repeats`, steps 4 and 5 are done too. `workers` is their number if any was remote.
+    With `repeats`, steps 4 and 5 are done too.
     """
+    folder = Path(plan.history).parent
     if not system.file.can_list:
         skip_charges(folder, f"{system.file.path} has no method charges", log)
         return
     repairs_ms = [event.at_ms for event in log.events if isinstance(event, Healed)]
-    since: Literal["load", "repair"] = "repair" if repairs_ms else "load"
     since_ms = max(repairs_ms, default=now_ms())
+    workers = plan.workers.count if plan.workers and plan.workers.remote else 0
     log.note("listing the charges until two lists agree")
     try:
         reader = ChargeReader(
-            system, history_file.scan(folder), tag[:PREFIX_LENGTH], folder / CHARGES
+            system, history_file.scan(folder), plan.tag[:PREFIX_LENGTH], folder / CHARGES
         )
-        for checkpoint in checkpoints:
-            reader.repeated |= checkpoint.repeated
+        if checkpoints:
+            reader.repeated |= checkpoints[-1].repeated
         reader.read_until_settled()
         if workers and reader.is_wrong:
             _require_every_worker(reader.list_balances(), workers)
         if repeats:
-            reader.repeat_across_faults(log, checkpoints[-1].commands if checkpoints else 0)
+            reader.repeat_payments(plan, log, checkpoints)
     except (InputError, history_file.HistoryError) as problem:
         (folder / CHARGES).unlink(missing_ok=True)
         skip_charges(folder, str(problem), log)
         return
-    after_s = round((reader.read_at_ms - since_ms) / 1000, 1)
-    listing = Listing(
-        bookings=reader.digest[0],
-        lists=reader.lists,
-        after_s=after_s,
-        since=since,
-        repeated=reader.repeated,
-        kinds=reader.kinds,
-        unseen=reader.count_unseen(),
+    unknown = reader.count_unknown_charges(WORKERS_TRIAL_AMOUNTS if workers else ())
+    listing = replace(
+        reader.describe(),
+        after_s=round((reader.read_at_ms - since_ms) / 1000, 1),
+        since="repair" if repairs_ms else "load",
+        unseen=reader.count_unanswered() if unknown else 0,
+        unknown_charges=unknown,
         checkpoints=tuple(checkpoints),
-        strangers=system.strangers,
     )
     write_json(folder / LISTING, listing)
     log.note(f"listed {listing.bookings:,} bookings")
@@ -143,20 +140,18 @@ def list_again(
 ) -> Listing:
     """Do steps 1 to 3 for an earlier run, without sending anything. Raises `InputError`."""
     prefix = payment_id(history.intents[0].key)[:PREFIX_LENGTH]
-    system.usual_strangers = 0 if earlier.unseen else earlier.strangers
     reader = ChargeReader(system, history, prefix, folder / CHARGES, earlier)
     reader.read_until_settled()
     # If the run has a list of its own, that has shown every worker's account to be right.
     if workers and reader.is_wrong and earlier.problem:
         _require_every_worker(reader.list_balances(), workers)
-    return Listing(
-        bookings=reader.digest[0],
-        lists=reader.lists,
+    # The rows that have come since the run may be other runs', so only the run's own count holds.
+    has_gained = system.strangers > (0 if earlier.unseen else earlier.strangers)
+    return replace(
+        reader.describe(),
         since="run",
-        repeated=earlier.repeated,
-        kinds=reader.kinds,
-        unseen=reader.count_unseen(),
-        strangers=system.strangers,
+        unseen=reader.count_unanswered() if has_gained else 0,
+        unknown_charges=min(earlier.unknown_charges, reader.count_unknown_charges()),
     )
 
 
@@ -191,42 +186,62 @@ class ChargeReader:
         self.read_at_ms = self._changed_at_ms = now_ms()
         self._is_repeat_unanswered = self.is_wrong = False
         self.repeated = dict(earlier.repeated) if earlier else {}
+        self._repeats = Listing()  # only its fields about repeats
         self._waits_left_s = 0.0
 
     def read_until_settled(self) -> None:
         """Leave the list that the verdict uses in `out`."""
         # Each list takes its own time on top, because a large one is slow.
         self._waits_left_s = self._system.file.recover_s + 3 * self._system.quiet_period_s
-        while True:
-            if self._read_again() and self._is_final():
-                return
+        while not (self._read_again() and self._confirm_list()):
+            pass
 
-    def repeat_across_faults(self, log: EventLog, checked: int) -> None:
-        """Do step 4 for the commands after the first `checked`."""
-        faults_ms = [event.at_ms for event in log.events if isinstance(event, Injected)]
-        if not (payments := self.choose_repeats(faults_ms[checked:])):
+    def describe(self) -> Listing:
+        """Return what every listing records about the latest list."""
+        types = {intent.request.type for intent in self._history.intents}
+        return replace(
+            self._repeats,
+            bookings=self.digest[0],
+            lists=self.lists,
+            repeated=self.repeated,
+            kinds=tuple(sorted(KINDS[each] for each in types if each in KINDS)),
+            strangers=self._system.strangers,
+            shared_references=self._shared.sales,
+            shared_since_s=self._shared.since_s,
+        )
+
+    def repeat_payments(self, plan: LoadPlan, log: EventLog, earlier: Sequence[Checkpoint]) -> None:
+        """Do step 4 for the commands since the last of the `earlier` checkpoints."""
+        commands_ms = [event.at_ms for event in log.events if isinstance(event, Injected)]
+        if earlier and (commands_ms := commands_ms[earlier[-1].commands :]):
+            commands_ms.append(earlier[-1].until_ms)  # the load was paused from then on
+        wrong = {balance.id for balance in self.list_balances() if balance.excess}
+        chosen, repeatable = choose_repeats(self._history, self._system.file, wrong, commands_ms)
+        if not chosen:
             return
-        log.note(f"sending {len(payments)} earlier payments again")
+        log.note(f"sending {len(chosen):,} of {repeatable:,} approved payments again")
         first = self._out.read_bytes(), self.digest, self.read_at_ms, dict(self.repeated)
         is_first_wrong = self.is_wrong
         try:
-            self.send_again(payments)
+            self._note_replies(self._system.send_again(chosen, plan), repeatable)
             self._read_after_repeats()
         except InputError as problem:
             if not is_first_wrong:
                 raise
             log.note("keeping the first list, which already breaks the rule", str(problem))
             content, self.digest, self.read_at_ms, self.repeated = first
+            self._repeats = Listing()
             self._out.write_bytes(content)
 
-    def send_again(self, payments: list[Payment]) -> None:
-        """Send each payment once more."""
-        replies = self._system.send_again(payments)
+    def _note_replies(self, replies: Mapping[str, Reply], repeatable: int) -> None:
         self._is_repeat_unanswered = Outcome.UNKNOWN in {each.outcome for each in replies.values()}
-        self.repeated |= {
-            id_: reply.reference if reply.outcome is Outcome.APPROVED else ""
-            for id_, reply in replies.items()
-        }
+        approved = {id_ for id_, reply in replies.items() if reply.outcome is Outcome.APPROVED}
+        for id_, reply in replies.items():
+            self.repeated[id_] = reply.reference if id_ in approved else self.repeated.get(id_, "")
+        unconfirmed = tuple(sorted(replies.keys() - approved))
+        self._repeats = Listing(
+            repeatable=repeatable, confirmed=len(approved), unconfirmed=unconfirmed
+        )
 
     def _read_after_repeats(self) -> None:
         self._changed_at_ms = now_ms()
@@ -235,19 +250,23 @@ class ChargeReader:
         if self._is_repeat_unanswered or not (self._read_again() and self._read_again()):
             self.read_until_settled()
 
-    @property
-    def kinds(self) -> tuple[Kind, ...]:
-        """What the run has sent."""
-        types = {intent.request.type for intent in self._history.intents}
-        return tuple(sorted(KINDS[each] for each in types if each in KINDS))
+    def count_unknown_charges(self, other_amounts: Iterable[int] = ()) -> int:
+        """Count the new rows that name no payment, and may be a second charge for one."""
+        if not self._system.strangers:
+            return 0
+        amounts = {intent.request.amount_minor for intent in self._history.intents}
+        return self._system.count_new_strangers(amounts.difference(other_amounts))
 
-    def count_unseen(self) -> int:
+    def count_unanswered(self) -> int:
         """Count the attempts whose charges a list of references cannot show."""
-        system = self._system
-        if not (system.lists_references and system.strangers > system.usual_strangers):
+        if not self._system.lists_references:
             return 0
         exchanges = (last.exchange for _, last in self._history.calls() if last and last.exchange)
         return self._is_repeat_unanswered + sum(exchange.unanswered for exchange in exchanges)
+
+    @cached_property
+    def _shared(self) -> SharedReferences:
+        return find_shared_references(self._history, self._system.earlier_names)
 
     def _list_references(self) -> Iterator[tuple[str, str]]:
         """Yield each reference with its payment's id, if the system may list references."""
@@ -259,9 +278,7 @@ class ChargeReader:
             for intent, last in self._history.calls():
                 is_wanted = (intent.request.type == Type.AUTHORISE) == is_authorisation
                 if is_wanted and last and last.exchange:
-                    id_ = payment_id(
-                        intent.request.original_key if intent.instead_of else intent.key
-                    )
+                    id_ = to_id(intent.request)
                     yield from ((reference, id_) for reference in last.exchange.references)
 
     def list_balances(self) -> Iterator[Balance]:
@@ -269,27 +286,13 @@ class ChargeReader:
         bookings = self._history.scratch.store(read_bookings(self._out), Booking)
         return list_balances(self._history, Charges(Listing(), bookings))
 
-    def choose_repeats(self, faults_ms: list[float]) -> list[Payment]:
-        """Return the last sales that were approved before each fault, and are rightly charged."""
-        if not (faults_ms and self._system.file.sends_again):
-            return []
-        wrong = {balance.id for balance in self.list_balances() if balance.excess}
-        approved = [
-            (last.heard_ms, intent.request)
-            for intent, last in self._history.customer_calls()
-            if last and last.result is Result.OK and last.heard_ms < max(faults_ms)
-            if intent.request.type == Type.SALE and payment_id(intent.key) not in wrong
-        ]
-        chosen = {}
-        for fault_ms in faults_ms:
-            earlier = (pair for pair in approved if pair[0] < fault_ms)
-            for _, sale in heapq.nlargest(_REPEATS_PER_FAULT, earlier, key=itemgetter(0)):
-                id_, terminal = payment_id(sale.key), terminal_number(sale.terminal)
-                chosen[id_] = Payment(id_, sale.amount_minor, terminal, is_repeat=True)
-        return list(chosen.values())
-
-    def _is_final(self) -> bool:
-        """Whether a list that has agreed with the previous one also passes steps 2 and 3."""
+    def _confirm_list(self) -> bool:
+        """Wait out the quiet period if the list is in doubt. Return False if it then changes."""
+        if self._system.lists_references and self._shared.sales:
+            raise InputError(
+                f"{self._system.file.path}: charges lists references, but {self._shared.describe()}"
+                ". Their rows cannot be told apart, so list payment.id instead"
+            )
         self.is_wrong = False
         missing: dict[str, int] = {}
         for balance in self.list_balances():
@@ -328,14 +331,14 @@ class ChargeReader:
         elif (
             self._may_send
             and system.ignores_prefix
-            and all(system.omits_new_payment() for _ in range(2))
+            and all(system.stays_at_one_page() for _ in range(2))
         ):
-            symptom = " ignores its prefix, and lists no new payment"
+            symptom = " ignores its prefix, and a new payment does not make its list longer"
         else:
             return
         raise InputError(f"{system.file.path}: charges{symptom}; does it stop after one page?")
 
-    def read(self) -> None:
+    def _read(self) -> None:
         """Read one list."""
         system, intents = self._system, self._history.intents
         for failures in range(1, _MAX_FAILURES + 1):
@@ -359,7 +362,7 @@ class ChargeReader:
             )
         self._waits_left_s -= self._system.settle_s
         time.sleep(self._system.settle_s)
-        self.read()
+        self._read()
         self.lists += 1
         previous, self.digest = self.digest, _digest(self._out)
         if self.digest != previous:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,11 +15,11 @@ import msgspec
 
 from deploy.inputs.values import InputError
 from loadtest.client.request import STAN_MAX
-from loadtest.client.system import Commands, Payment, Reply
+from loadtest.client.system import Commands, Reply
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import PREFIX_LENGTH, SystemFile
-from loadtest.load.plan import SystemPlan, new_tag
-from loadtest.runs.own_system import jobs
+from loadtest.load.plan import LoadPlan, SystemPlan, new_tag
+from loadtest.runs.own_system import jobs, repeats
 
 _START_S: Final = 60.0
 _LIST_S: Final = 120.0
@@ -45,8 +45,8 @@ class OwnSystem:
     lists_references: bool = False
     """Whether `charges` has listed the system's own ids in place of Kessai's."""
 
-    usual_strangers: int = 0
-    """How many `strangers` a list had before the payments that are to be checked."""
+    earlier_names: frozenset[str] = frozenset()
+    """The ids and references that were in use before the load, as far as the trial has shown."""
 
     _latest_list: jobs.Answer | None = None
     _trial_references: dict[str, str] = field(default_factory=dict)
@@ -117,12 +117,24 @@ class OwnSystem:
                 "each id, write look_up instead"
             )
         if latest := self._latest_list:
-            self.usual_strangers = latest.ignored + latest.by_reference
+            self.earlier_names = frozenset((*latest.strangers, *self._trial_references, *expected))
 
     @property
     def strangers(self) -> int:
         """How many rows of the latest list belong to no payment that was asked for."""
         return self._latest_list.ignored if self._latest_list else 0
+
+    @property
+    def _listed_rows(self) -> int:
+        return self._latest_list.rows if self._latest_list else 0
+
+    def count_new_strangers(self, amounts: Container[int]) -> int:
+        """Count the latest list's strangers that have such an amount, and came after the trial."""
+        strangers = self._latest_list.strangers if self._latest_list else {}
+        return sum(
+            amount in amounts and name not in self.earlier_names
+            for name, amount in strangers.items()
+        )
 
     def has_lost_trial(self) -> bool:
         """Whether the trial's charges, which were once listed rightly, are wrong now."""
@@ -132,13 +144,18 @@ class OwnSystem:
         except InputError:
             return False
 
-    def omits_new_payment(self) -> bool:
-        """Whether a further trial is approved and then not listed. Raises `InputError`."""
+    def stays_at_one_page(self) -> bool:
+        """Whether a further trial is left out of the list, or pushes another row out of it.
+
+        Raises `InputError`.
+        """
+        before = self._listed_rows
         try:
             prefix, expected = self._send_trial()
         except InputError:
             return False
-        return not self._await_charges(prefix, expected)
+        is_listed = bool(self._await_charges(prefix, expected))
+        return not is_listed or self._listed_rows == before
 
     def _send_trial(
         self, methods: tuple[str, ...] = (), *, exceeds: bool = False
@@ -174,13 +191,15 @@ class OwnSystem:
                 net[id_] += amount
         return _drop_zeros(net)
 
-    def send_again(self, payments: Sequence[Payment]) -> dict[str, Reply]:
+    def send_again(self, chosen: Sequence[repeats.Repeat], plan: LoadPlan) -> dict[str, Reply]:
         """Send each payment once more, and return the reply to each one that was sent, by id.
 
         Raises `InputError`.
         """
-        job = jobs.Repeat(self.file.path, self.file.sha256, tuple(payments))
-        return jobs.run(job, _START_S + 2 * len(payments) * self.file.timeout_s).replies
+        limit = plan.system.max_connections if plan.system else 0
+        job = jobs.SendAgain(self.file.path, self.file.sha256, tuple(chosen), plan.rate, limit)
+        round_s = 2 * len(chosen) / plan.rate + 2 * self.file.timeout_s + repeats.PAUSE_S
+        return jobs.run(job, _START_S + repeats.ROUNDS * round_s).replies
 
     def write_charges(
         self,

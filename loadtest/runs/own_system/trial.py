@@ -16,6 +16,10 @@ from loadtest.runs.own_system.instance import Instance
 
 _AMOUNT: Final = 1234
 _DECLINES: Final = 3
+_PENDING_ADVICE: Final = (
+    '. If your system first answers "pending", as with HTTP 202, let {} poll until the payment is '
+    "approved or declined, and raise timeout_s to cover that"
+)
 
 
 class Trial:
@@ -74,8 +78,10 @@ class Trial:
                 return payment, reply.reference
             if reply.outcome is Outcome.UNKNOWN:
                 break
+        advice = _PENDING_ADVICE.format(method) if reply.outcome is Outcome.UNKNOWN else ""
         raise InputError(
             f"{self._path}: the trial payment was not approved: {method} returned {reply.outcome}"
+            + advice
         )
 
     def _follow(self, method: str, original: Payment, reference: str, *, exceeds: bool) -> None:
@@ -86,7 +92,10 @@ class Trial:
         )
         outcome = self._call(method, payment).outcome
         if outcome is Outcome.UNKNOWN:
-            raise InputError(f"{self._path}: the trial of {method} returned {outcome}")
+            raise InputError(
+                f"{self._path}: the trial of {method} returned {outcome}"
+                + _PENDING_ADVICE.format(method)
+            )
         amount = -payment.amount if method == "refund" else payment.amount
         self.due[payment.id] = amount if outcome is Outcome.APPROVED else 0
         if not exceeds:

@@ -39,7 +39,6 @@ TWINS = {
     "retries": "retry",
     "reverses": "reverse",
     "answers 409 in flight": "retry",
-    "answers 409 to a known id": "retry",
     "allows one capture": "retry",
     "refuses partial refunds": "retry",
     "lists its own ids": "retry",

@@ -15,6 +15,7 @@ from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, 
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.evidence.charges import payment_id
+from loadtest.load.plan import NO_NODES, LoadPlan
 from tests.compatibility.command_line import run_in_process
 
 TAG = "ABCDEFGH"
@@ -150,6 +151,11 @@ class Shop:
     @property
     def is_down(self):
         return (self.folder / "down").exists()
+
+
+def plan_in(folder):
+    """Return the plan of a run whose history is in this folder."""
+    return LoadPlan("run", NO_NODES, str(folder / "history-load.ndjson"), 50, 7, 1, TAG, 20270101)
 
 
 def is_alive(pid):

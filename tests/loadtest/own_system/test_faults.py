@@ -50,7 +50,7 @@ class Harness:
 
     def finish(self):
         self.nemesis.confirm_all()
-        self.is_healthy = self.nemesis.await_rest()
+        self.is_healthy = self.nemesis.await_rest(allowed_s=0)
         return summarise_events(self.log.events)
 
 
@@ -384,3 +384,36 @@ def test_system_is_not_blamed_for_downtime_if_the_repair_command_failed(failed, 
         target=RunTarget.of_system(None, listing),
     )
     assert verdict.ruling is ruling
+
+
+FAILS_FOR_A_WHILE = "test ! -e down && ! { test -s late && sed -i 1d late; }"
+"""It fails once for each line of the file `late`."""
+
+
+@pytest.mark.parametrize("failures", [0, 5])
+def test_load_goes_on_while_a_late_outage_lasts(shop, output, failures):
+    harness = Harness(shop, output, healthy=FAILS_FOR_A_WHILE)
+    harness.nemesis.inject(Command("down"))
+    harness.nemesis.confirm_all()
+    (shop.folder / "late").write_text("x\n" * failures)
+    assert harness.nemesis.check_under_load() == bool(failures)
+    assert not (shop.folder / "late").read_text()
+    assert not harness.finish().unplayed
+
+
+@pytest.mark.parametrize(
+    ("was_healthy_under_load", "allowed_s", "has_verdict"),
+    [(True, 0, False), (True, LIMIT_S, True), (False, 0, True)],
+    ids=["outage", "within the limit", "lag that clears only without load"],
+)
+def test_outage_after_the_load_leaves_no_verdict(
+    shop, output, was_healthy_under_load, allowed_s, has_verdict
+):
+    harness = Harness(shop, output, healthy=FAILS_FOR_A_WHILE)
+    harness.nemesis.inject(Command("down"))
+    harness.nemesis.confirm_all()
+    if was_healthy_under_load:
+        harness.nemesis.check_under_load()
+    (shop.folder / "late").write_text("x\n" * 5)
+    assert harness.nemesis.await_rest(allowed_s)
+    assert ("raise hold_s" not in summarise_events(harness.log.events).unplayed) == has_verdict

@@ -15,7 +15,7 @@ from loadtest.load.own_system.loader import UserCodeFailed
 from loadtest.runs.own_system import jobs, listing
 from loadtest.runs.own_system import system as own_system
 from loadtest.runs.own_system.system import OwnSystem
-from tests.loadtest.own_system.shop import PREFIX, TAG, history_lines, id_of
+from tests.loadtest.own_system.shop import PREFIX, history_lines, id_of, plan_in
 
 ALL = [(id_of(number), 100) for number in range(20)]
 FILE = SystemFile(
@@ -64,12 +64,14 @@ class ScriptedSystem:
         rows = [row for row in listed if row[0].startswith(job.prefix)]
         with open(job.out, "wb") as out:
             out.write(msgspec.json.Encoder().encode_lines(rows))
-        return jobs.Answer(FILE, {}, ignored=len(listed) - len(rows))
+        others = {id_: amount for id_, amount in listed if not id_.startswith(job.prefix)}
+        ignored = len(listed) - len(rows)
+        return jobs.Answer(FILE, {}, rows=len(listed), ignored=ignored, strangers=others)
 
     def save(self, rows):
         """Return the listing and, if there is one, the list."""
         self.rows = rows
-        listing.save_charges(self.system, self.folder, TAG, self.log)
+        listing.save_charges(self.system, plan_in(self.folder), self.log)
         path = self.folder / CHARGES
         bookings = sorted(bundle.read_bookings(path)) if path.exists() else None
         return bundle.read_json(self.folder / LISTING, Listing), bookings
@@ -197,7 +199,22 @@ def test_loss_is_counted_if_one_id_cannot_be_asked_for(scripted):
     assert scripted.save(rows)[1] == sorted(ALL[1:])
 
 
-@pytest.mark.parametrize(("page", "is_cut"), [(slice(10), True), (slice(10, None), False)])
-def test_list_that_ignores_its_prefix_is_cut_if_it_shows_no_new_payment(scripted, page, is_cut):
+@pytest.mark.parametrize(
+    ("later", "unknown"),
+    [([], 0), ([("ch_2", 777)], 0), ([("ch_2", 100), ("ch_3", 100)], 2)],
+    ids=["from before the run", "another amount", "the run's amount"],
+)
+def test_new_row_with_an_amount_of_the_run_is_an_unknown_charge(scripted, later, unknown):
+    scripted.try_out(lambda *_: [("ch_1", 100), *scripted.trials])
+    found, _ = scripted.save(lambda *_: [("ch_1", 100), *scripted.trials, *ALL, *later])
+    assert found.unknown_charges == unknown
+
+
+@pytest.mark.parametrize(
+    ("page", "is_cut"), [(slice(10), True), (slice(-10, None), True), (slice(10, None), False)]
+)
+def test_list_that_ignores_its_prefix_is_cut_if_a_new_payment_makes_it_no_longer(
+    scripted, page, is_cut
+):
     found, _ = scripted.save(lambda *_: (ALL + scripted.trials)[page])
     assert ("one page" in found.problem) == bool(found.problem) == is_cut

@@ -9,7 +9,7 @@ import pytest
 
 from deploy.inputs.values import InputError
 from loadtest.load.own_system.loader import load_system
-from loadtest.runs.own_system import jobs
+from loadtest.runs.own_system import jobs, rows
 from loadtest.runs.own_system.system import OwnSystem
 from tests.loadtest.own_system.shop import PREFIX
 
@@ -90,7 +90,7 @@ def run_trial(path):
         ("def pay(self, payment): return 'hunter2'", "pay returned a value of type str"),
         ("def pay(self, payment): pass", "pay returned None"),
         ("def pay(self, payment): return Outcome.DECLINED", "DECLINED"),
-        ("def pay(self, payment): return Outcome.UNKNOWN", "UNKNOWN"),
+        ("def pay(self, payment): return Outcome.UNKNOWN", "UNKNOWN. If your system first"),
         ("on_unknown = 'reverse'\ndef reverse(self, _): return Outcome.DECLINED", "trial reversal"),
     ],
 )
@@ -147,9 +147,30 @@ def test_row_that_is_no_booking_is_named(shop, expression, words):
     assert words in str(caught.value)
 
 
+def look_up(shop, monkeypatch, body):
+    monkeypatch.setattr(rows, "_LOOK_UP_PAUSES_S", (0, 0))
+    path = shop.write(f"del charges\ncalls = []\ndef look_up(self, id_):\n    {body}")
+    ids, out = shop.folder / "ids", shop.folder / "out"
+    ids.write_text("".join(f"{PREFIX}{number}\n" for number in range(9)))
+    return jobs._do(jobs.ListCharges(str(path), "", PREFIX, str(out), 99, ids=str(ids))).rows
+
+
+def test_look_up_that_fails_is_asked_again_for_that_id_over_a_new_connection(shop, monkeypatch):
+    body = "self.calls.append(self); return [1 // (self.calls.count(self) < 3)]"
+    assert look_up(shop, monkeypatch, body) == 9
+
+
+@pytest.mark.parametrize(
+    ("body", "words"), [("raise OSError", "raised OSError"), ("return iter(int, 1)", "one page")]
+)
+def test_look_up_that_keeps_failing_or_never_ends_is_named(shop, monkeypatch, body, words):
+    with pytest.raises(InputError, match=words):
+        look_up(shop, monkeypatch, body)
+
+
 def test_whole_numbers_of_any_type_are_listed_and_other_runs_are_ignored(shop):
-    rows = list_rows(shop, "[(p, 1), [p, -2.0], (p, Decimal('3.00')), ('OTHER', 'x')]")
-    assert rows == [[PREFIX, 1], [PREFIX, -2], [PREFIX, 3]]
+    listed = list_rows(shop, "[(p, 1), [p, -2.0], (p, Decimal('3.00')), ('OTHER', 'x')]")
+    assert listed == [[PREFIX, 1], [PREFIX, -2], [PREFIX, 3]]
 
 
 def test_any_row_is_parsed_exactly_or_refused():
@@ -170,12 +191,11 @@ def test_any_row_is_parsed_exactly_or_refused():
         1j,
         (),
     ]
-    job = jobs.ListCharges("shop.py", "", PREFIX, "", 1)
     parsed = 0
     for _ in range(2_000):
         row = draw.choice([draw.choice(values), draw.choices(values, k=draw.randint(1, 3))])
         try:
-            booking = jobs._parse_booking(jobs._to_fields(row), job)
+            booking = rows.parse_booking(rows._to_fields(row), "shop.py", PREFIX)
         except InputError:
             continue
         if booking:
@@ -287,6 +307,12 @@ def test_class_keywords_hold_whatever_attributes_the_class_has(shop):
     assert (file.retries, file.connection, file.ignored) == (2, "terminal", ())
 
 
+def test_unknown_class_keyword_is_named(shop, capfd):
+    with pytest.raises(InputError, match="TypeError"):
+        declare(shop, "retry=2")
+    assert "retry is not a keyword of System" in capfd.readouterr().err
+
+
 def test_class_keywords_are_inherited_and_change_no_other_class(shop):
     declare(shop, "retries=2, connection='terminal'")
     shop.path.write_text(f"{shop.path.read_text()}\nclass New(Shop, retries=0): pass")
@@ -327,6 +353,7 @@ def test_only_a_use_of_the_class_s_own_attribute_leaves_it_to_the_class(shop, ad
         ("connection = 'dedicated'", "connection"),
         ("connection = 'password=hunter2'", "connection"),
         ("def look_up(self, id_): pass", "look_up"),
+        ("def authorize(self, payment): pass", "authorize"),
         ("del charges\ndef look_up(self, id_): pass\ndef f(self): self.look_up(1)", "look_up"),
     ],
 )

@@ -1,6 +1,7 @@
 """The downtime limit bounds the outage that any customer meets, and nothing else."""
 
 import json
+import math
 import random
 
 import msgspec
@@ -8,7 +9,6 @@ import pytest
 
 from loadtest.client.history import gathered
 from loadtest.evidence.bursts import find_bursts
-from loadtest.evidence.charges import Listing
 from loadtest.evidence.customers import Conditions, measure_impact
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.junit import junit_xml
@@ -177,17 +177,30 @@ def test_conclusion_json_and_junit_give_the_affected_customers():
 
 
 @pytest.mark.parametrize(
-    ("fails", "repeated", "is_tested"),
-    [(lambda a: False, (), False), (lambda a: False, ("ID",), True), (dead_shard(1, 1), (), True)],
+    ("fails", "is_tested"), [(lambda a: False, False), (dead_shard(1, 1), True)]
 )
-def test_conclusion_says_if_duplicates_were_not_tested(fails, repeated, is_tested):
-    verdict = Simulated(fails, hold_s=2).verdict(
-        10, listing=Listing(repeated=dict.fromkeys(repeated, ""))
-    )
-    conclusion = describe_verdict(verdict).en
-    assert verdict.ruling is Ruling.PASS
-    assert ("Duplicates were not tested" in conclusion) != is_tested
-    assert ("duplicate charges" in conclusion) == is_tested
+def test_claims_say_if_duplicates_were_not_tested(fails, is_tested):
+    verdict = Simulated(fails, hold_s=2).verdict(10)
+    (claim,) = (claim for claim in verdict.claims if claim.topic == "duplicates")
+    assert (verdict.ruling, claim.is_checked) == (Ruling.PASS, is_tested)
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("rate", [10, 50])
+@pytest.mark.parametrize("declined", [0, 0.005, 0.05, 0.15])
+def test_outage_of_the_share_that_a_pass_states_is_seen(rate, declined):
+    def drill(share, seed):
+        def fails(attempt):
+            return attempt.luck < declined or (0 <= attempt.at_s < 12 and attempt.shard < share)
+
+        simulated = Simulated(fails, "give up", rate=rate, hold_s=12, seed=seed)
+        return simulated.verdict(5, refused_percent=100)
+
+    sound = drill(0, 1)
+    share = sound.impact.smallest_share
+    assert sound.ruling is Ruling.PASS
+    assert any(f"under {math.ceil(100 * share)}%" in claim.text for claim in sound.claims)
+    assert {drill(share, seed).ruling for seed in range(4)} == {Ruling.FAIL}
 
 
 @pytest.mark.parametrize("policy", [*POLICIES, "give up"])

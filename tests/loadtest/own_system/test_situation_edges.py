@@ -117,6 +117,27 @@ async def test_one_random_decline_does_not_hide_that_terminals_give_up(provoke):
     assert wrong_rows(verdict) == {Situation.GIVING_UP}, describe_verdict(verdict).en
 
 
+@pytest.mark.parametrize("policy", ["retry", "reverse"])
+async def test_retry_without_an_answer_is_no_evidence_unless_the_terminal_reverses(provoke, policy):
+    class Service(Bank):
+        def _look_up(self, key, method):
+            known = super()._look_up(key, method)
+            return (UNKNOWN, "") if known and method == "pay" else known
+
+    verdict = await provoke(Service(""), policy, members="retries = 1")
+    if policy == "reverse":
+        assert verdict.ruling is Ruling.PASS, describe_verdict(verdict).en
+    else:
+        assert verdict.ruling is Ruling.INCONCLUSIVE
+        assert "already paid" in verdict.reason
+        assert (row(verdict, Situation.LOST_REPLY).ran, wrong_rows(verdict)) == (0, set())
+
+
+async def test_refunds_that_are_all_declined_get_advice(provoke):
+    verdict = await provoke(Bank("declines every refund"))
+    assert "remove the method refund" in verdict.reason
+
+
 async def test_terminal_sends_no_more_retries_than_it_declares(provoke):
     sent = Counter()
 

@@ -1,0 +1,51 @@
+"""Finds references that a user's own system gave to more than one sale.
+
+A migration that forgets a sequence does that. A refund by reference can then reach the wrong sale.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container
+from operator import itemgetter
+from typing import NamedTuple
+
+from deploy.inputs.tables.summary import count_of
+from loadtest.client.history import History
+from loadtest.client.request import Type
+
+
+class SharedReferences(NamedTuple):
+    """How many `sales` got a reference that was in use, and when the first did."""
+
+    sales: int = 0
+    since_s: float | None = None
+
+    def describe(self) -> str:
+        """Say how many there are, and since when."""
+        return (
+            f"{count_of(self.sales, 'sale')} got a reference that an earlier payment had, the "
+            f"first {self.since_s:,.1f} s after the load began"
+        )
+
+
+def find_shared_references(history: History, earlier: Container[str]) -> SharedReferences:
+    """Compare the sales' references with each other, and with those from `earlier` runs."""
+    if not any(line.exchange and line.exchange.references for line in history.heard):
+        return SharedReferences()
+    rows = (
+        (last.exchange.references[0], last.heard_ms)
+        for intent, last in history.calls()
+        if intent.request.type == Type.SALE and not intent.again
+        if last and last.exchange and last.exchange.references
+    )
+    sales, first_ms = 0, math.inf
+    for partition in history.scratch.partition(rows, tuple[str, float], itemgetter(0)):
+        previous = ""
+        for reference, heard_ms in sorted(partition):
+            if reference == previous or reference in earlier:
+                sales += 1
+                first_ms = min(first_ms, heard_ms)
+            previous = reference
+    began_ms = min((mark.at_ms for mark in history.marks), default=0.0)
+    return SharedReferences(sales, round((first_ms - began_ms) / 1000, 1) if sales else None)

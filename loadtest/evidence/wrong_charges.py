@@ -1,0 +1,87 @@
+"""Finds the payments of a user's own system that break a rule, for the checkers."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from loadtest.client.history import History
+from loadtest.evidence.charges import Charges, Kind, list_balances
+
+_SHOWN_PAYMENTS: Final = 100
+
+
+class Found(NamedTuple):
+    """How many payments a rule was applied to, the first that break it, and their number."""
+
+    looked_at: int
+    problems: tuple[str, ...]
+    affected: int
+
+
+def find_wrong(
+    history: History, charges: Charges, kinds: Collection[Kind], *, is_short: bool
+) -> Found:
+    """Find the payments of some kinds for which too little was booked, or else too much."""
+    problems = _FirstProblems()
+    compared = charges.compare(history)
+    for fault in compared.faults:
+        if fault.kind in kinds and (fault.excess < 0) == is_short:
+            problems.add(str(fault))
+    looked_at = sum((compared.due if is_short else compared.payments)[kind] for kind in kinds)
+    return Found(looked_at, problems.first, problems.count)
+
+
+def find_exceeded(history: History, charges: Charges, kind: Kind) -> Found:
+    """Find the originals whose refunds, or captures, add up to more than their amount."""
+    # An original comes under its own id, and each follow-up under its original's.
+    rows = (
+        (each.original_id, each.followed_up, False)
+        if each.kind is kind
+        else (each.id, each.amount, True)
+        for each in list_balances(history, charges)
+    )
+    problems = _FirstProblems()
+    looked_at = 0
+    for partition in history.scratch.partition(rows, tuple[str, int, bool], itemgetter(0)):
+        amounts: dict[str, int] = {}
+        used: defaultdict[str, list[int]] = defaultdict(list)
+        for id_, amount, is_original in partition:
+            if is_original:
+                amounts[id_] = amount
+            elif amount:
+                used[id_].append(amount)
+        looked_at += len(used)
+        for id_, parts in used.items():
+            if sum(parts) > amounts.get(id_, 0):
+                listed = " + ".join(map(str, sorted(parts)))
+                problems.add(f"{id_}: {kind}s of {listed} exceed its {amounts.get(id_, 0)}")
+    return Found(looked_at, problems.first, problems.count)
+
+
+def advise_on_declines(kind: Kind) -> str:
+    """Say what to do if the system has booked none of the refunds, or of the captures."""
+    return (
+        f"no {kind} was booked. If your system takes one only after settlement, raise settle_s, "
+        f"which delays it by up to 10 s, or remove the method {kind} to test the rest"
+    )
+
+
+class _FirstProblems:
+    """Counts problems, and keeps the first by id, so that memory stays bounded."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._first: list[str] = []
+
+    def add(self, problem: str) -> None:
+        self.count += 1
+        self._first.append(problem)
+        if len(self._first) >= 2 * _SHOWN_PAYMENTS:
+            self._first = list(self.first)
+
+    @property
+    def first(self) -> tuple[str, ...]:
+        return tuple(sorted(self._first)[:_SHOWN_PAYMENTS])
