@@ -8,6 +8,7 @@ from functools import cache
 from typing import Final
 
 from loadtest.client.history import History
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit, Usage
 from loadtest.gate import ramp
@@ -69,10 +70,19 @@ def decide_checks(
     missed = {each.metric for each in checks if each.status is Status.MISSED}
     useful = (spare for spare, metrics in _AFFECTED.items() if missed & metrics)
     checks, source = allow_for_delay(checks, (estimate(each)[0] for each in useful))
+    if usage and usage.queued_ms and _has_backlog_for_threads(history):
+        # Such a client decides the rate and the latency, whatever the system could do.
+        unknown = [replace(each, status=Status.MET, value=math.inf) for each in checks]
+        checks, client = allow_for_delay(checks, [WithoutDelay(Limit.GENERATOR, unknown)])
+        source = source or client
     if source and not limit and rule(checks) is not Ruling.FAIL:
         limit = source
         checks.append(without_result(Metric.OUTSIDE_LIMIT, describe_source(limit, usage)))
     return checks, limit
+
+
+def _has_backlog_for_threads(history: History) -> bool:
+    return any(each.exchange and each.exchange.queued_ms > SLOW_MS for each in history.heard)
 
 
 def _measure_undelayed(

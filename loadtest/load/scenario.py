@@ -142,7 +142,7 @@ class Scenario:
     def _note_wait_inside(self, location: str, reason: str) -> None:
         self._note(
             f"{location}: this request had to wait for its turn, because {reason}. The scenario's "
-            "own timers around it include that wait, and Kessai's latencies do not"
+            "own timers around it include that wait"
         )
 
     def _note(self, text: str) -> None:

@@ -9,7 +9,7 @@ measures its payments, while every request still uses exactly one turn:
 - A turn that its terminal cannot use, because it has no work or is blocked, goes to another.
 
 Latency counts from the time at which the turn was due. The time that a task takes to build its
-first request is left out, as it is under plain Locust.
+first request is left out, as it is under plain Locust, unless it waited for another's response.
 """
 
 from __future__ import annotations
@@ -42,6 +42,9 @@ _HOLD_MS: Final = 500.0
 """How long blocked tasks may keep a turn. It covers a call to another service, and leaves the
 request within the second by which a served request may be late."""
 
+_LEAD_MS: Final = 1000.0
+"""How far requests may run ahead of the profile. The silence that follows could hide an outage."""
+
 _SEARCH_MS: Final = 2.0
 """A longer search among terminals without work would hold up the responses."""
 
@@ -57,6 +60,10 @@ class _Turn:
     due_ms: float
     held_ms: float = 0.0
     offered_ms: float = 0.0
+
+    def due_for(self, terminal: ScriptedTerminal) -> float:
+        """Return the time from which the latency of a terminal's request counts."""
+        return self.due_ms if terminal.waited_for_response else self.due_ms + self.held_ms
 
 
 class ScenarioDriver:
@@ -85,7 +92,9 @@ class ScenarioDriver:
         self._spare: deque[_Turn] = deque()
         self._lenders = [deque[int](maxlen=MAX_BORROWED) for _ in self._terminals]
         self._results: dict[int, asyncio.Future[None]] = {}  # those that `on_stop` waits for
+        self._alive = len(self._terminals)
         self._in_flight = 0
+        self._borrowed_until_ms = -math.inf
         self._has_failed = self._is_over = self._is_abandoned = False
         self._poll_timer: asyncio.TimerHandle | None = None
         self._is_polling_fast = False
@@ -124,7 +133,7 @@ class ScenarioDriver:
         while self._lenders[index]:
             index = self._lenders[index].popleft()
         terminal = self._terminals[index]
-        if terminal.has_ended and index == turn.owner:
+        if terminal.has_ended:
             self._dismiss(terminal, turn)
         elif self._states.is_waiting(terminal):
             self._offer(terminal, turn)
@@ -186,7 +195,12 @@ class ScenarioDriver:
                 self._offer(terminal, self._spare.popleft())
                 self._send_ready_requests()
         while self._states.ended:
-            self._dismiss(self._states.ended.pop())
+            self._alive -= 1
+            if not self._lenders[(terminal := self._states.ended.pop()).index]:
+                self._dismiss(terminal)  # otherwise it first pays its lenders back
+        while self._spare and not self._alive:
+            turn = self._spare.pop()
+            self._dismiss(self._terminals[turn.owner], turn)
         if self._needs_fast_polling and not self._is_polling_fast:
             self._set_poll_timer()
 
@@ -205,7 +219,7 @@ class ScenarioDriver:
             del self._held[terminal]
             turn.held_ms += spent_ms
             if terminal.action:
-                self._start_request(terminal, turn.due_ms + turn.held_ms)
+                self._start_request(terminal, turn.due_for(terminal))
             elif terminal.has_ended and terminal.index == turn.owner:
                 self._dismiss(terminal, turn)
             else:
@@ -215,9 +229,12 @@ class ScenarioDriver:
     def _borrow_turn(self, terminal: ScriptedTerminal) -> None:
         """Send a task's further request, if the load has a turn left for it."""
         if self._spare:
-            turn = self._spare.popleft()
-            due_ms = turn.due_ms + turn.held_ms
+            due_ms = self._spare.popleft().due_for(terminal)
+        elif self._borrowed_until_ms > monotonic_ms() + _LEAD_MS:
+            terminal.report_wait("it would run more than a second ahead of the profile")
+            return
         elif (due_ms := self._timetable.next_due_ms()) < math.inf:
+            self._borrowed_until_ms = due_ms
             lender = self._timetable.take_next()
             self._timetable.release(lender)
             if lender != terminal.index:

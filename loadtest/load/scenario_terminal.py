@@ -25,12 +25,9 @@ MAX_BORROWED: Final = 20
 """The further requests that a task may send at once. Without a limit, an endless loop would take
 the turns of all other terminals."""
 
-_FREE_PAUSES: Final = 100
-"""A pause is a sleep or the start of a task. So many between two requests are think time, and are
-skipped. A terminal with more has no work, and gives up its turn."""
-
-_PAUSES_PER_TURN: Final = 5
-"""Such a terminal then gets enough with each turn to run a task or two."""
+_FREE_PAUSES: Final = 200
+"""A pause is a sleep or the start of a task. So many in one turn are think time, and are skipped.
+A terminal with more has no work, and gives up its turn."""
 
 _REMEMBERED_KEYS: Final = 64
 _YIELDS_TO_WAKE: Final = 2  # one sets a waiter's event, and the next switches to it
@@ -52,8 +49,9 @@ class TerminalStates:
         self.with_request: _Group = {}
         self.between_tasks: _Group = {}
         self.without_work: _Group = {}
+        self.answered: ScriptedTerminal | None = None  # the one that is being given a result
         self.ended: list[ScriptedTerminal] = []
-        self.long_tasks: set[object] = set()
+        self.long_tasks: set[int] = set()  # by `id`, as a task need not have a hash
         self._waiting = self.with_request, self.between_tasks, self.without_work
 
     def is_waiting(self, terminal: ScriptedTerminal) -> bool:
@@ -73,6 +71,7 @@ class ScriptedTerminal:
     """One Locust user. Methods that run it raise `ScenarioError`.
 
     `action` is the request that it waits to send. It `is_starting` until its first task or request.
+    It `waited_for_response` if another terminal's result has unblocked it, as by releasing a lock.
     """
 
     def __init__(
@@ -92,7 +91,7 @@ class ScriptedTerminal:
         self.user_class = user_class
         self.action: Action | None = None
         self.is_starting = True
-        self.is_in_flight = self.has_ended = self.lacks_work = False
+        self.is_in_flight = self.has_ended = self.lacks_work = self.waited_for_response = False
         self._gevent = gevent
         self._till = till
         self._seeds = seeds
@@ -148,13 +147,21 @@ class ScriptedTerminal:
     def take_turn(self) -> None:
         """Give a waiting terminal a turn, and run it until it has a request or waits again."""
         self._has_turn = True
-        self._pauses_left = max(self._pauses_left, _PAUSES_PER_TURN)
+        self._pauses_left = _FREE_PAUSES
         self._may_borrow = 0 if self.action else 1 + MAX_BORROWED
         self.resume()
 
     def forbid_borrowing(self) -> None:
         """Make the requests of the current task wait for their turns."""
         self._may_borrow = 0
+
+    def report_wait(self, reason: str) -> None:
+        """Warn that the task waits for a turn inside the user's code."""
+        if self._noted_task is not self._task:  # reading the stack is too slow for each request
+            self._noted_task = self._task
+            is_running = getcurrent() is self._tasks
+            location = self._failures.locate() if is_running else self._locate()
+            self._states.on_wait_inside(location, reason)
 
     def resume(self) -> None:
         """Run a terminal that waits for a turn in a pause."""
@@ -173,7 +180,11 @@ class ScriptedTerminal:
     def advance(self, result: ResultRecord | None) -> None:
         """Return `result` to the task, and run it until it waits."""
         self.is_in_flight = False
-        self._run(partial(self._tasks.loop.run_callback, self._wakeup.switch, result))
+        self._states.answered = self if result else None
+        try:
+            self._run(partial(self._tasks.loop.run_callback, self._wakeup.switch, result))
+        finally:
+            self._states.answered = None
 
     def stop(self) -> None:
         """End the task, and run `on_stop` up to its first request."""
@@ -232,7 +243,7 @@ class ScriptedTerminal:
 
     def begin_task(self, task: object) -> None:
         """Wait for a turn before Locust runs a task, unless the terminal still has one."""
-        self._states.long_tasks.discard(self._task)  # it has ended, so it is no endless loop
+        self._states.long_tasks.discard(id(self._task))  # it has ended, so it is no endless loop
         self._task = task
         self._requests_in_task = 0
         self.is_starting = False
@@ -240,7 +251,7 @@ class ScriptedTerminal:
             self.pause()
         else:
             self._wait_for_turn()
-        if task in self._states.long_tasks:  # it would only bunch its first requests
+        if id(task) in self._states.long_tasks:  # it would only bunch its first requests
             self._may_borrow = min(1, self._may_borrow)
 
     def pause(self, seconds: float = 0.0, ref: bool = True) -> None:
@@ -249,6 +260,8 @@ class ScriptedTerminal:
         self._ran_at_s = time.monotonic()
         if self._pauses_left < 0:
             self.lacks_work = True
+            if self._requests_in_task:
+                self.report_wait(f"its task sleeps more than {_FREE_PAUSES} times in a row")
             self._wait_for_turn()
 
     def _wait_for_turn(self) -> None:
@@ -295,25 +308,24 @@ class ScriptedTerminal:
         if key:
             self._sent_keys.append(key)
         self._has_ever_sent = True
+        self.waited_for_response = self._states.answered not in (None, self)
         self.is_starting = False
         self._pauses_left = _FREE_PAUSES
         self._requests_in_task += 1
         if self._requests_in_task > 1 + MAX_BORROWED:
-            self._states.long_tasks.add(self._task)
+            self._states.long_tasks.add(id(self._task))
         if self._may_borrow or self._is_stopping:
             self._may_borrow = max(0, self._may_borrow - 1)
             self._join(self._states.ready)
         else:
-            if self._noted_task is not self._task:  # reading the stack is too slow for each request
-                self._noted_task = self._task
-                self._states.on_wait_inside(self._failures.locate(), self._explain_wait())
+            self.report_wait(self._explain_wait())
             self._join(self._states.with_request)
         return self._wait_for_result()
 
     def _explain_wait(self) -> str:
         if self._task is None:
             return "on_start sent it"
-        if self._task in self._states.long_tasks:
+        if id(self._task) in self._states.long_tasks:
             return f"its task sends more than {1 + MAX_BORROWED} requests"
         return "many tasks were blocked at once"
 

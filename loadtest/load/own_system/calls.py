@@ -97,12 +97,16 @@ class UserCode:
 
 
 class Handover(msgspec.Struct):
-    """When a piece of work was given to an executor, ran on a thread, and came back to the loop."""
+    """When a piece of work was given to an executor, ran on a thread, and came back to the loop.
+
+    `only_thread` identifies the executor if it has a single thread.
+    """
 
     submitted_s: float
     started_s: float = math.inf
     ended_s: float = math.inf
     returned_s: float = math.inf
+    only_thread: int | None = None
 
 
 class Call(msgspec.Struct, eq=False):
@@ -129,9 +133,13 @@ class Call(msgspec.Struct, eq=False):
     def overlaps(self, other: Call) -> bool:
         """Whether the two requests were under way at the same time.
 
-        Two calls that share one thread are open together, but the system gets them in turn. So
-        they count only if their threads ran at once, or if they mostly waited for something else.
+        Two calls that share one thread are open together, but the system may get them in turn, so
+        they never count. Others count if their threads ran at once, or if they mostly waited for
+        something else.
         """
+        threads = {each.only_thread for each in self.handovers if each.only_thread}
+        if any(each.only_thread in threads for each in other.handovers):
+            return False
         if any(
             mine.started_s < theirs.ended_s and theirs.started_s < mine.ended_s
             for mine in self.handovers

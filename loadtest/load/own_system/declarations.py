@@ -143,7 +143,8 @@ class _Members:
 
 def _uses_itself(system: type[System], name: str) -> bool:
     """Whether the class or a base refers to its own attribute, as in `self.retries`."""
-    classes = {base.__name__ for base in system.__mro__}
+    # Outside any class, as in a decorator, `self` has the owner "".
+    classes = {"", *(base.__name__ for base in system.__mro__)}
     for base in system.__mro__:
         with suppress(OSError, SyntaxError, TypeError, ValueError):  # a base may have no source
             tree = ast.parse(Path(inspect.getfile(base)).read_bytes())

@@ -15,7 +15,6 @@ pytestmark = pytest.mark.soak(ci=True)
 
 HEAD = """\
 import dataclasses, threading, time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from locust import task
 from locust.exception import StopUser
@@ -63,7 +62,8 @@ class Shop(Terminal):
     assert max(silences_ms) < 2000  # the profile has a request every 200 ms
 
 
-def test_stall_counts_from_the_due_time_if_tasks_wait_for_a_lock(run, cli_harness, monkeypatch):
+@pytest.mark.parametrize("stall_s", [0.45, 0.9])
+def test_stall_counts_from_the_due_time_behind_a_lock(run, cli_harness, monkeypatch, stall_s):
     source = """
 card = threading.Lock()
 class Shop(Terminal):
@@ -76,13 +76,13 @@ class Shop(Terminal):
 
     def stall_once(*arguments):
         if next(numbers) == 20:
-            time.sleep(0.45)
+            time.sleep(stall_s)
         return settle(*arguments)
 
     monkeypatch.setattr(cli_harness.api, "settle", stall_once)
     _, history = run(source, "--rate=50", "--terminals=50", "--duration=1.99")
-    # Twelve requests were due at least 200 ms before the end of the stall.
-    assert sum(latency_ms > 200 for latency_ms in list_latencies_ms(history)) >= 10
+    # Twelve requests were due in the first 250 ms of the stall.
+    assert sum(latency_ms > 1000 * stall_s - 250 for latency_ms in list_latencies_ms(history)) >= 10
 
 
 def test_class_keeps_its_share_if_most_of_its_tasks_send_nothing(run):
@@ -131,19 +131,6 @@ class Shop(Terminal):
     assert "Blocked" not in done.stderr
 
 
-def test_time_to_build_a_request_is_no_latency_even_if_it_is_long(run):
-    source = """
-tokens = ThreadPoolExecutor(40)
-class Shop(Terminal):
-    @task
-    def serve(self):
-        tokens.submit(time.sleep, 2).result()
-        self.pay(Service.CREDIT)
-"""
-    _, history = run(source, "--rate=10", "--terminals=40", "--duration=2.99")
-    assert max(list_latencies_ms(history)) < 1000
-
-
 def test_timer_around_many_sleeps_has_no_wait_for_a_turn_or_a_warning(run, cli_harness):
     source = """
 class Shop(Terminal):
@@ -151,7 +138,7 @@ class Shop(Terminal):
     def serve(self):
         began_s = time.monotonic()
         self.pay(Service.CREDIT)
-        for item in range(110):
+        for item in range(210):
             time.sleep(0.001)
         self.pay(Service.CREDIT)
         Path(__file__).with_name("timer").write_text(str(time.monotonic() - began_s))

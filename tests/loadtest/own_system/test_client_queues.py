@@ -85,7 +85,7 @@ def test_backlog_for_a_thread_that_outlasts_the_drain_fails_no_check(shop):
 
 
 @pytest.mark.soak(ci=True)
-def test_stall_of_the_system_fails_the_limit_if_the_client_has_one_thread(shop):
+def test_stall_of_the_system_does_not_pass_if_the_client_has_one_thread(shop):
     stall_once = """
     async def pay(self, payment):
         SEEN.add(payment.id)
@@ -94,7 +94,7 @@ def test_stall_of_the_system_fails_the_limit_if_the_client_has_one_thread(shop):
     """
     shop.write(ONE_THREAD + stall_once)
     done, result = shop.load("--duration", 4, "--terminals", 200, "--max-p99-ms", 500)
-    assert result["ruling"] == "fail", done.stderr
+    assert result["ruling"] == "inconclusive", done.stderr
 
 
 DECORATED = """\
