@@ -44,6 +44,7 @@ MAX_HANGING: Final = 10_000
 _PACE_S: Final = 0.1
 """This is also the most that pacing adds to a measured downtime."""
 
+_YIELD_S: Final = 0.002
 _FIRST_AT_ONCE: Final = 4
 _FAILURES_IN_A_ROW: Final = 4  # fewer happen by chance in a partial outage
 
@@ -148,6 +149,7 @@ class ConnectionPool:
         self._opened_at_s = -math.inf
         self._failures = 0  # in a row
         self._has_failed = False
+        self._blocked_at_start_s = 0.0
         self._can_connect = False
 
     async def warm_up(self, terminals: range) -> None:
@@ -160,6 +162,7 @@ class ConnectionPool:
                 self.release(pooled)
 
         await asyncio.gather(*map(connect, terminals[:1] if self._shared else terminals))
+        self._blocked_at_start_s = self.code.blocking.total_s  # as by a lazy import
 
     async def acquire(
         self,
@@ -326,6 +329,11 @@ class ConnectionPool:
 
     def _time_to_next_s(self, group: _Group) -> float:
         """Return how long it is until another connection may be opened."""
+        # While a client blocks the loop to connect, more payments become due. If each opened a
+        # connection, that would never end, so the open ones get to serve them in between.
+        has_blocked = self.code.blocking.total_s > self._blocked_at_start_s + _PACE_S
+        if has_blocked and (wait_s := self._opened_at_s + _YIELD_S - time.monotonic()) > 0:
+            return wait_s
         # Terminals with a connection each all sign on at the start, which must be no storm either.
         if self._shared and not self._has_failed:
             return 0.0

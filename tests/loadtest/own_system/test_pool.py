@@ -82,13 +82,16 @@ async def test_pool_of_a_slow_system_grows_without_waiting_for_the_pace(monkeypa
     assert await asyncio.gather(*(client.pay() for _ in range(50))) == [APPROVED] * 50
 
 
-@pytest.mark.parametrize(("has_failed", "at_once"), [(False, 50), (True, 4)])
-async def test_pool_starts_slowly_only_after_a_failure(monkeypatch, has_failed, at_once):
+@pytest.mark.parametrize(("trouble", "at_once"), [("", 50), ("failure", 4), ("blocked loop", 1)])
+async def test_pool_grows_slowly_only_after_trouble(monkeypatch, trouble, at_once):
     monkeypatch.setattr(pool, "_PACE_S", 1e6)
     opens = threading.Event()
     client = Client(connect=opens.wait)
-    if has_failed:
+    if trouble == "failure":
         client.pool._count_failure()
+    elif trouble:
+        monkeypatch.setattr(pool, "_YIELD_S", 0.2)
+        client.pool.code.blocking.total_s = 2e6
     paying = asyncio.gather(*(client.pay() for _ in range(50)))
     await asyncio.sleep(0)
     assert client.pool._counts[pool._State.OPENING] == at_once
