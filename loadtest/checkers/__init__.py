@@ -39,6 +39,9 @@ class Harm(enum.StrEnum):
     DUPLICATE_REFUND = "duplicate-refund"
     EXCESS_REFUND = "excess-refund"
     EXCESS_CAPTURE = "excess-capture"
+    OVERDRAFT = "overdraft"
+    WRONG_BALANCE = "wrong-balance"
+    WRONG_TOTAL = "wrong-total"
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,16 +39,19 @@ def unfinished_junit_xml(_: click.Context) -> str:
     return load_junit_xml([check], name="verify")
 
 
-def verify_system(run: Path, path: Path, junit: Path | None, *, as_json: bool) -> int:
+def verify_system(run: Path, path: Path, junit: Path | None, *, resend: bool, as_json: bool) -> int:
     """List a run's charges in the system of the file `path`, and return the exit status."""
     began_s = time.monotonic()
     command = shlex.join([COMMAND, "verify", run.resolve().name, "--system", str(path)])
+    command += " --resend" if resend else ""
+    say = progress_printer(as_json)
     try:
         with interrupt_on_signals(), sharing_start_up():
             system = OwnSystem.load(path)
-            result, folder = list_later(run, system, LISTINGS, command, progress_printer(as_json))
+            result, folder = list_later(run, system, LISTINGS, command, say, resends=resend)
     except KeyboardInterrupt:
-        raise Interrupted("interrupted; nothing was changed") from None
+        done = "some payments may have been sent again" if resend else "nothing was changed"
+        raise Interrupted(f"interrupted; {done}") from None
     except (EvidenceError, InputError, OSError) as problem:
         raise CannotRunError(str(problem)) from problem
     conclusion = conclude(result)

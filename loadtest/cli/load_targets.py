@@ -199,13 +199,15 @@ class SystemTarget:
             planned = msgspec.structs.replace(
                 planned, repeated_share=_REPEATED_SHARE, overlapped_share=overlapped
             )
-        methods = list_methods(system.file, plan.mix, provokes=False)
+        methods = list_methods(system.file, plan.mix)
         system.try_out(log, lists=criteria.verify, methods=methods)
+        planned = system.open_accounts(planned, plan, criteria.profile.requests)
         return msgspec.structs.replace(plan, system=planned)
 
     def describe(self, folder: Path, log: _Log) -> None:
         """Record what the file declares."""
         write_json(folder / SYSTEM, self._system.file)
+        self._system.save_opening(folder)
 
     def attach(self, criteria: Criteria) -> None:
         """Do nothing: the system's processes are unknown."""

@@ -35,8 +35,8 @@ from loadtest.verdicts.loss_text import describe_losses
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import (
-    FOLLOW_UP_HARMS,
-    count_follow_up_harms,
+    OTHER_HARMS,
+    count_other_harms,
     describe_check,
     label_check,
 )
@@ -103,7 +103,7 @@ _MAIN_FIGURES = (
     "customers affected",
     "exercised",
     "operation ",
-    *(label.en for label in FOLLOW_UP_HARMS.values()),
+    *(label.en for label in OTHER_HARMS.values()),
     "lost payments (RPO)",
     "duplicate charges",
     "max latency during faults",
@@ -162,8 +162,8 @@ def describe_charges(result: LoadResult) -> str:
     if lost is None or duplicates is None:
         return f"the charges were not checked{_describe_customers(result)}"
     counts = count_of(lost, "lost payment"), count_of(duplicates, "duplicate charge")
-    harms = count_follow_up_harms(result.findings).items()
-    others = "".join(f"{FOLLOW_UP_HARMS[harm].en}: {count:,}; " for harm, count in harms if count)
+    harms = count_other_harms(result.findings).items()
+    others = "".join(f"{OTHER_HARMS[harm].en}: {count:,}; " for harm, count in harms if count)
     text = f"{others}{' and '.join(counts)}"
     text += _describe_customers(result)
     if result.losses:
@@ -279,11 +279,13 @@ def _print_situations(console: Console, results: Sequence[SituationResult]) -> N
     """Print a row for each provoked situation, with one payment's story and any remedy."""
     titles = [tr(*LESSONS[result.situation].title) for result in results]
     width = max(map(cell_len, titles), default=0)
+    name_width = max((len(result.situation) for result in results), default=0)
     for result, title in zip(results, titles, strict=True):
         ruling = result.to_check().status.ruling
         count = tr(*result.count)
         mark = Text(f"  {_SITUATION_MARKS[ruling]:6}", COLOURS[ruling])
-        console.print(mark + Text(f"{set_cell_size(title, width)}  {count}", ""), soft_wrap=True)
+        row = f"{result.situation:{name_width}}  {set_cell_size(title, width)}  {count}"
+        console.print(mark + Text(row, ""), soft_wrap=True)
         if result.story and (result.wrong or is_verbose()):
             console.print(Text(f"        {result.story}", "dim"), soft_wrap=True)
         if result.wrong:

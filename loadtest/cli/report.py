@@ -56,9 +56,16 @@ class _Verdict(msgspec.Struct):
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     help="List the run's charges again, through the Python file of this or another system.",
 )
+@click.option(
+    "--resend",
+    is_flag=True,
+    help="With --system, also send the run's approved payments again, to test their keys.",
+)
 @junit_option(unfinished_junit_xml)
 @json_option
-def verify(folder: str, system: Path | None, junit: Path | None, as_json: bool) -> None:
+def verify(
+    folder: str, system: Path | None, resend: bool, junit: Path | None, as_json: bool
+) -> None:
     """Recheck a drill or load test: checkers, metrics and file hashes.
 
     EVIDENCE is a path, a name in the state directory's `evidence`, or `latest` (drill or
@@ -67,12 +74,12 @@ def verify(folder: str, system: Path | None, junit: Path | None, as_json: bool) 
     Exit status 0: confirmed; 1: the verdict differs, or a file was changed, removed or added;
     2: the evidence cannot be read. With --system, 0: pass; 1: fail; 2: no verdict.
     """
-    if junit and not system:
-        raise click.UsageError("--junit needs --system")
+    if (junit or resend) and not system:
+        raise click.UsageError(f"{'--junit' if junit else '--resend'} needs --system")
     try:
         path = _folder(folder, needs_ledgers=not system, needs_system=bool(system))
         if system:
-            sys.exit(verify_system(path, system, junit, as_json=as_json))
+            sys.exit(verify_system(path, system, junit, resend=resend, as_json=as_json))
         if later_listing.is_later_listing(path):
             verified = later_listing.recheck(path)
         else:

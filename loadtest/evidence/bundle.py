@@ -35,6 +35,7 @@ from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.scratch import Scratch
 from loadtest.client.scratch.rows import FileRows, SharedFile
+from loadtest.evidence.accounts import NOT_READ, OPENING, READING, Opening, Reading
 from loadtest.evidence.books import AcquirerBooks, BookEntry
 from loadtest.evidence.charges import (
     CHARGES,
@@ -143,11 +144,19 @@ def _read_evidence(
 
 
 def _read_charges(folder: Path, listing: Listing, history: History) -> Charges:
+    opening = read_opening(folder)
     if listing.problem:
-        return Charges(listing)
+        return Charges(listing, opening=opening)
     names = CHARGES, *(checkpoint.file_name for checkpoint in listing.checkpoints)
     last, *earlier = (history.scratch.store(read_bookings(folder / n), Booking) for n in names)
-    return Charges(listing, last, earlier)
+    paths = *(folder / each.reading_name for each in listing.checkpoints), folder / READING
+    readings = [read_json(path, Reading) if path.exists() else NOT_READ for path in paths]
+    return Charges(listing, last, earlier, opening, readings)
+
+
+def read_opening(folder: Path) -> Opening:
+    """Read the accounts and totals with which a run began. Raises `EvidenceError`."""
+    return read_json(folder / OPENING, Opening) if (folder / OPENING).exists() else Opening()
 
 
 def read_target(folder: Path) -> RunTarget:

@@ -21,6 +21,7 @@ import msgspec
 from kessai_client.records import Exchange
 from loadtest.client.history import History, Result
 from loadtest.client.request import Request, Type
+from loadtest.evidence.accounts import NO_ACCOUNT, Opening, Reading
 
 SYSTEM: Final = "system.json"
 LISTING: Final = "listing.json"
@@ -87,6 +88,10 @@ class SystemFile(msgspec.Struct, frozen=True, kw_only=True):
     ignored: tuple[str, ...] = ()
     """A sentence for each member of the class that Kessai could have used, and does not."""
 
+    has_accounts: bool = False
+    has_totals: bool = False
+    prepares: bool = False
+
     @property
     def sends_again(self) -> bool:
         """Whether its terminals can send a sale twice, and so rely on idempotency."""
@@ -119,6 +124,11 @@ class Checkpoint(msgspec.Struct, frozen=True):
     def file_name(self) -> str:
         """The name of its bookings in the evidence."""
         return f"charges-{self.commands}.ndjson"
+
+    @property
+    def reading_name(self) -> str:
+        """The name of its balances and totals in the evidence."""
+        return f"balances-{self.commands}.json"
 
 
 class Listing(msgspec.Struct, frozen=True, kw_only=True):
@@ -183,6 +193,11 @@ class Charges:
     earlier: Sequence[Sequence[Booking]] = ()
     """The bookings at each of the listing's checkpoints."""
 
+    opening: Opening = field(default_factory=Opening)
+
+    readings: Sequence[Reading] = ()
+    """The balances and totals at each checkpoint, and then at the last list."""
+
     _compared: list[tuple[History, Compared]] = field(default_factory=list, compare=False)
 
     def compare(self, history: History) -> Compared:
@@ -208,6 +223,7 @@ class Balance:
     attempts: int = 0
     sent_ms: float | None = None
     told_ms: float | None = None
+    account: str = ""
 
     checkpoint: int | None = None
     """The position of the checkpoint that `booked` is from; None for the last list."""
@@ -306,6 +322,7 @@ class _Told(msgspec.Struct, frozen=True, array_like=True):
     attempts: int
     sent_ms: float
     told_ms: float | None
+    account: str
 
 
 def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
@@ -384,6 +401,7 @@ def _to_balance(call: _Told, booked: list[int], references: tuple[str, ...]) -> 
         attempts=call.attempts,
         sent_ms=call.sent_ms,
         told_ms=call.told_ms,
+        account=call.account,
     )
 
 
@@ -413,6 +431,7 @@ def _list_calls(history: History) -> Iterator[_Told]:
             attempts=1 + exchange.resent,
             sent_ms=intent.written_ms,
             told_ms=last.heard_ms if last and result is not Result.UNKNOWN else None,
+            account="" if request.card_token == NO_ACCOUNT else request.card_token,
         )
 
 

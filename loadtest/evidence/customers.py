@@ -241,8 +241,11 @@ def _list_sales(history: History, system: SystemFile) -> Iterator[_Sale]:
                 told_ms = first.heard_ms if is_reversed else math.inf
             is_served = last.result in SETTLED
             is_retried = last.exchange is not None and last.exchange.resent > 0
-            times_ms = first.sent_ms, first.heard_ms, told_ms
-            yield _Sale(intent.intended_ms, terminal, *times_ms, is_served, is_retried)
+            # A customer waits for a preparation that hangs, as for a payment.
+            hung_ms = last.exchange.stalled_ms if last.exchange else 0.0
+            hung_ms = hung_ms if hung_ms > 1000 * system.timeout_s else 0.0
+            times_ms = first.sent_ms - hung_ms, first.heard_ms, told_ms
+            yield _Sale(intent.intended_ms - hung_ms, terminal, *times_ms, is_served, is_retried)
 
 
 def _usual_response_ms(history: History, sales: Iterable[_Sale], conditions: Conditions) -> float:

@@ -33,7 +33,7 @@ def longest_downtime(
     payments: Iterable[Payment], from_ms: float, to_ms: float, scratch: Scratch = IN_MEMORY
 ) -> tuple[float, float]:
     """Return the duration and start of the longest payment outage in a time interval."""
-    waits = ((each.ended_ms, each.completed, each.due_ms) for each in payments)
+    waits = ((each.ended_ms, each.completed, each.due_ms - each.stalled_ms) for each in payments)
     descending = scratch.sort(waits, tuple[float, bool, float], reverse=True)
     return longest_stall_of_sorted(descending, from_ms, to_ms)
 

@@ -83,9 +83,10 @@ class LeaderObserved(Event, frozen=True, tag="led"):
 
 
 class SituationsPlanned(Event, frozen=True, tag="provoking"):
-    """Event: the load on a user's own system will provoke these situations."""
+    """Event: the load on a user's own system will provoke these situations, but no `skipped`."""
 
     situations: tuple[Situation, ...]
+    skipped: tuple[Situation, ...] = ()
 
 
 class OperationsPlanned(Event, frozen=True, tag="planned"):

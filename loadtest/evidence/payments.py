@@ -23,11 +23,15 @@ _NOT_PAYMENTS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.BALANCE})
 
 @dataclass(frozen=True, slots=True)
 class Payment:
-    """A payment's scheduled start and outcome. `ended_ms` is infinite while that is unknown."""
+    """A payment's scheduled start and outcome. `ended_ms` is infinite while that is unknown.
+
+    `stalled_ms` is how long its preparation hung before `due_ms`. It is downtime, but no latency.
+    """
 
     due_ms: float
     ended_ms: float = math.inf
     result: Result = Result.UNKNOWN
+    stalled_ms: float = 0.0
 
     @property
     def completed(self) -> bool:
@@ -73,6 +77,7 @@ def iterate_payments(history: History) -> Iterator[Payment]:
 
 def to_payment(intent: Intent, last: ResultRecord | None) -> Payment:
     """Return the payment that a request and its last result describe."""
+    stalled_ms = last.exchange.stalled_ms if last and last.exchange else 0.0
     if last is None or last.result is Result.UNKNOWN:
-        return Payment(intent.intended_ms)
-    return Payment(intent.intended_ms, last.heard_ms, last.result)
+        return Payment(intent.intended_ms, stalled_ms=stalled_ms)
+    return Payment(intent.intended_ms, last.heard_ms, last.result, stalled_ms)

@@ -35,6 +35,8 @@ class Situation(enum.StrEnum):
     OVERTAKING_REVERSAL = "overtaking-reversal"
     OVERLAPPING_REVERSAL = "overlapping-reversal"
     GIVING_UP = "giving-up"
+    SALES_IN_TURN = "sales-in-turn"
+    SALES_AT_ONCE = "sales-at-once"
     LOST_REFUND_REPLY = "lost-refund-reply"
     OVERLAPPING_REFUND_RETRY = "overlapping-refund-retry"
     REFUNDS_IN_TURN = "refunds-in-turn"
@@ -71,8 +73,9 @@ ABOUT_CAPTURES: Final = (
     Situation.CAPTURES_IN_TURN,
     Situation.CAPTURES_AT_ONCE,
 )
-IN_TURN: Final = (Situation.REFUNDS_IN_TURN, Situation.CAPTURES_IN_TURN)
-AT_ONCE: Final = (Situation.REFUNDS_AT_ONCE, Situation.CAPTURES_AT_ONCE)
+ABOUT_ACCOUNTS: Final = (Situation.SALES_IN_TURN, Situation.SALES_AT_ONCE)
+IN_TURN: Final = (Situation.SALES_IN_TURN, Situation.REFUNDS_IN_TURN, Situation.CAPTURES_IN_TURN)
+AT_ONCE: Final = (Situation.SALES_AT_ONCE, Situation.REFUNDS_AT_ONCE, Situation.CAPTURES_AT_ONCE)
 OVERLAPPING_RETRIES: Final = (
     Situation.OVERLAPPING_RETRY,
     Situation.OVERLAPPING_REFUND_RETRY,

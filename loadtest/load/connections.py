@@ -31,6 +31,8 @@ class Connections:
     traffic = None
     """A cluster takes whatever traffic the plan describes."""
 
+    prepare = None
+
     batch_size = 1
     """Under sustained load, `grpc.aio` takes in one response per iteration of the loop."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from kessai_client.endpoints import Directory
@@ -13,7 +13,7 @@ from loadtest.load.connections import Connections
 from loadtest.load.meter import Meter
 from loadtest.load.own_system.terminals import SystemConnections
 from loadtest.load.plan import LoadPlan
-from loadtest.load.traffic import TrafficGenerator
+from loadtest.load.traffic import Action, TrafficGenerator
 
 
 class Destination(Protocol):
@@ -34,6 +34,10 @@ class Destination(Protocol):
     @property
     def batch_size(self) -> int:
         """How many late requests may start together."""
+
+    @property
+    def prepare(self) -> Callable[[Action, float], Awaitable[float]] | None:
+        """Does what must precede a request, and returns its due time after that."""
 
     def take_blocked_ms(self) -> dict[str, float]:
         """Return how long each of the user's methods has blocked the loop since the last call."""

@@ -31,7 +31,7 @@ class Meter:
 
     def __init__(self, worker: int, write: Callable[[Line], None]) -> None:
         self._worker = worker
-        self._write = write
+        self.write = write
         self.lag = LoopLag(self._on_stall)
         self._is_running = False
         self._begin_ms = self._taken_ms = monotonic_ms()
@@ -58,7 +58,7 @@ class Meter:
 
     def _on_stall(self, tick: Tick) -> None:
         if self._is_running:
-            self._write(Stall(round(tick.at_ms - tick.lag_ms, 3), round(tick.lag_ms, 3)))
+            self.write(Stall(round(tick.at_ms - tick.lag_ms, 3), round(tick.lag_ms, 3)))
 
     def count(self, request: Request, last: ResultRecord, ready_ms: float) -> None:
         """Count a response or timeout. Its terminal could have sent the request from `ready_ms`."""
@@ -87,7 +87,7 @@ class Meter:
         elapsed_s = (now_ms - self._taken_ms) / 1000.0
         cpu_cores = round((cpu_s - self._cpu_s) / elapsed_s, 3)
         lag_ms = round(self.lag.peak_ms(elapsed_s), 2)
-        self._write(
+        self.write(
             GeneratorSample(
                 at_ms=round(now_ms, 3),
                 worker=self._worker,

@@ -13,6 +13,7 @@ import msgspec
 from deploy.inputs.tables.summary import count_of
 from kessai_client.endpoints import Directory
 from loadtest.client.request import Request
+from loadtest.evidence.accounts import Account
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.situations import Situation
 from loadtest.load.mix import Mix
@@ -84,6 +85,8 @@ class SystemPlan(msgspec.Struct, frozen=True):
     """What to provoke, in place of `provoked_share` of the requests."""
 
     provoked_share: float = 0.0
+
+    accounts: tuple[Account, ...] = ()
 
     needs_trial: bool = False
     """Set by a remote worker, whose secrets and network the command has not tried."""

@@ -20,7 +20,7 @@ import math
 import random
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
@@ -110,6 +110,7 @@ class TerminalLoop:
         self.scenario_error = ""
         self.has_failed_after_load = False
         self._calls: set[RecordedCall] = set()
+        self._preparing: set[int] = set()
         self._turns = RetryTurns()
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: PreciseTimer | None = None
@@ -167,6 +168,8 @@ class TerminalLoop:
         await self._connections.close()
         if self._failure is not None:
             raise self._failure
+        for index in self._preparing:
+            self._timetable.forfeit(index)
         unsent = sum(map(self._count_unsent, range(len(self._terminals))))
         self._write(Mark("drained", monotonic_ms()))
         if self._driver:
@@ -293,8 +296,19 @@ class TerminalLoop:
             terminal.dates_closed += 1
         if self._driver:
             self._driver.start_turn(index, due_ms)
+        elif prepare := self._connections.prepare:
+            action = terminal.traffic.next()
+            self._preparing.add(index)
+            self._spawn(self._send_prepared(index, action, partial(prepare, action, due_ms)))
         else:
             self._send(index, terminal.traffic.next(), due_ms)
+
+    async def _send_prepared(
+        self, index: int, action: Action, prepare: Callable[[], Awaitable[float]]
+    ) -> None:
+        due_ms = await prepare()
+        self._preparing.remove(index)
+        self._send(index, action, due_ms)
 
     def _free(self, index: int, result: ResultRecord | None) -> None:
         """Queue a terminal for its next turn, after the first result of its request."""

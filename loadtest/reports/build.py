@@ -52,7 +52,7 @@ from loadtest.reports.model import (
 from loadtest.reports.usage_plot import plot_usage
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import filled
-from loadtest.verdicts.text import count_follow_up_harms
+from loadtest.verdicts.text import FOLLOW_UP_HARMS, count_other_harms
 
 TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 """Faults that terminate a node."""
@@ -252,7 +252,8 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
     """Extract a drill's headline metrics, such as downtime and lost payments."""
     figures, summary = evidence.verdict.figures, evidence.verdict.course
     impact = evidence.verdict.impact
-    harms = count_follow_up_harms(evidence.verdict.findings)
+    others = count_other_harms(evidence.verdict.findings)
+    harms = {harm: count for harm, count in others.items() if harm in FOLLOW_UP_HARMS}
     ending = gap_ended(figures, evidence.events) if figures else DowntimeEnd.ITSELF
     return Outcome(
         gap_ms=figures.longest_gap_ms if figures else None,

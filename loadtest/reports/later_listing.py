@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 from deploy.inputs.tables.summary import count_of
 from loadtest.checkers import Harm, Verdict, harm_of
@@ -12,7 +13,9 @@ from loadtest.reports.model import ListingRow
 from loadtest.runs.own_system.later_listing import LaterListing
 from loadtest.runs.seal import VERDICT
 from loadtest.verdicts.loss_text import describe_losses
-from loadtest.verdicts.text import FOLLOW_UP_HARMS, count_follow_up_harms
+from loadtest.verdicts.text import OTHER_HARMS, count_other_harms
+
+_OF_ACCOUNTS: Final = (Harm.OVERDRAFT, Harm.WRONG_BALANCE)
 
 
 def read_row(folder: Path) -> ListingRow:
@@ -36,13 +39,14 @@ def conclude(result: LaterListing) -> str:
     payments = count_of(sum(each.looked_at for each in of_all), "payment")
     sentences = [f"{system} has the right charge for each of the {payments} of {run}."]
     if result.ruling is Ruling.FAIL:
-        wrong = sum(each.affected for each in findings)
-        sentences = [f"{system} has the wrong charge for {wrong:,} of the {payments} of {run}."]
+        wrong = sum(e.affected for e in findings if harm_of(e.checker) not in _OF_ACCOUNTS)
+        if wrong:
+            sentences = [f"{system} has the wrong charge for {wrong:,} of the {payments} of {run}."]
         sentences += (each.en for each in describe_losses(result.losses))
-        harms = count_follow_up_harms(findings)
+        harms = count_other_harms(findings)
         sentences += (
-            f"{FOLLOW_UP_HARMS[harm].en.capitalize()}: {harms[harm]:,}."
-            for harm in (Harm.EXCESS_REFUND, Harm.EXCESS_CAPTURE)
+            f"{OTHER_HARMS[harm].en.capitalize()}: {harms[harm]:,}."
+            for harm in (Harm.EXCESS_REFUND, Harm.EXCESS_CAPTURE, *_OF_ACCOUNTS)
             if harms.get(harm)
         )
     if result.wrong_in_run or (result.wrong_in_run == 0 and result.ruling is Ruling.FAIL):

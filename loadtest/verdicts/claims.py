@@ -18,6 +18,7 @@ from loadtest.checkers import Finding, Harm, Verdict, harm_of
 from loadtest.evidence.charges import Kind, Listing, SystemFile
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.events import OPERATION, Observed
+from loadtest.evidence.situations import Situation
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import describe_listing
@@ -39,6 +40,8 @@ class Topic(enum.StrEnum):
     OPERATIONS = "operations"
     OUTAGES = "outages"
     BALANCES = "balances"
+    OVERSPENDING = "overspending"
+    TOTALS = "totals"
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,7 @@ class Scope:
     findings: Sequence[Finding]
     impact: Impact | None = None
     situations: Sequence[SituationResult] = ()
+    skipped: Sequence[Situation] = ()
     observed: Sequence[Observed] = ()
     answered_repeats: int = 0
     has_downtime_limit: bool = False
@@ -77,8 +81,7 @@ class Scope:
 def list_claims(scope: Scope) -> tuple[Claim, ...]:
     """Return a run's claims, those that it has checked first."""
     parts = _about_charges, _about_situations, _about_repeats, _about_commands, _about_outages
-    claims = [claim for part in parts for claim in part(scope)]
-    claims.append(_unchecked(Topic.BALANCES, "balances and other books", "残高とその他の帳簿"))
+    claims = [claim for part in (*parts, _about_books) for claim in part(scope)]
     return tuple(sorted(claims, key=lambda claim: not claim.is_checked))
 
 
@@ -162,6 +165,10 @@ def _about_situations(scope: Scope) -> Iterator[Claim]:
     )
     for title in (LESSONS[each.situation].title for each in results if each not in exercised):
         yield _unchecked(Topic.SITUATIONS, f'the situation "{title.en}"', f"状況「{title.ja}」")
+    for name in scope.skipped:
+        title = LESSONS[name].title
+        en, ja = f'the situation {name}, "{title.en}" (skipped)', f"状況「{title.ja}」（除外）"
+        yield _unchecked(Topic.SITUATIONS, en, ja)
     if late_s := math.floor(max((result.late_s or 0.0 for result in exercised), default=0.0)):
         topic = Topic.LATE_RETRIES
         yield from _checked(
@@ -185,15 +192,19 @@ def _about_repeats(scope: Scope) -> Iterator[Claim]:
         if is_judged and not resent:
             en = "duplicate charges under load, as no payment was retried or reversed"
             yield _unchecked(Topic.DUPLICATES, en, "負荷中の再送や取消による二重計上")
-    if not scope.observed:
+    is_later = listing.since == "run"
+    if not (scope.observed or is_later):
         return
+    when = "by sending them again now"
+    if not is_later:
+        when = "from around the last command, by sending them again at the end"
     confirmed = listing.confirmed if is_judged else 0
     yield from _checked(
         Topic.KEYS,
         confirmed,
         f"the idempotency keys of {confirmed:,} of {count_of(listing.repeatable, 'payment')} "
-        "from around the last command, by sending them again at the end",
-        f"最後のコマンド前後の決済 {listing.repeatable:,} 件中 {confirmed:,} 件の冪等キー",
+        + when,
+        f"再送した決済 {listing.repeatable:,} 件中 {confirmed:,} 件の冪等キー",
     )
     if (rest := listing.repeatable - confirmed) > 0:
         why = ", ".join(_explain_untested_keys(listing))
@@ -201,6 +212,8 @@ def _about_repeats(scope: Scope) -> Iterator[Claim]:
         yield _unchecked(
             Topic.KEYS, en, f"決済 {rest:,} 件の冪等キー（未再送、または再送が未承認）"
         )
+    elif is_later and not confirmed:
+        yield _unchecked(Topic.KEYS, "the idempotency keys (add --resend)", "冪等キー（--resend）")
     elif scope.system.sends_again and not listing.repeated:
         yield _unchecked(Topic.KEYS, "the idempotency keys after a command", "コマンド後の冪等キー")
 
@@ -257,4 +270,29 @@ def _about_outages(scope: Scope) -> Iterator[Claim]:
     if scope.observed:
         yield _unchecked(
             Topic.OUTAGES, "an outage that begins after the load", "負荷終了後に始まる停止"
+        )
+
+
+def _about_books(scope: Scope) -> Iterator[Claim]:
+    system, findings = scope.system, scope.findings
+    if not (system.has_accounts or system.has_totals):
+        en = "balances and other books (see WithAccounts and WithTotals)"
+        yield _unchecked(Topic.BALANCES, en, "残高とその他の帳簿（WithAccounts、WithTotals）")
+        return
+    for topic, harm, noun, en, ja in (
+        (Topic.BALANCES, Harm.WRONG_BALANCE, "account", "the balances of {}", "口座の残高"),
+        (Topic.OVERSPENDING, Harm.OVERDRAFT, "account", "overspending on {}", "残高の超過"),
+        (Topic.TOTALS, Harm.WRONG_TOTAL, "total", "the movement of {}", "合計の増減"),
+    ):
+        if count := count_judged(findings, harm):
+            yield from _checked(
+                topic, count, en.format(count_of(count, noun)), f"{ja} {count:,} 件"
+            )
+        elif system.has_accounts or topic is not Topic.OVERSPENDING:
+            yield _unchecked(topic, topic, ja)
+    if system.has_accounts and Kind.AUTHORISATION in scope.listing.kinds:
+        yield _unchecked(
+            Topic.BALANCES,
+            "an error in a balance that is smaller than the account's open authorisations",
+            "未確定のオーソリの額より小さい残高の誤り",
         )

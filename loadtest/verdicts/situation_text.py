@@ -119,6 +119,20 @@ LESSONS: Final = {
         "断念する端末では、応答が消失するたびに顧客が課金されます。同じ ID で再送するか、"
         "取消を送ってください。",
     ),
+    Situation.SALES_IN_TURN: _lesson(
+        "two sales in turn exceed a balance",
+        "売上 2 件を順に送り、残高を超過",
+        "The balance is usually not checked, or is read from a copy that lags. Check it where it "
+        "is debited.",
+        "残高を確認していないか、遅延のある複製から読んでいます。引き落とす場所で確認してください。",
+    ),
+    Situation.SALES_AT_ONCE: _lesson(
+        "two sales at once exceed a balance",
+        "売上 2 件を同時に送り、残高を超過",
+        "Both sales usually read the balance before either is booked. Lock the account, or check "
+        "and debit in one statement.",
+        "残高の確認と引き落としの間に競合があります。口座をロックしてください。",
+    ),
     **_about_follow_ups(ABOUT_REFUNDS, "refund", "sale", "返品"),
     **_about_follow_ups(ABOUT_CAPTURES, "capture", "authorisation", "売上確定"),
 }

@@ -15,10 +15,12 @@ from deploy.bilingual import BilingualText
 from kessai_client.records import Exchange
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.request import Type
+from loadtest.evidence.accounts import SMALL_BALANCE
 from loadtest.evidence.charges import Balance, SystemFile, list_balances, payment_id, to_id
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.evidence.situations import (
+    ABOUT_ACCOUNTS,
     AT_ONCE,
     IN_TURN,
     NO_RETRY_ANSWERED,
@@ -40,6 +42,7 @@ _SIMPLER: Final = {
     Situation.LATE_RETRY: Situation.LOST_REPLY,
     Situation.OVERLAPPING_REVERSAL: Situation.OVERTAKING_REVERSAL,
     Situation.OVERLAPPING_REFUND_RETRY: Situation.LOST_REFUND_REPLY,
+    Situation.SALES_AT_ONCE: Situation.SALES_IN_TURN,
     Situation.REFUNDS_AT_ONCE: Situation.REFUNDS_IN_TURN,
     Situation.OVERLAPPING_CAPTURE_RETRY: Situation.LOST_CAPTURE_REPLY,
     Situation.CAPTURES_AT_ONCE: Situation.CAPTURES_IN_TURN,
@@ -124,6 +127,8 @@ class _Case:
     def has_run(self) -> bool:
         """Whether the situation really happened."""
         later = [last for intent, last in self.calls if intent.request.original_key]
+        if self.situation in ABOUT_ACCOUNTS:
+            later = [last for intent, last in self.calls if intent.request.type == Type.SALE]
         answers = [last.result for last in later if last and last.result is not Result.UNKNOWN]
         if self.situation is Situation.SAME_AMOUNT:
             return Result.OK in answers
@@ -220,6 +225,8 @@ def _judge(
 def _is_wrong(case: _Case, balances: Sequence[Balance], *, has_faults: bool) -> bool:
     """Whether the situation did harm. A fault may lose any payment, which the checkers count."""
     original, *later = balances
+    if case.situation in ABOUT_ACCOUNTS:
+        return sum(min(each.due, sum(each.booked)) for each in balances) > SMALL_BALANCE
     if sum(balance.followed_up for balance in later) > original.amount:
         return True
     if case.situation is Situation.SAME_AMOUNT:
@@ -244,6 +251,9 @@ def _tell(case: _Case, balances: Sequence[Balance]) -> str:
     if (late_s := case.late_s) is not None:
         outcome = ", which was declined" if case.is_late_retry_declined else ""
         events.append(f"pay was approved, and retried {late_s:.0f} s later{outcome}")
+    if case.situation in ABOUT_ACCOUNTS:
+        sales = (f"Sale {e.id} of {e.amount}: {e.describe_result()}." for e in balances)
+        return " ".join([f"Account {original.account} opened with {SMALL_BALANCE}.", *sales])
     if not later:
         return f"{original.id}: {'; '.join(events)}. {_capitalise(original.describe_result())}."
     parts = [f"{each.kind} {each.id} of {each.amount}: {each.describe_result()}" for each in later]

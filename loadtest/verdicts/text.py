@@ -52,10 +52,17 @@ FOLLOW_UP_HARMS: Final = {
         "authorisations captured above their amount", "売上確定が超過したオーソリ"
     ),
 }
+OTHER_HARMS: Final = FOLLOW_UP_HARMS | {
+    Harm.OVERDRAFT: BilingualText("overdrawn accounts", "残高を超過した口座"),
+    Harm.WRONG_BALANCE: BilingualText("wrong balances", "誤った残高"),
+    Harm.WRONG_TOTAL: BilingualText("wrong totals", "誤った合計"),
+}
+"""The harms that only some runs check."""
+
 HARM_LABELS: Final = {
     Harm.LOST: "lost payments (RPO)",
     Harm.DUPLICATE: "duplicate charges",
-    **{harm: label.en for harm, label in FOLLOW_UP_HARMS.items()},
+    **{harm: label.en for harm, label in OTHER_HARMS.items()},
 }
 
 _NAMES: Final = LABELS | {
@@ -122,10 +129,10 @@ def describe_listing(listing: Listing) -> BilingualText:
     )
 
 
-def count_follow_up_harms(findings: Sequence[Finding]) -> dict[Harm, int | None]:
-    """Return the count of each harm to refunds and captures that a run has checked."""
+def count_other_harms(findings: Sequence[Finding]) -> dict[Harm, int | None]:
+    """Return the count of each of the `OTHER_HARMS` that a run has checked."""
     checked = {harm_of(finding.checker) for finding in findings}
-    return {harm: count_harm(findings, harm) for harm in FOLLOW_UP_HARMS if harm in checked}
+    return {harm: count_harm(findings, harm) for harm in OTHER_HARMS if harm in checked}
 
 
 def describe_source(source: Limit, usage: Usage | None) -> str:

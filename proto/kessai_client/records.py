@@ -62,7 +62,8 @@ class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
     have seen before. `references` and `note` are from the system's replies. `story` tells what was
     done to the call on purpose, and `is_provoked` whether that had the intended effect.
     `blocked_ms` is how long a blocked or saturated event loop held up an asynchronous client, and
-    `queued_ms` how long that client waited for a thread.
+    `queued_ms` how long that client waited for a thread. `stalled_ms` is how much longer than
+    usual it took to prepare the payment, before its due time.
     """
 
     connect_ms: float = 0.0
@@ -74,6 +75,7 @@ class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
     is_provoked: bool = False
     blocked_ms: float = 0.0
     queued_ms: float = 0.0
+    stalled_ms: float = 0.0
 
 
 class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_defaults=True):

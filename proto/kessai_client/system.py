@@ -8,10 +8,19 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-__all__ = ["Commands", "Outcome", "Payment", "Reply", "System"]
+__all__ = [
+    "Commands",
+    "Outcome",
+    "Payment",
+    "Reply",
+    "System",
+    "WithAccounts",
+    "WithPreparation",
+    "WithTotals",
+]
 
 
 class Outcome(enum.Enum):
@@ -56,6 +65,12 @@ class Payment:
 
     original_reference: str = ""
     """The `reference` with which the system approved that payment."""
+
+    account: str = ""
+    """Under `WithAccounts`, the account that pays. A refund or a capture has its original's."""
+
+    prepared: Any = field(default=None, compare=False, repr=False)
+    """Under `WithPreparation`, what `prepare` returned for this payment, or for its original."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +147,8 @@ class System:
         connection: Literal["pool", "terminal"] | None = None,
         **others: object,
     ) -> None:
-        if others and cls.__mro__[-2] is System:  # no later base class can take them
+        later = cls.__mro__[cls.__mro__.index(System) + 1 : -1]
+        if others and all(base.__module__ == __name__ for base in later):  # none can take them
             raise TypeError(
                 f"{', '.join(others)} is not a keyword of System. Its keywords are retries and "
                 "connection; everything else goes into the body of the class"
@@ -182,5 +198,52 @@ class System:
             """List the amount of every booking with this id, in place of `charges`.
 
             Kessai asks for each id that it has sent. List nothing for an id that is not found.
+            """
+            raise NotImplementedError
+
+
+class WithAccounts:
+    """Add this to a `System` whose payments spend from balances, such as wallets or gift cards.
+
+    No account may be overdrawn, and each balance must equal its opening less its net charges.
+    """
+
+    if TYPE_CHECKING:
+
+        def open_account(self, account: str, balance: int) -> object:
+            """Create an account with this balance. Its name is twelve capitals and digits.
+
+            If your system chooses the name, return `Reply(Outcome.APPROVED, reference=name)`.
+            """
+            raise NotImplementedError
+
+        def balance(self, account: str) -> int:
+            """Return an account's balance, with or without its open authorisations."""
+            raise NotImplementedError
+
+
+class WithTotals:
+    """Add this to a `System` that keeps sums of its charges, such as a merchant's balance.
+
+    Each sum must move by the run's net charges, so nobody else may pay into it meanwhile.
+    """
+
+    if TYPE_CHECKING:
+
+        def totals(self) -> Mapping[str, int]:
+            """Return each sum by a name of your choice."""
+            raise NotImplementedError
+
+
+class WithPreparation:
+    """Add this to a `System` that needs a basket or a payment intent before it can be paid."""
+
+    if TYPE_CHECKING:
+
+        def prepare(self, payment: Payment) -> object:
+            """Make what a sale or an authorisation needs, and charge nothing.
+
+            Every attempt gets the result as `payment.prepared`, so it must be picklable. It is
+            called once for each payment, and again only after it has failed.
             """
             raise NotImplementedError

@@ -47,7 +47,7 @@ from loadtest.cli.drill.options import (
     seed_option,
     settled_option,
 )
-from loadtest.cli.drill.own_system import SystemDrills
+from loadtest.cli.drill.own_system import SituationChoice, SystemDrills, situation_options
 from loadtest.cli.drill.reference import check, list_, new, show_, steps_
 from loadtest.cli.drill.traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.load_options import check_connections, connections_option, strict_option
@@ -59,6 +59,7 @@ from loadtest.cli.output import (
     print_summary,
     verbose_option,
 )
+from loadtest.cli.params import refuse_options
 from loadtest.cli.system_option import system_option
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.cli.watch import keep_open, start_live_page, watch_option
@@ -216,6 +217,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
     help="Cluster backend. Default: the first local one that supports the drill's faults.",
 )
 @system_option
+@situation_options
 @safety_options
 # A batch of 0.5.0 passed this to its child processes.
 @click.option("--confirmed-sha256", hidden=True, expose_value=False)
@@ -239,6 +241,7 @@ def run(
     topology: str,
     on: str | None,
     system: Path | None,
+    situations: SituationChoice,
     safety: SafetyOptions,
     strict: bool,
     as_json: bool,
@@ -260,7 +263,7 @@ def run(
       3    not run: usage error, unknown drill, or unsupported on this machine
       130  interrupted; faults are removed and a temporary cluster is stopped
     """
-    live = _choose_target(system, on, topology, safety)
+    live = _choose_target(system, on, topology, safety, situations)
     if live:
         topology = live.source
     named = drills
@@ -335,11 +338,16 @@ def _list_child_options(
 
 
 def _choose_target(
-    system: Path | None, on: str | None, topology: str, safety: SafetyOptions
+    system: Path | None,
+    on: str | None,
+    topology: str,
+    safety: SafetyOptions,
+    situations: SituationChoice,
 ) -> LiveDrills | None:
     """Return the running target that the options select; None for temporary clusters."""
     if system:
-        return SystemDrills(system, safety)
+        return SystemDrills(system, safety, situations)
+    refuse_options({"only", "skip"}, "needs --system")
     if on == Kind.SSH:
         return HostDrills(topology, safety)
     safety.refuse()

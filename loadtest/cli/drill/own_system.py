@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
+from functools import wraps
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import print_json, progress_printer
+from loadtest.cli.drill.execution import with_load
 from loadtest.cli.drill.live import SafetyOptions
 from loadtest.cli.load_options import warn
 from loadtest.cli.params import is_given, refuse_options
@@ -36,27 +38,57 @@ _CLUSTER_OPTIONS: Final = {
 }
 
 
+class SituationChoice(NamedTuple):
+    """The names that `--only` and `--skip` were given."""
+
+    only: tuple[str, ...] = ()
+    skip: tuple[str, ...] = ()
+
+    def apply(self, drill: Drill) -> Drill:
+        """Replace a drill's own `only`, and add to its `skip`. Raises `click.UsageError`."""
+        if not (self.only or self.skip):
+            return drill
+        if not drill.load.provoke_percent:
+            raise click.UsageError(f"{drill.name} provokes no situation for --only or --skip")
+        skip = (*(drill.load.skip or ()), *self.skip)
+        return with_load(drill, only=self.only or None, skip=skip or None)
+
+
+def situation_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add `--only` and `--skip`, which the command gets as its argument `situations`."""
+
+    @click.option("--only", multiple=True, metavar="NAME", help="Provoke only these situations.")
+    @click.option("--skip", multiple=True, metavar="NAME", help="Leave out these situations.")
+    @wraps(command)
+    def with_choice(*, only: tuple[str, ...], skip: tuple[str, ...], **others: object) -> None:
+        names = ([n.strip() for each in given for n in each.split(",")] for given in (only, skip))
+        command(situations=SituationChoice(*map(tuple, names)), **others)
+
+    return with_choice
+
+
 class SystemDrills:
     """The `LiveDrills` of a user's own system. Raises `InputError` if its file is invalid."""
 
     source = ""
 
-    def __init__(self, path: Path, options: SafetyOptions) -> None:
+    def __init__(self, path: Path, options: SafetyOptions, choice: SituationChoice) -> None:
         refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
         click.get_current_context().with_resource(sharing_start_up())
         self._system = OwnSystem.load(path)
         self._file = self._system.file
         self._options = options
+        self._choice = choice
         self.obstacle = ""
 
     def find(self, name: str) -> Drill:
         """Load a drill whose faults the system's file defines. Raises `DrillError`."""
         system, file = self._system, self._file
-        if name == RETRIES:
-            return retries.create_drill(file.name)
-        return definition.load(
-            path_of(name), file.name, system.faults, file.recover_s, warn, system.operations
+        path = retries.FILE if name == RETRIES else path_of(name)
+        drill = definition.load(
+            path, file.name, system.faults, file.recover_s, warn, system.operations
         )
+        return self._choice.apply(drill)
 
     def built_in(self, log: Callable[[str], None]) -> list[str]:
         """Return no drills: the built-in ones break Kessai's own processes."""
@@ -76,9 +108,8 @@ class SystemDrills:
         for drill, limits in zip(drills, all_limits, strict=True):
             self._system.check_connections(drill.load.connections or None)
             check_mix(drill.load.mix or SALES)
-            list_methods(
-                self._file, drill.load.mix or None, provokes=bool(drill.load.provoke_percent)
-            )
+            situations = definition.list_provoked(drill, self._file)
+            list_methods(self._file, drill.load.mix or None, situations)
             log(f"{drill.name} on {name}, at {rate or drill.load.rate:g} payments/s:")
             for step in drill.steps:
                 if isinstance(step, Command):

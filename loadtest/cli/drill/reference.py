@@ -22,7 +22,15 @@ from loadtest.cli.drill.execution import localize_title
 from loadtest.cli.drill.options import find_drill
 from loadtest.cli.examples import EXAMPLES, copy_example, write_new_file, write_system_template
 from loadtest.drills import targets
-from loadtest.drills.definition.drill import FOLDER, STEPS, Drill, DrillError, catalogue, path_of
+from loadtest.drills.definition.drill import (
+    FOLDER,
+    RETRIES,
+    STEPS,
+    Drill,
+    DrillError,
+    catalogue,
+    path_of,
+)
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.own_system import definition as own_system
 from loadtest.drills.own_system import retries
@@ -121,7 +129,8 @@ def check(name: str) -> None:
 def show_(name: str) -> None:
     """Print the source of the drill NAME."""
     try:
-        click.echo(read_text(path_of(name)).encode(), nl=False)
+        path = retries.FILE if name == RETRIES else path_of(name)
+        click.echo(read_text(path).encode(), nl=False)
     except (DrillError, InputError) as problem:
         raise click.ClickException(str(problem)) from problem
 

@@ -198,6 +198,9 @@ def _read_system(file: Path, warn: _Warn) -> _Understood:
         f"a booking is listed within {declared.settle_s:g} s",
         f"sends: {', '.join(['pay', *declared.methods])}",
         f"faults: {', '.join(system.faults) or 'none'}",
+        *["payments spend from accounts, whose balances are checked"] * declared.has_accounts,
+        *["its totals are checked"] * declared.has_totals,
+        *["each payment is prepared first"] * declared.prepares,
     ]
 
 

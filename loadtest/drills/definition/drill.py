@@ -82,6 +82,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     the rate, but never below `min_rate`. `mix` is the parsed table, or the content of its file.
     The terminals hedge late requests unless `hedge` is false. `constant`: evenly spaced arrivals.
     `provoke_percent`: on a user's own system, how many payments meet a situation of `retries`.
+    `only` and `skip` choose among the situations by name.
     """
 
     rate: float = 300.0
@@ -95,6 +96,8 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     provoke_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | msgspec.UnsetType = (
         msgspec.UNSET
     )
+    only: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    skip: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -247,8 +250,9 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_only_provoking(self) -> bool:
-        """Whether it is `retries`. Unlike every drill file, that waits for no steady state."""
-        return not any(isinstance(step, Steady) for step in self.steps)
+        """Whether it is `retries` or a copy. Only these wait for no steady state."""
+        is_holding = bool(self.steps) and all(isinstance(step, Hold) for step in self.steps)
+        return is_holding and bool(self.load.provoke_percent)
 
     def changed(self, topology: Topology) -> Topology:
         """Return a copy of the cluster topology with this drill's setting overrides applied."""
@@ -380,7 +384,7 @@ def _convert_overrides(overrides: Overrides) -> Overrides:
 def check_values(drill: Drill) -> None:
     """Raise `ValueError` if a drill's settings are out of range or inconsistent."""
     problems = Problems()
-    if not any(isinstance(step, Steady) for step in drill.steps):
+    if not (drill.is_only_provoking or any(isinstance(step, Steady) for step in drill.steps)):
         problems.add('steps: expected a steady state, such as { do = "steady", for_s = 4 }')
     for key, value in (
         ("load.rate", drill.load.rate),
@@ -391,6 +395,8 @@ def check_values(drill: Drill) -> None:
             problems.add(f"{key}: expected more than 0, not {value:g}")
     if (drill.load.connections or 1) > drill.load.terminals > 0:
         problems.add(f"load.connections: expected at most {drill.load.terminals} (terminals)")
+    if (drill.load.only or drill.load.skip) and not drill.load.provoke_percent:
+        problems.add("load: only and skip choose situations, and need provoke_percent")
     if drill.prometheus:
         with problems.catching(), files.naming("prometheus"):
             drill.prometheus.check()

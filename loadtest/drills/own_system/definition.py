@@ -30,7 +30,9 @@ from loadtest.drills.own_system.time_limits import fit_timeout, list_conflicts
 from loadtest.drills.steps.base import Step, describe_step
 from loadtest.drills.steps.load import Hold, Rate, Steady
 from loadtest.drills.steps.repair import Heal
-from loadtest.load.own_system.capabilities import check_mix
+from loadtest.evidence.charges import SystemFile
+from loadtest.evidence.situations import Situation
+from loadtest.load.own_system.capabilities import check_mix, choose_situations, parse_situations
 
 SystemStep = Steady | Hold | Rate | Heal
 """The steps that take only a `LoadContext`."""
@@ -38,7 +40,10 @@ SystemStep = Steady | Hold | Rate | Heal
 _NEEDS_CLUSTER: Final = "needs a Kessai cluster, and cannot be used with --system"
 _KEYS: Final = {"title", "title_ja", "about", "longest_s", "load", "thresholds", "prometheus"}
 _STEP_KEYS: Final = {"steps", "method", "steady_s", "hold_s"}
-_LOAD_KEYS: Final = {"rate", "terminals", "constant", "connections", "mix", "provoke_percent"}
+_LOAD_KEYS: Final = {
+    *("rate", "terminals", "constant", "connections", "mix"),
+    *("provoke_percent", "only", "skip"),
+}
 _THRESHOLD_KEYS: Final = {
     *("max_downtime_ms", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms"),
     *("p99_ms", "steady_p50_ms", "p50_ratio", "p50_after_ms"),
@@ -83,6 +88,9 @@ def load(
             _check_keys(raw, problems)
             with problems.catching():
                 check_values(drill)
+            for key, names in (("only", drill.load.only), ("skip", drill.load.skip)):
+                with problems.catching(), files.naming(f"load.{key}"):
+                    parse_situations(names or ())
             if drill.load.mix:
                 with problems.catching(), files.naming("load.mix"):
                     check_mix(drill.load.mix)
@@ -94,6 +102,12 @@ def load(
     except InputError as problem:
         raise DrillError(str(problem)) from problem
     return replace(drill, topology=system)
+
+
+def list_provoked(drill: Drill, file: SystemFile) -> tuple[Situation, ...]:
+    """Return the situations that a drill provokes on a system. Raises `InputError`."""
+    load = drill.load
+    return choose_situations(file, load.only or (), load.skip or ()) if load.provoke_percent else ()
 
 
 def _check_keys(raw: Mapping[str, object], problems: Problems) -> None:

@@ -3,45 +3,34 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
-from loadtest.drills.definition.drill import RETRIES, Drill, Load, Thresholds
+from loadtest.drills.definition.drill import Drill
+from loadtest.drills.own_system import definition
 from loadtest.drills.steps.load import Hold
-from loadtest.evidence.situations import LATE_RETRY_S
 
-_RATE: Final = 30.0
-
-_TERMINALS: Final = 10
-"""Each waits for its reply, so that a slow system gets fewer payments instead of a backlog."""
+FILE: Final = Path(__file__).with_suffix(".toml")
 
 _LEAST_PAYMENTS: Final = 150
 """Enough for each situation to run several times."""
 
-_LEAST_S: Final = LATE_RETRY_S + 5
+_SPARE_S: Final = 300.0
 
 
 def create_drill(system: str) -> Drill:
     """Return the drill for the system with this name."""
-    drill = Drill(
-        name=RETRIES,
-        title="Lost replies, retries and races",
-        title_ja="応答の消失、再送、競合",
-        about="Loses replies and delays requests on purpose, without touching a server.",
-        steps=(),
-        load=Load(rate=_RATE, terminals=_TERMINALS, provoke_percent=100),
-        topology=system,
-    )
-    return fit_to_rate(drill)
+    return definition.load(FILE, system)
 
 
 def fit_to_rate(drill: Drill) -> Drill:
-    """Return the drill with the length that its rate needs."""
-    duration_s = max(_LEAST_S, _LEAST_PAYMENTS / drill.load.rate)
-    # It tests no capacity, so neither declines nor payments that there was no time for count.
-    unserved = math.ceil(2 * drill.load.rate * duration_s)
-    thresholds = Thresholds(unserved=unserved, refused_percent=100, strict=drill.thresholds.strict)
-    return replace(
-        drill, steps=(Hold(duration_s),), thresholds=thresholds, longest_s=duration_s + 300
-    )
+    """Return `retries`, or a user's copy of it, with the length that its rate needs."""
+    rate, thresholds = drill.load.rate, drill.thresholds
+    held_s = sum(step.for_s for step in drill.steps if isinstance(step, Hold))
+    duration_s = max(held_s, _LEAST_PAYMENTS / rate)
+    if thresholds.unserved is None:  # the payments that a slow system had no time for
+        thresholds = replace(thresholds, unserved=math.ceil(2 * rate * duration_s))
+    longest_s = max(drill.longest_s, duration_s + _SPARE_S)
+    return replace(drill, steps=(Hold(duration_s),), thresholds=thresholds, longest_s=longest_s)

@@ -15,7 +15,7 @@ from loadtest.drills.control.guard import AbortGuard, SafetyLimits
 from loadtest.drills.control.load_control import LoadControl
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults.command import Command
-from loadtest.drills.own_system.definition import SystemStep
+from loadtest.drills.own_system.definition import SystemStep, list_provoked
 from loadtest.drills.own_system.nemesis import CommandNemesis
 from loadtest.drills.prometheus.plots import check_queries, fetch_plot, list_queries
 from loadtest.drills.runner import DrillRunner, RunOptions
@@ -26,6 +26,7 @@ from loadtest.evidence.losses import list_commands
 from loadtest.evidence.operations import State, list_states
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.plots import PLOTS
+from loadtest.evidence.situations import AT_ONCE, IN_TURN
 from loadtest.load.own_system.capabilities import list_methods, list_situations
 from loadtest.load.own_system.environment import open_log
 from loadtest.load.plan import LoadPlan, Progress, new_tag
@@ -154,10 +155,10 @@ class SystemDrillRunner(DrillRunner):
                     break
         except DrillFailed as problem:
             raise InputError(str(problem)) from problem
-        load = self._drill.load
-        provokes = bool(load.provoke_percent)
-        methods = list_methods(self._system.file, load.mix or None, provokes=provokes)
-        self._system.try_out(self._reporter.log, lists=True, methods=methods, exceeds=provokes)
+        situations = list_provoked(self._drill, self._system.file)
+        methods = list_methods(self._system.file, self._drill.load.mix or None, situations)
+        exceeds = any(each in (*IN_TURN, *AT_ONCE) for each in situations)
+        self._system.try_out(self._reporter.log, lists=True, methods=methods, exceeds=exceeds)
         if operations:
             self._log.add(OperationsPlanned(operations))
         self._load_began_s = time.time()
@@ -197,9 +198,12 @@ class SystemDrillRunner(DrillRunner):
         requests = plan.rate * drill.max_rate_multiple * plan.duration_s / plan.terminals
         system = self._system.plan(log_path(self.folder), requests, drill.load.connections or None)
         if percent := drill.load.provoke_percent:
-            situations = list_situations(file)
-            self._log.add(SituationsPlanned(situations))
+            situations = list_provoked(drill, file)
+            skipped = tuple(each for each in list_situations(file) if each not in situations)
+            self._log.add(SituationsPlanned(situations, skipped))
             system = replace_fields(system, situations=situations, provoked_share=percent / 100)
+        system = self._system.open_accounts(system, plan, requests * plan.terminals)
+        self._system.save_opening(self.folder)
         if drill.is_only_provoking:  # what a slow system had no time for is not sent afterwards
             plan = replace_fields(plan, drain_s=0.0)
         self._plan = replace_fields(plan, tag=new_tag(), system=system)

@@ -151,6 +151,7 @@ def with_claims(verdict: DrillVerdict, thresholds: Thresholds, target: RunTarget
         findings=verdict.findings,
         impact=verdict.impact,
         situations=verdict.situations,
+        skipped=verdict.course.skipped,
         observed=verdict.course.observed,
         has_downtime_limit=thresholds.longest_gap_ms is not None,
     )

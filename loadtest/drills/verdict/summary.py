@@ -22,6 +22,7 @@ from loadtest.evidence.events import (
     Overloaded,
     Preloaded,
     RedundancyRestored,
+    SituationsPlanned,
     Steady,
     Stopped,
     sentence,
@@ -30,6 +31,7 @@ from loadtest.evidence.latency import latency_between
 from loadtest.evidence.metrics import Payment
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.repairs import DowntimeParts
+from loadtest.evidence.situations import Situation
 from loadtest.evidence.usage import REMEDIES, Limit
 
 NOBODY: Final = "nobody"
@@ -68,6 +70,7 @@ class RunSummary:
     fit: LoadFitted | None = None
     carried: tuple[CapacityMeasured, ...] = ()
     observed: tuple[Observed, ...] = ()
+    skipped: tuple[Situation, ...] = ()
     overloads: tuple[OverloadResult, ...] = ()
     steady_p50_ms: float | None = None
     fault_p50_ms: float | None = None
@@ -146,6 +149,7 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
         fit=next((event for event in events if isinstance(event, LoadFitted)), None),
         carried=capacities,
         observed=observed,
+        skipped=tuple(e for it in events if isinstance(it, SituationsPlanned) for e in it.skipped),
         overloads=overloads,
         settled=sum(event.payments for event in events if isinstance(event, Preloaded)),
         rebuilds=tuple(event for event in events if isinstance(event, RedundancyRestored)),

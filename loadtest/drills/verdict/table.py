@@ -26,7 +26,7 @@ from loadtest.evidence.events import OPERATION, Observed, sentence
 from loadtest.evidence.overload import OverloadResult
 from loadtest.verdicts.checks import Metric, Status
 from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.text import FOLLOW_UP_HARMS, count_follow_up_harms, describe_listing
+from loadtest.verdicts.text import OTHER_HARMS, count_other_harms, describe_listing
 
 
 def list_rows(
@@ -49,8 +49,8 @@ def list_rows(
         yield from customer_rows(rows, measured)
         yield _harm_row("approvals lost", "失われた承認", count_harm(measured.findings, Harm.LOST))
         yield _harm_row("double effects", "二重計上", count_harm(measured.findings, Harm.DUPLICATE))
-        for harm, count in count_follow_up_harms(measured.findings).items():
-            yield _harm_row(FOLLOW_UP_HARMS[harm].en, FOLLOW_UP_HARMS[harm].ja, count)
+        for harm, count in count_other_harms(measured.findings).items():
+            yield _harm_row(OTHER_HARMS[harm].en, OTHER_HARMS[harm].ja, count)
         yield from operation_rows(rows, measured.operations)
         yield from unanswered_rows(rows, figures)
         yield from ledger_rows(summary.settled, summary.rebuilds)

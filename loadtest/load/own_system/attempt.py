@@ -32,6 +32,7 @@ class Attempt:
     is_provoked: bool = False
     blocked_ms: float = 0.0
     queued_ms: float = 0.0
+    stalled_ms: float = 0.0
 
     async def call(
         self,
@@ -66,7 +67,7 @@ class Attempt:
 
     def to_exchange(self) -> Exchange | None:
         """Return what is noted about the payment so far; None if that is nothing."""
-        has_waited = self.connect_ms or self.blocked_ms or self.queued_ms
+        has_waited = self.connect_ms or self.blocked_ms or self.queued_ms or self.stalled_ms
         has_news = self.unanswered or self.resent or self.references or self.note or self.story
         if not (self.earlier or has_waited or has_news or self.is_provoked):
             return None
@@ -83,4 +84,5 @@ class Attempt:
             is_provoked=earlier.is_provoked or self.is_provoked,
             blocked_ms=round(earlier.blocked_ms + self.blocked_ms, 1),
             queued_ms=round(earlier.queued_ms + self.queued_ms, 1),
+            stalled_ms=round(earlier.stalled_ms + self.stalled_ms, 1),
         )

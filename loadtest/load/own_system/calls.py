@@ -23,6 +23,7 @@ from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.usage import BLOCKING_REMEDY
 from loadtest.load.own_system.blocking import STUCK_S, BlockingMeter
 from loadtest.load.own_system.loader import check_reply, load_system
+from loadtest.load.own_system.preparations import encode
 
 ADVICE: Final = "give your client library a timeout, or use fewer terminals"
 _LOGGED_PER_TYPE: Final = 3
@@ -36,6 +37,7 @@ class CallResult(NamedTuple):
     cause: str = ""
     reference: str = ""
     note: str = ""
+    prepared: bytes = b""
 
 
 APPROVED: Final = CallResult(Outcome.APPROVED)
@@ -63,9 +65,11 @@ class UserCode:
 
     def to_result(self, method: str, returned: object) -> CallResult | InputError:
         """Interpret what one of the user's methods has returned."""
-        if returned is APPROVED.outcome:
+        if returned is APPROVED.outcome and method != "prepare":
             return APPROVED
         try:
+            if method == "prepare":
+                return CallResult(Outcome.APPROVED, prepared=encode(self.path, returned))
             reply = check_reply(self.path, method, returned)
         except InputError as problem:
             return problem

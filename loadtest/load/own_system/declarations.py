@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from deploy.inputs.values import InputError, did_you_mean
-from loadtest.client.system import Commands, System
+from loadtest.client.system import Commands, System, WithAccounts, WithPreparation, WithTotals
 from loadtest.evidence.charges import SystemFile
 
 MIXED: Final = "is asynchronous in a blocking class; remove `async`, or make pay an `async def`"
@@ -28,12 +28,18 @@ _MAX_NAME_LENGTH: Final = 64
 _MAX_SECONDS: Final = 3_600
 _MAX_RETRIES: Final = 100
 _OPTIONAL_METHODS: Final = ("refund", "authorise", "capture")
+_BASE_METHODS: Final[dict[type, dict[str, tuple[str, ...]]]] = {
+    WithAccounts: {"open_account": ("account", "balance"), "balance": ("account",)},
+    WithTotals: {"totals": ()},
+    WithPreparation: {"prepare": ("payment",)},
+}
 _OWN_INSTANCE: Final = frozenset({"self", "cls", "type(self)", "self.__class__"})
 
 
 def read_declarations(system: type[System], path: Path, sha256: str) -> SystemFile:
     """Return what the class in the file at `path` declares. Raises `InputError`."""
     _check_methods(system)
+    _check_bases(system)
     _check_faults(system.faults)
     _check_spelling(system)
     members = _Members(system)
@@ -53,6 +59,9 @@ def read_declarations(system: type[System], path: Path, sha256: str) -> SystemFi
         retries=members.read_retries(),
         methods=members.read_methods(),
         ignored=tuple(members.ignored),
+        has_accounts=issubclass(system, WithAccounts),
+        has_totals=issubclass(system, WithTotals),
+        prepares=issubclass(system, WithPreparation),
     )
 
 
@@ -143,8 +152,10 @@ class _Members:
 
 def _uses_itself(system: type[System], name: str) -> bool:
     """Whether the class or a base refers to its own attribute, as in `self.retries`."""
-    # Outside any class, as in a decorator, `self` has the owner "".
-    classes = {"", *(base.__name__ for base in system.__mro__)}
+    # A method may be defined outside its class, as a decorator's wrapper is.
+    methods = (each for base in system.__mro__ for each in vars(base).values())
+    classes = {f"{each.__code__.co_name}()" for each in methods if inspect.isfunction(each)}
+    classes.update(base.__name__ for base in system.__mro__)
     for base in system.__mro__:
         with suppress(OSError, SyntaxError, TypeError, ValueError):  # a base may have no source
             tree = ast.parse(Path(inspect.getfile(base)).read_bytes())
@@ -154,14 +165,16 @@ def _uses_itself(system: type[System], name: str) -> bool:
 
 
 def _list_owners(node: ast.AST, name: str, within: str = "") -> Iterator[str]:
-    """Yield the owner in each use of an attribute, with `self` replaced by its class's name."""
+    """Yield the owner in each use of an attribute, with `self` replaced by its scope."""
     if isinstance(node, ast.Attribute) and node.attr == name:
         owner = ast.unparse(node.value)
         yield within if owner in _OWN_INSTANCE else owner
+    if isinstance(node, ast.ClassDef):
+        within = node.name
+    elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not within.isidentifier():
+        within = f"{node.name}()"
     for child in ast.iter_child_nodes(node):
-        yield from _list_owners(
-            child, name, node.name if isinstance(node, ast.ClassDef) else within
-        )
+        yield from _list_owners(child, name, within)
 
 
 def _check_methods(system: type[System]) -> None:
@@ -179,9 +192,18 @@ def _check_methods(system: type[System]) -> None:
         raise InputError('on_unknown = "reverse" needs a method reverse(self, payment)')
     if is_asynchronous(system):
         return
-    for name in ("reverse", "close"):
-        if inspect.iscoroutinefunction(getattr(system, name)):
+    for name in ("reverse", "close", *(["prepare"] if issubclass(system, WithPreparation) else [])):
+        if inspect.iscoroutinefunction(getattr(system, name, None)):
             raise InputError(f"{name} {MIXED}")
+
+
+def _check_bases(system: type[System]) -> None:
+    """Raise `InputError` unless the class has the methods of its optional base classes."""
+    for base, methods in _BASE_METHODS.items():
+        for name, parameters in methods.items():
+            if issubclass(system, base) and not callable(getattr(system, name, None)):
+                signature = ", ".join(("self", *parameters))
+                raise InputError(f"{base.__name__} needs a method {name}({signature})")
 
 
 def is_asynchronous(system: type[System]) -> bool:

@@ -22,7 +22,7 @@ from uuid import UUID
 from coordinator.runtime.installation import install_command
 from deploy.inputs.files import naming, read_text
 from deploy.inputs.values import InputError
-from loadtest.client.system import Outcome, Reply, System
+from loadtest.client.system import Outcome, Reply, System, WithAccounts, WithPreparation, WithTotals
 from loadtest.evidence.charges import SystemFile
 from loadtest.load.own_system.declarations import MIXED, read_declarations
 
@@ -73,7 +73,11 @@ def _find_class(module: ModuleType) -> type[System]:
         )
     if len(leaves) != 1:
         found = ", ".join(sorted(kind.__name__ for kind in leaves)) or "none"
-        raise InputError(f"expected one subclass of kessai.System; found {found}")
+        problem = f"expected one subclass of kessai.System; found {found}"
+        for base in () if leaves else (WithAccounts, WithPreparation, WithTotals):
+            if base.__subclasses__():
+                raise InputError(f"{problem}. Write both base classes: (System, {base.__name__})")
+        raise InputError(problem)
     return leaves[0]
 
 

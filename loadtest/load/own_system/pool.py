@@ -218,6 +218,7 @@ class ConnectionPool:
         *,
         close_after: bool = False,
         barrier: StartBarrier | None = None,
+        within_s: float | None = None,
     ) -> tuple[CallResult, float]:
         """Make one call, and return its result with the time that it waited for threads.
 
@@ -225,7 +226,7 @@ class ConnectionPool:
         """
         future: asyncio.Future[CallResult] = self._loop.create_future()
         call = Call(method, payment, partial(_set_first_result, future))
-        within_s = self._timeout_s
+        within_s = within_s or self._timeout_s
         if barrier:
             barrier.add(call)
             within_s += barrier.within_s

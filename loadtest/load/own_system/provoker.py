@@ -14,7 +14,13 @@ from typing import Final
 from loadtest.client.request import Request
 from loadtest.client.system import Outcome, Payment
 from loadtest.evidence.charges import FOLLOW_UPS, SystemFile
-from loadtest.evidence.situations import AT_ONCE, NO_RETRY_ANSWERED, OVERLAPPING_RETRIES, Situation
+from loadtest.evidence.situations import (
+    ABOUT_ACCOUNTS,
+    AT_ONCE,
+    NO_RETRY_ANSWERED,
+    OVERLAPPING_RETRIES,
+    Situation,
+)
 from loadtest.load.own_system.attempt import Attempt
 from loadtest.load.own_system.calls import NO_REPLY, CallResult, StartBarrier
 
@@ -34,7 +40,7 @@ class Provoker:
 
     def __init__(self, file: SystemFile) -> None:
         self._file = file
-        self._barriers: dict[str, StartBarrier] = {}  # by the original of two follow-ups
+        self._barriers: dict[str, StartBarrier] = {}  # by the first key in the case of a pair
 
     async def send(
         self,
@@ -74,8 +80,8 @@ class Provoker:
                 sale, reversal = await self._together(attempt, ("pay", payment), (method, payment))
                 attempt.story.append(f"pay {_describe(sale)} while reverse {_describe(reversal)}")
                 return reversal
-            case _ if situation in AT_ONCE and is_follow_up:
-                return await self._send_concurrent_follow_up(attempt, request, method, payment)
+            case _ if situation in AT_ONCE and (is_follow_up or situation in ABOUT_ACCOUNTS):
+                return await self._send_one_of_pair(attempt, request, method, payment)
         return await attempt.call(method, payment)
 
     async def _lose_reply(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
@@ -148,17 +154,17 @@ class Provoker:
         attempt.is_provoked = barrier is not None and barrier.has_overlapped
         return results
 
-    async def _send_concurrent_follow_up(
+    async def _send_one_of_pair(
         self, attempt: Attempt, request: Request, method: str, payment: Payment
     ) -> CallResult:
-        """Send one of two follow-ups, which start in the same turn of the event loop."""
-        is_second = request.original_key in self._barriers
-        if is_second:
-            barrier: StartBarrier | None = self._barriers.pop(request.original_key)
+        """Send one of two payments that start in the same turn of the event loop."""
+        pair = request.original_key or request.key
+        if is_second := pair in self._barriers:
+            barrier: StartBarrier | None = self._barriers.pop(pair)
         elif barrier := self._create_barrier(attempt, payment.id):
-            self._barriers[request.original_key] = barrier
+            self._barriers[pair] = barrier
         result = await attempt.call(method, payment, barrier=barrier, is_spare=is_second)
-        self._barriers.pop(request.original_key, None)
+        self._barriers.pop(pair, None)
         attempt.is_provoked = barrier is not None and barrier.has_overlapped
         return result
 

@@ -15,10 +15,12 @@ from deploy.inputs.values import InputError
 from kessai_client.call import RecordedCall
 from kessai_client.endpoints import Directory
 from kessai_client.retry import AttemptFailed, GiveUp, Refused, Responded, RetryPolicy, Send
+from kessai_client.transport import monotonic_ms
 from kessai_client.wire import AttemptResult
-from loadtest.client.history import Result
+from loadtest.client.history import Mark, Result
 from loadtest.client.request import Request
 from loadtest.client.system import Outcome, Payment
+from loadtest.evidence.accounts import WORKERS_TRIAL
 from loadtest.evidence.charges import (
     FOLLOW_UPS,
     METHODS,
@@ -26,15 +28,18 @@ from loadtest.evidence.charges import (
     PREFIX_LENGTH,
 )
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
-from loadtest.evidence.situations import situation_of
+from loadtest.evidence.situations import ABOUT_ACCOUNTS, situation_of
 from loadtest.load.meter import Meter, time_held_ms
 from loadtest.load.own_system.attempt import Attempt
 from loadtest.load.own_system.calls import CallResult, UserCode
 from loadtest.load.own_system.environment import redirect_streams, unwrap_environment
 from loadtest.load.own_system.pool import NO_TURN, ConnectionPool
+from loadtest.load.own_system.preparations import Preparations
+from loadtest.load.own_system.preparer import Preparer
 from loadtest.load.own_system.provoker import LOST, Provoker
-from loadtest.load.own_system.traffic import SALES, SystemTraffic, to_payment
+from loadtest.load.own_system.traffic import SALES, AccountPicker, SystemTraffic, to_payment
 from loadtest.load.plan import LoadPlan, SystemPlan, new_tag
+from loadtest.load.traffic import Action
 
 _APPROVED: Final = AttemptResult(Responded(), Result.OK)
 # Not `Result.DECLINED`, which ends downtime: a host may decline everything during a failover.
@@ -78,6 +83,11 @@ class SystemConnections:
         self.clients = [self]
         self._policies = RetryPolicy(), RetryPolicy()  # the latest that was given, and its copy
         self.take_blocked_ms = self._code.blocking.take_ms
+        self._accounts = AccountPicker(system.accounts)
+        self._worker = plan.worker_index
+        self._write = meter.write
+        self._trial_amount = 0
+        self.prepare = self._prepare if system.file.prepares else None
 
     @cached_property
     def _pool(self) -> ConnectionPool:
@@ -87,11 +97,27 @@ class SystemConnections:
             self._code, self._file.timeout_s, per_terminal=per_terminal, limit=self._max_connections
         )
 
+    @cached_property
+    def _preparer(self) -> Preparer:
+        kept = Preparations.create(Path(self._system.log), self._worker)
+        return Preparer(self._pool, kept, max(self._file.timeout_s, self._file.recover_s))
+
+    async def _prepare(self, action: Action, due_ms: float) -> float:
+        if action.again or action.request.type not in ORIGINALS:
+            return due_ms
+        requests = filter(None, (action.request, action.companion))
+        payments = [to_payment(request, is_repeat=False) for request in requests]
+        return await self._preparer.prepare_ahead(payments, due_ms)
+
+    async def _attach_prepared(self, payment: Payment) -> Payment | CallResult:
+        return await self._preparer.attach(payment) if self.prepare else payment
+
     def traffic(self, *, seed: int, number: int, tag: str, business_date: int) -> SystemTraffic:
         """Create a terminal's traffic. The first one for each number hears of its approvals."""
         traffic = SystemTraffic(
             self._system, self._mix, seed=seed, number=number, tag=tag, business_date=business_date
         )
+        traffic.accounts = self._accounts
         self._traffic.setdefault(number, traffic)
         return traffic
 
@@ -108,9 +134,14 @@ class SystemConnections:
         """Raise `InputError` if this machine cannot pay, which is no fault of the system."""
         prefix = new_tag()[:PREFIX_LENGTH]
         for number, amount in enumerate(WORKERS_TRIAL_AMOUNTS):
-            payment = Payment(f"{prefix}{number:07d}", amount, self._terminals[0])
-            result = await Attempt(self._pool).call("pay", payment)
+            id_, account = f"{prefix}{number:07d}", self._accounts.of_trial
+            payment = Payment(id_, amount, self._terminals[0], account=account)
+            if isinstance(prepared := await self._attach_prepared(payment), CallResult):
+                result = prepared
+            else:
+                result = await Attempt(self._pool).call("pay", prepared)
             if result.outcome is Outcome.APPROVED:
+                self._trial_amount = amount
                 return
         raise InputError(
             f"its trial payment was not approved ({result.cause or result.outcome}); "
@@ -119,7 +150,11 @@ class SystemConnections:
 
     async def close(self) -> None:
         """Let the user's code release what it holds."""
+        if self._trial_amount:  # only now, because the first mark is the start of the load
+            self._write(Mark(f"{WORKERS_TRIAL}{self._trial_amount}", monotonic_ms()))
         await self._pool.close()
+        if self.prepare:
+            self._preparer.kept.close()
 
     def allow_for_lag(self, policy: RetryPolicy, lag_ms: Callable[[float], float]) -> RetryPolicy:
         """Return the policy of a call that never hedges, whatever the lag.
@@ -143,10 +178,14 @@ class SystemConnections:
         method, payment = METHODS[request.type], to_payment(request, is_repeat)
         attempt = Attempt(self._pool, earlier)
         before, blocked_before_s = self._lag.tick, self._code.blocking.total_s
-        if not is_repeat and (situation := situation_of(request)):
-            result = await self._provoker.send(situation, request, attempt, method, payment)
+        if self.prepare:
+            attempt.stalled_ms = self._preparer.take_stall_ms(payment.id)
+        if isinstance(prepared := await self._attach_prepared(payment), CallResult):
+            result = prepared
+        elif not is_repeat and (situation := situation_of(request)):
+            result = await self._provoker.send(situation, request, attempt, method, prepared)
         else:
-            result = await attempt.call(method, payment)
+            result = await attempt.call(method, prepared)
         attempt.blocked_ms = 1000 * (self._code.blocking.total_s - blocked_before_s)
         if result.outcome is Outcome.APPROVED:
             if busy_ms := self._lag.tick.busy_ms - before.busy_ms:
@@ -181,8 +220,9 @@ class SystemConnections:
             code = DECLINED_BY_SYSTEM if result.outcome is Outcome.DECLINED else UNANSWERED_REPEAT
             return replace(_APPROVED, code=code, detail=result.cause)
         if result.outcome is Outcome.DECLINED:
-            is_provoked_follow_up = request.type in FOLLOW_UPS and situation_of(request)
-            return _DECLINED_AS_EXPECTED if is_provoked_follow_up else _DECLINED
+            situation = situation_of(request)
+            may_exceed = situation in ABOUT_ACCOUNTS or (situation and request.type in FOLLOW_UPS)
+            return _DECLINED_AS_EXPECTED if may_exceed else _DECLINED
         cause = result.cause or "returned by the file"
         has_retries_left = unanswered <= self._file.retries and result is not LOST
         if has_retries_left or self._file.retries_until_answered(request.type):

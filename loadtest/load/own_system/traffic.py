@@ -8,7 +8,7 @@ import itertools
 import random
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -16,8 +16,10 @@ from msgspec.structs import replace
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.client.system import Payment
+from loadtest.evidence.accounts import NO_ACCOUNT, SMALL_SALES, Account, Use
 from loadtest.evidence.charges import FOLLOW_UPS, payment_id, terminal_number, to_id
 from loadtest.evidence.situations import (
+    ABOUT_ACCOUNTS,
     ABOUT_CAPTURES,
     ABOUT_REFUNDS,
     ABOUT_REVERSALS,
@@ -50,7 +52,26 @@ def to_payment(request: Request, is_repeat: bool) -> Payment:
         is_repeat,
         payment_id(request.original_key) if is_follow_up else "",
         request.target,
+        "" if request.card_token == NO_ACCOUNT else request.card_token,
     )
+
+
+class AccountPicker:
+    """Chooses the accounts for all terminals of one process."""
+
+    def __init__(self, accounts: Sequence[Account] = ()) -> None:
+        self._names = {use: [each.name for each in accounts if each.use is use] for use in Use}
+        self.of_trial = "".join(self._names[Use.TRIAL])
+
+    def pick(self, kind: Type, numbers: random.Random) -> str:
+        """Return one of the well-funded accounts."""
+        names = self._names[Use.HOLDS if kind is Type.AUTHORISE else Use.SALES]
+        return numbers.choice(names) if names else NO_ACCOUNT
+
+    def take_small(self) -> str | None:
+        """Return an account for two sales that exceed it; None if all have been used."""
+        names = self._names[Use.OVERSPENDING]
+        return names.pop() if names else None
 
 
 class SystemTraffic(TrafficGenerator):
@@ -63,6 +84,7 @@ class SystemTraffic(TrafficGenerator):
         self, plan: SystemPlan, mix: Mix, *, seed: int, number: int, tag: str, business_date: int
     ) -> None:
         super().__init__(seed=seed, number=number, tag=tag, business_date=business_date)
+        self.accounts = AccountPicker()
         self._plan = plan
         self._number = number
         self._mix = mix.payments
@@ -93,10 +115,8 @@ class SystemTraffic(TrafficGenerator):
         if self._later and self._later[0][0] <= time.monotonic():
             self._actions = heapq.heappop(self._later)[2]
         elif self._plan.situations and self._random.random() < self._plan.provoked_share:
-            self._actions = self._provoke(*next(self._situations))
-        else:
-            return self._pay()
-        return next(self._actions)
+            self._actions = self._provoke(*next(self._situations, (None, 0)))
+        return next(self._actions, None) or self._pay()
 
     def record_original(self, request: Request, reference: str) -> None:
         """Note an approved sale or authorisation. One that was declined is not followed up."""
@@ -123,9 +143,10 @@ class SystemTraffic(TrafficGenerator):
             return super()._amounts(service, kind)
         return share.amount, share.max_amount, share.spread
 
-    def _create(self, kind: Type, memo: str = "", amount: int = 0) -> Request:
+    def _create(self, kind: Type, memo: str = "", amount: int = 0, account: str = "") -> Request:
         amount = amount or self._amount(Service.CREDIT, kind)
-        request = self.request(Service.CREDIT, kind, amount, "none")
+        account = account or self.accounts.pick(kind, self._mix_random)
+        request = self.request(Service.CREDIT, kind, amount, account)
         return replace(request, memo=memo) if memo else request
 
     def _is_approved(self, request: Request) -> bool:
@@ -165,21 +186,36 @@ class SystemTraffic(TrafficGenerator):
             yield Situation.GIVING_UP, 0
             if self._has_given_up:  # its result is certain, so once is enough
                 break
-        for turn in itertools.count(self._number):
+        for turn in itertools.count(self._number) if situations else ():
             yield situations[turn % len(situations)], self._number + turn // len(situations)
 
-    def _provoke(self, situation: Situation, round_: int) -> Iterator[Action]:
+    def _provoke(self, situation: Situation | None, round_: int) -> Iterator[Action]:
         """Yield the requests of one situation. `Provoker` does the rest to their attempts."""
+        if situation is None:
+            return
+        if situation in ABOUT_ACCOUNTS:
+            yield from self._overspend(situation)
+            return
         if situation in ABOUT_REFUNDS or situation in ABOUT_CAPTURES:
             yield from self._provoke_follow_ups(situation, is_full=round_ % _FULL_EVERY == 0)
             return
         sale = self._create(Type.SALE, situation.memo)
         yield Action(sale)
         if situation is Situation.SAME_AMOUNT and self._is_approved(sale):
-            twin = self._create(Type.SALE, situation.memo, sale.amount_minor)
+            twin = self._create(Type.SALE, situation.memo, sale.amount_minor, sale.card_token)
             yield Action(replace(twin, original_key=sale.key))
         elif situation is Situation.LATE_RETRY and self._is_approved(sale):
             self._postpone(LATE_RETRY_S, [Action(sale, again=True)])
+
+    def _overspend(self, situation: Situation) -> Iterator[Action]:
+        if (account := self.accounts.take_small()) is None:
+            return
+        first, second = (self._create(Type.SALE, situation.memo, e, account) for e in SMALL_SALES)
+        second = replace(second, original_key=first.key)
+        if situation in AT_ONCE:
+            yield Action(first, companion=second)
+        else:
+            yield from (Action(first), Action(second))
 
     def _provoke_follow_ups(self, situation: Situation, *, is_full: bool) -> Iterator[Action]:
         kind = Type.REFUND if situation in ABOUT_REFUNDS else Type.CAPTURE

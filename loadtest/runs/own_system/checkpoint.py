@@ -10,7 +10,7 @@ from loadtest.evidence.charges import PREFIX_LENGTH, Checkpoint
 from loadtest.evidence.events import CheckFailed, EventLog, Injected, now_ms
 from loadtest.load.plan import LoadPlan
 from loadtest.runs.own_system.jobs import sharing_start_up
-from loadtest.runs.own_system.listing import TRIAL_LOST, ChargeReader
+from loadtest.runs.own_system.listing import TRIAL_LOST, ChargeReader, list_command_times
 from loadtest.runs.own_system.system import OwnSystem
 
 
@@ -31,7 +31,8 @@ def save_checkpoint(
         if earlier:
             reader.repeated |= earlier[-1].repeated
         reader.read_until_settled()
-        reader.repeat_payments(plan, log, earlier)
+        reader.repeat_payments(plan, list_command_times(log, earlier), log.note)
+        reader.save_reading(folder / checkpoint.reading_name, log.note, checkpoint.until_ms)
     except BaseException:
         out.unlink(missing_ok=True)
         raise

@@ -49,10 +49,14 @@ class Instance:
         else:
             time.sleep(seconds)
 
+    def ask(self, name: str, *arguments: object) -> object:
+        """Run a method that the load never uses, which may be of either kind in any class."""
+        returned = getattr(self._system, name)(*arguments)
+        return self._wait(lambda: returned) if inspect.isawaitable(returned) else returned
+
     def list_rows(self, name: str, argument: str) -> object:
-        """Run `charges` or `look_up`, which may be of either kind in any class."""
-        returned = getattr(self._system, name)(argument)
-        rows = self._wait(lambda: returned) if inspect.isawaitable(returned) else returned
+        """Run `charges` or `look_up`."""
+        rows = self.ask(name, argument)
         return self._iterate(rows) if isinstance(rows, AsyncIterable) else rows
 
     def _iterate(self, source: AsyncIterable[object]) -> Iterator[object]:

@@ -10,7 +10,7 @@ import math
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ import uvloop
 from deploy.inputs.values import InputError
 from deploy.state import PROJECT
 from loadtest.client.system import Commands, Reply, System
+from loadtest.evidence.accounts import Account, Reading
 from loadtest.evidence.charges import SystemFile
 from loadtest.load.own_system.calls import UserCode
 from loadtest.load.own_system.loader import (
@@ -31,11 +32,13 @@ from loadtest.load.own_system.loader import (
     to_reference,
 )
 from loadtest.load.own_system.pool import ConnectionPool
+from loadtest.load.own_system.preparations import Preparations
 from loadtest.runs.own_system import trial
+from loadtest.runs.own_system.account_calls import open_accounts, read_balances, read_totals
 from loadtest.runs.own_system.fork_server import ForkServer, serve
 from loadtest.runs.own_system.instance import Instance
 from loadtest.runs.own_system.repeats import Repeat, send_repeats
-from loadtest.runs.own_system.rows import RowReader, measure_amount, parse_booking
+from loadtest.runs.own_system.rows import RowReader, parse_booking, to_minor_units
 
 # Kessai's packages go last, as in a wheel, so that they hide none of the user's libraries.
 _MAIN: Final = f"import sys; sys.path.append(sys.argv.pop()); import {__name__} as m; m.main()"
@@ -55,6 +58,21 @@ class Trial(Job, frozen=True):
     prefix: str
     methods: tuple[str, ...] = ()
     exceeds: bool = False
+    account: str = ""
+    only_sale: bool = False
+
+
+class OpenAccounts(Job, frozen=True):
+    """Open these accounts."""
+
+    accounts: tuple[Account, ...]
+
+
+class ReadBalances(Job, frozen=True):
+    """Read the balances of these accounts, and if asked for, the `totals`."""
+
+    accounts: tuple[Account, ...]
+    totals: bool
 
 
 class SendAgain(Job, frozen=True):
@@ -63,6 +81,9 @@ class SendAgain(Job, frozen=True):
     repeats: tuple[Repeat, ...]
     rate: float
     max_connections: int = 0
+
+    log: str = ""
+    """The run's log, beside which the results of `prepare` are kept."""
 
 
 class ListCharges(Job, frozen=True):
@@ -106,6 +127,9 @@ class Answer(msgspec.Struct, frozen=True):
     replies: dict[str, Reply] = {}
     """The reply to each repeat that was sent, by its id."""
 
+    accounts: tuple[Account, ...] = ()
+    reading: Reading = msgspec.field(default_factory=Reading)
+
 
 class _Failure(msgspec.Struct, frozen=True):
     """An `InputError` in the child process."""
@@ -148,7 +172,13 @@ def run(job: Job, within_s: float) -> Answer:
 
 def _describe(job: Job) -> str:
     """Name what the user's code does in a job."""
-    activities = {Trial: "the trial payment", SendAgain: "a repeat", ListCharges: "charges"}
+    activities = {
+        Trial: "the trial payment",
+        SendAgain: "a repeat",
+        ListCharges: "charges",
+        OpenAccounts: "open_account",
+        ReadBalances: "balance or totals",
+    }
     return activities.get(type(job), "loading the file")
 
 
@@ -161,7 +191,9 @@ def main() -> None:
 
 
 def _answer(request: bytes) -> bytes:
-    job = msgspec.json.decode(request, type=Job | Trial | SendAgain | ListCharges)
+    job = msgspec.json.decode(
+        request, type=Job | Trial | SendAgain | ListCharges | OpenAccounts | ReadBalances
+    )
     result: tuple[Answer | None, _Failure | None]
     try:
         result = _do(job), None
@@ -186,7 +218,21 @@ def _do(job: Job) -> Answer:
         answer = _write_charges(reader, file, job)
         _close(reader.system, file)
         return answer
+    if isinstance(job, OpenAccounts | ReadBalances):
+        return _keep_books(_connect(kind, file), file, job)
     return Answer(file, dict(kind.faults))
+
+
+def _keep_books(system: Instance, file: SystemFile, job: OpenAccounts | ReadBalances) -> Answer:
+    path = Path(job.path)
+    if isinstance(job, OpenAccounts):
+        answer = Answer(file, {}, accounts=open_accounts(system, path, job.accounts))
+    else:
+        balances = read_balances(system, path, job.accounts)
+        totals = read_totals(system, path) if job.totals else {}
+        answer = Answer(file, {}, reading=Reading(balances, totals))
+    _close(system, file)
+    return answer
 
 
 def _connect(kind: type[System], file: SystemFile) -> Instance:
@@ -207,13 +253,26 @@ async def _send_again(kind: type[System], file: SystemFile, job: SendAgain) -> d
         per_terminal=file.connection == "terminal",
         limit=job.max_connections or math.inf,
     )
-    return await send_repeats(pool, job.repeats, job.rate)
+    repeats = job.repeats
+    if file.prepares:
+        with closing(Preparations.open(Path(job.log))) as kept:
+            found = ((each.method, kept.attach(each.payment)) for each in repeats)
+            repeats = tuple(Repeat(method, payment) for method, payment in found if payment)
+        if not repeats:
+            raise InputError(
+                f"what prepare returned in that run is not in {Path(job.log).parent}, so its "
+                "payments cannot be sent again from here"
+            )
+    return await send_repeats(pool, repeats, job.rate)
 
 
 def _try_out(kind: type[System], file: SystemFile, job: Trial) -> Answer:
     system = _connect(kind, file)
-    sent = trial.Trial(system, file, job.prefix)
-    sent.run(job.methods, exceeds=job.exceeds)
+    sent = trial.Trial(system, file, job.prefix, job.account)
+    if job.only_sale:
+        sent.approve("pay")
+    else:
+        sent.run(job.methods, exceeds=job.exceeds)
     _close(system, file)
     return Answer(file, {}, due=sent.due, references=sent.references)
 
@@ -241,7 +300,7 @@ def _write_charges(reader: RowReader, file: SystemFile, job: ListCharges) -> Ans
                 out.write(encode(booking) + b"\n")
             else:
                 name, amount = cast(tuple[str, object], row)
-                strangers[name.strip()] = measure_amount(amount)
+                strangers[name.strip()] = abs(to_minor_units(amount) or 0)
                 ignored += 1
             if rows - ignored > job.max_rows:
                 raise InputError(

@@ -1,7 +1,7 @@
 """Lists the charges of an earlier run again, from the same system or from another.
 
-It sends no payment, and changes nothing in the run's evidence. Its result is sealed in a folder of
-its own, which names that evidence by the hash of its manifest.
+It sends the run's payments again only on request, and changes nothing in the run's evidence. Its
+result is sealed in a folder of its own, which names that evidence by the hash of its manifest.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.request import JST
 from loadtest.evidence import bundle, events, losses
+from loadtest.evidence.accounts import Opening
 from loadtest.evidence.bundle import EvidenceError, Manifest
-from loadtest.evidence.charges import LISTING, SYSTEM, Listing
+from loadtest.evidence.charges import LISTING, METHODS, SYSTEM, Listing
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
-from loadtest.load.plan import LoadPlan
+from loadtest.load.own_system.capabilities import require_methods
+from loadtest.load.plan import LoadPlan, SystemPlan
 from loadtest.runs.folders import create_evidence_folder
 from loadtest.runs.own_system.listing import list_again
-from loadtest.runs.own_system.system import OwnSystem
+from loadtest.runs.own_system.system import OwnSystem, log_path
 from loadtest.runs.seal import (
     EVENTS,
     VERDICT,
@@ -83,7 +85,13 @@ class LaterListing:
 
 
 def list_later(
-    run: Path, system: OwnSystem, parent: Path, command: str, say: Callable[[str], None]
+    run: Path,
+    system: OwnSystem,
+    parent: Path,
+    command: str,
+    say: Callable[[str], None],
+    *,
+    resends: bool = False,
 ) -> tuple[LaterListing, Path]:
     """Return the result, and its folder in `parent`. Raises `InputError` and `EvidenceError`."""
     run = run.resolve()
@@ -91,8 +99,10 @@ def list_later(
     if not system.file.can_list:
         raise InputError(f"{system.file.path} needs a method charges or look_up")
     history = _scan(run)
-    plan = run / "load-plan.json"
-    workers = bundle.read_json(plan, LoadPlan).workers if plan.exists() else None
+    path = run / "load-plan.json"
+    plan = bundle.read_json(path, LoadPlan) if resends or path.exists() else None
+    workers = plan.workers if plan else None
+    resend = _plan_repeats(run, plan, system, history) if plan and resends else None
     if workers:
         _require_whole_history(run, history, workers.count)
     accounts = workers.count if workers and workers.remote else 0
@@ -102,7 +112,11 @@ def list_later(
         say(f"listing the charges of {run.name} in {system.file.name}, until two lists agree")
         write_json(folder / _SOURCE, _Source(str(run), bundle.digest(run / bundle.MANIFEST)))
         write_json(folder / SYSTEM, system.file)
-        write_json(folder / LISTING, list_again(system, history, earlier, folder, accounts))
+        if system.file.has_accounts:  # others may have moved the totals since the run
+            system.bookkeeper.opening = Opening(bundle.read_opening(run).accounts)
+            system.save_opening(folder)
+        listing = list_again(system, history, earlier, folder, accounts, resend=resend, say=say)
+        write_json(folder / LISTING, listing)
         result = _evaluate(folder, run, history)
         if result.losses:
             losses.write_csv(folder, history, bundle.scan(folder, history).charges, _events(run))
@@ -113,6 +127,15 @@ def list_later(
         shutil.rmtree(folder, ignore_errors=True)
         raise
     return result, folder
+
+
+def _plan_repeats(run: Path, plan: LoadPlan, system: OwnSystem, history: History) -> LoadPlan:
+    """Return the run's plan for this system. Raises `InputError` if its file lacks a method."""
+    sent = {METHODS[intent.request.type] for intent in history.intents}
+    require_methods(system.file, sent - {"pay", "reverse"}, "--resend")
+    limit = plan.system.max_connections if plan.system else 0
+    planned = SystemPlan(system.file, str(log_path(run)), max_connections=limit)
+    return msgspec.structs.replace(plan, system=planned)
 
 
 def is_later_listing(folder: Path) -> bool:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import hashlib
 import math
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -33,6 +33,7 @@ from loadtest.client import history_file
 from loadtest.client.history import History, Result, ResultRecord
 from loadtest.client.request import Type
 from loadtest.client.system import Outcome
+from loadtest.evidence.accounts import READING, Opening, Reading
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import (
     CHARGES,
@@ -52,6 +53,7 @@ from loadtest.evidence.charges import (
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, now_ms
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.evidence.references import SharedReferences, find_shared_references
+from loadtest.evidence.wrong_balances import add_up
 from loadtest.load.own_system.loader import UserCodeFailed
 from loadtest.load.own_system.provoker import LOST
 from loadtest.load.own_system.terminals import WORKERS_TRIAL_AMOUNTS
@@ -100,11 +102,12 @@ def save_charges(
         if workers and reader.is_wrong:
             _require_every_worker(reader.list_balances(), workers)
         if repeats:
-            reader.repeat_payments(plan, log, checkpoints)
+            reader.repeat_payments(plan, list_command_times(log, checkpoints), log.note)
     except (InputError, history_file.HistoryError) as problem:
         (folder / CHARGES).unlink(missing_ok=True)
         skip_charges(folder, str(problem), log)
         return
+    reader.save_reading(folder / READING, log.note)
     unknown = reader.count_unknown_charges(WORKERS_TRIAL_AMOUNTS if workers else ())
     listing = replace(
         reader.describe(),
@@ -136,23 +139,57 @@ def _require_every_worker(balances: Iterable[Balance], workers: int) -> None:
 
 
 def list_again(
-    system: OwnSystem, history: History, earlier: Listing, folder: Path, workers: int = 0
+    system: OwnSystem,
+    history: History,
+    earlier: Listing,
+    folder: Path,
+    workers: int = 0,
+    *,
+    resend: LoadPlan | None = None,
+    say: Callable[[str], None] = lambda text: None,
 ) -> Listing:
-    """Do steps 1 to 3 for an earlier run, without sending anything. Raises `InputError`."""
+    """Do steps 1 to 3 for an earlier run, and step 4 if it has a plan to `resend` with.
+
+    Raises `InputError`.
+    """
     prefix = payment_id(history.intents[0].key)[:PREFIX_LENGTH]
     reader = ChargeReader(system, history, prefix, folder / CHARGES, earlier)
     reader.read_until_settled()
     # If the run has a list of its own, that has shown every worker's account to be right.
     if workers and reader.is_wrong and earlier.problem:
         _require_every_worker(reader.list_balances(), workers)
+    strangers = system.strangers
+    if resend:
+        reader.repeat_payments(resend, [history.intents[0].written_ms], say)
+        if not (reader.describe().confirmed or reader.is_wrong):
+            raise InputError(_explain_no_repeat(system, reader.describe()))
+    reader.save_reading(folder / READING, say)
     # The rows that have come since the run may be other runs', so only the run's own count holds.
     has_gained = system.strangers > (0 if earlier.unseen else earlier.strangers)
     return replace(
         reader.describe(),
         since="run",
         unseen=reader.count_unanswered() if has_gained else 0,
-        unknown_charges=min(earlier.unknown_charges, reader.count_unknown_charges()),
+        unknown_charges=min(earlier.unknown_charges, reader.count_unknown_charges())
+        + max(0, system.strangers - strangers),
     )
+
+
+def _explain_no_repeat(system: OwnSystem, listing: Listing) -> str:
+    if listing.repeatable:
+        return (
+            f"none of the {listing.repeatable:,} payments was approved when it was sent again, so "
+            "no key was tested; none was charged again"
+        )
+    return f"there is nothing to send again: the terminals of {system.file.name} never retry a sale"
+
+
+def list_command_times(log: EventLog, earlier: Sequence[Checkpoint]) -> list[float]:
+    """Return when each command began, of those since the last of the `earlier` checkpoints."""
+    commands_ms = [event.at_ms for event in log.events if isinstance(event, Injected)]
+    if earlier and (commands_ms := commands_ms[earlier[-1].commands :]):
+        commands_ms.append(earlier[-1].until_ms)  # the load was paused from then on
+    return commands_ms
 
 
 def skip_charges(folder: Path, problem: str, log: EventLog, *, repair_failed: bool = False) -> None:
@@ -210,16 +247,15 @@ class ChargeReader:
             shared_since_s=self._shared.since_s,
         )
 
-    def repeat_payments(self, plan: LoadPlan, log: EventLog, earlier: Sequence[Checkpoint]) -> None:
-        """Do step 4 for the commands since the last of the `earlier` checkpoints."""
-        commands_ms = [event.at_ms for event in log.events if isinstance(event, Injected)]
-        if earlier and (commands_ms := commands_ms[earlier[-1].commands :]):
-            commands_ms.append(earlier[-1].until_ms)  # the load was paused from then on
+    def repeat_payments(
+        self, plan: LoadPlan, commands_ms: Sequence[float], say: Callable[[str], None]
+    ) -> None:
+        """Do step 4 for the commands that began at these times."""
         wrong = {balance.id for balance in self.list_balances() if balance.excess}
         chosen, repeatable = choose_repeats(self._history, self._system.file, wrong, commands_ms)
         if not chosen:
             return
-        log.note(f"sending {len(chosen):,} of {repeatable:,} approved payments again")
+        say(f"sending {len(chosen):,} of {repeatable:,} approved payments again")
         first = self._out.read_bytes(), self.digest, self.read_at_ms, dict(self.repeated)
         is_first_wrong = self.is_wrong
         try:
@@ -228,7 +264,7 @@ class ChargeReader:
         except InputError as problem:
             if not is_first_wrong:
                 raise
-            log.note("keeping the first list, which already breaks the rule", str(problem))
+            say(f"keeping the first list, which already breaks the rule: {problem}")
             content, self.digest, self.read_at_ms, self.repeated = first
             self._repeats = Listing()
             self._out.write_bytes(content)
@@ -249,6 +285,24 @@ class ChargeReader:
         # If an approved repeat has changed nothing by now, there is nothing to wait for.
         if self._is_repeat_unanswered or not (self._read_again() and self._read_again()):
             self.read_until_settled()
+
+    def save_reading(
+        self, out: Path, say: Callable[[str], None], until_ms: float = math.inf
+    ) -> None:
+        """Write the balances and totals that go with the latest list, if the run has any."""
+        opening = self._system.bookkeeper.opening
+        if opening == Opening():
+            return
+        say("reading the balances and totals until they agree twice")
+        bookings = self._history.scratch.store(read_bookings(self._out), Booking)
+        balances = list_balances(self._history, Charges(Listing(repeated=self.repeated), bookings))
+        spending = add_up(self._history, balances, until_ms)
+
+        def is_right(reading: Reading) -> bool:
+            wrong = spending.list_wrong_balances(opening, reading)
+            return not (wrong or spending.list_wrong_totals(opening, reading))
+
+        write_json(out, self._system.bookkeeper.read_settled(is_right, self._system.pace))
 
     def count_unknown_charges(self, other_amounts: Iterable[int] = ()) -> int:
         """Count the new rows that name no payment, and may be a second charge for one."""

@@ -92,12 +92,13 @@ class RowReader:
         return amounts
 
 
-def measure_amount(amount: object) -> int:
-    """Return the size of an amount in another run's row; 0 if it is no whole number."""
-    with suppress(ArithmeticError, TypeError, ValueError):
-        if isinstance(amount, numbers.Real | Decimal) and amount == (whole := math.trunc(amount)):
-            return abs(int(whole)) % _MAX_AMOUNT
-    return 0
+def to_minor_units(amount: object) -> int | None:
+    """Return an amount as an `int`; None if it is no whole number."""
+    if isinstance(amount, numbers.Real | Decimal) and not isinstance(amount, bool):
+        with suppress(ArithmeticError, TypeError, ValueError):  # infinite, or not a number
+            whole = int(math.trunc(amount))  # noqa: RUF046 - numpy returns its own type
+            return whole if whole == amount and abs(whole) < _MAX_AMOUNT else None
+    return None
 
 
 def _to_fields(row: object) -> object:
@@ -130,10 +131,6 @@ def parse_booking(row: object, path: str, prefix: str) -> Booking | None:
         raise InputError(f"{expected}, but an id is too long or has control characters")
     if isinstance(amount, bool) or not isinstance(amount, numbers.Real | Decimal):
         raise InputError(f"{expected}, but an amount is {describe_type(amount)}; use int()")
-    try:
-        whole = int(math.trunc(amount))  # noqa: RUF046 - numpy returns its own type
-    except (ArithmeticError, ValueError):  # infinite, or not a number
-        whole = _MAX_AMOUNT
-    if abs(whole) >= _MAX_AMOUNT or whole != amount:
+    if (whole := to_minor_units(amount)) is None:
         raise InputError(f"{expected}, but the amount of {id_} is no whole number of minor units")
     return id_, whole

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final, Self
 
@@ -16,10 +17,14 @@ import msgspec
 from deploy.inputs.values import InputError
 from loadtest.client.request import STAN_MAX
 from loadtest.client.system import Commands, Reply
+from loadtest.evidence.accounts import OPENING, Opening
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import PREFIX_LENGTH, SystemFile
+from loadtest.load.own_system.traffic import SALES
 from loadtest.load.plan import LoadPlan, SystemPlan, new_tag
 from loadtest.runs.own_system import jobs, repeats
+from loadtest.runs.own_system.bookkeeper import Bookkeeper, Pace
+from loadtest.runs.seal import write_json
 
 _START_S: Final = 60.0
 _LIST_S: Final = 120.0
@@ -48,10 +53,15 @@ class OwnSystem:
     earlier_names: frozenset[str] = frozenset()
     """The ids and references that were in use before the load, as far as the trial has shown."""
 
+    bookkeeper: Bookkeeper = field(init=False)
+
     _latest_list: jobs.Answer | None = None
     _trial_references: dict[str, str] = field(default_factory=dict)
     _trial_prefix: str = ""
     _trial_due: dict[str, int] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.bookkeeper = Bookkeeper(self.file)
 
     @classmethod
     def load(cls, path: Path) -> Self:
@@ -68,6 +78,11 @@ class OwnSystem:
     def quiet_period_s(self) -> float:
         """How long a doubtful list must stay unchanged, in case the system books in batches."""
         return self.settle_s + _QUIET_PERIOD_S
+
+    @property
+    def pace(self) -> Pace:
+        """How patiently its balances and totals are read."""
+        return Pace(self.settle_s, self.quiet_period_s)
 
     def check_connections(self, limit: int | None) -> None:
         """Raise `InputError` if the number of connections is limited, but there is no pool."""
@@ -103,6 +118,8 @@ class OwnSystem:
         `exceeds` are as for `Trial.run`. Raises `InputError`.
         """
         say(f"sending a trial payment to {self.file.name}")
+        lag_s = self.bookkeeper.try_out(partial(self._send_trial, only_sale=True), self.pace)
+        self.settle_s = max(self.settle_s, lag_s)
         prefix, expected = self._send_trial(methods, exceeds=exceeds)
         if not lists:
             return
@@ -117,7 +134,17 @@ class OwnSystem:
                 "each id, write look_up instead"
             )
         if latest := self._latest_list:
-            self.earlier_names = frozenset((*latest.strangers, *self._trial_references, *expected))
+            self.earlier_names = self.earlier_names.union(latest.strangers)
+
+    @jobs.sharing_start_up()
+    def open_accounts(self, system: SystemPlan, plan: LoadPlan, requests: float) -> SystemPlan:
+        """After the trial, open the accounts for so many `requests`. Raises `InputError`."""
+        return self.bookkeeper.open_for(system, plan.mix or SALES, (plan.rate, requests), self.pace)
+
+    def save_opening(self, folder: Path) -> None:
+        """Add the accounts and totals to a run's evidence, if it has any."""
+        if self.bookkeeper.opening != Opening():
+            write_json(folder / OPENING, self.bookkeeper.opening)
 
     @property
     def strangers(self) -> int:
@@ -158,12 +185,16 @@ class OwnSystem:
         return not is_listed or self._listed_rows == before
 
     def _send_trial(
-        self, methods: tuple[str, ...] = (), *, exceeds: bool = False
+        self, methods: tuple[str, ...] = (), *, exceeds: bool = False, only_sale: bool = False
     ) -> tuple[str, dict[str, int]]:
         """Return the trial's prefix, and the net charges that are due. Raises `InputError`."""
         prefix = new_tag()[:PREFIX_LENGTH]
-        job = jobs.Trial(self.file.path, self.file.sha256, prefix, methods, exceeds)
-        answer = jobs.run(job, _START_S + 3 * (1 + len(methods)) * self.file.timeout_s)
+        file, account = self.file, self.bookkeeper.trial_account
+        job = jobs.Trial(file.path, file.sha256, prefix, methods, exceeds, account, only_sale)
+        call_s = file.timeout_s + (file.recover_s if file.prepares else 0.0)
+        answer = jobs.run(job, _START_S + 3 * (1 + len(methods)) * call_s)
+        self.bookkeeper.add_trial(sum(answer.due.values()))
+        self.earlier_names |= {*answer.references, *answer.due}
         self._trial_references = answer.references
         self._trial_prefix, self._trial_due = prefix, answer.due
         return prefix, _drop_zeros(answer.due)
@@ -196,8 +227,9 @@ class OwnSystem:
 
         Raises `InputError`.
         """
-        limit = plan.system.max_connections if plan.system else 0
-        job = jobs.SendAgain(self.file.path, self.file.sha256, tuple(chosen), plan.rate, limit)
+        assert plan.system is not None
+        file, limit, log = self.file, plan.system.max_connections, plan.system.log
+        job = jobs.SendAgain(file.path, file.sha256, tuple(chosen), plan.rate, limit, log)
         round_s = 2 * len(chosen) / plan.rate + 2 * self.file.timeout_s + repeats.PAUSE_S
         return jobs.run(job, _START_S + repeats.ROUNDS * round_s).replies
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,7 @@ from loadtest.client.system import Outcome, Payment, Reply
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.situations import MAX_FOLLOW_UP_WAIT_S
 from loadtest.load.own_system.loader import check_reply, running_user_code
+from loadtest.load.own_system.preparations import encode
 from loadtest.runs.own_system.instance import Instance
 
 _AMOUNT: Final = 1234
@@ -28,11 +30,12 @@ class Trial:
     `due` has the net charge that each must have, and `references` their ids by reference.
     """
 
-    def __init__(self, system: Instance, file: SystemFile, prefix: str) -> None:
+    def __init__(self, system: Instance, file: SystemFile, prefix: str, account: str = "") -> None:
         self._system = system
         self._file = file
         self._path = Path(file.path)
         self._prefix = prefix
+        self._account = account
         self.due: dict[str, int] = {}
         self.references: dict[str, str] = {}
 
@@ -41,18 +44,18 @@ class Trial:
 
         If the run `exceeds` an original's amount on purpose, try that too.
         """
-        self._approve("pay")
+        self.approve("pay")
         if self._file.on_unknown == "reverse":
-            payment, _ = self._approve("pay")
+            payment, _ = self.approve("pay")
             if (outcome := self._call("reverse", payment).outcome) is not Outcome.APPROVED:
                 raise InputError(
                     f"{self._path}: the trial reversal was not approved: it returned {outcome}"
                 )
             self.due[payment.id] = 0
         if "refund" in methods:
-            self._follow("refund", *self._approve("pay"), exceeds=exceeds)
+            self._follow("refund", *self.approve("pay"), exceeds=exceeds)
         if "authorise" in methods:
-            authorised = self._approve("authorise")
+            authorised = self.approve("authorise")
             if "capture" in methods:
                 self._follow("capture", *authorised, exceeds=exceeds)
 
@@ -67,10 +70,19 @@ class Trial:
             self.references[reply.reference] = payment.id
         return reply
 
-    def _approve(self, method: str) -> tuple[Payment, str]:
+    def _prepare(self, payment: Payment) -> Payment:
+        with running_user_code(self._path, "the trial of prepare"):
+            returned = self._system.call("prepare", payment)
+        kept = encode(self._path, returned)
+        with running_user_code(self._path, "unpickling the result of prepare"):
+            return replace(payment, prepared=pickle.loads(kept))
+
+    def approve(self, method: str) -> tuple[Payment, str]:
         """Return an approved payment and its reference. A system may decline a few at random."""
         for _ in range(_DECLINES):
-            payment = Payment(self._next_id(), _AMOUNT + len(self.due), 0)
+            payment = Payment(self._next_id(), _AMOUNT + len(self.due), 0, account=self._account)
+            if self._file.prepares:
+                payment = self._prepare(payment)
             reply = self._call(method, payment)
             is_charged = reply.outcome is Outcome.APPROVED and method == "pay"
             self.due[payment.id] = payment.amount if is_charged else 0
