@@ -47,6 +47,7 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
         "deploy.backup.scratch",
         "deploy.inputs.bulk_insert",
         "deploy.merchants.notices.outbox",
+        "loadtest.load.own_system.preparations",
         "loadtest.load.replay",
         "loadtest.runs.aged_ledger",
         "node.storage",

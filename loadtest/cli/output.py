@@ -160,7 +160,8 @@ def describe_charges(result: LoadResult) -> str:
     lost = count_harm(result.findings, Harm.LOST)
     duplicates = count_harm(result.findings, Harm.DUPLICATE)
     if lost is None or duplicates is None:
-        return f"the charges were not checked{_describe_customers(result)}"
+        why = f" ({result.listing.problem})" if result.listing.problem else ""
+        return f"the charges were not checked{why}{_describe_customers(result)}"
     counts = count_of(lost, "lost payment"), count_of(duplicates, "duplicate charge")
     harms = count_other_harms(result.findings).items()
     others = "".join(f"{OTHER_HARMS[harm].en}: {count:,}; " for harm, count in harms if count)

@@ -189,6 +189,11 @@ def _read_system(file: Path, warn: _Warn) -> _Understood:
     for sentence in declared.ignored:
         warn(f"{file}: {sentence}")
     retries = f"retry {count_of(declared.retries, 'time')} and then " if declared.retries else ""
+    optional = {
+        "payments spend from accounts, whose balances are checked": declared.has_accounts,
+        "its totals are checked": declared.has_totals,
+        "each payment is prepared first": declared.prepares,
+    }
     return {**msgspec.structs.asdict(declared), "faults": list(system.faults)}, [
         f"{declared.name}: after {declared.timeout_s:g} s without a reply, terminals "
         f"{retries}{declared.on_unknown}",
@@ -198,9 +203,7 @@ def _read_system(file: Path, warn: _Warn) -> _Understood:
         f"a booking is listed within {declared.settle_s:g} s",
         f"sends: {', '.join(['pay', *declared.methods])}",
         f"faults: {', '.join(system.faults) or 'none'}",
-        *["payments spend from accounts, whose balances are checked"] * declared.has_accounts,
-        *["its totals are checked"] * declared.has_totals,
-        *["each payment is prepared first"] * declared.prepares,
+        *(text for text, is_declared in optional.items() if is_declared),
     ]
 
 

@@ -74,8 +74,8 @@ def _find_class(module: ModuleType) -> type[System]:
     if len(leaves) != 1:
         found = ", ".join(sorted(kind.__name__ for kind in leaves)) or "none"
         problem = f"expected one subclass of kessai.System; found {found}"
-        for base in () if leaves else (WithAccounts, WithPreparation, WithTotals):
-            if base.__subclasses__():
+        for base in (WithAccounts, WithPreparation, WithTotals):
+            if base.__subclasses__() and not leaves:
                 raise InputError(f"{problem}. Write both base classes: (System, {base.__name__})")
         raise InputError(problem)
     return leaves[0]

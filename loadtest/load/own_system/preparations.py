@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import os
 import pickle
-import sqlite3
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
+
+import apsw
 
 from deploy.inputs.values import InputError
 from kessai_client.system import Payment
@@ -33,7 +34,7 @@ class Preparations:
     """The results of one run, by the id of their sale or authorisation."""
 
     def __init__(self, files: Iterable[Path]) -> None:
-        self._databases = [sqlite3.connect(file, isolation_level=None) for file in files]
+        self._databases = [apsw.Connection(str(file)) for file in files]
 
     @classmethod
     def create(cls, log: Path, worker: int) -> Self:
@@ -41,10 +42,10 @@ class Preparations:
         file = log.with_suffix(f".prepared-{worker}")
         os.close(os.open(file, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600))
         created = cls([file])
-        created._databases[0].executescript(
+        created._databases[0].execute(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; "
             "CREATE TABLE prepared (id TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID"
-        )
+        ).fetchall()
         return created
 
     @classmethod
@@ -57,15 +58,15 @@ class Preparations:
         """Keep a result. Raises `InputError`."""
         try:
             self._databases[0].execute("INSERT INTO prepared VALUES (?, ?)", (id_, value))
-        except sqlite3.Error as problem:
+        except apsw.Error as problem:
             raise InputError(f"cannot keep the result of prepare: {problem}") from problem
 
     def attach(self, payment: Payment) -> Payment | None:
         """Return the payment with its own result, or its original's; None if there is none."""
         for database in self._databases:
             query = "SELECT value FROM prepared WHERE id = ?"
-            if row := database.execute(query, (payment.original_id or payment.id,)).fetchone():
-                return replace(payment, prepared=pickle.loads(row[0]))
+            if value := database.execute(query, (payment.original_id or payment.id,)).get:
+                return replace(payment, prepared=pickle.loads(value))
         return None
 
     def close(self) -> None:

@@ -186,7 +186,9 @@ class SystemTraffic(TrafficGenerator):
             yield Situation.GIVING_UP, 0
             if self._has_given_up:  # its result is certain, so once is enough
                 break
-        for turn in itertools.count(self._number) if situations else ():
+        if not situations:
+            return
+        for turn in itertools.count(self._number):
             yield situations[turn % len(situations)], self._number + turn // len(situations)
 
     def _provoke(self, situation: Situation | None, round_: int) -> Iterator[Action]:

@@ -64,7 +64,7 @@ class Bookkeeper:
         self.opening = Opening()
         if not (file.has_accounts or file.has_totals):
             return 0.0
-        self._trial = self._open([(Use.TRIAL, _TRIAL_BALANCE)] * file.has_accounts)
+        self._trial = self._open([(Use.TRIAL, _TRIAL_BALANCE)] if file.has_accounts else [])
         before = self._await_opened(self._trial, pace, totals=file.has_totals)
         if file.has_totals:
             time.sleep(pace.settle_s)

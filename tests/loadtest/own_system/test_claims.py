@@ -81,7 +81,7 @@ def test_terminal_page_json_and_junit_show_the_same_list(shop, command):
         done, result = shop.load("--verify", "--junit", junit)
     else:
         done = shop.run(*shop.drill_arguments, "--json", "--junit", junit)
-        (result,) = json.loads(done.stdout)["runs"]
+        (result,) = json.loads(done.stdout)["drills"][0]["runs"]
     folders = [result["evidence"]]
     if command == "verify":
         done = shop.run("verify", *folders, "--system", shop.path, "--json", "--junit", junit)

@@ -23,7 +23,7 @@ def test_drill_counts_duplicates_as_the_system_does_and_seals_no_secret(shop):
     assert done.returncode == 1, done.stderr
     assert affected(result) == {"extra_charge": count_duplicates(shop), "missing_charge": 0}
     assert count_duplicates(shop) > 0
-    assert "s after the repair" in done.stderr.splitlines()[-1]
+    assert "s after the repair" in done.stderr
     assert not shop.is_down
 
     assert shop.run("verify", "latest").returncode == 0

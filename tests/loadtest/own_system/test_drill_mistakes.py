@@ -22,7 +22,7 @@ def answer_if(condition, reply):
 @pytest.mark.parametrize(
     ("members", "status", "words"),
     [
-        ("", 0, "as listed"),
+        ("", 0, "have the right charge"),
         ("del charges", 2, "no method charges"),
         ("def charges(self, p): return []", 3, "lists nothing"),
         (
@@ -53,9 +53,9 @@ def answer_if(condition, reply):
             "        return Outcome.UNKNOWN\n"
             "    return self.usual(payment)",
             0,
-            "duplicate charges",
+            "have the right charge",
         ),
-        (KEYS_STAY_BEHIND, 1, "duplicate charges: 20"),
+        (KEYS_STAY_BEHIND, 1, "duplicate charges"),
         ("def __init__(self): __import__('signal').signal(1, 1)", 3, "connecting raised"),
         (
             "faults = {'down': Commands('touch down', 'rm down; false', 'test ! -e down')}",

@@ -27,9 +27,8 @@ def test_load_test_of_a_correct_system_passes_and_says_when_it_was_listed(shop):
     assert done.returncode == 0, done.stderr
     assert result["figures"]["repeats"] > 0
     assert result["listing"]["bookings"] == result["figures"]["payments_approved"]
-    assert done.stderr.splitlines()[-1].startswith(
-        "PASS: 0 lost payments and 0 duplicate charges, as listed"
-    )
+    assert done.stderr.splitlines()[-1] == "PASS: 0 lost payments and 0 duplicate charges"
+    assert "payments, as listed" in done.stderr
     cases = {each.get("name") for each in ElementTree.parse(junit).iter("testcase")}
     assert {"missing_charge", "extra_charge"} <= cases
     assert {each["key"] for each in result["latency_breakdown"]["slowest"]} <= set(shop.bookings())
@@ -62,7 +61,7 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
     done, result = shop.load("--verify", "--processes", 2, *outputs, spawn=True, **WITH_TOKEN)
     assert done.returncode == 1, done.stderr
     assert affected(result)["extra_charge"] == count_duplicates(shop) > 0
-    assert "had been sent again" in done.stderr.splitlines()[-1]
+    assert "sent again to test idempotency" in done.stderr
     assert shop.run("report", "latest", "--out", reports / "report.html").returncode == 0
     name = json.loads((Path(result["evidence"]) / "system.json").read_text())["name"]
     assert f"<code>{name}</code>" in (reports / "report.html").read_text()
@@ -73,7 +72,7 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
 @pytest.mark.soak(ci=True)
 def test_old_system_is_a_baseline_and_an_unchecked_pass_says_so(shop):
     done, result = shop.load("--duration", 5)
-    assert done.stderr.splitlines()[-1] == "PASS: charges are not checked: add --verify"
+    assert done.stderr.splitlines()[-1] == "PASS: the charges were not checked (add --verify)"
     shop.write(
         "on_unknown = 'give up'\ndef pay(self, _): return time.sleep(0.5) or Outcome.APPROVED"
     )

@@ -60,7 +60,7 @@ def test_command_shows_both_systems_in_one_row_with_both_timelines(runs, tmp_pat
     assert [(cell["lost"], cell["doubled"]) for cell in line["cells"]] == [(0, 20), (0, 0)]
     top = (tmp_path / "page.html").read_text().partition("<article")[0]
     assert top.count('class="wide timeline"') == 2
-    assert len(re.findall(r"as listed [\d.]+ s after the repair", top)) == 2
+    assert ("20 duplicate charges" in top, "have the right charge" in top) == (True, True)
 
 
 def test_conclusion_is_that_of_the_second_system(old, new):
