@@ -15,7 +15,13 @@ from loadtest.client.history import Result
 from loadtest.client.request import Type
 from loadtest.evidence.charges import payment_id
 from loadtest.evidence.ruling import Ruling
-from loadtest.evidence.situations import ABOUT_REFUNDS, AT_ONCE, OVERLAPPING_RETRIES, Situation
+from loadtest.evidence.situations import (
+    ABOUT_ACCOUNTS,
+    ABOUT_REFUNDS,
+    AT_ONCE,
+    OVERLAPPING_RETRIES,
+    Situation,
+)
 from loadtest.load.mix_file import parse_mix
 from loadtest.reports.junit import junit_xml
 from loadtest.reports.verdict_text import describe_verdict
@@ -85,7 +91,7 @@ async def test_terminals_that_give_up_get_one_finding(provoke):
     ("trait", "system", "unexercised"),
     [
         ("declines every refund", {}, set(ABOUT_REFUNDS)),
-        ("", {"max_connections": 1}, {*AT_ONCE, *OVERLAPPING_RETRIES}),
+        ("", {"max_connections": 1}, {*AT_ONCE, *OVERLAPPING_RETRIES} - {*ABOUT_ACCOUNTS}),
     ],
 )
 async def test_what_was_not_exercised_does_not_pass(provoke, trait, system, unexercised):
