@@ -6,7 +6,7 @@ from typing import Final
 
 from loadtest.checkers import CheckResult, Harm
 from loadtest.evidence.charges import CHARGING, list_balances
-from loadtest.evidence.ledger import ChargesNotListed, Evidence
+from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.wrong_charges import find_wrong
 
 COUNTS: Final = Harm.DUPLICATE
@@ -30,17 +30,6 @@ def check(evidence: Evidence) -> CheckResult:
     charges = evidence.listed_charges()
     found = find_wrong(evidence.history, charges, CHARGING, is_short=False)
     listing = charges.listing
-    if listing.unseen and not found.affected:
-        raise ChargesNotListed(
-            f"charges lists references, and {listing.unseen:,} unanswered attempts have none; "
-            "store payment.id with each booking, and list that"
-        )
-    if listing.unknown_charges and not found.affected:
-        raise ChargesNotListed(
-            f"charges has gained {listing.unknown_charges:,} rows that name none of the payments, "
-            "but have their amounts, and so may be second charges; store payment.id with each "
-            "booking, and list only the ids that start with the prefix"
-        )
     notes = []
     if listing.repeated and found.affected:
         balances = list_balances(evidence.history, charges)

@@ -14,11 +14,13 @@ Downtime ends when any payment completes, which suits one leader, but not shards
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from deploy.downtime import OUTAGE_MS
@@ -88,6 +90,9 @@ class Impact:
 
     smallest_share: float | None = field(default=None, compare=False)
     """An outage that turns away a smaller share of the sales may have gone unseen."""
+
+    in_warm_up: int = field(default=0, compare=False)
+    """The customers before the load had reached its rate, who are part of no outage."""
 
     @property
     def bounded_outage_ms(self) -> float | None:
@@ -189,6 +194,7 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
         reversed=sum(bool(intent.instead_of) for intent in history.intents),
         periods=tuple(_list_periods(affected, outages, conditions, end_ms)),
         smallest_share=_find_smallest_share(sales, usual_share),
+        in_warm_up=bisect.bisect_left(sales, conditions.steady_ms, key=attrgetter("due_ms")),
     )
 
 

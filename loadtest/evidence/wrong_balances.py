@@ -7,7 +7,7 @@ not reported a second time, and each expectation is a range.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
@@ -41,7 +41,7 @@ class Spending:
         wrong = {}
         for account in opening.accounts:
             spent, balance = self.accounts[account.name], reading.balances[account.name]
-            least = account.opening - spent.most - max(0, spent.held)
+            least = account.opening - spent.most - spent.held
             most = account.opening - spent.least
             if not least <= balance <= most:
                 wrong[account.name] = (
@@ -68,6 +68,7 @@ class Spending:
 def add_up(history: History, balances: Iterable[Balance], until_ms: float = math.inf) -> Spending:
     """Add up the payments that had been sent by a time."""
     spending = Spending()
+    holds: Counter[tuple[str, str]] = Counter()
     for each in balances:
         if (each.sent_ms or 0.0) > until_ms:
             continue
@@ -82,8 +83,12 @@ def add_up(history: History, balances: Iterable[Balance], until_ms: float = math
             spent.most += max(amounts)
             spent.has_paid |= bool(each.booked)
             spent.asked += each.amount if each.kind is Kind.SALE else 0
-            spent.held += each.amount if each.kind is Kind.AUTHORISATION else 0
-            spent.held -= min(amounts) if each.kind is Kind.CAPTURE else 0
+        if each.account and each.kind is Kind.AUTHORISATION:
+            holds[each.account, each.id] += each.amount
+        elif each.account and each.kind is Kind.CAPTURE:
+            holds[each.account, each.original_id] -= min(amounts)
+    for (account, _), amount in holds.items():
+        spending.accounts[account].held += max(0, amount)  # an excess frees no other hold
     trials = (mark.name.partition(WORKERS_TRIAL) for mark in history.marks)
     of_workers = sum(int(amount) for before, found, amount in trials if found and not before)
     spending.total.least += of_workers

@@ -8,7 +8,8 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from loadtest.client.history import History
-from loadtest.evidence.charges import Charges, Kind, list_balances
+from loadtest.evidence.charges import Charges, Kind, Listing, list_balances
+from loadtest.evidence.ledger import ChargesNotListed
 
 _SHOWN_PAYMENTS: Final = 100
 
@@ -31,6 +32,8 @@ def find_wrong(
         if fault.kind in kinds and (fault.excess < 0) == is_short:
             problems.add(str(fault))
     looked_at = sum((compared.due if is_short else compared.payments)[kind] for kind in kinds)
+    if not (is_short or problems.count):
+        _require_known_rows(charges.listing, is_about_sales=Kind.SALE in kinds)
     return Found(looked_at, problems.first, problems.count)
 
 
@@ -58,7 +61,25 @@ def find_exceeded(history: History, charges: Charges, kind: Kind) -> Found:
             if sum(parts) > amounts.get(id_, 0):
                 listed = " + ".join(map(str, sorted(parts)))
                 problems.add(f"{id_}: {kind}s of {listed} exceed its {amounts.get(id_, 0)}")
+    if not problems.count:
+        _require_known_rows(charges.listing, is_about_sales=False)
     return Found(looked_at, problems.first, problems.count)
+
+
+def _require_known_rows(listing: Listing, *, is_about_sales: bool) -> None:
+    """Raise `ChargesNotListed` if rows that name no payment may be a second booking for one."""
+    # Format 8 has only `unseen`, and applies it only to sales.
+    if listing.unseen and (is_about_sales or listing.unknown_charges):
+        raise ChargesNotListed(
+            f"charges lists references, and {listing.unseen:,} unanswered attempts have none; "
+            "store payment.id with each booking, and list that"
+        )
+    if listing.unknown_charges:
+        raise ChargesNotListed(
+            f"charges has gained {listing.unknown_charges:,} rows that name none of the payments, "
+            "but have their amounts, and so may be second charges; store payment.id with each "
+            "booking, and list only the ids that start with the prefix"
+        )
 
 
 def advise_on_declines(kind: Kind) -> str:

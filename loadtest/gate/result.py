@@ -301,8 +301,8 @@ def recheck(folder: Path) -> VerificationResult:
 def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     """Flatten a load test's result into named values, to compare it with the stored result."""
     # The breakdown and the wording decide nothing, and may improve between releases.
-    impact = result.impact and replace(result.impact, smallest_share=None)
-    values = asdict(replace(result, latency_breakdown=None, impact=impact))
+    values = asdict(replace(result, latency_breakdown=None))
+    values |= {"impact": result.impact, "losses": result.losses}  # without their newer fields
     for name in ("reason", "advice", "warnings", "claims"):
         del values[name]
     for name in ("figures", "findings", "checks", "measured_checks"):

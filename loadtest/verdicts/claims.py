@@ -253,12 +253,9 @@ def _about_outages(scope: Scope) -> Iterator[Claim]:
             en = "the length of an outage, which has no limit"
             yield _unchecked(Topic.OUTAGES, en, "停止時間（上限が未設定）")
         return
-    yield from _checked(
-        Topic.OUTAGES,
-        impact.customers,
-        f"the waits of {count_of(impact.customers, 'customer')}",
-        f"顧客 {impact.customers:,} 人の待ち時間",
-    )
+    judged = impact.customers - impact.in_warm_up
+    en, ja = f"the waits of {count_of(judged, 'customer')}", f"顧客 {judged:,} 人の待ち時間"
+    yield from _checked(Topic.OUTAGES, judged, en, ja)
     if impact.smallest_share is not None:
         percent = math.ceil(100 * impact.smallest_share)
         yield _unchecked(
@@ -267,9 +264,11 @@ def _about_outages(scope: Scope) -> Iterator[Claim]:
             "errors or declines",
             f"売上の {percent}% 未満だけを拒否する停止（散発的なエラーや拒否と区別できません）",
         )
-    if scope.observed:
+    if scope.observed or impact.in_warm_up:
         yield _unchecked(
-            Topic.OUTAGES, "an outage that begins after the load", "負荷終了後に始まる停止"
+            Topic.OUTAGES,
+            "an outage before the load had reached its rate, or after the load",
+            "負荷が目標に達する前と、負荷終了後の停止",
         )
 
 

@@ -48,6 +48,9 @@ class Rules:
     excuses_late_failover: bool
     """Measured delay can explain why an outage lasted until the repair."""
 
+    judges_from_full_rate: bool
+    """An outage counts once the rate was reached, even if a `steady` step then waits it out."""
+
 
 def rules_of(evidence_format: int) -> Rules:
     """Return the rules with which evidence of a format was sealed."""
@@ -65,4 +68,5 @@ def rules_of(evidence_format: int) -> Rules:
         judges_customers=evidence_format >= 8,
         needs_answered_retries=evidence_format >= 9,
         excuses_late_failover=evidence_format >= 9,
+        judges_from_full_rate=evidence_format >= 9,
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from deploy.clusters.clock import Clock
@@ -16,6 +17,7 @@ TIMES: Final = 3
 """A result counts once it has come this often in a row."""
 
 _PAUSE_S: Final = 0.1
+_POLL_PAUSE_S: Final = 0.25
 _MIN_RUN_S: Final = 3.0
 _BLIP_S: Final = 1.0  # a check of replication lag can fail this long without any fault
 
@@ -37,6 +39,18 @@ class Check:
         self.last_failure = 0
         self.failed_at_ms = -math.inf
         self.has_glimpsed = False
+        self.forget_failures()
+
+    def forget_failures(self) -> None:
+        """Start to measure `longest_failure_s`, the longest time for which every run has failed."""
+        self._failing_since_ms = math.inf
+        self.longest_failure_s = 0.0
+
+    def poll(self, stop: threading.Event) -> None:
+        """Run the command until `stop` is set."""
+        with suppress(OSError, ValueError):  # an interrupted drill has closed the log
+            while not stop.wait(_POLL_PAUSE_S):
+                self._succeeds()
 
     @property
     def usual_failure_s(self) -> float:
@@ -108,7 +122,13 @@ class Check:
                 return False
 
     def _succeeds(self) -> bool:
+        began_ms = self._clock.now_ms()
         status = self._run(self.max_run_s)
         if status:
             self.last_failure, self.failed_at_ms = status, self._clock.now_ms()
+            self._failing_since_ms = min(self._failing_since_ms, began_ms)
+            failed_s = (self.failed_at_ms - self._failing_since_ms) / 1000
+            self.longest_failure_s = max(self.longest_failure_s, failed_s)
+        else:
+            self._failing_since_ms = math.inf
         return status == 0

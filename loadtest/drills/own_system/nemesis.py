@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import BinaryIO, Final
 
@@ -172,29 +172,49 @@ class CommandNemesis:
                 self._healthy_under_load.add(name)
         return any(healthy.failed_at_ms >= began_ms for healthy in self._repaired.values())
 
-    def await_rest(self, allowed_s: float) -> bool:
-        """After the load, wait until the system stays healthy, and return whether it does.
-
-        If it turns unhealthy now, for longer than the `allowed_s` of an outage, nothing has
-        measured that outage, and the drill cannot pass.
-        """
+    def await_rest(self) -> bool:
+        """After the load, wait until the system stays healthy, and return whether it does."""
         if self.operations.unfinished:
             return False
         for name, healthy in self._repaired.items():
-            began_ms = self._clock.now_ms()
+            healthy.forget_failures()
             if self._has_recovered and not healthy.settles(succeeds=True, within_s=self._recover_s):
                 self._has_recovered = False
                 self._log.add(CheckFailed(self._describe_no_recovery(name)))
-            failed_s = (healthy.failed_at_ms - began_ms) / 1000
-            is_outage = self._has_recovered and failed_s > max(allowed_s, healthy.usual_failure_s)
-            if is_outage and name in self._healthy_under_load:
+        return self._has_recovered and not self.unrepaired
+
+    @contextmanager
+    def watching_rest(self, allowed_s: float) -> Iterator[None]:
+        """After `await_rest`, keep checking the system's health during the block.
+
+        If it is unhealthy after the load for longer than the `allowed_s` of an outage, no payment
+        has measured that outage, and the drill cannot pass.
+        """
+        names = sorted(self._healthy_under_load) if self._has_recovered else []
+        checks = {name: self._repaired[name] for name in names}
+        stop = threading.Event()
+        threads = [
+            threading.Thread(target=check.poll, args=(stop,), daemon=True)
+            for check in checks.values()
+            if not check.flicker_s  # a check of lag would fail while payments are sent again
+        ]
+        for thread in threads:
+            thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+        for thread in threads:
+            thread.join()
+        for name, check in checks.items():
+            check.settles(succeeds=True, within_s=self._recover_s, times=1)  # to a failure's end
+            if check.longest_failure_s > max(allowed_s, check.usual_failure_s):
                 why = (
-                    f"`healthy` of {name} failed for {failed_s:.0f} s after the load had ended, so "
-                    "no payment measured that time; make the command wait until its work is done, "
-                    "or raise hold_s"
+                    f"`healthy` of {name} failed for {check.longest_failure_s:.0f} s after the "
+                    "load had ended, so no payment measured that time; make the command wait until "
+                    "its work is done, or raise hold_s"
                 )
                 self._log.add(Stopped(why))
-        return self._has_recovered and not self.unrepaired
 
     def _watch(self, active: _ActiveFault) -> None:
         """Run the fault's check until it shows the fault, or the fault ends. Runs on a thread."""

@@ -233,10 +233,11 @@ class SystemDrillRunner(DrillRunner):
             for plot in plots:
                 if not plot.lines:
                     self._log.note(f"warning: the report cannot draw {plot.query}", plot.remark)
-        self.is_healthy = self._nemesis.await_rest(self._limit_s)
+        self.is_healthy = self._nemesis.await_rest()
         if name := self._nemesis.unrepaired:
             skip_charges(self.folder, f"{name} was not repaired", self._log, repair_failed=True)
-        else:
+            return
+        with self._nemesis.watching_rest(self._limit_s):
             save_charges(
                 self._system,
                 self._plan,

@@ -50,7 +50,7 @@ class Harness:
 
     def finish(self):
         self.nemesis.confirm_all()
-        self.is_healthy = self.nemesis.await_rest(allowed_s=0)
+        self.is_healthy = self.nemesis.await_rest()
         return summarise_events(self.log.events)
 
 
@@ -415,5 +415,7 @@ def test_outage_after_the_load_leaves_no_verdict(
     if was_healthy_under_load:
         harness.nemesis.check_under_load()
     (shop.folder / "late").write_text("x\n" * 5)
-    assert harness.nemesis.await_rest(allowed_s)
+    assert harness.nemesis.await_rest()
+    with harness.nemesis.watching_rest(allowed_s):
+        pass
     assert ("raise hold_s" not in summarise_events(harness.log.events).unplayed) == has_verdict
