@@ -1,0 +1,117 @@
+"""Compares a verdict with what really happened in the model.
+
+1. If the model has a harm, or a flaw that the run claims to have checked, the verdict is not PASS.
+2. If it has none, the verdict is not FAIL.
+3. Each count equals the model's.
+"""
+
+from collections import Counter, defaultdict
+
+from tests.loadtest.own_system.truth.cases import FLAWS, LIMIT_S, OBSTACLES
+
+
+class Judge:
+    """Watches a model during a run."""
+
+    def __init__(self, model):
+        self._model = model
+        self._case = model.case
+        self._latest = {}
+        self._earlier = {}
+        model.on_look = self._note_harms
+        model.on_command = self._keep_harms
+
+    @property
+    def _payments(self):
+        model = self._model
+        return [each for each in model.payments.values() if each.id[:5] == model.prefix]
+
+    def _note_harms(self):
+        self._latest = self._find_harms()
+
+    def _keep_harms(self):
+        """A rollback may undo them, but the customers have met them."""
+        self._earlier = self._latest
+
+    def _find_harms(self):
+        """Return who is harmed now, by the name of the checker that must count them."""
+        harms = defaultdict(set)
+        followed, spent = Counter(), Counter()
+        for each in self._payments:
+            kind, sign = ("refund", -1) if each.method == "refund" else ("charge", 1)
+            is_approved_twice = each.is_told_approved and len(each.references_told) > 1
+            if excess := sign * (each.booked - each.due) or is_approved_twice:
+                harms[f"{'extra' if excess > 0 else 'missing'}_{kind}"].add(each.id)
+            spent[each.account] += min(each.booked, each.due)
+            if each.original:
+                followed[each.original] += sign * each.booked
+                if followed[each.original] > each.original.amount:
+                    harms[f"excess_{each.method}"].add(each.original.id)
+        model = self._model
+        harms["overdraft"] = {name for name, had in model.openings.items() if spent[name] > had}
+        harms["wrong_balance"] = {name for name, error in model.wrong_accounts.items() if error}
+        harms["wrong_total"] = {name for name, error in model.wrong_totals.items() if error}
+        if model.lost_earlier and model.has("totals"):
+            harms["wrong_total"] = {"merchant", "processor"}
+        return harms
+
+    def _count_harms(self):
+        names = self._earlier.keys() | self._latest.keys()
+        return +Counter(
+            {e: len({*self._earlier.get(e, ()), *self._latest.get(e, ())}) for e in names}
+        )
+
+    @property
+    def is_sound(self):
+        return not (self._case.flaws or self._has_long_outage)
+
+    @property
+    def _has_long_outage(self):
+        return any(outage.length_s > LIMIT_S for outage in self._case.outages)
+
+    def list_violations(self, result):
+        case, ruling, harms = self._case, result["ruling"], self._count_harms()
+        if ruling == "pass":
+            yield from (f"1: passed with {count} {name}" for name, count in harms.items())
+            yield from (f"1: passed, but it {flaw}" for flaw in self._list_claimed_flaws())
+            yield from (f"1: passed with {each}" for each in self._list_claimed_outages(result))
+        if ruling == "fail" and not (case.flaws & FLAWS.keys() or self._has_long_outage):
+            yield "2: failed without a flaw"
+        if self.is_sound and harms:
+            yield f"the model is wrong: it is sound, but has {harms}"
+        yield from (f"3: {each}" for each in self._list_wrong_counts(result, harms))
+
+    def _list_wrong_counts(self, result, harms):
+        has_wrong_charges = any(name.startswith(("extra", "missing")) for name in harms)
+        has_unknown_rows = result["listing"]["unknown_charges"] > 0
+        for finding in result["findings"]:
+            name, count = finding["checker"], finding["affected"]
+            is_right = count == harms[name] or finding["verdict"] == "unknown"
+            if name.startswith("wrong") and has_wrong_charges:
+                # A wrong charge may hide an error in a sum. An unknown row shows only there.
+                is_right |= count < harms[name] or has_unknown_rows
+            elif has_unknown_rows:
+                is_right |= 0 < count < harms[name]
+            if not is_right:
+                yield f"{name} counts {count}, and the model {harms[name]}"
+        if impact := result.get("impact"):
+            refused = sum(not each.is_told_approved for each in self._payments)
+            for name, count in {"customers": len(self._payments), "turned_away": refused}.items():
+                if impact[name] != count:
+                    yield f"{name} is {impact[name]}, and in the model {count}"
+
+    def _list_claimed_flaws(self):
+        """A case has only flaws that its run is meant to find."""
+        return sorted(self._case.flaws & (FLAWS | OBSTACLES).keys())
+
+    def _list_claimed_outages(self, result):
+        """Yield those that payments or health checks met for longer than the limit."""
+        for outage, times_s in self._model.refusals.items():
+            is_too_small = self._case.policy != "retry" and any(
+                outage.share < result["impact"]["smallest_share"] and "%" in claim["text"]
+                for claim in result["claims"]
+                if claim["topic"] == "outages" and not claim["is_checked"]
+            )
+            warm_s = self._payments[result["impact"]["in_warm_up"]].sent_s
+            if times_s[-1] - max(times_s[0], warm_s) > LIMIT_S + 1 and not is_too_small:
+                yield outage
