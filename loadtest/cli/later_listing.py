@@ -24,11 +24,12 @@ from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check, display
 from loadtest.reports.junit import describe_scope, load_junit_xml
-from loadtest.reports.later_listing import conclude
+from loadtest.reports.later_listing import describe_listing
 from loadtest.runs.own_system.jobs import sharing_start_up
 from loadtest.runs.own_system.later_listing import list_later
 from loadtest.runs.own_system.system import OwnSystem
 from loadtest.verdicts.checks import check_finding
+from loadtest.verdicts.loss_text import describe_loss
 
 LISTINGS = STATE / "listings"
 
@@ -54,7 +55,7 @@ def verify_system(run: Path, path: Path, junit: Path | None, *, resend: bool, as
         raise Interrupted(f"interrupted; {done}") from None
     except (EvidenceError, InputError, OSError) as problem:
         raise CannotRunError(str(problem)) from problem
-    conclusion = conclude(result)
+    conclusion = describe_listing(result).en
     if junit:
         checks = [display(check_finding(each)) for each in result.findings]
         summary = "\n".join([conclusion, *describe_scope(result.claims, result.warnings)])
@@ -66,8 +67,10 @@ def verify_system(run: Path, path: Path, junit: Path | None, *, resend: bool, as
     for finding in result.findings:
         if finding.verdict is not Verdict.PASS:
             print_finding_with_problems(console, finding)
+    for loss in result.losses:
+        console.print(Text(describe_loss(loss).en), soft_wrap=True)
     print_claims(console, result.claims, result.warnings)
-    if result.losses:
+    if result.examples:
         console.print(Text(f"\nEvery wrong payment: {folder / WRONG_PAYMENTS}\n"), soft_wrap=True)
     console.print(
         Text(result.ruling.upper(), f"bold {COLOURS[result.ruling]}"),

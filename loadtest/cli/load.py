@@ -46,7 +46,6 @@ from loadtest.cli.load_options import (
 from loadtest.cli.load_targets import Target, choose_target, reachable_nodes
 from loadtest.cli.locust_flags import LoadCommand
 from loadtest.cli.output import (
-    describe_charges,
     explain,
     explain_option,
     load_verdict_lines,
@@ -76,8 +75,8 @@ from loadtest.load.replay.row_index import save_index
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import describe_scope, load_junit_xml
+from loadtest.reports.load_text import list_load_details
 from loadtest.runs.progress import ProgressReporter
-from loadtest.verdicts.customer_text import describe_exercised
 
 _INTERRUPTED: Final = 130
 _WEB_OPTIONS: Final = frozenset(
@@ -304,10 +303,7 @@ def _report(
         summary += f"\n{tested}"
     if explanation := explain(result):
         summary += f"\n\n{explanation}\n"
-    if result.listing:
-        summary += f"\n{describe_charges(result)}"
-    if result.impact:
-        summary += f"\nexercised: {describe_exercised(result.impact, figures.repeats).en}"
+    summary = "\n".join([summary, *list_load_details(result)])
     summary += f"\nhistory: {history}\nevidence: {history.parent}"
     log(f"\n{summary}\n")
     for line in load_verdict_lines(result):

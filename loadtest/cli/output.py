@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -13,9 +14,9 @@ from rich.text import Text
 
 from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
-from deploy.inputs.tables.summary import count_of
 from deploy.state import COMMAND
-from loadtest.checkers import Finding, Harm, Verdict, count_harm
+from loadtest.checkers import Finding, Verdict
+from loadtest.drills.verdict.rows import name_harms
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.losses import WRONG_PAYMENTS
@@ -26,19 +27,15 @@ from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
 from loadtest.reports.junit import describe_scope
-from loadtest.reports.verdict_text import describe_verdict
+from loadtest.reports.load_text import conclude_load_test, describe_load_check
+from loadtest.reports.verdict_text import describe_verdict, list_details
 from loadtest.reports.words import word
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
+from loadtest.verdicts.checks import Metric, Status
 from loadtest.verdicts.claims import Claim, describe_claims
-from loadtest.verdicts.customer_text import describe_affected
-from loadtest.verdicts.loss_text import describe_losses
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import (
     OTHER_HARMS,
-    count_other_harms,
-    describe_check,
-    label_check,
 )
 
 if TYPE_CHECKING:
@@ -115,13 +112,6 @@ _MAIN_FIGURES = (
 COLOURS = {Ruling.PASS: "green", Ruling.FAIL: "red", Ruling.INCONCLUSIVE: "yellow"}
 _VERDICT_COLOURS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.UNKNOWN: "yellow"}
 _UNRELATED_TO_LATENCY = {Metric.VIOLATIONS, Metric.CLUSTER_FAULTS, Metric.SCENARIO_ERRORS}
-_CHECKER_LABELS = {
-    "wrong_replay": "wrong responses to retries",
-    "stale_read": "stale reads",
-    "conservation": "wrong totals or balances",
-    "divergence": "differences between replicas",
-    "acquirer_books": "differences from the acquirers' books",
-}
 _MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "failed", Ruling.INCONCLUSIVE: "inconclusive"}
 _SITUATION_MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "wrong", Ruling.INCONCLUSIVE: "-"}
 _RULINGS_JA = {Ruling.PASS: "合格", Ruling.FAIL: "不合格", Ruling.INCONCLUSIVE: "判定不能"}
@@ -144,40 +134,13 @@ def explain(
     if breakdown := result.latency_breakdown:
         unmet = {e.metric for e in result.measured_checks if e.status.ruling is not Ruling.PASS}
         is_unrelated = bool(unmet) and unmet <= _UNRELATED_TO_LATENCY
-        may_be_slow = result.ruling is not Ruling.PASS and not is_unrelated
+        may_be_slow = result.ruling is not Ruling.PASS and not (is_unrelated or result.errors)
         causes = is_explaining() or may_be_slow
         parts.append(latency_text.as_text(breakdown, translate, causes=causes))
     if result.usage:
         usage = latency_text.describe_usage(result.usage)
         parts.append(translate(usage.en, usage.ja))
     return "\n\n".join(parts)
-
-
-def describe_charges(result: LoadResult) -> str:
-    """Say what was found in the charges of a user's own system; "" for a cluster."""
-    if result.listing is None:
-        return ""
-    lost = count_harm(result.findings, Harm.LOST)
-    duplicates = count_harm(result.findings, Harm.DUPLICATE)
-    if lost is None or duplicates is None:
-        why = f" ({result.listing.problem})" if result.listing.problem else ""
-        return f"the charges were not checked{why}{_describe_customers(result)}"
-    counts = count_of(lost, "lost payment"), count_of(duplicates, "duplicate charge")
-    harms = count_other_harms(result.findings).items()
-    others = "".join(f"{OTHER_HARMS[harm].en}: {count:,}; " for harm, count in harms if count)
-    text = f"{others}{' and '.join(counts)}"
-    text += _describe_customers(result)
-    if result.losses:
-        explained = " ".join(each.en for each in describe_losses(result.losses))
-        text += f". {explained} {WRONG_PAYMENTS} in the evidence has each one"
-    return text
-
-
-def _describe_customers(result: LoadResult) -> str:
-    """Return a clause about the affected customers of a load test, if there were any."""
-    if not (result.impact and result.impact.affected):
-        return ""
-    return f"; {describe_affected(result.impact, result.figures.longest_gap_ms).en}"
 
 
 def load_verdict_lines(result: LoadResult) -> list[str]:
@@ -193,21 +156,10 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
         if not (result.reason and each.status is Status.UNKNOWN)
     ]
     checks.sort(key=lambda each: each.status is Status.MISSED)
-    lines = [f"{_MARKS[e.status.ruling]}  {describe_check(e, _label(e))}" for e in checks]
+    lines = [f"{_MARKS[e.status.ruling]}  {describe_load_check(result, e)}" for e in checks]
     lines[:0] = describe_scope(result.claims, result.warnings)
-    reason = result.reason or describe_charges(result)
-    missed = [e for e in checks if e.status is Status.MISSED and e.metric is not Metric.VIOLATIONS]
-    if result.listing and missed:
-        reason = f"missed {', '.join(map(label_check, missed))}; {reason}"
-    reason = "; ".join(filter(None, (reason, result.advice, result.degradation)))
+    reason = conclude_load_test(result).en
     return [*lines, result.ruling.name + (f": {reason}" if reason else "")]
-
-
-def _label(check: MeasuredCheck) -> str:
-    """Return a check's label on the screen. JSON and JUnit keep a checker's own name."""
-    if check.metric is Metric.VIOLATIONS and check.subject in _CHECKER_LABELS:
-        return _CHECKER_LABELS[check.subject]
-    return label_check(check)
 
 
 def show(console: Console, result: DrillResult) -> None:
@@ -218,23 +170,25 @@ def show(console: Console, result: DrillResult) -> None:
         _print_all_figures(console, verdict)
     if (is_verbose() or is_explaining()) and (explanation := explain(verdict, tr)):
         console.print(Text(explanation + "\n"), soft_wrap=True)
-    is_explained = verdict.is_only_provoked and any(each.wrong for each in verdict.situations)
+    has_stories = bool(verdict.examples)
     findings = [
         each
         for each in verdict.findings
-        # The situations tell the same payments' stories.
-        if is_verbose() or each.notes or (each.verdict is not Verdict.PASS and not is_explained)
+        if is_verbose() or each.notes or (each.verdict is not Verdict.PASS and not has_stories)
     ]
     for finding in findings:
-        print_finding_with_problems(console, finding)
+        is_told = has_stories and not is_verbose()
+        print_finding_with_problems(console, replace(finding, problems=()) if is_told else finding)
     if findings:
         console.print()
     if verdict.ruling is Ruling.FAIL and verdict.course.unplayed:
         console.print(Text(f"not run as written: {verdict.course.unplayed}"), soft_wrap=True)
     _print_situations(console, verdict.situations)
     _print_main_figures(console, verdict)
+    if details := [f"  {tr(*detail)}" for detail in list_details(verdict)]:
+        console.print(Text("\n".join(["", *details])), soft_wrap=True)
     console.print(Text(f"\n{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
-    if verdict.losses:
+    if verdict.examples:
         label = tr("Every wrong payment", "誤った決済の一覧")
         console.print(Text(f"{label}: {result.folder / WRONG_PAYMENTS}"), soft_wrap=True)
     command = f"{COMMAND} report latest"
@@ -288,8 +242,8 @@ def _print_situations(console: Console, results: Sequence[SituationResult]) -> N
         row = f"{result.situation:{name_width}}  {set_cell_size(title, width)}  {count}"
         console.print(mark + Text(row, ""), soft_wrap=True)
         if result.story and (result.wrong or is_verbose()):
-            console.print(Text(f"        {result.story}", "dim"), soft_wrap=True)
-        if result.wrong:
+            console.print(Text(f"        {tr(*result.wording)}", "dim"), soft_wrap=True)
+        if result.remedy:
             remedy = tr(*result.remedy)
             console.print(Text(f"        {remedy}"), soft_wrap=True)
     if results:
@@ -298,7 +252,8 @@ def _print_situations(console: Console, results: Sequence[SituationResult]) -> N
 
 def _print_main_figures(console: Console, verdict: DrillVerdict) -> None:
     """Print the figures behind a conclusion, any that missed its threshold, and a busy machine."""
-    rows = [row for row in verdict.rows if row.label.startswith(_MAIN_FIGURES) or row.good is False]
+    rows = name_harms(verdict.rows, verdict.findings, verdict.losses)
+    rows = [row for row in rows if row.label.startswith(_MAIN_FIGURES) or row.good is False]
     if verdict.is_only_provoked:  # its waits are of Kessai's own making
         rows = [row for row in rows if row.limit]
     labels = [tr(row.label, row.what_ja) for row in rows]
@@ -320,7 +275,7 @@ def _print_all_figures(console: Console, verdict: DrillVerdict) -> None:
     table.add_column("")
     table.add_column(tr("threshold", "しきい値"), no_wrap=True)
     table.add_column("", no_wrap=True)
-    for row in verdict.rows:
+    for row in name_harms(verdict.rows, verdict.findings, verdict.losses):
         mark = (
             Text() if row.good is None else Text("ok", "green") if row.good else Text("FAIL", "red")
         )

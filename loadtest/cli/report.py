@@ -22,6 +22,7 @@ from deploy.state import STATE
 from loadtest.cli.drill.options import PagePath
 from loadtest.cli.later_listing import unfinished_junit_xml, verify_system
 from loadtest.cli.output import print_finding
+from loadtest.cli.params import refuse_options
 from loadtest.cli.verdict_status import JunitCommand, junit_option
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.verify import verify as verify_evidence
@@ -37,6 +38,7 @@ from loadtest.reports.compare import compare
 from loadtest.reports.cutover import compare_systems
 from loadtest.reports.later_listing import read_row
 from loadtest.reports.model import DrillReport, ListingRow
+from loadtest.reports.rehearsal import ROLLBACK, summarise_rehearsal
 from loadtest.runs.own_system import later_listing
 from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult
 
@@ -103,13 +105,24 @@ def verify(
     help="The HTML report; JSON is written beside it.",
 )
 @click.option("--by-topology", is_flag=True, help="Show one column per topology.")
+@click.option("--note", default="", help="Your own text, for the first page of a drill's report.")
+@click.option(
+    "--rollback",
+    metavar="NAME",
+    default=ROLLBACK,
+    show_default=True,
+    help="The planned operation that undoes your cutover.",
+)
 @json_option
-def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool) -> None:
+def report(
+    folders: tuple[str, ...], out: Path, by_topology: bool, note: str, rollback: str, as_json: bool
+) -> None:
     """Write an HTML and a JSON report from the evidence of drills or of one load test.
 
     EVIDENCE is a path, a name in the state directory's `evidence`, or `latest`. Runs of one drill
     are grouped. Two systems of your own are shown side by side, the old one first. The folders
-    of `verify --system` add a row each.
+    of `verify --system` add a row each. With planned operations, the first page is for a change
+    board.
 
     Exit status 0: written; 2: the evidence cannot be read.
     """
@@ -124,6 +137,7 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
             if is_load_test(folder):
                 if len(folders) > 1:
                     raise CannotRunError(f"{folder} is a load test, which needs its own report")
+                refuse_options({"note", "rollback"}, "needs the evidence of a drill")
                 load_test.write(load_test.read(folder), out)
                 _announce(out, f"1 load test ({folder.name})", as_json)
                 return
@@ -135,7 +149,14 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
     columns = tuple(dict.fromkeys(each.system for each in reports)) if by_topology else ()
     is_own = any(each.own_system for each in reports)
     comparison = compare_systems(reports) if is_own else compare(reports, columns)
-    page.write(replace(comparison, listings=tuple(listings)), out)
+    operations = {each.name for report in reports for each in report.operations}
+    if rollback not in (ROLLBACK, *operations):
+        known = ", ".join(sorted(operations)) or "none"
+        raise click.UsageError(
+            f"--rollback: no operation is named {rollback!r}; these drills have {known}"
+        )
+    comparison = replace(comparison, listings=tuple(listings), note=note)
+    page.write(replace(comparison, rehearsal=summarise_rehearsal(comparison, rollback)), out)
     content = f"1 drill ({reports[0].folder})" if len(reports) == 1 else f"{len(reports)} drills"
     _announce(out, content, as_json)
 

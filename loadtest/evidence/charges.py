@@ -47,6 +47,20 @@ class Kind(enum.StrEnum):
     CAPTURE = "capture"
 
 
+class Problem(enum.StrEnum):
+    """What is wrong with a payment, an account or a total, as `wrong-payments.csv` names it."""
+
+    LOST = "lost"
+    DUPLICATE = "duplicate"
+    WRONG_AMOUNT = "wrong amount"
+    NOT_DUE = "booked but not due"
+    EXCESS_REFUND = "refunded too much"
+    EXCESS_CAPTURE = "captured too much"
+    OVERDRAFT = "overdrawn"
+    WRONG_BALANCE = "wrong balance"
+    WRONG_TOTAL = "wrong total"
+
+
 KINDS: Final[dict[int, Kind]] = {
     Type.SALE: Kind.SALE,
     Type.REFUND: Kind.REFUND,
@@ -225,6 +239,9 @@ class Balance:
     told_ms: float | None = None
     account: str = ""
 
+    was_repeated: bool = False
+    """Whether it was sent again after a list had shown it right."""
+
     checkpoint: int | None = None
     """The position of the checkpoint that `booked` is from; None for the last list."""
 
@@ -249,6 +266,20 @@ class Balance:
         if not difference and self.is_approved_twice:  # its list may have one row for each id
             return self.amount
         return -difference if self.kind is Kind.REFUND else difference
+
+    @property
+    def problem(self) -> Problem:
+        """What is wrong, given that there is an `excess`."""
+        booked = sum(self.booked)
+        if booked == self.due and self.is_approved_twice:
+            return Problem.DUPLICATE
+        if not self.due:
+            return Problem.NOT_DUE
+        if not booked:
+            return Problem.LOST
+        # One row may also be a multiple, as when a unit is wrong.
+        is_multiple = booked == 2 * self.due or (len(self.booked) > 1 and booked % self.due == 0)
+        return Problem.DUPLICATE if self.excess > 0 and is_multiple else Problem.WRONG_AMOUNT
 
     @property
     def is_approved_twice(self) -> bool:
@@ -347,6 +378,8 @@ def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
             repeated = charges.listing.repeated.get(call.id, "")
             references = filter(None, (*call.references, *later.get(call.id, ()), repeated))
             last = _to_balance(call, amounts.pop(call.id, []), tuple(dict.fromkeys(references)))
+            if call.id in charges.listing.repeated:
+                last = replace(last, was_repeated=True)
             yield _add_checkpoints(last, call, checkpoints, earlier) if checkpoints else last
         for id_, booked in amounts.items():
             yield Balance(id_, "never sent", 0, booked)
@@ -371,7 +404,12 @@ def _add_checkpoints(
         references = tuple(dict.fromkeys(filter(None, (*call.references, repeated))))
         then = _to_balance(call, amounts.get(call.id, []), references)
         if checkpoint.judges(then) and then.excess and not last.earlier:
-            then = replace(then, checkpoint=place, right_through=last.right_through)
+            then = replace(
+                then,
+                was_repeated=call.id in checkpoint.repeated,
+                checkpoint=place,
+                right_through=last.right_through,
+            )
             last = replace(last, earlier=then, right_through=place + 1)
         elif not then.excess and (then.booked or checkpoint.judges(then)):
             last = replace(last, right_through=place + 1)

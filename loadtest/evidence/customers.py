@@ -122,6 +122,9 @@ class Conditions:
     commands: Sequence[tuple[float, float]] = ()
     """When each fault or planned operation began and ended."""
 
+    counts_unsent: bool = True
+    """Whether a customer whose sale was due, but never sent, is counted as affected."""
+
     def find_last_end_ms(self, default: float) -> float:
         """Return when the last repair or planned operation ended."""
         ends_ms = (to_ms for _, to_ms in self.commands if to_ms < math.inf)
@@ -175,9 +178,13 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
         default=(0.0, 0.0),
     )
     repaired_ms = conditions.find_last_end_ms(-math.inf)
+    unsent = sum(line.slots for line in history.unsent) if conditions.counts_unsent else 0
+    periods = list(_list_periods(affected, outages, conditions, end_ms))
+    if periods:  # they were still queueing at the end
+        periods[-1] = replace(periods[-1], affected=periods[-1].affected + unsent)
     return Impact(
-        customers=len(sales),
-        affected=len(affected),
+        customers=len(sales) + unsent,
+        affected=len(affected) + unsent,
         turned_away=sum(sale.is_turned_away for sale in affected),
         outage_ms=round(max(0.0, length_ms), 3),
         outage_at_ms=round(at_ms, 3),
@@ -192,7 +199,7 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
         ),
         retried=sum(sale.is_retried for sale in sales),
         reversed=sum(bool(intent.instead_of) for intent in history.intents),
-        periods=tuple(_list_periods(affected, outages, conditions, end_ms)),
+        periods=tuple(periods),
         smallest_share=_find_smallest_share(sales, usual_share),
         in_warm_up=bisect.bisect_left(sales, conditions.steady_ms, key=attrgetter("due_ms")),
     )

@@ -6,18 +6,15 @@ which ran between the last list of charges that showed it right and the first th
 
 from __future__ import annotations
 
-import csv
-import datetime
+import enum
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final, NamedTuple
 
-from deploy.inputs.spreadsheet import as_text
 from loadtest.client.history import History
-from loadtest.evidence.charges import Balance, Charges, Kind
+from loadtest.evidence.charges import Balance, Charges, Kind, Problem
 from loadtest.evidence.events import OPERATION, AnyEvent, Healed, Injected, Operated
 
 WRONG_PAYMENTS: Final = "wrong-payments.csv"
@@ -25,10 +22,17 @@ WRONG_PAYMENTS: Final = "wrong-payments.csv"
 _NEARLY_ALL: Final = 0.9
 _MAX_NOTES: Final = 1_000  # beyond that they are trace ids, and no server's name
 
-_COLUMNS: Final = (
-    *("id", "problem", "kind", "told", "amount", "due", "booked", "difference", "bookings"),
-    *("attempts", "sent_at", "told_at", "command", "reference", "note", "original_id"),
-)
+_IN_FLIGHT_MS: Final = 200.0
+
+
+class Cause(enum.StrEnum):
+    """What the times and attempts of a group of wrong payments point to."""
+
+    LAGGED = "lagged"
+    DISCARDED = "discarded"
+    LEFT_BEHIND = "left-behind"
+    NOT_COPIED = "not-copied"
+    UNKNOWN_ID = "unknown-id"
 
 
 class CommandSpan(NamedTuple):
@@ -54,14 +58,15 @@ class Loss:
     `total` adds up the differences. `is_whole`: each was lost or repeated, and none had just a
     wrong amount. `from_s` and `to_s` are when the first and the last customer were told, from the
     start of `command`, or of the load if there was none. They are None if no customer was told.
-    `note` is the one that nearly all of their replies had.
+    `note` is the one that nearly all of their replies had. `problems` divides `payments` by what is
+    wrong with them. Evidence before format 9 has neither that nor a `cause`.
     """
 
     is_short: bool
     is_refund: bool
     payments: int
     total: int
-    is_whole: bool
+    is_whole: bool = field(compare=False)
     is_approved: bool
     from_s: float | None
     to_s: float | None
@@ -71,6 +76,13 @@ class Loss:
     is_operation: bool = False
     note: str = ""
     with_note: int = 0
+    problems: dict[Problem, int] = field(default_factory=dict, compare=False)
+    cause: Cause | None = field(default=None, compare=False)
+
+    @property
+    def usual_problem(self) -> Problem:
+        """The problem after which its checker's count is named."""
+        return Problem.LOST if self.is_short else Problem.DUPLICATE
 
 
 def list_commands(events: Sequence[AnyEvent]) -> list[CommandSpan]:
@@ -93,7 +105,9 @@ def list_wrong(
         return
     bounds = [0, *(each.commands for each in charges.listing.checkpoints)]
     for fault in charges.compare(history).faults:
-        end = len(commands) if fault.checkpoint is None else bounds[fault.checkpoint + 1]
+        end = len(commands)
+        if fault.checkpoint is not None:
+            end = min(end, bounds[fault.checkpoint + 1])
         distances = {
             number: _distance_ms(commands[number], fault.told_ms)
             for number in range(min(bounds[fault.right_through], max(0, end - 1)), end)
@@ -109,7 +123,8 @@ def _distance_ms(command: CommandSpan, at_ms: float | None) -> float:
 class _Tally:
     payments: int = 0
     total: int = 0
-    is_whole: bool = True
+    problems: Counter[Problem] = field(default_factory=Counter)
+    were_all_resent: bool = True
     is_approved: bool = True
     from_ms: float = math.inf
     to_ms: float = -math.inf
@@ -118,7 +133,8 @@ class _Tally:
     def add(self, balance: Balance) -> None:
         self.payments += 1
         self.total += abs(balance.excess)
-        self.is_whole &= _name_problem(balance) in ("lost", "duplicate")
+        self.problems[balance.problem] += 1
+        self.were_all_resent &= balance.attempts > 1 or balance.was_repeated
         self.is_approved &= balance.told == "approved"
         if balance.told_ms is not None:
             self.from_ms = min(self.from_ms, balance.told_ms)
@@ -135,6 +151,7 @@ def explain(
     for balance, number in wrong:
         key = number, balance.excess < 0, balance.kind is Kind.REFUND
         tallies.setdefault(key, _Tally()).add(balance)
+    calm_ms = (began_ms + commands[0].from_ms) / 2 if commands else began_ms
     losses = []
     for (number, is_short, is_refund), tally in tallies.items():
         command = CommandSpan("", began_ms, math.inf, False) if number is None else commands[number]
@@ -145,7 +162,11 @@ def explain(
             is_refund=is_refund,
             payments=tally.payments,
             total=tally.total,
-            is_whole=tally.is_whole,
+            is_whole=tally.problems.keys() <= {Problem.LOST, Problem.DUPLICATE},
+            problems=dict(tally.problems),
+            cause=None
+            if number is None
+            else _find_cause(tally, command, tallies.values(), calm_ms),
             is_approved=tally.is_approved,
             from_s=_count_seconds(command.from_ms, tally.from_ms),
             to_s=_count_seconds(command.from_ms, tally.to_ms),
@@ -161,6 +182,34 @@ def explain(
     return tuple(losses)
 
 
+def _find_cause(
+    tally: _Tally, command: CommandSpan, tallies: Iterable[_Tally], calm_ms: float
+) -> Cause | None:
+    """Blame a command only for what a flaw that strikes at random would not explain as well.
+
+    Such a flaw also loses payments before `calm_ms`, and doubles some that were sent only once.
+    """
+    problem, count = tally.problems.most_common(1)[0]
+    alike = [other for other in tallies if problem in other.problems]
+    if count < _NEARLY_ALL * tally.payments:
+        return None
+    if problem is Problem.DUPLICATE:
+        return Cause.UNKNOWN_ID if all(other.were_all_resent for other in alike) else None
+    if problem is not Problem.LOST:
+        return None
+    last_ms = max(other.to_ms for other in alike)
+    if any(other.from_ms < calm_ms for other in alike):
+        if last_ms > command.to_ms + _IN_FLIGHT_MS:
+            return None
+        if command.is_operation:
+            return Cause.NOT_COPIED
+    if command.is_operation:
+        return Cause.LEFT_BEHIND if tally.to_ms > command.from_ms - _IN_FLIGHT_MS else None
+    if tally.to_ms <= command.from_ms + _IN_FLIGHT_MS:
+        return Cause.LAGGED
+    return Cause.DISCARDED if tally.from_ms < command.to_ms else None
+
+
 def _count_seconds(from_ms: float, to_ms: float) -> float | None:
     return round((to_ms - from_ms) / 1000, 3) if math.isfinite(to_ms) else None
 
@@ -171,54 +220,3 @@ def explain_run(
     """Explain all wrong payments of a run."""
     commands = list_commands(events)
     return explain(list_wrong(history, charges, commands), commands, began_ms)
-
-
-def write_csv(
-    folder: Path, history: History, charges: Charges | None, events: Sequence[AnyEvent]
-) -> None:
-    """Write a row for each wrong payment, in the order in which they were sent."""
-    commands = list_commands(events)
-    zero_ms = history.headers[0].unix_at_zero_ms if history.headers else 0.0
-    rows = (
-        (each.balance.sent_ms or 0.0, _to_cells(each, commands, zero_ms))
-        for each in list_wrong(history, charges, commands)
-    )
-    ordered = history.scratch.sort(rows, tuple[float, tuple[str, ...]])
-    # With the mark, a spreadsheet reads the user's notes as UTF-8.
-    with (folder / WRONG_PAYMENTS).open("w", encoding="utf-8-sig", newline="") as file:
-        writer = csv.writer(file)
-        writer.writerow(_COLUMNS)
-        writer.writerows(cells for _, cells in ordered)
-
-
-def _to_cells(
-    wrong: WrongPayment, commands: Sequence[CommandSpan], zero_ms: float
-) -> tuple[str, ...]:
-    each = wrong.balance
-    numbers = each.amount, each.due, sum(each.booked), each.excess, len(each.booked), each.attempts
-    command = "" if wrong.command is None else commands[wrong.command].name
-    return (
-        as_text(each.id),
-        _name_problem(each),
-        each.kind,
-        each.told,
-        *map(str, numbers),
-        *(_format_time(zero_ms, at_ms) for at_ms in (each.sent_ms, each.told_ms)),
-        *map(as_text, (command, " ".join(each.references), each.note, each.original_id)),
-    )
-
-
-def _name_problem(balance: Balance) -> str:
-    booked = sum(balance.booked)
-    if not balance.due:
-        return "booked but not due"
-    if not booked:
-        return "lost"
-    return "duplicate" if balance.excess > 0 and booked % balance.due == 0 else "wrong amount"
-
-
-def _format_time(zero_ms: float, at_ms: float | None) -> str:
-    if at_ms is None:
-        return ""
-    moment = datetime.datetime.fromtimestamp((zero_ms + at_ms) / 1000, datetime.UTC)
-    return moment.isoformat(timespec="milliseconds")

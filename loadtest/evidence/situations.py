@@ -16,7 +16,7 @@ from loadtest.evidence.outcomes import UNANSWERED_REPEAT
 _MEMO: Final = "situation:"
 
 NO_RETRY_ANSWERED: Final = "no retry got an answer, so the first reply stands"
-"""The last line of such a story. Evidence is judged by it, so it must not be reworded."""
+"""The `story` of such a call. Evidence is judged by it, so it must not be reworded."""
 
 LATE_RETRY_S: Final = 20.0
 
@@ -26,6 +26,9 @@ MAX_FOLLOW_UP_WAIT_S: Final = 10.0
 
 class Situation(enum.StrEnum):
     """What terminals and a slow network do to one payment, in the order of the result's rows."""
+
+    ORDINARY = "ordinary"
+    """Not provoked: its row has every payment that was sent only once."""
 
     SAME_AMOUNT = "same-amount"
     LOST_REPLY = "lost-reply"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -37,30 +37,37 @@ def find_wrong(
     return Found(looked_at, problems.first, problems.count)
 
 
-def find_exceeded(history: History, charges: Charges, kind: Kind) -> Found:
-    """Find the originals whose refunds, or captures, add up to more than their amount."""
+def list_followed_up(
+    history: History, charges: Charges, kind: Kind
+) -> Iterator[tuple[str, int, dict[str, int]]]:
+    """Yield the id and amount of each original, with what each refund or capture has used of it."""
     # An original comes under its own id, and each follow-up under its original's.
     rows = (
-        (each.original_id, each.followed_up, False)
+        (each.original_id, each.followed_up, each.id)
         if each.kind is kind
-        else (each.id, each.amount, True)
+        else (each.id, each.amount, "")
         for each in list_balances(history, charges)
     )
-    problems = _FirstProblems()
-    looked_at = 0
-    for partition in history.scratch.partition(rows, tuple[str, int, bool], itemgetter(0)):
+    for partition in history.scratch.partition(rows, tuple[str, int, str], itemgetter(0)):
         amounts: dict[str, int] = {}
-        used: defaultdict[str, list[int]] = defaultdict(list)
-        for id_, amount, is_original in partition:
-            if is_original:
+        used: defaultdict[str, dict[str, int]] = defaultdict(dict)
+        for id_, amount, follow_up in partition:
+            if not follow_up:
                 amounts[id_] = amount
             elif amount:
-                used[id_].append(amount)
-        looked_at += len(used)
-        for id_, parts in used.items():
-            if sum(parts) > amounts.get(id_, 0):
-                listed = " + ".join(map(str, sorted(parts)))
-                problems.add(f"{id_}: {kind}s of {listed} exceed its {amounts.get(id_, 0)}")
+                used[id_][follow_up] = amount
+        yield from ((id_, amounts.get(id_, 0), parts) for id_, parts in used.items())
+
+
+def find_exceeded(history: History, charges: Charges, kind: Kind) -> Found:
+    """Find the originals whose refunds, or captures, add up to more than their amount."""
+    problems = _FirstProblems()
+    looked_at = 0
+    for id_, amount, parts in list_followed_up(history, charges, kind):
+        looked_at += 1
+        if sum(parts.values()) > amount:
+            listed = " + ".join(map(str, sorted(parts.values())))
+            problems.add(f"{id_}: {kind}s of {listed} exceed its {amount}")
     if not problems.count:
         _require_known_rows(charges.listing, is_about_sales=False)
     return Found(looked_at, problems.first, problems.count)

@@ -89,7 +89,11 @@ def measure_traffic(
 
 
 def with_impact(
-    measured: Measurements, history: History, criteria: Criteria, system: SystemFile | None
+    measured: Measurements,
+    history: History,
+    criteria: Criteria,
+    system: SystemFile | None,
+    rules: Rules,
 ) -> Measurements:
     """Add what the customers of a user's own system met. A ramp overloads it on purpose."""
     if system is None or criteria.is_ramp:
@@ -98,7 +102,11 @@ def with_impact(
     allowed = [MAX_REFUSED_PERCENT, limits.max_refused_percent, limits.max_error_percent]
     if limits.max_refused:
         allowed.append(100 * limits.max_refused / max(1, measured.figures.slots))
-    conditions = Conditions(system=system, allowed_percent=max(filter(None, allowed)))
+    conditions = Conditions(
+        system=system,
+        allowed_percent=max(filter(None, allowed)),
+        counts_unsent=rules.counts_every_customer,
+    )
     return replace(measured, system=system, impact=measure_impact(history, conditions))
 
 

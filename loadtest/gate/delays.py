@@ -95,7 +95,7 @@ def _measure_undelayed(
     figures = run.measure(measured.figures, rules.measure)
     only_sent = run.unsent > 0 and not run.history.unsent
     best = measure_traffic(run.history, figures, criteria, rules, only_sent=only_sent)
-    best = with_impact(best, run.history, criteria, measured.system)
+    best = with_impact(best, run.history, criteria, measured.system, rules)
     best = replace(best, totals=with_unserved(best.totals, criteria.totals, run.unsent))
     deciding = ramp.find_deciding_step(measured.steps)
     if measured.has_died:

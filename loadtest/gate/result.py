@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -18,8 +18,9 @@ from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import Listing
 from loadtest.evidence.cluster_health import ClusterHealth, read_cluster_health
 from loadtest.evidence.customers import Impact
+from loadtest.evidence.errors import ErrorCount, count_errors
 from loadtest.evidence.events import Stopped
-from loadtest.evidence.losses import Loss, explain_run, write_csv
+from loadtest.evidence.losses import Loss, explain_run
 from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.notes import list_scenario_notes
 from loadtest.evidence.outcomes import UNANSWERED_REPEAT
@@ -56,6 +57,7 @@ from loadtest.verdicts.decide import rule
 from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.text import describe_check, describe_source
 from loadtest.verdicts.verify import Shown, list_facts
+from loadtest.verdicts.wrong_payments import Example, list_examples, write_csv
 
 CRITERIA: Final = "load-test.json"
 HISTORY: Final = "history-load.ndjson"
@@ -98,6 +100,8 @@ class LoadResult:
     advice: str = ""
     warnings: tuple[str, ...] = ()
     claims: tuple[Claim, ...] = ()
+    errors: tuple[ErrorCount, ...] = ()
+    examples: tuple[Example, ...] = ()
 
     @property
     def degradation(self) -> str:
@@ -128,15 +132,13 @@ def _evaluate_history(
     """Compute the result from a folder's history and its other files."""
     figures = rules.measure(history)
     verify = criteria.verify and not (criteria.interrupted or criteria.unfinished)
-    findings, ledger_checks, losses = (
-        _check_ledgers(folder, history, rules, figures.began_ms) if verify else ((), [], ())
-    )
+    checked = _check_ledgers(folder, history, rules, figures.began_ms) if verify else _Checked()
     acquirers = bundle.list_acquirers(folder)
     usage = summarise_usage(history, figures.began_ms, figures.stopped_ms)
     target = bundle.read_target(folder)
     measured = measure_traffic(history, figures, criteria, rules)
     if rules.judges_customers:
-        measured = with_impact(measured, history, criteria, target.system)
+        measured = with_impact(measured, history, criteria, target.system, rules)
     if rules.is_unified:
         checks, limit = delays.decide_checks(history, measured, criteria, usage, rules)
     else:
@@ -150,7 +152,7 @@ def _evaluate_history(
         checks = [without_result(Metric.COMPLETED, f"unfinished: {criteria.unfinished}")]
     if criteria.scenario_error:
         checks.append(compare(Metric.SCENARIO_ERRORS, 1, 0, detail=criteria.scenario_error))
-    checks += ledger_checks
+    checks += checked.checks
     if verify and figures.unknown_at_end:
         detail = f"{figures.unknown_at_end:,} outcomes are still unknown"
         checks.append(without_result(Metric.LEDGER_CHECK, detail))
@@ -169,7 +171,7 @@ def _evaluate_history(
         error_percent=error_percent(figures),
         figures=figures,
         workload=criteria.workload,
-        findings=findings,
+        findings=checked.findings,
         steps=steps,
         sustained_rate=measured.sustained_rate,
         totals=measured.totals,
@@ -177,10 +179,12 @@ def _evaluate_history(
         unfinished=criteria.unfinished,
         listing=target.listing,
         impact=measured.impact,
-        losses=losses,
+        losses=checked.losses,
+        examples=checked.examples,
+        errors=count_errors(history, figures.began_ms),
         cluster=cluster,
         latency_breakdown=break_down_run(folder, history, figures.began_ms),
-        reason=_explain(checks, limit, usage) if is_inconclusive else "",
+        reason=_explain(checks, checked.findings, limit, usage) if is_inconclusive else "",
         limited_by=limit,
         advice=advise_workers(history, usage, limit, criteria.profile.rate),
         warnings=(*target.warnings, *list_scenario_notes(history)),
@@ -214,29 +218,42 @@ def _check_health(cluster: ClusterHealth | None) -> MeasuredCheck:
     return compare(Metric.CLUSTER_FAULTS, cluster.fault_count, 0, detail=cluster.describe())
 
 
-def _explain(checks: Sequence[MeasuredCheck], limit: Limit | None, usage: Usage | None) -> str:
+def _explain(
+    checks: Sequence[MeasuredCheck],
+    findings: Sequence[Finding],
+    limit: Limit | None,
+    usage: Usage | None,
+) -> str:
     """Say in one sentence why a load test is inconclusive, with the remedy if there is one."""
+    notes = {finding.checker: finding.notes[-1] for finding in findings if finding.notes}
     reasons = [
-        describe_check(each)
+        notes.get(each.subject) or describe_check(each)
         for each in checks
         if each.status is Status.UNKNOWN and each.metric is not Metric.OUTSIDE_LIMIT
     ]
     if limit and any(each.status is Status.DELAYED for each in checks):
         reasons.append(f"measured delay explains what was missed: {describe_source(limit, usage)}")
-    return "; ".join(reasons) or "the test was interrupted, and is unfinished"
+    return "; ".join(dict.fromkeys(reasons)) or "the test was interrupted, and is unfinished"
 
 
-def _check_ledgers(
-    folder: Path, history: History, rules: Rules, began_ms: float
-) -> tuple[tuple[Finding, ...], list[MeasuredCheck], tuple[Loss, ...]]:
+class _Checked(NamedTuple):
+    findings: tuple[Finding, ...] = ()
+    checks: Sequence[MeasuredCheck] = ()
+    losses: tuple[Loss, ...] = ()
+    examples: tuple[Example, ...] = ()
+
+
+def _check_ledgers(folder: Path, history: History, rules: Rules, began_ms: float) -> _Checked:
     """Run the checkers; return their findings, a check for each, and an own system's losses."""
     losses: tuple[Loss, ...] = ()
+    examples: tuple[Example, ...] = ()
     gaps = [each.why for each in _read_events(folder) if isinstance(each, Stopped)]
     try:
         evidence = replace(bundle.scan(folder, history), before_format_3=rules.has_early_checkers)
         findings = run_checkers(evidence)
         if rules.judges_customers and combine_verdicts(findings) is Verdict.FAIL:
             losses = explain_run(history, evidence.charges, (), began_ms)
+            examples = list_examples(history, evidence.charges, findings)
     except EvidenceError as problem:
         findings, gaps = (), gaps or [str(problem)]
     if rules.is_read_from_disk:  # what is sealed must not depend on the size of the partitions
@@ -244,7 +261,7 @@ def _check_ledgers(
     checks = list(map(check_finding, findings))
     if gaps:
         checks.append(without_result(Metric.EVIDENCE, "; ".join(gaps)))
-    return findings, checks, losses
+    return _Checked(findings, checks, losses, examples)
 
 
 def _read_events(folder: Path) -> tuple[events.AnyEvent, ...]:
@@ -259,9 +276,9 @@ def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifes
     """Write a load test's criteria and result, then a manifest of its files' hashes."""
     for name, content in ((CRITERIA, criteria), (VERDICT, result)):
         write_json(folder / name, content)
-    if result.losses:
+    if result.examples:
         history = history_file.scan(folder)
-        write_csv(folder, history, bundle.scan(folder, history).charges, ())
+        write_csv(folder, history, bundle.scan(folder, history).charges, (), result.findings)
     bundle.seal(folder, manifest)
 
 
@@ -303,7 +320,7 @@ def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     # The breakdown and the wording decide nothing, and may improve between releases.
     values = asdict(replace(result, latency_breakdown=None))
     values |= {"impact": result.impact, "losses": result.losses}  # without their newer fields
-    for name in ("reason", "advice", "warnings", "claims"):
+    for name in ("reason", "advice", "warnings", "claims", "examples"):
         del values[name]
     for name in ("figures", "findings", "checks", "measured_checks"):
         del values[name]

@@ -49,6 +49,7 @@ from loadtest.reports.model import (
     Span,
     Timeline,
 )
+from loadtest.reports.rehearsal import rule_operations
 from loadtest.reports.usage_plot import plot_usage
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import filled
@@ -214,6 +215,10 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         losses=verdict.losses,
         wrong_examples=list_examples(evidence.wrong, figures.began_ms) if figures else (),
         operations=verdict.operations,
+        operation_rulings=rule_operations(verdict, drill.thresholds.longest_gap_ms),
+        commands=evidence.commands,
+        errors=verdict.errors,
+        examples=evidence.examples,
         warnings=verdict.warnings,
         claims=verdict.claims or with_claims(verdict, drill.thresholds, evidence.target).claims,
     )

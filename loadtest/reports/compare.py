@@ -229,6 +229,8 @@ def _summary_sentence(
 ) -> BilingualText:
     """Summarise the old and new topology's results in one sentence."""
     new, old = _summarise_column(after), _summarise_column(before)
+    if any(report.operations for cell in (*before, *after) for report in cell.reports):
+        return filled("two_procedures_result", new, old)
     return BilingualText(
         f"After the upgrade: {new.en}. Before: {old.en}.", f"更改後は{new.ja}。更改前は{old.ja}。"
     )
@@ -249,7 +251,11 @@ def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:
         f"{passed} of {len(applicable)} drills passed",
         f" {len(applicable)} 件中 {passed} 件合格",
     )
-    if lost or doubled:
+    losses = (loss for cell in applicable for report in cell.reports for loss in report.losses)
+    if not all(loss.is_whole for loss in losses) and (lost or doubled):
+        en += f", up to {lost:,} payments charged too little and {doubled:,} too much per drill"
+        ja += f"、訓練 1 件あたり最大で計上不足 {lost:,} 件、計上過大 {doubled:,} 件"
+    elif lost or doubled:
         en += f", up to {lost:,} lost payments and {doubled:,} duplicate charges per drill"
         ja += f"、訓練 1 件あたり最大で消失 {lost:,} 件、二重計上 {doubled:,} 件"
     elif applicable and not unclear:

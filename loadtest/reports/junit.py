@@ -9,11 +9,14 @@ from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
 import msgspec
 
-from loadtest.drills.verdict.result import row_label
+from loadtest.checkers import Finding
+from loadtest.drills.verdict.rows import Row, name_harms
+from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check
 from loadtest.verdicts.claims import Claim, describe_claims
+from loadtest.verdicts.conclusion import describe_error
 from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
@@ -42,7 +45,9 @@ def junit_xml(drills: Sequence[Document]) -> str:
             case = SubElement(suite, "testcase", classname="drills", name=title, time=mean_s)
             if run["ruling"] != "pass":
                 _add_problem(case, run["ruling"], list(_failure_reasons(run)) or [run["ruling"]])
-            metrics = [f"{row_label(row['what'])}: {row['value']}" for row in run["rows"]]
+            metrics = [f"{row.label}: {row.value}" for row in _list_rows(run)]
+            errors = msgspec.convert(run.get("errors", ()), tuple[ErrorCount, ...])
+            metrics += (describe_error(error).en for error in errors)
             claims = msgspec.convert(run.get("claims", ()), tuple[Claim, ...])
             metrics += describe_scope(claims, run.get("warnings", ()))
             output = SubElement(case, "system-out")
@@ -88,7 +93,9 @@ def _add_situation(suite: Element, drill: str, result: SituationResult) -> None:
     case = SubElement(suite, "testcase", classname=drill, name=lesson.title.en, time="0")
     lines = [result.count.en, result.story]
     if check.status.ruling is not Ruling.PASS:
-        reasons = [*lines, result.remedy.en] if result.wrong else [check.detail]
+        reasons = [*lines] if result.wrong else [check.detail]
+        if result.remedy:
+            reasons.append(result.remedy.en)
         _add_problem(case, check.status.ruling, reasons)
     SubElement(case, "system-out").text = "\n".join(lines)
 
@@ -109,14 +116,21 @@ def _serialise(root: Element) -> str:
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{body}\n'
 
 
+def _list_rows(run: Document) -> list[Row]:
+    rows = [Row(**{"what_ja": "", **row}) for row in run["rows"]]
+    if not (losses := msgspec.convert(run.get("losses", ()), tuple[Loss, ...])):
+        return rows
+    return name_harms(rows, msgspec.convert(run["findings"], tuple[Finding, ...]), losses)
+
+
 def _failure_reasons(run: Document) -> Iterator[str]:
     """Yield the reasons why a drill run did not pass."""
     reasons = (run.get("reason"), run["broken"], run["unplayed"])
     yield from dict.fromkeys(filter(None, reasons))
     if run["ruling"] == "fail":
-        for row in run["rows"]:
-            if row["good"] is False:
-                yield f"{row_label(row['what'])}: {row['value']} (threshold {row['limit']})"
+        for row in _list_rows(run):
+            if row.good is False:
+                yield f"{row.label}: {row.value} (threshold {row.limit})"
     losses = msgspec.convert(run.get("losses", ()), tuple[Loss, ...])
     yield from (describe_loss(loss).en for loss in losses)
     for finding in run["findings"]:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from pathlib import Path
-from typing import Final
 
-from deploy.inputs.tables.summary import count_of
-from loadtest.checkers import Harm, Verdict, harm_of
+from deploy.bilingual import BilingualText
+from loadtest.checkers import Harm, Verdict
+from loadtest.client.request import JST
 from loadtest.evidence import bundle
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.model import ListingRow
+from loadtest.reports.words import filled, word
 from loadtest.runs.own_system.later_listing import LaterListing
 from loadtest.runs.seal import VERDICT
-from loadtest.verdicts.loss_text import describe_losses
-from loadtest.verdicts.text import OTHER_HARMS, count_other_harms
-
-_OF_ACCOUNTS: Final = (Harm.OVERDRAFT, Harm.WRONG_BALANCE)
+from loadtest.verdicts.claims import count_judged
+from loadtest.verdicts.conclusion import conclude, describe_harms
 
 
 def read_row(folder: Path) -> ListingRow:
@@ -24,33 +24,43 @@ def read_row(folder: Path) -> ListingRow:
     started_at = bundle.read_manifest(folder).started_at
     altered = tuple(bundle.altered(folder))
     name = folder.resolve().name
-    return ListingRow(name, started_at, result.ruling, conclude(result), altered, result.claims)
+    en, ja = describe_listing(result)
+    return ListingRow(
+        name,
+        started_at,
+        result.ruling,
+        en,
+        altered,
+        result.claims,
+        conclusion_ja=ja,
+        run=result.run,
+        run_started_at=result.run_started_at or _read_time(result.run),
+        examples=result.examples,
+    )
 
 
-def conclude(result: LaterListing) -> str:
-    """State a later listing's result in a few sentences."""
+def _read_time(run: str) -> str:
+    """Return the start in a run's name, which is all that a listing of format 8 has."""
+    try:
+        return datetime.strptime(run[:15], "%Y%m%d-%H%M%S").replace(tzinfo=JST).isoformat()
+    except ValueError:
+        return ""
+
+
+def describe_listing(result: LaterListing) -> BilingualText:
+    """Conclude a later listing in one or two sentences."""
     system, run, findings = result.system, result.run, result.findings
-    if result.has_found_nothing:
-        return f"{system} has none of the payments of {run}. Is it the wrong system?"
     if result.ruling is Ruling.INCONCLUSIVE:
         unknown = next(each for each in findings if each.verdict is Verdict.UNKNOWN)
-        return f"No verdict on {run}: {(*unknown.notes, *unknown.problems)[0]}."
-    of_all = (e for e in findings if harm_of(e.checker) in (Harm.DUPLICATE, Harm.DUPLICATE_REFUND))
-    payments = count_of(sum(each.looked_at for each in of_all), "payment")
-    sentences = [f"{system} has the right charge for each of the {payments} of {run}."]
-    if result.ruling is Ruling.FAIL:
-        wrong = sum(e.affected for e in findings if harm_of(e.checker) not in _OF_ACCOUNTS)
-        if wrong:
-            sentences = [f"{system} has the wrong charge for {wrong:,} of the {payments} of {run}."]
-        sentences += (each.en for each in describe_losses(result.losses))
-        harms = count_other_harms(findings)
-        sentences += (
-            f"{OTHER_HARMS[harm].en.capitalize()}: {harms[harm]:,}."
-            for harm in (Harm.EXCESS_REFUND, Harm.EXCESS_CAPTURE, *_OF_ACCOUNTS)
-            if harms.get(harm)
-        )
-    if result.wrong_in_run or (result.wrong_in_run == 0 and result.ruling is Ruling.FAIL):
-        sentences.append(f"The run itself found {result.wrong_in_run or 'none'} wrong.")
+        return filled("listing_unclear", run, (*unknown.notes, *unknown.problems)[0])
+    if result.has_found_nothing:
+        return filled("listing_empty", system, count_judged(findings, Harm.LOST, Harm.LOST_REFUND))
+    payments = count_judged(findings, Harm.DUPLICATE, Harm.DUPLICATE_REFUND)
+    facts = [
+        describe_harms(findings, result.losses) or filled("listing_right", system, payments, run)
+    ]
     if result.listing.strangers and any(loss.is_short for loss in result.losses):
-        sentences.append("`charges` ignores its prefix, so check that it reads every page.")
-    return " ".join(sentences)
+        facts.append(word("listing_paged"))
+    if result.wrong_in_run or (result.wrong_in_run == 0 and result.ruling is Ruling.FAIL):
+        facts.append(filled("listing_in_run", result.wrong_in_run or BilingualText("none", "0")))
+    return conclude(facts, ())

@@ -15,7 +15,9 @@ from loadtest.drills.verdict.result import Row
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.charges import Listing, SystemFile
+from loadtest.evidence.commands import RecordedCommand
 from loadtest.evidence.downtime import DowntimeEnd as DowntimeEnd
+from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures, Spread
@@ -26,6 +28,7 @@ from loadtest.reports.latency_plot import LatencyPlot
 from loadtest.reports.usage_plot import UsagePlot
 from loadtest.verdicts.claims import Claim
 from loadtest.verdicts.situations import SituationResult
+from loadtest.verdicts.wrong_payments import Example
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,6 +222,10 @@ class DrillReport:
     operations: tuple[OperationResult, ...] = ()
     warnings: tuple[str, ...] = ()
     claims: tuple[Claim, ...] = ()
+    errors: tuple[ErrorCount, ...] = ()
+    examples: tuple[Example, ...] = ()
+    commands: tuple[RecordedCommand, ...] = ()
+    operation_rulings: tuple[Ruling, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +259,11 @@ class ComparisonRow:
     title: BilingualText
     cells: tuple[ComparisonCell, ...]
 
+    @property
+    def latest(self) -> ComparisonCell:
+        """The last column in which the drill ran."""
+        return next((cell for cell in reversed(self.cells) if cell.reports), self.cells[-1])
+
 
 @dataclass(frozen=True, slots=True)
 class UpgradeSummary:
@@ -278,6 +290,29 @@ class ListingRow:
     conclusion: str
     altered: tuple[str, ...]
     claims: tuple[Claim, ...] = ()
+    conclusion_ja: str = ""
+    run: str = ""
+    run_started_at: str = ""
+    examples: tuple[Example, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RehearsalRow:
+    """One step of a cutover, and its evidence. One that was not rehearsed has no `ruling`."""
+
+    step: str
+    ruling: Ruling | None
+    text: BilingualText
+    folder: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Rehearsal:
+    """What a change board needs to know about the drills in these `folders`."""
+
+    sentence: BilingualText
+    rows: tuple[RehearsalRow, ...]
+    folders: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,6 +326,8 @@ class Comparison:
     lines: tuple[ComparisonRow, ...]
     renewal: UpgradeSummary | None = None
     listings: tuple[ListingRow, ...] = ()
+    rehearsal: Rehearsal | None = None
+    note: str = ""
 
     @property
     def is_cutover(self) -> bool:

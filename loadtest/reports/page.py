@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -14,14 +15,19 @@ from markupsafe import Markup, escape
 from deploy.bilingual import BilingualText, same
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
+from loadtest.drills.verdict.rows import name_harms
+from loadtest.evidence.errors import format_utc
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import charts, compare, cutover, latency_text
+from loadtest.reports.load_text import conclude_load_test, describe_load_check
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
+from loadtest.reports.tiles import list_tiles
 from loadtest.reports.usage_panels import build_panels
 from loadtest.reports.words import fault_label, filled, word
 from loadtest.verdicts.customer_text import describe_affected
+from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.loss_text import describe_loss, suggest_cause
 from loadtest.verdicts.situation_text import LESSONS
 
@@ -47,6 +53,7 @@ def html(comparison: Comparison) -> str:
             passed=counts[Ruling.PASS],
             judged=counts.total(),
             worst=worst(judged),
+            rehearsal_ruling=worst([*listed, *(line.latest.ruling for line in comparison.lines)]),
             systems=_first_report_per_topology(comparison),
         )
     )
@@ -115,7 +122,14 @@ def environment(*folders: Path) -> jinja2.Environment:
         undefined=jinja2.StrictUndefined,
     )
     made.filters.update(both=both, ms=_format_ms, s=compare.seconds, n=compare.count)
+    made.filters.update(utc=_format_start, clock=lambda unix_ms: format_utc(unix_ms)[11:23])
     made.globals.update(
+        tiles_of=list_tiles,
+        count_harms=count_harms,
+        name_harms=name_harms,
+        conclude_load_test=conclude_load_test,
+        describe_load_check=describe_load_check,
+        bilingual=BilingualText,
         w=lambda name: both(word(name)),
         word=word,
         deed=fault_label,
@@ -147,6 +161,10 @@ def environment(*folders: Path) -> jinja2.Environment:
         fields=msgspec.structs.asdict,
     )
     return made
+
+
+def _format_start(started_at: str) -> str:
+    return datetime.fromisoformat(started_at).astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def _format_ms(value: float | None) -> str:

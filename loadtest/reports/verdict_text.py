@@ -2,91 +2,99 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
 
-from deploy.bilingual import BilingualText
+from deploy.bilingual import BilingualText, same
 from loadtest.checkers import Harm, Verdict
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.operations import State
 from loadtest.evidence.ruling import Ruling
-from loadtest.reports.words import describe_limit, filled, paragraph, word
+from loadtest.evidence.situations import Situation
+from loadtest.reports.words import describe_limit, filled, paragraph
+from loadtest.verdicts.checks import Metric
 from loadtest.verdicts.claims import count_judged
+from loadtest.verdicts.conclusion import conclude, describe_error, describe_harms, describe_service
 from loadtest.verdicts.customer_text import describe_affected
-from loadtest.verdicts.loss_text import describe_losses
+from loadtest.verdicts.loss_text import describe_loss, suggest_cause
 from loadtest.verdicts.situation_text import LESSONS
-
-_NAMED_SITUATIONS: Final = 2
+from loadtest.verdicts.text import HARM_LABELS
+from loadtest.verdicts.words import phrase
+from loadtest.verdicts.wrong_payments import Example
 
 
 def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> BilingualText:
-    """Summarise a drill's verdict and its reasons in one line, in English and Japanese.
+    """Conclude a drill in one or two sentences, in English and Japanese.
 
     `is_sampled` is false for old evidence, which has no samples of the load generator.
     """
-    text = _describe_result(verdict, is_sampled=is_sampled)
-    reduction = verdict.course.reduction
-    if reduction and not verdict.course.carried:  # a capacity search sets its own rates
-        rates = f"{reduction.played:,.0f}", f"{reduction.asked:,.0f}"
-        text = paragraph([text, filled("rate_reduced", *rates)])
-    if verdict.listing is None or verdict.ruling is Ruling.INCONCLUSIVE:
-        return paragraph([text, *_describe_operations(verdict)])
-    remarks = [
-        *_describe_operations(verdict),
-        *(() if verdict.is_only_provoked else describe_losses(verdict.losses)),
-        *_describe_situations(verdict),
-        *_describe_customers(verdict),
+    if verdict.ruling is Ruling.FAIL:
+        return conclude([*_list_failures(verdict), *_list_remarks(verdict)], verdict.errors)
+    if verdict.ruling is Ruling.INCONCLUSIVE:
+        reason = filled("no_verdict", _inconclusive_reason(verdict))
+        return conclude([reason, *_list_remarks(verdict)], verdict.errors)
+    return paragraph([_describe_pass(verdict, is_sampled=is_sampled), *_list_remarks(verdict)])
+
+
+def list_details(verdict: DrillVerdict) -> Iterator[BilingualText]:
+    """Yield the lines that the terminal has between a drill's figures and its conclusion."""
+    if verdict.ruling is Ruling.FAIL and verdict.course.broken:
+        yield filled("failed_steps", verdict.course.broken)
+    yield from map(describe_error, verdict.errors)
+    for loss in () if verdict.is_only_provoked else verdict.losses:
+        yield describe_loss(loss)
+        yield from filter(None, [suggest_cause(loss)])
+    # A situation's row has told a payment's story already, but not that of a balance or a total.
+    is_told = any(result.wrong for result in verdict.situations)
+    yield from list_stories(e for e in verdict.examples if not (is_told and e.calls))
+
+
+def list_stories(examples: Iterable[Example]) -> Iterator[BilingualText]:
+    """Yield the first story of each harm."""
+    for _, (first, *_) in groupby(examples, attrgetter("problem", "is_refund")):
+        yield same("{}: {}").fill(first.id, first.story)
+
+
+def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
+    """Yield what happened to the money, and then the worst of everything else."""
+    harms = describe_harms(verdict.findings, verdict.losses)
+    wrong = sorted((e for e in verdict.situations if e.wrong), key=lambda result: -result.wrong)
+    if wrong and not harms:
+        harms = phrase("situation_wrong", LESSONS[wrong[0].situation].title)
+    elif any(result.situation is Situation.ORDINARY for result in wrong):
+        harms = phrase("in_ordinary", harms)
+    elif blamed := [result for result in wrong if result.cause != ""]:
+        harms = phrase("in_situation", harms, LESSONS[blamed[0].situation].title)
+    yield harms
+    limit_ms = next((e.limit for e in verdict.measured_checks if e.metric is Metric.DOWNTIME), 0)
+    slow = [e.name for e in verdict.operations if (e.downtime_ms or 0.0) > (limit_ms or 0.0)]
+    operation = slow[0] if len(slow) == 1 else ""
+    others = [
+        *describe_service(verdict.measured_checks, verdict.figures, verdict.impact, operation)
     ]
-    if verdict.course.needed_repair:
-        remarks.append(word("some_needed_repair" if verdict.partial_outage_ms else "needed_repair"))
-    return paragraph([text, *remarks])
+    if steps := (*verdict.course.failed_steps, verdict.course.broken)[0]:
+        others.append(same(steps))
+    for row in verdict.rows:
+        if row.good is False and row.label not in HARM_LABELS.values():
+            value = filled("with_threshold", row.value, row.limit)
+            others.append(phrase("missed", BilingualText(row.label, row.what_ja), value))
+    yield from others[:1]
 
 
-def _describe_operations(verdict: DrillVerdict) -> Iterator[BilingualText]:
-    """Yield the sentences that say which planned operations were not done."""
+def _list_remarks(verdict: DrillVerdict) -> Iterator[BilingualText]:
+    """Yield the sentences that say how the drill differed from its file."""
     for state in (State.UNFINISHED, State.NOT_STARTED):
         if names := [each.name for each in verdict.operations if each.state is state]:
             yield filled(f"operations_{state.name.lower()}", ", ".join(names))
+    reduction = verdict.course.reduction
+    if reduction and not verdict.course.carried:  # a capacity search sets its own rates
+        yield filled("rate_reduced", f"{reduction.played:,.0f}", f"{reduction.asked:,.0f}")
 
 
-def _describe_situations(verdict: DrillVerdict) -> Iterator[BilingualText]:
-    """Yield the sentence that names the situations which went wrong, if any did."""
-    titles = [LESSONS[result.situation].title for result in verdict.situations if result.wrong]
-    if len(titles) > _NAMED_SITUATIONS:
-        yield filled("situations_wrong_many", len(titles), len(verdict.situations))
-    elif titles:
-        en, ja = "; ".join(each.en for each in titles), "、".join(each.ja for each in titles)
-        yield filled("situations_wrong", BilingualText(en, ja))
-
-
-def _describe_customers(verdict: DrillVerdict) -> Iterator[BilingualText]:
-    """Yield the sentence that says whom a drill affected, if anybody."""
-    if verdict.impact and verdict.impact.affected and verdict.figures:
-        yield _as_sentence(describe_affected(verdict.impact, verdict.figures.longest_gap_ms))
-
-
-def _as_sentence(clause: BilingualText) -> BilingualText:
-    return BilingualText(f"{clause.en[0].upper()}{clause.en[1:]}.", f"{clause.ja}。")
-
-
-def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:
-    """State a drill's verdict and its reasons."""
-    ruling, summary = verdict.ruling, verdict.course
-    if ruling is Ruling.INCONCLUSIVE:
-        return filled("no_verdict", _inconclusive_reason(verdict))
-    if ruling is Ruling.FAIL:
-        bad = [row for row in verdict.rows if row.good is False]
-        en = [f"{row.label}: {row.value} (threshold {row.limit})" for row in bad]
-        ja = [f"{row.what_ja} {row.value}（基準 {row.limit}）" for row in bad]
-        broken = [summary.broken] if summary.broken else []
-        breached = [each.checker for each in verdict.findings if each.verdict is Verdict.FAIL]
-        if verdict.listing is None:  # otherwise the rows have said it all
-            broken += [f"{checker} ✗" for checker in breached]
-        return BilingualText(
-            f"Failed: {'; '.join([*broken, *en])}.",
-            f"基準を満たしません。{'、'.join([*broken, *ja])}。",
-        )
+def _describe_pass(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:
+    summary = verdict.course
     if summary.carried:
         return _capacity_sentence(summary.carried, is_sampled=is_sampled)
     payments = count_judged(verdict.findings, Harm.DUPLICATE, Harm.DUPLICATE_REFUND)
@@ -101,7 +109,13 @@ def _describe_result(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualTex
             f"決済は {gap} 秒以上停止し、再開しませんでした。これを制限するしきい値はありません。",
         )
     if verdict.listing:
-        return paragraph([all_right, filled("longest_downtime", gap)])
+        downtime = filled(
+            "downtime_until_repair" if summary.needed_repair else "longest_downtime", gap
+        )
+        if verdict.impact and verdict.impact.affected:
+            affected = describe_affected(verdict.impact, verdict.impact.outage_ms)
+            downtime = BilingualText("{}, and {}", "{}。{}").fill(downtime, affected)
+        return conclude([all_right, downtime], ())
     return BilingualText(
         f"The longest downtime was {gap} s, with no lost payments, duplicate charges "
         "or unknown outcomes.",

@@ -151,7 +151,7 @@ def _about_charges(scope: Scope) -> Iterator[Claim]:
 
 
 def _about_situations(scope: Scope) -> Iterator[Claim]:
-    results = scope.situations
+    results = [each for each in scope.situations if each.situation is not Situation.ORDINARY]
     if not results:
         en = "lost replies and races, which the drill `retries` provokes"
         yield _unchecked(Topic.SITUATIONS, en, "応答の消失と競合（訓練 `retries` で検査）")
@@ -220,9 +220,9 @@ def _about_repeats(scope: Scope) -> Iterator[Claim]:
 
 def _explain_untested_keys(listing: Listing) -> Iterator[str]:
     if unconfirmed := len(listing.unconfirmed):
-        yield f"{unconfirmed:,} were not approved when sent again"
+        yield f"{unconfirmed:,} got no approval when sent again"
     if (unsent := listing.repeatable - listing.confirmed - unconfirmed) > 0 or not unconfirmed:
-        yield f"{unsent:,} were not sent again"
+        yield f"Kessai did not send {unsent:,} again"
 
 
 def _about_commands(scope: Scope) -> Iterator[Claim]:
@@ -238,7 +238,14 @@ def _about_commands(scope: Scope) -> Iterator[Claim]:
                 yield _unchecked(topic, en, f"{ja} {name} が実際に効いたかどうか")
     if not scope.observed:
         yield _unchecked(Topic.FAULTS, "a failover", "フェイルオーバー")
-    if scope.listing.checkpoints:
+    if checkpoints := scope.listing.checkpoints:
+        repeats = len(checkpoints[-1].repeated)
+        yield from _checked(
+            Topic.OPERATIONS,
+            len(checkpoints) if count_judged(scope.findings, Harm.DUPLICATE) else 0,
+            f"the charges between the commands, after sending {count_of(repeats, 'payment')} again",
+            f"コマンド間の計上（決済 {repeats:,} 件の再送後）",
+        )
         yield _unchecked(
             Topic.OPERATIONS,
             "a loss in the last second before a command, if that command brings it back",

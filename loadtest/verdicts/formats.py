@@ -51,6 +51,9 @@ class Rules:
     judges_from_full_rate: bool
     """An outage counts once the rate was reached, even if a `steady` step then waits it out."""
 
+    counts_every_customer: bool
+    """A sale that was due, but never sent, is an affected customer."""
+
 
 def rules_of(evidence_format: int) -> Rules:
     """Return the rules with which evidence of a format was sealed."""
@@ -68,5 +71,6 @@ def rules_of(evidence_format: int) -> Rules:
         judges_customers=evidence_format >= 8,
         needs_answered_retries=evidence_format >= 9,
         excuses_late_failover=evidence_format >= 9,
+        counts_every_customer=evidence_format >= 9,
         judges_from_full_rate=evidence_format >= 9,
     )

@@ -63,7 +63,22 @@ def _about_follow_ups(
     }
 
 
+DECLINED_RETRY_REMEDY: Final = BilingualText(
+    "The retry was declined, although its first request was booked. Answer a known id with the "
+    'first result. If your API answers "already paid", return APPROVED for that.',
+    "最初の要求を計上したのに、再送を拒否しています。既知の ID には最初の結果を返してください。"
+    "API が「支払済み」と応答する場合は APPROVED を返します。",
+)
+
 LESSONS: Final = {
+    Situation.ORDINARY: _lesson(
+        "an ordinary payment",
+        "通常の決済",
+        "These were sent only once, so no retry is the cause. Fix this first, because it also "
+        "strikes the other rows.",
+        "1 回だけ送信した決済なので、再送は原因ではありません。ほかの行にも影響するため、"
+        "先に直してください。",
+    ),
     Situation.SAME_AMOUNT: _lesson(
         "two sales have the same amount",
         "同じ金額の売上が 2 件",
@@ -81,9 +96,9 @@ LESSONS: Final = {
     Situation.OVERLAPPING_RETRY: _lesson(
         "a retry overlaps its first request",
         "再送が最初の要求と重なる",
-        "The key is usually stored only after the charge, or a request in flight is declined. "
+        "The key is usually stored only after the charge. "
         "Claim the key first, with a unique constraint, and let the retry wait or try again.",
-        "キーの保存が計上の後か、処理中の要求を拒否しています。一意制約で先にキーを確保し、"
+        "キーの保存が計上の後になっています。一意制約で先にキーを確保し、"
         "再送は待たせるか再試行させてください。",
     ),
     Situation.LATE_RETRY: _lesson(
@@ -164,8 +179,8 @@ def describe_count(ran: int, wrong: int, late_s: float | None, unconfirmed: int)
     if ran:
         en, ja = f"{wrong:,} of {ran:,} went wrong", f"{ran:,} 回中 {wrong:,} 回が誤り"
     if late_s:
-        en += f", up to {late_s:.0f} s late"
-        ja += f"（最大 {late_s:.0f} 秒後）"
+        en += f", up to {int(late_s)} s late"
+        ja += f"（最大 {int(late_s)} 秒後）"
     if unconfirmed:
         en += f"; in {unconfirmed:,}{' more' if ran else ''}, no retry got an answer"
         ja += f"（{'ほかに' if ran else ''}{unconfirmed:,} 回は再送に応答なし）"

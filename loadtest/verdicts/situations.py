@@ -11,12 +11,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from deploy.bilingual import BilingualText
-from kessai_client.records import Exchange
+from deploy.bilingual import BilingualText, same
+from kessai_client.records import Exchange, SentCall
+from kessai_client.system import Outcome
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.request import Type
 from loadtest.evidence.accounts import SMALL_BALANCE
-from loadtest.evidence.charges import Balance, SystemFile, list_balances, payment_id, to_id
+from loadtest.evidence.charges import Balance, Kind, SystemFile, list_balances, payment_id, to_id
+from loadtest.evidence.errors import find_unix_at_zero_ms
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.evidence.situations import (
@@ -29,13 +31,16 @@ from loadtest.evidence.situations import (
     lacks_answer,
     situation_of,
 )
+from loadtest.verdicts.causes import DECLINED_RETRY, choose_cause, find_cause
 from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, compare
 from loadtest.verdicts.situation_text import (
+    DECLINED_RETRY_REMEDY,
     LESSONS,
     describe_count,
     describe_knock_on,
     describe_unexercised,
 )
+from loadtest.verdicts.stories import list_sent, tell_excess, tell_payment
 
 _SIMPLER: Final = {
     Situation.OVERLAPPING_RETRY: Situation.LOST_REPLY,
@@ -48,6 +53,15 @@ _SIMPLER: Final = {
     Situation.CAPTURES_AT_ONCE: Situation.CAPTURES_IN_TURN,
 }
 
+_AFTER_TIMEOUT: Final = {
+    Situation.SAME_AMOUNT: Situation.OVERLAPPING_RETRY,
+    Situation.LOST_REPLY: Situation.OVERLAPPING_RETRY,
+    Situation.LATE_RETRY: Situation.OVERLAPPING_RETRY,
+    Situation.LOST_REFUND_REPLY: Situation.OVERLAPPING_REFUND_RETRY,
+    Situation.LOST_CAPTURE_REPLY: Situation.OVERLAPPING_CAPTURE_RETRY,
+}
+"""If a call really timed out, its retry met a request that the system was still working on."""
+
 
 @dataclass(frozen=True, slots=True)
 class SituationResult:
@@ -56,17 +70,20 @@ class SituationResult:
     `late_s` is the longest time after which a late retry was sent. `unanswered` counts the cases
     in which no retry got an answer under load, and `unconfirmed` those that were not approved
     after the load either. These have not run.
-    `follows` is a simpler situation that explains the failure.
+    `follows` is a simpler situation that explains the failure. `cause` selects the advice. It is
+    empty if the evidence supports none, and None in evidence before format 9.
     """
 
     situation: Situation
     ran: int
     wrong: int
-    story: str = ""
+    story: str = field(default="", compare=False)
     late_s: float | None = None
     unanswered: int = 0
-    follows: Situation | None = None
+    follows: Situation | None = field(default=None, compare=False)
     unconfirmed: int = 0
+    cause: str | None = field(default=None, compare=False)
+    story_ja: str = field(default="", compare=False)
 
     @property
     def is_exercised(self) -> bool:
@@ -74,14 +91,25 @@ class SituationResult:
         return self.ran > 0 and not self.unconfirmed
 
     @property
+    def wording(self) -> BilingualText:
+        """Its story in both languages."""
+        return BilingualText(self.story, self.story_ja or self.story)
+
+    @property
     def count(self) -> BilingualText:
         """How often it ran and went wrong."""
         return describe_count(self.ran, self.wrong, self.late_s, self.unconfirmed)
 
     @property
-    def remedy(self) -> BilingualText:
-        """The usual cause of its failure, and what to do."""
-        return describe_knock_on(self.follows) if self.follows else LESSONS[self.situation].remedy
+    def remedy(self) -> BilingualText | None:
+        """The usual cause of its failure and what to do, if the evidence supports that."""
+        if self.follows:
+            return describe_knock_on(self.follows)
+        if not self.wrong or self.cause == "":
+            return None
+        if self.cause == DECLINED_RETRY:
+            return DECLINED_RETRY_REMEDY
+        return LESSONS[Situation(self.cause or self.situation)].remedy
 
     def to_check(self) -> MeasuredCheck:
         """Return its check. What was not exercised has no result, and so does not pass."""
@@ -96,8 +124,11 @@ class SituationResult:
 @dataclass(slots=True)
 class _Case:
     situation: Situation
+    zero_ms: float
     calls: list[tuple[Intent, ResultRecord | None]] = field(default_factory=list)
     is_unconfirmed: bool = False
+    is_wrong: bool = False
+    balances: Sequence[Balance] = ()
 
     @property
     def ids(self) -> list[str]:
@@ -122,6 +153,10 @@ class _Case:
     def is_late_retry_declined(self) -> bool:
         """Whether the system declined the deliberate repeat."""
         return any(e.again and last and last.code == DECLINED_BY_SYSTEM for e, last in self.calls)
+
+    def list_sent(self, id_: str) -> tuple[SentCall, ...]:
+        """Return the calls for one of its payments."""
+        return list_sent((e for e in self.calls if to_id(e[0].request) == id_), self.zero_ms)
 
     @property
     def has_run(self) -> bool:
@@ -151,7 +186,8 @@ def judge_situations(
 ) -> tuple[SituationResult, ...]:
     """Return a result for each planned situation; none if the charges are unknown.
 
-    Without the `system`, a retry needs no answer, as in evidence format 8.
+    Without the `system`, the rules are those of evidence format 8: a retry needs no answer, and
+    ordinary payments have no row.
     """
     if not planned or evidence.charges is None or evidence.charges.listing.problem:
         return ()
@@ -165,53 +201,93 @@ def judge_situations(
             for intent, last in case.calls
             if last and lacks_answer(intent.request, last, system)
         )
+        case.balances = [balances[id_] for id_ in case.ids]
+        case.is_wrong = _is_wrong(case, case.balances, has_faults=has_faults)
+        if system and not has_faults and (ordinary := _find_ordinary(case)):
+            by_situation[Situation.ORDINARY].append(ordinary)
+        has_timed_out = any(call.answer == "timeout" for call in case.list_sent(case.ids[-1])[:1])
+        if case.is_wrong and has_timed_out and _AFTER_TIMEOUT.get(case.situation) in planned:
+            case.situation = _AFTER_TIMEOUT[case.situation]
         by_situation[case.situation].append(case)
-    results = {
-        situation: _judge(situation, by_situation[situation], balances, has_faults=has_faults)
-        for situation in planned
-    }
-    always_wrong = {each.situation for each in results.values() if 0 < each.ran == each.wrong}
-    return tuple(
-        replace(result, follows=_SIMPLER[situation])
-        if result.wrong and _SIMPLER.get(situation) in always_wrong
-        else result
-        for situation, result in results.items()
+    rows = [Situation.ORDINARY, *planned] if Situation.ORDINARY in by_situation else planned
+    results = [_judge(situation, by_situation[situation]) for situation in rows]
+    # A fault can cause the same harms, so its losses are explained by their times instead.
+    return tuple(results if has_faults else _add_causes(results, by_situation))
+
+
+def _find_ordinary(case: _Case) -> _Case | None:
+    """Return a case's first payment as a case of its own, if it was sent once and answered."""
+    first = case.balances[0]
+    answers = [call.answer for call in case.list_sent(first.id)]
+    is_approved = answers == [Outcome.APPROVED.value] and first.told == "approved"
+    is_plain = is_approved or answers == [Outcome.DECLINED.value]
+    if not is_plain or first.was_repeated or case.situation in ABOUT_ACCOUNTS:
+        return None
+    return _Case(
+        Situation.ORDINARY,
+        case.zero_ms,
+        case.calls[:1],
+        is_wrong=first.excess != 0,
+        balances=[first],
     )
+
+
+def _add_causes(
+    results: Sequence[SituationResult], cases: Mapping[Situation, Sequence[_Case]]
+) -> Iterator[SituationResult]:
+    if results[0].situation is Situation.ORDINARY and results[0].wrong:
+        yield replace(results[0], cause=Situation.ORDINARY)
+        yield from results[1:]
+        return
+    right_elsewhere = sum(result.ran for result in results if not result.wrong)
+    causes: dict[Situation, str] = {}
+    for result in results:
+        situation, simpler = result.situation, _SIMPLER.get(result.situation)
+        wrong = (case for case in cases[situation] if case.is_wrong)
+        causes[situation] = choose_cause(map(_find_cause, wrong), result.ran, right_elsewhere)
+        if result.wrong and simpler and causes.get(simpler):
+            yield replace(result, follows=simpler)
+        else:
+            yield replace(result, cause=causes[situation])
+
+
+def _find_cause(case: _Case) -> str:
+    answers = {call.answer for call in case.list_sent(case.ids[-1])}
+    is_declined = {Outcome.APPROVED.value, Outcome.DECLINED.value} <= answers
+    return find_cause(case.situation, case.balances, is_retry_declined=is_declined)
 
 
 def _list_cases(evidence: Evidence) -> Iterable[_Case]:
     cases: dict[str, _Case] = {}
+    zero_ms = find_unix_at_zero_ms(evidence.history)
     for intent, last in sorted(evidence.history.calls(), key=lambda call: call[0].written_ms):
         if situation := situation_of(intent.request):
             key = intent.request.original_key or intent.key
-            cases.setdefault(key, _Case(situation)).calls.append((intent, last))
+            cases.setdefault(key, _Case(situation, zero_ms)).calls.append((intent, last))
     return cases.values()
 
 
-def _judge(
-    situation: Situation,
-    cases: Iterable[_Case],
-    balances: Mapping[str, Balance],
-    *,
-    has_faults: bool,
-) -> SituationResult:
+def _judge(situation: Situation, cases: Iterable[_Case]) -> SituationResult:
     sound: list[_Case] = []
     wrong: list[_Case] = []
     unconfirmed: list[_Case] = []
     for case in cases:
-        if _is_wrong(case, [balances[id_] for id_ in case.ids], has_faults=has_faults):
+        if case.is_wrong:
             wrong.append(case)
         elif case.is_unconfirmed:
             unconfirmed.append(case)
-        elif case.has_run:
+        elif situation is Situation.ORDINARY or case.has_run:
             sound.append(case)
     told = next(iter(wrong or unconfirmed or sound), None)
+    story = _tell(told) if told else same("")
     late_s = max((case.late_s or 0.0 for case in (*sound, *wrong)), default=0.0)
     return SituationResult(
         situation,
         ran=len(sound) + len(wrong),
         wrong=len(wrong),
-        story=_tell(told, [balances[id_] for id_ in told.ids]) if told else "",
+        story=story.en,
+        story_ja=story.ja,
+        cause="",
         late_s=round(late_s, 1) or None,
         unanswered=sum(
             NO_RETRY_ANSWERED in each.story
@@ -244,23 +320,17 @@ def _is_wrong(case: _Case, balances: Sequence[Balance], *, has_faults: bool) -> 
     )
 
 
-def _tell(case: _Case, balances: Sequence[Balance]) -> str:
-    """Tell a case in two sentences: what was sent, and what was booked."""
-    original, *later = balances
-    events = [line for exchange in case.exchanges for line in exchange.story]
-    if (late_s := case.late_s) is not None:
-        outcome = ", which was declined" if case.is_late_retry_declined else ""
-        events.append(f"pay was approved, and retried {late_s:.0f} s later{outcome}")
+def _tell(case: _Case) -> BilingualText:
+    """Tell what was sent and what was booked, for the payment that the case is about."""
+    original, *later = case.balances
+    wrong = [balance for balance in later if balance.excess]
     if case.situation in ABOUT_ACCOUNTS:
-        sales = (f"Sale {e.id} of {e.amount}: {e.describe_result()}." for e in balances)
-        return " ".join([f"Account {original.account} opened with {SMALL_BALANCE}.", *sales])
-    if not later:
-        return f"{original.id}: {'; '.join(events)}. {_capitalise(original.describe_result())}."
-    parts = [f"{each.kind} {each.id} of {each.amount}: {each.describe_result()}" for each in later]
-    opening = "; ".join([f"{original.id}: {original.kind} of {original.amount}", *events])
-    return f"{opening}. {'. '.join(map(_capitalise, parts))}."
-
-
-def _capitalise(text: str) -> str:
-    """Unlike `str.capitalize`, leave the case of a reference alone."""
-    return text[0].upper() + text[1:]
+        spent = sum(sum(balance.booked) for balance in case.balances)
+        subject, story = original.account, tell_excess(Kind.SALE, spent, SMALL_BALANCE)
+    elif case.situation in (*IN_TURN, *AT_ONCE) and later and not wrong:
+        used = sum(balance.followed_up for balance in later)
+        subject, story = original.id, tell_excess(later[0].kind, used, original.amount)
+    else:
+        balance = (wrong or case.balances)[-1]
+        subject, story = balance.id, tell_payment(balance, case.list_sent(balance.id))
+    return same("{}: {}").fill(subject, story)

@@ -65,6 +65,15 @@ HARM_LABELS: Final = {
     **{harm: label.en for harm, label in OTHER_HARMS.items()},
 }
 
+CHECKER_LABELS: Final = {
+    "wrong_replay": "wrong responses to retries",
+    "stale_read": "stale reads",
+    "conservation": "wrong totals or balances",
+    "divergence": "differences between replicas",
+    "acquirer_books": "differences from the acquirers' books",
+}
+"""JSON and JUnit keep a checker's own name."""
+
 _NAMES: Final = LABELS | {
     Metric.DOWNTIME: "downtime",
     Metric.P99: "p99 from the intended start",
@@ -98,6 +107,8 @@ def label_check(check: MeasuredCheck) -> str:
     """Return the label with which a load test's check is printed."""
     if check.metric is Metric.VIOLATIONS and (harm := harm_of(check.subject)):
         return HARM_LABELS[harm]
+    if check.metric is Metric.VIOLATIONS and check.subject in CHECKER_LABELS:
+        return CHECKER_LABELS[check.subject]
     return name_check(check) if check.subject else LABELS[check.metric]
 
 

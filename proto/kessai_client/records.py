@@ -54,16 +54,29 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
     replayed: bool = False
 
 
+class SentCall(msgspec.Struct, frozen=True):
+    """One call of a user's method, in Unix time. `answer` is its outcome, or its error's type."""
+
+    method: str
+    is_repeat: bool
+    began_ms: float
+    ended_ms: float
+    answer: str
+    note: str = ""
+
+
 class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a load generator notes about a call to a user's own system.
 
     `connect_ms` is the last attempt's wait for a connection. `unanswered` counts the attempts that
     the system may have received, but whose outcome stayed unknown, and `resent` those that it may
-    have seen before. `references` and `note` are from the system's replies. `story` tells what was
-    done to the call on purpose, and `is_provoked` whether that had the intended effect.
+    have seen before. `references` and `note` are from the system's replies. `story` has remarks on
+    what was done to the call on purpose, and `is_provoked` says if that had the intended effect.
     `blocked_ms` is how long a blocked or saturated event loop held up an asynchronous client, and
     `queued_ms` how long that client waited for a thread. `stalled_ms` is how much longer than
     usual it took to prepare the payment, before its due time.
+    `calls` has the first calls and the last, unless there was only one, which was answered.
+    `errors` has each type of error with its count, and the Unix time of the first.
     """
 
     connect_ms: float = 0.0
@@ -76,6 +89,8 @@ class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
     blocked_ms: float = 0.0
     queued_ms: float = 0.0
     stalled_ms: float = 0.0
+    calls: tuple[SentCall, ...] = ()
+    errors: tuple[tuple[str, int, float], ...] = ()
 
 
 class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_defaults=True):

@@ -47,7 +47,7 @@ from loadtest.cli.drill.options import (
     seed_option,
     settled_option,
 )
-from loadtest.cli.drill.own_system import SituationChoice, SystemDrills, situation_options
+from loadtest.cli.drill.own_system import SystemDrills, SystemOptions, system_options
 from loadtest.cli.drill.reference import check, list_, new, show_, steps_
 from loadtest.cli.drill.traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.load_options import check_connections, connections_option, strict_option
@@ -217,7 +217,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
     help="Cluster backend. Default: the first local one that supports the drill's faults.",
 )
 @system_option
-@situation_options
+@system_options
 @safety_options
 # A batch of 0.5.0 passed this to its child processes.
 @click.option("--confirmed-sha256", hidden=True, expose_value=False)
@@ -241,7 +241,7 @@ def run(
     topology: str,
     on: str | None,
     system: Path | None,
-    situations: SituationChoice,
+    own: SystemOptions,
     safety: SafetyOptions,
     strict: bool,
     as_json: bool,
@@ -263,7 +263,7 @@ def run(
       3    not run: usage error, unknown drill, or unsupported on this machine
       130  interrupted; faults are removed and a temporary cluster is stopped
     """
-    live = _choose_target(system, on, topology, safety, situations)
+    live = _choose_target(system, on, topology, safety, own)
     if live:
         topology = live.source
     named = drills
@@ -342,12 +342,12 @@ def _choose_target(
     on: str | None,
     topology: str,
     safety: SafetyOptions,
-    situations: SituationChoice,
+    own: SystemOptions,
 ) -> LiveDrills | None:
     """Return the running target that the options select; None for temporary clusters."""
     if system:
-        return SystemDrills(system, safety, situations)
-    refuse_options({"only", "skip"}, "needs --system")
+        return SystemDrills(system, safety, own)
+    refuse_options({"only", "skip", "record_commands"}, "needs --system")
     if on == Kind.SSH:
         return HostDrills(topology, safety)
     safety.refuse()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
-from functools import wraps
+from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import click
 
@@ -15,7 +15,7 @@ from deploy.cli.json_output import print_json, progress_printer
 from loadtest.cli.drill.execution import with_load
 from loadtest.cli.drill.live import SafetyOptions
 from loadtest.cli.load_options import warn
-from loadtest.cli.params import is_given, refuse_options
+from loadtest.cli.params import is_given, option_group, refuse_options
 from loadtest.cli.system_option import NEEDS_CLUSTER
 from loadtest.drills.control.guard import SafetyLimits
 from loadtest.drills.definition.drill import RETRIES, Drill, path_of
@@ -38,11 +38,13 @@ _CLUSTER_OPTIONS: Final = {
 }
 
 
-class SituationChoice(NamedTuple):
-    """The names that `--only` and `--skip` were given."""
+@dataclass(frozen=True, slots=True)
+class SystemOptions:
+    """The options of `drill run` that need `--system`."""
 
-    only: tuple[str, ...] = ()
-    skip: tuple[str, ...] = ()
+    only: tuple[str, ...]
+    skip: tuple[str, ...]
+    record_commands: bool
 
     def apply(self, drill: Drill) -> Drill:
         """Replace a drill's own `only`, and add to its `skip`. Raises `click.UsageError`."""
@@ -54,17 +56,22 @@ class SituationChoice(NamedTuple):
         return with_load(drill, only=self.only or None, skip=skip or None)
 
 
-def situation_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add `--only` and `--skip`, which the command gets as its argument `situations`."""
+def _split_names(_: click.Context, __: click.Parameter, given: Sequence[str]) -> tuple[str, ...]:
+    return tuple(name.strip() for names in given for name in names.split(","))
 
-    @click.option("--only", multiple=True, metavar="NAME", help="Provoke only these situations.")
-    @click.option("--skip", multiple=True, metavar="NAME", help="Leave out these situations.")
-    @wraps(command)
-    def with_choice(*, only: tuple[str, ...], skip: tuple[str, ...], **others: object) -> None:
-        names = ([n.strip() for each in given for n in each.split(",")] for given in (only, skip))
-        command(situations=SituationChoice(*map(tuple, names)), **others)
 
-    return with_choice
+_names_option: Final = partial(click.option, multiple=True, metavar="NAME", callback=_split_names)
+system_options: Final = option_group(
+    "own",
+    SystemOptions,
+    _names_option("--only", help="Provoke only these situations."),
+    _names_option("--skip", help="Leave out these situations."),
+    click.option(
+        "--record-commands",
+        is_flag=True,
+        help="Put your commands' text into the evidence. They must hold no secret.",
+    ),
+)
 
 
 class SystemDrills:
@@ -72,7 +79,7 @@ class SystemDrills:
 
     source = ""
 
-    def __init__(self, path: Path, options: SafetyOptions, choice: SituationChoice) -> None:
+    def __init__(self, path: Path, options: SafetyOptions, choice: SystemOptions) -> None:
         refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
         click.get_current_context().with_resource(sharing_start_up())
         self._system = OwnSystem.load(path)
@@ -144,6 +151,7 @@ class SystemDrills:
         if drill.is_only_provoking:
             drill = retries.fit_to_rate(drill)
         runner = SystemDrillRunner(drill, self._system, options, reporter, self._fit_limits(drill))
+        runner.records_commands = self._choice.record_commands
         self.obstacle = "did not leave the system healthy"
         try:
             result = runner.run()

@@ -21,6 +21,7 @@ from loadtest.drills.prometheus.plots import check_queries, fetch_plot, list_que
 from loadtest.drills.runner import DrillRunner, RunOptions
 from loadtest.drills.steps.base import Step
 from loadtest.evidence.charges import Checkpoint, SystemFile
+from loadtest.evidence.commands import COMMANDS, RecordedCommand, record_commands
 from loadtest.evidence.events import EventLog, OperationsPlanned, SituationsPlanned, Stopped
 from loadtest.evidence.losses import list_commands
 from loadtest.evidence.operations import State, list_states
@@ -86,6 +87,9 @@ class SystemDrillRunner(DrillRunner):
 
     is_healthy = False
     """Whether the drill has left the system repaired and healthy."""
+
+    records_commands = False
+    """Whether the evidence gets the text of the user's commands, and not only their hashes."""
 
     def __init__(
         self,
@@ -233,6 +237,7 @@ class SystemDrillRunner(DrillRunner):
             for plot in plots:
                 if not plot.lines:
                     self._log.note(f"warning: the report cannot draw {plot.query}", plot.remark)
+        self._save_commands()
         self.is_healthy = self._nemesis.await_rest()
         if name := self._nemesis.unrepaired:
             skip_charges(self.folder, f"{name} was not repaired", self._log, repair_failed=True)
@@ -245,6 +250,14 @@ class SystemDrillRunner(DrillRunner):
                 repeats=self.is_healthy,
                 checkpoints=self._checkpoints,
             )
+
+    def _save_commands(self) -> None:
+        recorded: list[RecordedCommand] = []
+        for name in dict.fromkeys(command.name for command in list_commands(self._log.events)):
+            commands = self._system.faults[name]
+            recorded += record_commands(name, commands, with_text=self.records_commands)
+        if recorded:
+            write_json(self.folder / COMMANDS, recorded)
 
     def _tear_down(self) -> None:
         """Close the log of the user's code. The system keeps running."""

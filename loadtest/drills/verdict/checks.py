@@ -128,7 +128,7 @@ def _check_course(measured: Measurements) -> Iterator[MeasuredCheck]:
     yield compare(Metric.FAILED_STEPS, min(1, len(failed)), 0, detail="; ".join(failed))
     for each in measured.findings:
         checked = check_finding(each)
-        why = "; ".join([f"the check {each.checker} reached no result", *each.notes[:1]])
+        why = each.notes[-1] if each.notes else f"the check {each.checker} reached no result"
         yield replace(checked, detail=why) if checked.status is Status.UNKNOWN else checked
     if measured.figures is None or not measured.findings:
         yield without_result(Metric.EVIDENCE, "no load was measured")

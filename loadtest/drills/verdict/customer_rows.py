@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.rows import Row, RowMaker
-from loadtest.evidence.operations import OperationResult, State
+from loadtest.evidence.operations import State
 from loadtest.verdicts.checks import Metric
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_exercised, describe_outage
 
@@ -37,9 +37,11 @@ def customer_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
     yield Row("exercised", "試験した再送と取消", value)
 
 
-def operation_rows(rows: RowMaker, operations: Sequence[OperationResult]) -> Iterator[Row]:
+def operation_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
     """Yield a row for each planned operation, with its own downtime and counts."""
-    for number, each in enumerate(operations, 1):
+    is_whole = all(loss.is_whole for loss in measured.losses)
+    short, over = ("lost", "duplicate") if is_whole else ("booked too low", "booked too high")
+    for number, each in enumerate(measured.operations, 1):
         names = f"operation {number}, {each.name}", f"作業 {number}、{each.name}"
         if each.state is State.NOT_STARTED:
             yield Row(*names, "not started")
@@ -48,5 +50,5 @@ def operation_rows(rows: RowMaker, operations: Sequence[OperationResult]) -> Ite
         value += f"{each.downtime_ms:,.0f} ms" if each.is_outage_over else "until the next command"
         value += f", {each.affected:,} affected"
         if each.lost is not None:
-            value += f", {each.lost:,} lost, {each.duplicate:,} duplicate"
+            value += f", {each.lost:,} {short}, {each.duplicate:,} {over}"
         yield rows.make(Metric.OUTAGE, *names, value, "payments resume first", str(number))

@@ -25,6 +25,7 @@ from loadtest.drills.verdict.record import (
 from loadtest.drills.verdict.result import DrillVerdict, RunSummary, summarise_events
 from loadtest.evidence import bundle, latency, metrics
 from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.errors import count_errors
 from loadtest.evidence.events import AnyEvent
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import NothingMeasured
@@ -34,6 +35,7 @@ from loadtest.evidence.usage import summarise_usage
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.verdicts.decide import WithoutDelay
 from loadtest.verdicts.formats import rules_of
+from loadtest.verdicts.wrong_payments import list_examples
 
 
 def evaluate_folder(
@@ -123,7 +125,7 @@ def evaluate_evidence(
     figures = measured.figures
     assert figures is not None
     from_ms = figures.began_ms if summary.steady_ms is None else summary.steady_ms
-    return verdict.compute_verdict(
+    judged = verdict.compute_verdict(
         thresholds,
         figures,
         measured.summary,
@@ -138,4 +140,9 @@ def evaluate_evidence(
         operations=measured.operations,
         estimates=estimates,
         usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
+    )
+    return replace(
+        judged,
+        errors=count_errors(evidence.history, figures.began_ms),
+        examples=list_examples(evidence.history, evidence.charges, measured.findings),
     )

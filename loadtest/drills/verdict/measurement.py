@@ -133,6 +133,7 @@ class RecordedDrill:
         if self._planned and self.summary.steady_ms is None and not self._has_faults:
             return None  # `retries` keeps its terminals waiting on purpose
         conditions = find_conditions(self.target.system, self.thresholds, self.summary, self.events)
+        conditions = replace(conditions, counts_unsent=self.rules.counts_every_customer)
         if self.rules.judges_from_full_rate and (fit := self.summary.fit):
             conditions = replace(conditions, steady_ms=min(conditions.steady_ms, fit.at_ms))
         return measure_impact(history, conditions)

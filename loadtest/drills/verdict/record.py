@@ -21,11 +21,13 @@ from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence import bundle, events, losses
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import CHARGES, SYSTEM, SystemFile
+from loadtest.evidence.commands import COMMANDS, RecordedCommand
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.losses import WrongPayment
 from loadtest.evidence.plots import PLOTS, Plot
 from loadtest.evidence.target import RunTarget
 from loadtest.runs.seal import EVENTS, VERDICT, versions, write_json
+from loadtest.verdicts.wrong_payments import Example, list_examples, write_csv
 
 DRILL: Final = "drill.json"
 TOPOLOGY: Final = "topology.json"
@@ -53,6 +55,8 @@ class DrillEvidence:
     cluster: Topology | None
     wrong: tuple[WrongPayment, ...] = ()
     plots: tuple[Plot, ...] = ()
+    commands: tuple[RecordedCommand, ...] = ()
+    examples: tuple[Example, ...] = ()
 
     @property
     def topology(self) -> Topology:
@@ -69,12 +73,15 @@ def read(folder: Path) -> DrillEvidence:
     logged = read_events(folder)
     charges = bundle.scan(folder, history).charges if (folder / CHARGES).exists() else None
     has_plots = (folder / PLOTS).exists()
+    path = folder / COMMANDS
+    manifest = bundle.read_manifest(folder)
+    verdict = read_verdict(folder)
     return DrillEvidence(
         folder=folder,
-        manifest=bundle.read_manifest(folder),
+        manifest=manifest,
         seal=bundle.digest(folder / bundle.MANIFEST),
         drill=read_drill(folder),
-        verdict=read_verdict(folder),
+        verdict=verdict,
         events=logged,
         process_logs=read_process_logs(folder, history),
         history=history,
@@ -82,6 +89,8 @@ def read(folder: Path) -> DrillEvidence:
         cluster=None if target.system else read_topology(folder),
         wrong=tuple(losses.list_wrong(history, charges, losses.list_commands(logged))),
         plots=bundle.read_json(folder / PLOTS, tuple[Plot, ...]) if has_plots else (),
+        commands=bundle.read_json(path, tuple[RecordedCommand, ...]) if path.exists() else (),
+        examples=verdict.examples or list_examples(history, charges, verdict.findings),
     )
 
 
@@ -188,7 +197,8 @@ def seal(
     """Write a drill's verdict, definition and target, then a manifest of its files' hashes."""
     begin(folder, drill, target)
     write_json(folder / VERDICT, evaluated)
-    if evaluated.losses:
+    if evaluated.examples:
         evidence = bundle.read(folder)
-        losses.write_csv(folder, evidence.history, evidence.charges, read_events(folder))
+        logged = read_events(folder)
+        write_csv(folder, evidence.history, evidence.charges, logged, evaluated.findings)
     bundle.seal(folder, Manifest(drill.name, command, started_at, seed, versions()))

@@ -20,6 +20,7 @@ from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.charges import Listing
 from loadtest.evidence.customers import Impact
+from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures
@@ -33,6 +34,7 @@ from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
 from loadtest.verdicts.formats import rules_of
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import describe_source
+from loadtest.verdicts.wrong_payments import Example
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,8 @@ class DrillVerdict:
     operations: tuple[OperationResult, ...] = ()
     warnings: tuple[str, ...] = ()
     claims: tuple[Claim, ...] = ()
+    errors: tuple[ErrorCount, ...] = ()
+    examples: tuple[Example, ...] = ()
 
     @property
     def partial_outage_ms(self) -> float | None:

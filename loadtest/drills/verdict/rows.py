@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
-from loadtest.checkers import Harm
+from loadtest.checkers import Finding, Harm
+from loadtest.evidence.losses import Loss
 from loadtest.verdicts.checks import MINIMUMS, MeasuredCheck, Metric, Status
+from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.text import HARM_LABELS, LABELS, unit_of
 
 _LABELS: Final = {
@@ -50,6 +52,25 @@ def row_label(what: str) -> str:
     """Return the English display name for a verdict row's identifier."""
     metric, comma, state = what.partition(", ")
     return _LABELS.get(metric, metric) + comma + state
+
+
+def name_harms(
+    rows: Iterable[Row], findings: Sequence[Finding], losses: Sequence[Loss]
+) -> list[Row]:
+    """Return the rows to display, in which each harm has its own. The sealed ones have sums."""
+    if not losses:
+        return list(rows)
+    harms = {harm.label.en: harm for harm in count_harms(findings, losses)}
+    shown: list[Row] = []
+    end = 0
+    for row in rows:
+        shown.append(row)
+        if harm := harms.pop(row.label, None):
+            end = len(shown)
+            if harm.count is not None:
+                shown[-1] = replace(row, value=str(harm.count), good=not harm.count)
+    shown[end:end] = [Row(e.label.en, e.label.ja, str(e.count), "0", False) for e in harms.values()]
+    return shown
 
 
 class RowMaker:

@@ -51,7 +51,7 @@ def list_rows(
         yield _harm_row("double effects", "二重計上", count_harm(measured.findings, Harm.DUPLICATE))
         for harm, count in count_other_harms(measured.findings).items():
             yield _harm_row(OTHER_HARMS[harm].en, OTHER_HARMS[harm].ja, count)
-        yield from operation_rows(rows, measured.operations)
+        yield from operation_rows(rows, measured)
         yield from unanswered_rows(rows, figures)
         yield from ledger_rows(summary.settled, summary.rebuilds)
         yield from _capacity_rows(rows, summary)

@@ -54,7 +54,8 @@ def require_methods(file: SystemFile, methods: Iterable[str], user: str) -> None
 
 def parse_situations(names: Iterable[str]) -> set[Situation]:
     """Return the situations with these names. Raises `InputError`."""
-    known = [each.value for each in Situation if each is not Situation.OVERLAPPING_REPEAT]
+    unprovoked = Situation.ORDINARY, Situation.OVERLAPPING_REPEAT
+    known = [each.value for each in Situation if each not in unprovoked]
     for name in names:
         if name not in known:
             hint = did_you_mean(name, known) or f"; the situations are {', '.join(known)}"

@@ -219,8 +219,8 @@ class ConnectionPool:
         close_after: bool = False,
         barrier: StartBarrier | None = None,
         within_s: float | None = None,
-    ) -> tuple[CallResult, float]:
-        """Make one call, and return its result with the time that it waited for threads.
+    ) -> tuple[CallResult, Call]:
+        """Make one call, and return its result and its times.
 
         The connection is reused, unless the outcome is unknown or `close_after` is set.
         """
@@ -245,7 +245,7 @@ class ConnectionPool:
                 self.discard(pooled)
             else:
                 self.release(pooled)
-        return result, call.queued_s if call.handovers else 0.0
+        return result, call
 
     async def _await_result(
         self, future: asyncio.Future[_T], within_s: float, call: Call | None = None

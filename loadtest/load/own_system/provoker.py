@@ -69,7 +69,6 @@ class Provoker:
                 result = await attempt.call(method, payment, close_after=True)
                 if result.outcome is not Outcome.APPROVED:
                     return result
-                attempt.story.append(f"pay {_describe(result)}, but its reply was lost")
                 attempt.is_provoked = situation is Situation.GIVING_UP
                 return LOST
             case Situation.OVERTAKING_REVERSAL | Situation.OVERLAPPING_REVERSAL if method == "pay":
@@ -77,8 +76,7 @@ class Provoker:
             case Situation.OVERTAKING_REVERSAL:
                 return await _overtake(attempt, payment)
             case Situation.OVERLAPPING_REVERSAL:
-                sale, reversal = await self._together(attempt, ("pay", payment), (method, payment))
-                attempt.story.append(f"pay {_describe(sale)} while reverse {_describe(reversal)}")
+                _, reversal = await self._together(attempt, ("pay", payment), (method, payment))
                 return reversal
             case _ if situation in AT_ONCE and (is_follow_up or situation in ABOUT_ACCOUNTS):
                 return await self._send_one_of_pair(attempt, request, method, payment)
@@ -89,7 +87,6 @@ class Provoker:
         first = await attempt.call(method, payment, close_after=True)
         if first.outcome is not Outcome.APPROVED:
             return first
-        attempt.story.append(f"{method} {_describe(first)}, but its reply was lost")
         second = await self._retry(attempt, method, replace(payment, is_repeat=True))
         attempt.is_provoked = attempt.resent > 0
         # The customer has left by the time of a reversal, so only the charges judge its repeat.
@@ -98,7 +95,6 @@ class Provoker:
     async def _overlap_retry(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
         retry = replace(payment, is_repeat=True)
         first, second = await self._together(attempt, (method, payment), (method, retry))
-        attempt.story.append(f"{method} {_describe(first)} while its retry {_describe(second)}")
         if second.outcome is None:
             return first
         if second.outcome is Outcome.UNKNOWN and first.outcome in _ANSWERS:
@@ -117,10 +113,11 @@ class Provoker:
             await asyncio.sleep(pause_s)
             result = await attempt.call(method, payment)
             if result.outcome in _ANSWERS:
-                attempt.story.append(f"the retry {_describe(result)}")
                 return result
-        attempt.story.append("no retry got an answer" if is_limited else NO_RETRY_ANSWERED)
-        return LOST if is_limited else None
+        if is_limited:
+            return LOST
+        attempt.story.append(NO_RETRY_ANSWERED)
+        return None
 
     async def _overlap_repeat(self, attempt: Attempt, method: str, payment: Payment) -> CallResult:
         """Return either approval, as the loser of the race may rightly get an error."""
@@ -179,15 +176,5 @@ async def _overtake(attempt: Attempt, payment: Payment) -> CallResult:
     reversal = await attempt.call("reverse", payment)
     if reversal.outcome is not None:
         sale = await attempt.call("pay", payment, close_after=True)
-        attempt.story.append(
-            f"reverse {_describe(reversal)}, and then the delayed pay {_describe(sale)}"
-        )
         attempt.is_provoked = sale.outcome is not None
     return reversal
-
-
-def _describe(result: CallResult) -> str:
-    if result.outcome is None:
-        return "found no connection"
-    text = "got no answer" if result.outcome is Outcome.UNKNOWN else f"was {result.outcome.value}"
-    return f"{text} ({result.note})" if result.note else text

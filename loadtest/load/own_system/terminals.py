@@ -182,7 +182,9 @@ class SystemConnections:
             attempt.stalled_ms = self._preparer.take_stall_ms(payment.id)
         if isinstance(prepared := await self._attach_prepared(payment), CallResult):
             result = prepared
+            attempt.note_error(result)
         elif not is_repeat and (situation := situation_of(request)):
+            attempt.is_in_situation = True
             result = await self._provoker.send(situation, request, attempt, method, prepared)
         else:
             result = await attempt.call(method, prepared)

@@ -43,6 +43,7 @@ from loadtest.runs.seal import (
 from loadtest.verdicts.checks import check_finding
 from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import rule
+from loadtest.verdicts.wrong_payments import Example, list_examples, write_csv
 
 _SOURCE: Final = "listed-run.json"
 
@@ -77,6 +78,8 @@ class LaterListing:
     wrong_in_run: int | None
     warnings: tuple[str, ...] = ()
     claims: tuple[Claim, ...] = ()
+    examples: tuple[Example, ...] = ()
+    run_started_at: str = ""
 
     @property
     def has_found_nothing(self) -> bool:
@@ -118,8 +121,9 @@ def list_later(
         listing = list_again(system, history, earlier, folder, accounts, resend=resend, say=say)
         write_json(folder / LISTING, listing)
         result = _evaluate(folder, run, history)
-        if result.losses:
-            losses.write_csv(folder, history, bundle.scan(folder, history).charges, _events(run))
+        if result.examples:
+            charges = bundle.scan(folder, history).charges
+            write_csv(folder, history, charges, _events(run), result.findings)
         write_json(folder / VERDICT, result)
         started_at = started.isoformat(timespec="seconds")
         bundle.seal(folder, Manifest("listing", command, started_at, 0, versions()))
@@ -236,6 +240,8 @@ def _evaluate(folder: Path, run: Path, history: History) -> LaterListing:
         if is_wrong
         else (),
         wrong_in_run=sum(each.affected for each in in_run) if was_checked else None,
+        examples=list_examples(history, evidence.charges, findings),
+        run_started_at=bundle.read_manifest(run).started_at,
         warnings=target.warnings,
         claims=list_claims(Scope(system=target.system, listing=target.listing, findings=findings)),
     )

@@ -3,11 +3,42 @@
 1. If the model has a harm, or a flaw that the run claims to have checked, the verdict is not PASS.
 2. If it has none, the verdict is not FAIL.
 3. Each count equals the model's.
+4. Any advice names a flaw that the model has, and each classic flaw gets its advice.
 """
 
 from collections import Counter, defaultdict
 
-from tests.loadtest.own_system.truth.cases import FLAWS, LIMIT_S, OBSTACLES
+from tests.loadtest.own_system.truth.cases import FLAWS, LIMIT_S, OBSTACLES, RUNS
+
+_NO_KEYS = {"has no keys", "keeps keys in one server's memory"}
+_EXPIRING = {"lets keys expire", "has only a lock that expires"}
+_KEY_RACE = {"checks a key before it stores it"}
+
+# The flaws for which each advice is right, by the `cause` of a situation or a loss.
+_CLASSIC_ADVICE = {
+    "same-amount": {"takes the amount for a key"},
+    "lost-reply": _NO_KEYS,
+    "overlapping-retry": _KEY_RACE,
+    "late-retry": _EXPIRING,
+    "repeated-reversal": {"reverses twice"},
+    "overtaking-reversal": {"forgets an early reversal"},
+    "sales-in-turn": {"ignores the balance"},
+    "sales-at-once": {"spends without a lock"},
+    "lost-refund-reply": {"has no keys for refunds"},
+    "refunds-in-turn": {"checks each refund alone"},
+    "refunds-at-once": {"refunds without a lock"},
+    "captures-at-once": {"captures without a lock"},
+}
+_OTHER_ADVICE = {
+    "ordinary": {name for name, flaw in FLAWS.items() if flaw.runs == RUNS and not flaw.policy},
+    "lost-refund-reply": _NO_KEYS,
+    "lost-capture-reply": _NO_KEYS,
+    "overlapping-refund-retry": _KEY_RACE,
+    "overlapping-capture-retry": _KEY_RACE,
+    "discarded": {"replicates bookings with a lag"},
+    "left-behind": {"pays into the old database"},
+    "unknown-id": {name for name in FLAWS if "key" in name},
+}
 
 
 class Judge:
@@ -80,6 +111,18 @@ class Judge:
         if self.is_sound and harms:
             yield f"the model is wrong: it is sound, but has {harms}"
         yield from (f"3: {each}" for each in self._list_wrong_counts(result, harms))
+        yield from (f"4: {each}" for each in self._list_wrong_advice(result))
+
+    def _list_wrong_advice(self, result):
+        flaws = self._case.flaws
+        advised = {each["cause"] for each in (*result.get("situations", ()), *result["losses"])}
+        for cause in filter(None, advised):
+            if flaws.isdisjoint({*_CLASSIC_ADVICE.get(cause, ()), *_OTHER_ADVICE.get(cause, ())}):
+                yield f"the advice for {cause} names no flaw of the model"
+        if self._case.run == "retries" and result["ruling"] == "fail" and len(flaws) == 1:
+            for cause, classic in _CLASSIC_ADVICE.items():
+                if flaws & classic and cause not in advised:
+                    yield f"the advice for {cause} is missing"
 
     def _list_wrong_counts(self, result, harms):
         has_wrong_charges = any(name.startswith(("extra", "missing")) for name in harms)

@@ -42,6 +42,7 @@ class _Scheduler:
 
 
 _SCHEDULER = _Scheduler()
+_LOOPS = []  # a job leaves its loop open, because its process would end
 
 
 class _Lock:
@@ -78,6 +79,7 @@ class EventLoop(asyncio.BaseEventLoop):
 
     def __init__(self):
         super().__init__()
+        _LOOPS.append(self)
         self._selector = self
         self._wakeup = _Lock()
 

@@ -1,0 +1,52 @@
+"""Decides whether the evidence supports a situation's advice. None is better than a wrong one.
+
+A flaw that strikes payments at random also strikes those of a situation. So a cause is named only
+if the ordinary payments are right, the bookings fit that cause, and chance does not explain them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from loadtest.evidence.charges import Balance, Problem
+from loadtest.evidence.situations import ABOUT_REVERSALS, AT_ONCE, IN_TURN, Situation
+
+DECLINED_RETRY: Final = "declined-retry"
+"""Every other cause has the name of the situation that shows it."""
+
+_BY_CHANCE: Final = 0.02
+"""Three wrong cases reach this in a situation that has a quarter of the payments."""
+
+
+def find_cause(
+    situation: Situation, balances: Sequence[Balance], *, is_retry_declined: bool
+) -> str:
+    """Return the cause that fits the bookings of a wrong case, or ""."""
+    balance = balances[-1]
+    if situation in IN_TURN or situation in AT_ONCE:
+        fits = not any(each.excess for each in balances)  # only their sum is wrong
+    elif situation is Situation.SAME_AMOUNT:
+        fits = balance.problem is Problem.LOST
+    elif situation is Situation.REPEATED_REVERSAL:
+        fits = balance.excess < 0
+    elif situation in (*ABOUT_REVERSALS, Situation.GIVING_UP):
+        fits = balance.excess == balance.amount
+    elif is_retry_declined:
+        return DECLINED_RETRY
+    elif balance.was_repeated:  # its charge was right until it came again, much later
+        return Situation.LATE_RETRY
+    else:
+        fits = balance.problem is Problem.DUPLICATE
+    return situation if fits else ""
+
+
+def choose_cause(causes: Iterable[str], ran: int, right_elsewhere: int) -> str:
+    """Return the cause that fits most of a situation's wrong cases, or ""."""
+    counts = Counter(causes)
+    if not counts:
+        return ""
+    ((cause, count),) = counts.most_common(1)
+    chance = (ran / (ran + right_elsewhere)) ** count
+    return cause if 2 * count >= ran or chance < _BY_CHANCE else ""

@@ -1,0 +1,98 @@
+"""Concludes a failed drill or load test in one or two sentences, with the worst fact first."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from deploy.bilingual import BilingualText
+from deploy.inputs.tables.summary import count_of
+from loadtest.checkers import Finding, Verdict
+from loadtest.evidence.customers import Impact
+from loadtest.evidence.errors import ErrorCount
+from loadtest.evidence.losses import Loss
+from loadtest.evidence.metrics import Figures
+from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
+from loadtest.verdicts.harms import count_harms
+from loadtest.verdicts.text import CHECKER_LABELS
+from loadtest.verdicts.words import phrase
+
+_NAMED_HARMS: Final = 2
+
+
+def describe_harms(findings: Sequence[Finding], losses: Sequence[Loss]) -> BilingualText | None:
+    """Return a clause for the largest harms, or else for another failed checker, if any."""
+    harms = [harm for harm in count_harms(findings, losses) if harm.count]
+    harms.sort(key=lambda harm: -(harm.count or 0))
+    if clauses := [harm.clause for harm in harms[:_NAMED_HARMS]]:
+        return phrase("found", phrase("and", *clauses) if clauses[1:] else clauses[0])
+    for each in findings:
+        if each.verdict is Verdict.FAIL:
+            label = CHECKER_LABELS.get(each.checker, f"violations of {each.checker}")
+            return phrase("checker_failed", each.affected, BilingualText(label, each.checker))
+    return None
+
+
+def describe_service(
+    checks: Iterable[MeasuredCheck],
+    figures: Figures | None,
+    impact: Impact | None,
+    operation: str = "",
+) -> Iterator[BilingualText]:
+    """Yield a clause for each way in which customers went without service, the worst first."""
+    missed = {e.metric: e for e in checks if e.status is Status.MISSED and not e.subject}
+    if figures is None:
+        return
+    if Metric.APPROVED in missed:
+        yield phrase("no_approval")
+    if check := missed.get(Metric.DOWNTIME) or missed.get(Metric.OUTAGE):
+        length_ms, is_ongoing = figures.longest_gap_ms, figures.downtime_ongoing
+        if impact and (check.metric is Metric.OUTAGE or impact.outage_ongoing):
+            length_ms, is_ongoing = max(length_ms, impact.outage_ms), impact.outage_ongoing
+        subject = phrase(
+            "all_stopped" if check.metric is Metric.DOWNTIME else "some_stopped",
+            phrase("at_operation", operation) if operation else "",
+        )
+        seconds = f"{length_ms / 1000:,.0f}" if is_ongoing else f"{length_ms / 1000:,.2f}"
+        yield phrase(
+            "endless" if is_ongoing else "too_long", subject, seconds, (check.limit or 0) / 1000
+        )
+    if Metric.UNKNOWN in missed:
+        unknown = figures.unknown_at_end
+        yield phrase("unknown_outcomes", count_of(unknown, "request"), unknown)
+    if Metric.NEEDED_REPAIR in missed:
+        yield phrase("no_takeover")
+
+
+def conclude(facts: Iterable[BilingualText | None], errors: Sequence[ErrorCount]) -> BilingualText:
+    """Make a sentence of each of the first two facts, and name the commonest error."""
+    clauses = [BilingualText(e.en.rstrip("."), e.ja.rstrip("。")) for e in facts if e][:2]
+    if errors:
+        # Only a count, because stray errors may have nothing to do with the other facts.
+        failed = sum(error.attempts for error in errors)
+        name = phrase("a_timeout") if errors[0].name == "timeout" else errors[0].name
+        key = "commonest_error" if errors[1:] else "only_error"
+        error = phrase(key, count_of(failed, "attempt"), failed, name)
+        clauses[1:] = [
+            BilingualText("{}; {}", "{}。{}").fill(clauses[1], error) if clauses[1:] else error
+        ]
+    return BilingualText(
+        " ".join(f"{_capitalise(clause.en)}." for clause in clauses),
+        "".join(f"{clause.ja}。" for clause in clauses),
+    )
+
+
+def _capitalise(clause: str) -> str:
+    """Leave a name such as a1 as it is."""
+    return clause[0].upper() + clause[1:] if clause.partition(" ")[0].isalpha() else clause
+
+
+def describe_error(error: ErrorCount) -> BilingualText:
+    """Say how often an error occurred, and when it first did."""
+    time = error.first_at[11:23]
+    return BilingualText(
+        f"error {error.name}: {count_of(error.attempts, 'attempt')} of "
+        f"{count_of(error.payments, 'payment')}, first at {time} UTC",
+        f"エラー {error.name}：決済 {error.payments:,} 件で {error.attempts:,} 回、"
+        f"最初は {time} UTC",
+    )

@@ -1,0 +1,15 @@
+"""The English and Japanese text of stories and conclusions (`words.toml`)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from deploy.bilingual import BilingualText, read_words
+
+_WORDS: Final = read_words(Path(__file__).with_suffix(".toml"))
+
+
+def phrase(name: str, *values: object) -> BilingualText:
+    """Look up a text, and fill in its placeholders."""
+    return _WORDS[name].fill(*values)
