@@ -14,7 +14,7 @@ from deploy.cli.extras import require
 from deploy.state import COMMAND
 from loadtest import examples
 
-EXAMPLES: Final = ("http", "iso8583", "postgres", "cutover")
+EXAMPLES: Final = ("http", "iso8583", "postgres", "cutover", "wallet")
 
 _EXTRAS: Final = {"iso8583": "acquirers", "postgres": "postgres", "cutover": "postgres"}
 _SOURCE: Final = Path(examples.__file__).parent

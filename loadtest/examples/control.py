@@ -6,7 +6,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -65,8 +65,11 @@ class Example:
 
     is_healthy: Callable[[str], bool]
 
-    count: Callable[[str], Counts]
+    count: Callable[[str], Sequence[int]]
     """Counts from the servers' own records, and never through the system's `charges`."""
+
+    harms: Sequence[tuple[str, str]] = (("lost", "missing_charge"), ("duplicate", "extra_charge"))
+    """For each number that `count` returns, its label and the checker that should agree."""
 
     demos: Mapping[str, Demo]
     """The first is the default."""
@@ -117,8 +120,8 @@ def command_line(example: Example, ctl_file: str) -> click.Group:
     @ctl.command()
     @which
     def count(system: str) -> None:
-        """Count lost and duplicate payments since `up`, without Kessai."""
-        click.echo(_describe(_count(example, system)))
+        """Count what the system has got wrong since `up`, without Kessai."""
+        click.echo(_describe(example, _count(example, system)))
 
     @ctl.command()
     @click.argument("name", type=click.Choice(example.demos), default=next(iter(example.demos)))
@@ -166,7 +169,7 @@ def _down(example: Example) -> None:
     servers.delete_state()
 
 
-def _count(example: Example, system: str) -> Counts:
+def _count(example: Example, system: str) -> Sequence[int]:
     """Count once the system is healthy, because until then it may still discard payments."""
     if not example.is_healthy(system):
         click.echo(f"Waiting until the {system} system is healthy.", err=True)
@@ -203,10 +206,10 @@ def _demonstrate(example: Example, demo: Demo, keep_up: int) -> None:
             raise CannotRunError(f"the drill on {case.name}.py ended without a verdict")
         (run,) = result["runs"]
         after = _count(example, case.system)
-        own = Counts(after.lost - before.lost, after.duplicate - before.duplicate)
+        own = _describe(example, [now - then for now, then in zip(after, before, strict=True)])
         affected = {finding["checker"]: finding["affected"] for finding in run["findings"]}
-        found = Counts(affected.get("missing_charge", 0), affected.get("extra_charge", 0))
-        rows.append((case.name, run["ruling"].upper(), _describe(found), _describe(own)))
+        found = _describe(example, [affected.get(checker, 0) for _, checker in example.harms])
+        rows.append((case.name, run["ruling"].upper(), found, own))
         evidence.append(run["evidence"])
         if run["ruling"] != case.expected:
             surprises.append(f"{case.name}.py should {case.expected}")
@@ -215,15 +218,17 @@ def _demonstrate(example: Example, demo: Demo, keep_up: int) -> None:
     if not announcement:
         raise CannotRunError(f"{report} could not be written")
     click.echo(announcement)
+    width = max(len(by_kessai) for _, _, by_kessai, _ in rows) + 4
     for name, verdict, by_kessai, by_servers in rows:
-        click.echo(f"{name:8}{verdict:14}{by_kessai:26}{by_servers}")
+        click.echo(f"{name:8}{verdict:14}{by_kessai:{width}}{by_servers}")
     if surprises:
         raise click.ClickException(f"unexpected verdict: {' and '.join(surprises)}")
 
 
-def _describe(counts: Counts) -> str:
+def _describe(example: Example, counts: Sequence[int]) -> str:
     """Format counts for a person."""
-    return f"lost {counts.lost}, duplicate {counts.duplicate}"
+    pairs = zip(example.harms, counts, strict=True)
+    return ", ".join(f"{label} {count}" for (label, _), count in pairs)
 
 
 def _kessai(arguments: list[str], keep_up: int) -> str:

@@ -27,6 +27,19 @@ def test_http_demo_finds_duplicates_only_without_idempotency(tmp_path):
 
 
 @pytest.mark.soak
+def test_wallet_demo_finds_overspending_and_lost_updates_only_without_a_lock(tmp_path):
+    copy = Copy("wallet", tmp_path / "wallet")
+    demo = copy.ctl("demo")
+    assert demo.returncode == 0, demo.stdout + demo.stderr
+    old, new = (re.findall(r"[A-Z]{4,}|\d+", row) for row in demo.stdout.splitlines()[-2:])
+    overdrawn, wrong = old[1:3]
+    assert int(wrong) > int(overdrawn) > 0
+    assert old == ["FAIL", overdrawn, wrong, overdrawn, wrong]
+    assert new == ["PASS", "0", "0", "0", "0"]
+    copy.assert_nothing_is_left()
+
+
+@pytest.mark.soak
 def test_http_retries_finds_the_duplicates_and_excess_refunds_of_the_old_system(tmp_path):
     copy = Copy("http", tmp_path / "http")
     with copy.up():
