@@ -22,6 +22,7 @@ from kessai_client.records import Exchange
 from loadtest.client.history import History, Result
 from loadtest.client.request import Request, Type
 from loadtest.evidence.accounts import NO_ACCOUNT, Opening, Reading
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 
 SYSTEM: Final = "system.json"
 LISTING: Final = "listing.json"
@@ -175,6 +176,8 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     strangers: int = 0
     """The listed rows of other runs, or with unknown references."""
 
+    ignores_prefix: bool = False
+
     unknown_charges: int = 0
     """The strangers that are new since the trial, and have the amount of one of the payments."""
 
@@ -238,6 +241,7 @@ class Balance:
     sent_ms: float | None = None
     told_ms: float | None = None
     account: str = ""
+    is_declined: bool = False
 
     was_repeated: bool = False
     """Whether it was sent again after a list had shown it right."""
@@ -354,6 +358,7 @@ class _Told(msgspec.Struct, frozen=True, array_like=True):
     sent_ms: float
     told_ms: float | None
     account: str
+    is_declined: bool
 
 
 def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
@@ -440,6 +445,7 @@ def _to_balance(call: _Told, booked: list[int], references: tuple[str, ...]) -> 
         sent_ms=call.sent_ms,
         told_ms=call.told_ms,
         account=call.account,
+        is_declined=call.is_declined,
     )
 
 
@@ -470,6 +476,7 @@ def _list_calls(history: History) -> Iterator[_Told]:
             sent_ms=intent.written_ms,
             told_ms=last.heard_ms if last and result is not Result.UNKNOWN else None,
             account="" if request.card_token == NO_ACCOUNT else request.card_token,
+            is_declined=last is not None and last.code == DECLINED_BY_SYSTEM,
         )
 
 

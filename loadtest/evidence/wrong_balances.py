@@ -55,8 +55,8 @@ class Spending:
         """Describe each total that has not moved by the net charges."""
         least, most = self.total.least, self.total.most
         moves = {
-            name: reading.totals.get(name, 0) - before - reading.other_trials
-            for name, before in opening.totals.items()
+            name: reading.totals.get(name, 0) - opening.totals.get(name, 0) - reading.other_trials
+            for name in opening.totals | reading.totals
         }
         return {
             name: f"it moved by {moved:,}, but the net charges are {_describe(least, most)}"
@@ -83,7 +83,7 @@ def add_up(history: History, balances: Iterable[Balance], until_ms: float = math
             spent.most += max(amounts)
             spent.has_paid |= bool(each.booked)
             spent.asked += each.amount if each.kind is Kind.SALE else 0
-        if each.account and each.kind is Kind.AUTHORISATION:
+        if each.account and each.kind is Kind.AUTHORISATION and not each.is_declined:
             holds[each.account, each.id] += each.amount
         elif each.account and each.kind is Kind.CAPTURE:
             holds[each.account, each.original_id] -= min(amounts)
@@ -131,7 +131,9 @@ def find_wrong_totals(history: History, charges: Charges) -> Found:
         for name, text in spending.list_wrong_totals(charges.opening, reading).items():
             problems.setdefault(name, when + text)
     _require_readings(charges, problems)
-    return _to_found(len(charges.opening.totals) if has_charged else len(problems), problems)
+    return _to_found(
+        len(charges.opening.totals | problems) if has_charged else len(problems), problems
+    )
 
 
 def _list_readings(history: History, charges: Charges) -> Iterator[tuple[str, Spending, Reading]]:

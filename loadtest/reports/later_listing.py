@@ -59,7 +59,8 @@ def describe_listing(result: LaterListing) -> BilingualText:
     facts = [
         describe_harms(findings, result.losses) or filled("listing_right", system, payments, run)
     ]
-    if result.listing.strangers and any(loss.is_short for loss in result.losses):
+    ignores_prefix = result.listing.ignores_prefix or result.listing.strangers
+    if ignores_prefix and any(loss.is_short for loss in result.losses):
         facts.append(word("listing_paged"))
     if result.wrong_in_run or (result.wrong_in_run == 0 and result.ruling is Ruling.FAIL):
         facts.append(filled("listing_in_run", result.wrong_in_run or BilingualText("none", "0")))

@@ -100,10 +100,21 @@ class Bookkeeper:
             # A trial also exceeds an original, which the run judges if the system books that.
             due = {name: value + self._other_trials for name, value in totals.items()}
             totals = self._await((), lambda reading: reading.totals == due, pace).totals
+            if totals != due and not plan.situations:
+                raise InputError(
+                    f"{self._file.path}: after the trial of every method, totals returns {totals}, "
+                    f"but should return {due}; each must fall by a refund and by a reversal"
+                )
         accounts = self._open(_plan_accounts(plan, mix, *load) if self._trial else [])
         self._await_opened(accounts, pace, totals=False)
         self.opening, self._other_trials = Opening(accounts, totals), 0
         return replace(plan, accounts=(*accounts, *self._trial))
+
+    def reopen_totals(self, charged: int) -> None:
+        """Judge the totals from now on, as if an earlier run had just moved them by `charged`."""
+        totals = self._read((), totals=True).totals
+        before = {name: value - charged for name, value in totals.items()}
+        self.opening = replace(self.opening, totals=before)
 
     def read_settled(self, is_right: Callable[[Reading], bool], pace: Pace) -> Reading:
         """Return the reading that the verdict uses. It has a problem in place of an error."""
@@ -177,13 +188,17 @@ class Bookkeeper:
         until_s = time.monotonic() + pace.quiet_period_s
         while True:
             is_last = time.monotonic() >= until_s
-            reading = self._read_with_retries(accounts, totals and self._file.has_totals, pace)
-            if is_last or is_right(reading):
-                return reading
+            try:
+                reading = self._read(accounts, totals=totals and self._file.has_totals)
+                if is_last or is_right(reading):
+                    return reading
+            except UserCodeFailed:  # a new account may be unknown at first
+                if is_last:
+                    raise
             time.sleep(pace.settle_s / 2)
 
     def _read_with_retries(self, accounts: Sequence[Account], totals: bool, pace: Pace) -> Reading:
-        """A new account may be unknown at first, and a recovered system may drop a connection."""
+        """A system that has just recovered may drop a connection."""
         for _ in range(_MAX_FAILURES - 1):
             try:
                 return self._read(accounts, totals=totals)

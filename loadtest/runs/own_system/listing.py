@@ -160,6 +160,9 @@ def list_again(
         _require_every_worker(reader.list_balances(), workers)
     strangers = system.strangers
     if resend:
+        if system.file.has_totals:
+            system.bookkeeper.reopen_totals(add_up(history, reader.list_balances()).total.least)
+            system.save_opening(folder)
         reader.repeat_payments(resend, [history.intents[0].written_ms], say)
         if not (reader.describe().confirmed or reader.is_wrong):
             raise InputError(_explain_no_repeat(system, reader.describe()))
@@ -243,6 +246,7 @@ class ChargeReader:
             repeated=self.repeated,
             kinds=tuple(sorted(KINDS[each] for each in types if each in KINDS)),
             strangers=self._system.strangers,
+            ignores_prefix=self._system.ignores_prefix,
             shared_references=self._shared.sales,
             shared_since_s=self._shared.since_s,
         )
@@ -280,6 +284,8 @@ class ChargeReader:
         )
 
     def _read_after_repeats(self) -> None:
+        if not self._may_send:  # so no trial has measured by how much the books lag
+            time.sleep(self._system.quiet_period_s)
         self._changed_at_ms = now_ms()
         self._waits_left_s = math.inf
         # If an approved repeat has changed nothing by now, there is nothing to wait for.

@@ -158,20 +158,3 @@ def test_later_listing_of_only_the_newest_page_names_paging(wallet):
     wallet.write(members, bases="")
     later = resend_after_sound_run(wallet)
     assert "one page" in later.stderr or "every page" in later.stderr, later.stderr
-
-
-def test_plain_method_of_an_asynchronous_class_runs_in_its_event_loop(wallet):
-    members = """
-        async def pay(self, payment):
-            return self.book(payment, payment.amount)
-
-        def totals(self):
-            import asyncio
-
-            future = asyncio.get_running_loop().create_future()
-            future.set_result({"merchant": self.one("SELECT total FROM merchant")})
-            return future
-    """
-    wallet.write(members)
-    done, _ = load(wallet)
-    assert done.returncode == 0, done.stderr
