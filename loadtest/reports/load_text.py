@@ -26,20 +26,17 @@ def conclude_load_test(result: LoadResult) -> BilingualText:
     remarks = "; ".join(filter(None, (result.advice, result.degradation)))
     if result.ruling is not Ruling.FAIL:
         return same("; ".join(filter(None, (result.reason or _describe_pass(result), remarks))))
-    missed = [
-        describe_load_check(result, check)
-        for check in result.measured_checks
-        if check.status is Status.MISSED and check.metric is not Metric.VIOLATIONS
-    ]
-    if not result.measured_checks:  # evidence before format 6
-        missed = [check.text for check in result.checks if check.ruling is Ruling.FAIL]
-    service = describe_service(result.measured_checks, result.figures, result.impact)
-    limits = (phrase("missed", *text.partition(": ")[::2]) for text in missed)
-    facts = [describe_harms(result.findings, result.losses), next(service, next(limits, None))]
-    for check in result.measured_checks:
-        if check.metric is Metric.SCENARIO_ERRORS:
-            facts[1] = phrase("scenario_failed")
-    if remarks and remarks not in "".join(missed[:1]):
+    missed = [e for e in result.measured_checks if e.status is Status.MISSED]
+    labels = [label_check(check) for check in missed if check.metric is not Metric.VIOLATIONS]
+    if not missed:  # evidence before format 6
+        labels = [check.name for check in result.checks if check.ruling is Ruling.FAIL]
+    others = list(describe_service(missed, result.figures, result.impact))
+    if any(check.metric is Metric.SCENARIO_ERRORS for check in missed):
+        others.insert(0, phrase("scenario_failed"))
+    if labels:
+        others.append(phrase("missed_limits" if labels[1:] else "missed_limit", ", ".join(labels)))
+    facts = [describe_harms(result.findings, result.losses), *others[:1]]
+    if remarks:
         facts.append(same(remarks))
     return conclude(facts, result.errors)
 

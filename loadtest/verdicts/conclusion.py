@@ -52,6 +52,7 @@ def describe_service(
         subject = phrase(
             "all_stopped" if check.metric is Metric.DOWNTIME else "some_stopped",
             phrase("at_operation", operation) if operation else "",
+            *((impact.affected, impact.customers) if impact else ()),
         )
         seconds = f"{length_ms / 1000:,.0f}" if is_ongoing else f"{length_ms / 1000:,.2f}"
         yield phrase(

@@ -358,7 +358,7 @@ def test_missed_rate_fails_unless_the_generator_was_late(run, name, where, rulin
     assert run(lambda at: {where: at}, profile=profile, criteria=exact).ruling is ruling
 
 
-def test_failed_check_is_printed_directly_above_the_bare_verdict(run):
+def test_failed_check_is_printed_directly_above_the_verdict(run):
     *_, reason, verdict = load_verdict_lines(run(lambda at: None, max_p99_ms=1, strict=True))
     assert reason.startswith("failed  p99")
-    assert verdict == "FAIL"
+    assert verdict == "FAIL: The test missed its limit for p99 from the scheduled start."

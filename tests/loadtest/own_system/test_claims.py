@@ -43,8 +43,8 @@ def test_run_with_errors_only_checks_no_key_and_no_refund():
     ("listing", "checked", "unchecked"),
     [
         (Listing(repeatable=9, confirmed=9, repeated={"A": ""}), 9, ""),
-        (Listing(repeatable=9, confirmed=5, repeated={"A": ""}), 5, "4 were not sent"),
-        (Listing(repeatable=1, unconfirmed=("A",), repeated={"A": ""}), 0, "1 were not approved"),
+        (Listing(repeatable=9, confirmed=5, repeated={"A": ""}), 5, "did not send 4"),
+        (Listing(repeatable=1, unconfirmed=("A",), repeated={"A": ""}), 0, "1 got no approval"),
         (Listing(), 0, "after a command"),
     ],
 )

@@ -13,7 +13,8 @@ from loadtest.client.request import Type
 from loadtest.evidence import events, losses
 from loadtest.evidence.charges import Charges, Checkpoint, Listing
 from loadtest.verdicts import loss_text
-from loadtest.verdicts.loss_text import describe_loss, describe_losses, suggest_cause
+from loadtest.verdicts.loss_text import describe_loss, suggest_cause
+from loadtest.verdicts.wrong_payments import write_csv
 from tests.loadtest.own_system.shop import approved, history_lines, history_of, id_of
 from tests.loadtest.own_system.simulated import Simulated
 
@@ -54,12 +55,13 @@ def explain(bookings, logged=(), **more):
         (range(100, 190), "1.0 to 0.1 s before fault-0 began", loss_text._LAGGED),
         (range(150, 300), "from 0.5 s before to 1.0 s after fault-0 began", loss_text._DISCARDED),
         (range(900, 950), "7.0 to 7.5 s after fault-0 began", None),
+        (range(0, SALES, 50), "from 2.0 s before to 7.5 s after fault-0 began", None),
     ],
 )
 def test_sentence_has_the_window_the_sum_and_the_server(lost, window, cause):
     (loss,) = explain(book(without=lost), fault(0, 2, 6))
     assert describe_loss(loss).en == (
-        f"{len(lost)} lost payments, {100 * len(lost):,} short in total, "
+        f"{len(lost)} approved payments were lost ({100 * len(lost):,} short in total). They "
         f'were approved by "db-1" {window} (it lasted 4.0 s).'
     )
     assert suggest_cause(loss) is cause
@@ -81,7 +83,6 @@ def test_each_fault_and_harm_has_its_own_window():
         ("fault-1", False, 1),
     ]
     assert "never sent" in describe_loss(found[1]).en
-    assert list(describe_losses(found))[-1].en == "There are 2 more."
 
 
 def test_checkpoint_judges_only_the_payments_that_had_ended():
@@ -106,7 +107,7 @@ def test_csv_has_every_wrong_payment_and_keeps_notes_as_text(tmp_path, seed):
     draw = random.Random(seed)
     notes = ["".join(draw.choices('=+-@",; 決済a1<', k=6)) for _ in range(SALES)]
     lost = sorted(draw.sample(range(SALES), 300))
-    losses.write_csv(tmp_path, history(notes.__getitem__), Charges(Listing(), book(lost)), ())
+    write_csv(tmp_path, history(notes.__getitem__), Charges(Listing(), book(lost)), ())
     with (tmp_path / losses.WRONG_PAYMENTS).open(encoding="utf-8-sig", newline="") as file:
         rows = list(csv.DictReader(file))
     assert [(row["id"], row["note"].removeprefix("'")) for row in rows] == [

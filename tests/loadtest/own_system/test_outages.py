@@ -156,8 +156,7 @@ def test_outage_that_only_the_repair_ends_fails_only_if_a_failover_is_required(p
     assert missed(late.verdict(10, failover=True)) == {Metric.NEEDED_REPAIR}
     verdict = late.verdict(10)
     assert verdict.ruling is Ruling.PASS
-    words = "Nothing took over" if shards == 1 else "For some customers, payments resumed only"
-    assert words in describe_verdict(verdict).en
+    assert "ended only with the repair" in describe_verdict(verdict).en
 
 
 def test_evidence_of_format_7_keeps_its_verdict():
@@ -168,7 +167,7 @@ def test_evidence_of_format_7_keeps_its_verdict():
 def test_conclusion_json_and_junit_give_the_affected_customers():
     verdict = Simulated(dead_shard(2), "reverse").verdict(10)
     count = f"{verdict.impact.affected:,} of {verdict.impact.customers:,}"
-    assert f"{count} customers could not pay, for " in describe_verdict(verdict).en
+    assert f"{count} customers could not pay for " in describe_verdict(verdict).en
     run = json.loads(msgspec.json.encode(verdict)) | {"broken": "", "unplayed": "", "evidence": ""}
     assert run["impact"]["affected"] == verdict.figures.reversed
     assert f"customers affected: {count}" in junit_xml(

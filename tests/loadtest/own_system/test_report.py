@@ -73,7 +73,7 @@ def test_conclusion_says_if_the_new_system_needed_the_repair(old, new, ending):
     new = replace(new, outcome=replace(new.outcome, gap_ended=ending))
     sentence = compare_systems([old, new]).renewal.sentence.en
     assert "no lost payments or duplicate charges" in sentence
-    assert ("only after the repair" in sentence) == (ending is DowntimeEnd.REPAIR)
+    assert ("only with the repair" in sentence) == (ending is DowntimeEnd.REPAIR)
     assert "did worse" not in sentence
     assert "did worse" in compare_systems([new, old]).renewal.sentence.en
 

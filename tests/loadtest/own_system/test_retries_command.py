@@ -56,7 +56,7 @@ def test_system_in_the_readme_charges_twice_unless_its_ids_are_unique(shop, colu
     shop.path.write_text(source.replace("(id, amount)", f"({column}, amount)"))
     done = retries(shop)
     assert done.returncode == status, done.stdout + done.stderr
-    assert ("wrong a retry overlaps its first request" in done.stdout) == bool(status)
+    assert ("wrong overlapping-retry" in done.stdout) == bool(status)
 
 
 @pytest.mark.soak
@@ -104,7 +104,7 @@ def test_own_drill_provokes_situations_across_its_fault_and_names_lost_refunds(s
     assert counts.pop("missing_refund") > 0
     assert set(counts.values()) == {0}
     assert all(each["ran"] and not each["wrong"] for each in result["situations"]), done.stderr
-    assert "lost refunds" in done.stderr.splitlines()[-1]
+    assert "refunds were lost" in done.stderr.splitlines()[-1]
 
 
 @pytest.mark.soak(ci=True)

@@ -41,6 +41,7 @@ async def test_bug_fails_in_its_own_row(provoke, bug, seed):
     verdict = await provoke(Bank(bug, key_ttl_s=0.25), policy, seed=seed)
     assert verdict.ruling is Ruling.FAIL
     assert situation in wrong_rows(verdict)
+    assert next(each for each in verdict.situations if each.situation is situation).remedy
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -48,7 +49,7 @@ async def test_bug_fails_in_its_own_row(provoke, bug, seed):
 async def test_sound_system_passes_every_row(provoke, twin, seed):
     verdict = await provoke(Bank(twin), TWINS[twin], seed=seed)
     assert verdict.ruling is Ruling.PASS, describe_verdict(verdict).en
-    assert len(verdict.situations) == 12
+    assert len(verdict.situations) == 13
 
 
 @pytest.mark.parametrize(
@@ -62,7 +63,7 @@ async def test_terminals_with_a_line_of_their_own_meet_every_situation(
 ):
     verdict = await provoke(Bank(bug), "reverse", members=members)
     assert verdict.ruling is ruling, describe_verdict(verdict).en
-    assert len(verdict.situations) == (15 if "retries" in members else 12)
+    assert len(verdict.situations) == (16 if "retries" in members else 13)
 
 
 @pytest.mark.parametrize(
@@ -114,7 +115,7 @@ async def test_failed_row_tells_one_payments_story_and_the_remedy_in_junit(provo
     failure = to_junit(await provoke(bank)).find(f".//testcase[@name='{lesson.title.en}']/failure")
     _, story, remedy = failure.text.splitlines()
     amounts = [str(amount) for id_, amount, _ in bank.rows if id_ == story[:12]]
-    assert f"the system booked {', '.join(amounts)}" in story
+    assert f"owes {amounts[0]}, and was charged twice" in story
     assert (len(amounts), remedy) == (2, lesson.remedy.en)
 
 

@@ -245,7 +245,7 @@ def test_report_shows_timeouts_and_altered_evidence_files(tmp_path: Path) -> Non
     seal(folder)
     told = build(record.read(folder), ["history-0.ndjson"])
     assert told.ruling is Ruling.FAIL
-    assert "timeouts: 3" in told.sentence.en
+    assert "3 requests never got an answer" in told.sentence.en
     assert "期限内に結果不明 3" in told.sentence.ja
     assert told.figures is not None
     assert told.figures.failed == 3
