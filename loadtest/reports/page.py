@@ -164,7 +164,10 @@ def environment(*folders: Path) -> jinja2.Environment:
 
 
 def _format_start(started_at: str) -> str:
-    return datetime.fromisoformat(started_at).astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    try:
+        return f"{datetime.fromisoformat(started_at).astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+    except ValueError:  # a program may have sealed the evidence with a manifest of its own
+        return started_at
 
 
 def _format_ms(value: float | None) -> str:

@@ -124,6 +124,7 @@ def _about_charges(scope: Scope) -> Iterator[Claim]:
         why = f" ({listing.problem})" if listing.problem else ""
         yield _unchecked(Topic.CHARGES, f"the charges{why}", f"計上{why}")
         return
+    payments += count_judged(scope.findings, Harm.DUPLICATE_REFUND)
     yield from _checked(
         Topic.CHARGES,
         payments,
@@ -131,7 +132,7 @@ def _about_charges(scope: Scope) -> Iterator[Claim]:
         f"決済 {payments:,} 件の計上（{listed.ja}）",
     )
     yield _unchecked(
-        Topic.CHARGES, "bookings that change after that list", "一覧の取得後の計上の変化"
+        Topic.CHARGES, "charges that change after they were listed", "一覧の取得後の計上の変化"
     )
     if listing.since == "run" and listing.strangers:
         yield _unchecked(
@@ -144,7 +145,7 @@ def _about_charges(scope: Scope) -> Iterator[Claim]:
         (Topic.CAPTURES, Harm.EXCESS_CAPTURE, Kind.CAPTURE, "売上確定"),
     ):
         if originals := count_judged(scope.findings, harm):
-            en = f"the {topic} of {count_of(originals, 'payment')}"
+            en = f"the sum of the {topic} for each of {count_of(originals, 'payment')}"
             yield from _checked(topic, originals, en, f"決済 {originals:,} 件の{ja}")
         elif kind is Kind.REFUND or kind in (*listing.kinds, *scope.system.methods):
             yield _unchecked(topic, topic, ja)
@@ -153,7 +154,7 @@ def _about_charges(scope: Scope) -> Iterator[Claim]:
 def _about_situations(scope: Scope) -> Iterator[Claim]:
     results = [each for each in scope.situations if each.situation is not Situation.ORDINARY]
     if not results:
-        en = "lost replies and races, which the drill `retries` provokes"
+        en = "lost replies and races (run the drill `retries`)"
         yield _unchecked(Topic.SITUATIONS, en, "応答の消失と競合（訓練 `retries` で検査）")
     exercised = [result for result in results if result.wrong or result.is_exercised]
     cases = sum(result.ran for result in exercised)

@@ -53,7 +53,7 @@ def test_rows_follow_the_drills_and_the_listings_that_were_named(shop):
     assert rule(cutover, too_early, of_itself) == ["pass", None, None, None]
     assert rule(cutover, *rollback, too_late) == ["pass", None, "pass", None]
     assert rule(cutover, not_copied) == ["pass", "fail", None, None]
-    assert "are missing from shop" in page.read_text()
+    assert "are missing from the system" in page.read_text()
     assert rule(cutover, copied, *rollback, brought_back, "--note=<i>CHG-1") == ["pass"] * 4
     shown = "&lt;i&gt;CHG-1", "&lt;b&gt;", hashlib.sha256(CUTOVER.encode()).hexdigest()
     assert [text for text in shown if text not in page.read_text()] == []

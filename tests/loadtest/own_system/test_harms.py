@@ -91,7 +91,7 @@ def test_errors_are_counted_by_type_and_the_conclusion_names_the_commonest():
     first, second = errors = count_errors(gathered(lines), 0.0)
     assert (first.name, first.attempts, first.payments) == ("UniqueViolation", 7, 2)
     assert (first.first_at, second.first_s) == ("1970-01-01T00:01:03.000+00:00", 1)
-    assert conclude([], errors).en == "8 attempts failed, most often with UniqueViolation."
+    assert conclude([], errors).en == "In all, 8 attempts failed, most often with UniqueViolation."
 
 
 def test_sale_that_was_never_sent_is_an_affected_customer():
