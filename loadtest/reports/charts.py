@@ -24,6 +24,10 @@ LANES: Final = 368.0
 LANE: Final = 24.0
 PLOT: Final = 124.0
 """The height of each of the user's Prometheus plots, with its title and legend."""
+
+_MAX_DOTS: Final = 60
+_DOT: Final = "m-1.5 0a1.5 1.5 0 1 0 3 0a1.5 1.5 0 1 0 -3 0m1.5 0"
+"""Marks a sample, so that the line between two is not taken for a measurement."""
 _PLOT_AXIS: Final = 70.0
 
 
@@ -121,11 +125,14 @@ class Chart:
     def series(self, frame: PlotFrame, line: PlotLine) -> str:
         """Return the SVG path of a Prometheus series, with a gap wherever it has no samples."""
         step_s = min((b[0] - a[0] for a, b in pairwise(line.points)), default=0.0)
+        is_sparse = len(line.points) <= _MAX_DOTS
         parts, last_s = [], -math.inf
         for at_s, value in line.points:
             if 0 <= at_s <= self._length_s:
                 point = f"{self.x(at_s)} {frame.y(value)}"
                 parts.append(f"L{point}" if at_s - last_s < 1.5 * step_s else f"M{point}h0")
+                if is_sparse:
+                    parts.append(_DOT)
                 last_s = at_s
         return "".join(parts)
 
