@@ -25,6 +25,7 @@ class ClusterState:
     """A cluster at one moment. If `unknown` gives a reason, nothing else is set.
 
     `revision` is that of the configuration in etcd, which holds the in-sync sets.
+    `active_site` and `leader` are empty if there is none, and in evidence up to release 0.6.0.
     """
 
     mode: str = ""
@@ -32,6 +33,8 @@ class ClusterState:
     faults: tuple[ClusterFault, ...] = ()
     revision: int | None = None
     unknown: str = ""
+    active_site: str = ""
+    leader: str = ""
 
     def describe(self) -> str:
         """Say in a few words whether the cluster is whole, and what it lacks."""
@@ -59,6 +62,18 @@ class ClusterHealth:
         return self.before.revision != self.after.revision
 
     @property
+    def failover(self) -> str:
+        """A clause that names the change of active site, or else of leader; "" without one."""
+        before, after = self.before, self.after or self.before
+        for change, old, new in (
+            ("failed over from site {} to site {}", before.active_site, after.active_site),
+            ("changed its leader from {} to {}", before.leader, after.leader),
+        ):
+            if old and new and old != new:
+                return f"the cluster {change.format(old, new)} during the load"
+        return ""
+
+    @property
     def fault_count(self) -> int | None:
         """The number of different faults seen; None if there is none but a state is unknown."""
         states = [self.before, self.after] if self.after else [self.before]
@@ -75,6 +90,10 @@ class ClusterHealth:
         if self.after is None:
             return f"before the load, the cluster was {before}"
         after = self.after.describe()
+        if self.failover and before == after:
+            return f"{self.failover}; before and after, it was {before}"
+        if self.failover:
+            return f"{self.failover}; before, it was {before}; after, {after}"
         if before != after:
             return f"before the load, the cluster was {before}; after it, {after}"
         if self.has_changed:

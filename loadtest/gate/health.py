@@ -67,4 +67,7 @@ def summarise(status: ClusterStatus) -> ClusterState:
         in_sync=tuple(replica.partition("/")[0] for replica in replicas),
         faults=tuple(found),
         revision=records.revision if records and records.configuration else None,
+        active_site=status.active_site,
+        # With PostgreSQL, every node serves.
+        leader=status.leader.node if status.leader and not status.topology.postgres else "",
     )

@@ -106,7 +106,8 @@ class LoadResult:
     @property
     def degradation(self) -> str:
         """What the cluster is known to have lacked, for the conclusion; otherwise empty."""
-        return self.cluster.describe() if self.cluster and self.cluster.fault_count else ""
+        cluster = self.cluster
+        return cluster.describe() if cluster and (cluster.fault_count or cluster.failover) else ""
 
 
 def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:

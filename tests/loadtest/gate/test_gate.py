@@ -258,3 +258,14 @@ def test_passing_load_test_names_a_cause_only_on_request(cli_harness):
     assert "cause" not in quiet.output.lower()
     assert "mean time because of" in asked.output
     assert "the generator used" in quiet.output
+
+
+@pytest.mark.parametrize(
+    ("site", "leader", "remark"), [("b", "b1", "site a to site b"), ("a", "a2", "a1 to a2")]
+)
+def test_failover_during_the_load_is_named(run, tmp_path, site, leader, remark):
+    before = ClusterState(active_site="a", leader="a1")
+    after = ClusterState(active_site=site, leader=leader)
+    write_json(tmp_path / CLUSTER_HEALTH, ClusterHealth(before, after))
+    assert remark in load_verdict_lines(run())[-1]
+    assert not ClusterHealth(before, ClusterState(unknown="no access")).failover
