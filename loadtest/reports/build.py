@@ -28,6 +28,7 @@ from loadtest.evidence.events import (
     Entry,
     Healed,
     Injected,
+    LeaderObserved,
     Operated,
     RateChanged,
     sentence,
@@ -96,17 +97,24 @@ def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> DowntimeEnd:
 
 
 def leader_terms(
-    log_entries: Sequence[Entry], done: Sequence[Span], topology: Topology
+    log_entries: Sequence[Entry],
+    done: Sequence[Span],
+    topology: Topology,
+    events: Sequence[AnyEvent] = (),
 ) -> tuple[LeaderTerm, ...]:
     """Return the start, end, node and epoch of each period of leadership in the logs.
 
-    A period ends when the leader steps down, is killed or is superseded.
+    A period ends when the leader steps down, is killed or is superseded. The logs of a running
+    cluster lack its first leader's election, so that leader comes from the drill's `events`.
     """
     starts = [
         (entry, epoch)
         for entry in log_entries
         if entry.event == "serving" and isinstance(epoch := entry.facts.get("epoch"), int)
     ]
+    first = next((event for event in events if isinstance(event, LeaderObserved)), None)
+    if first and first.leader and all(epoch > first.epoch for _, epoch in starts):
+        starts.insert(0, (Entry(events[0].at_ms, "serving", node=first.leader), first.epoch))
     found = []
     for number, (entry, epoch) in enumerate(starts):
         ends = [
@@ -308,11 +316,12 @@ def _build_timeline(
 
     reigns, modes = [], []
     if topology := evidence.cluster:
+        events = evidence.events if evidence.target.has_node_logs else ()
         reigns = [
             replace(
                 term, from_s=clamp_to_load(term.from_s) or 0.0, until_s=clamp_to_load(term.until_s)
             )
-            for term in leader_terms(log_entries, done, topology)
+            for term in leader_terms(log_entries, done, topology, events)
         ]
         modes = [clamp_span(span) for span in modes_in(log_entries, topology)]
     fit = evidence.verdict.course.fit if evidence.target.is_calibrated else None

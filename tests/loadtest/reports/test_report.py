@@ -21,6 +21,7 @@ from loadtest.evidence.events import (
     Entry,
     Healed,
     Injected,
+    LeaderObserved,
     OperatorCommand,
     RateChanged,
     Steady,
@@ -144,6 +145,17 @@ def test_leader_term_ends_on_step_down_site_kill_or_next_election() -> None:
         LeaderTerm(50.0, 80.0, "b1", 7),
         LeaderTerm(90.0, None, "a2", 8),
     )
+
+
+def test_leader_elected_before_the_logs_begin_has_one_term() -> None:
+    events = [Steady(50.0, at_ms=1.0), LeaderObserved("a1", 4, at_ms=5.0)]
+    elections = [entry(1.0, "a1", "serving", epoch=4), entry(50.0, "b1", "serving", epoch=7)]
+    killed = [Span(20.0, None, "kill", "site:a")]
+    for log_entries in (elections, elections[1:]):
+        assert builder.leader_terms(log_entries, killed, TWO_SITES, events) == (
+            LeaderTerm(1.0, 20.0, "a1", 4),
+            LeaderTerm(50.0, None, "b1", 7),
+        )
 
 
 def test_replication_modes_come_from_leader_logs_only_with_two_sites() -> None:
