@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
+from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
 from rich.text import Text
 
@@ -423,9 +424,20 @@ def etcd_versions(cluster: ClusterStatus) -> Iterator[str]:
         yield f"etcd {version}  {members}{advisories}"
 
 
+class _StatusTable(Table):
+    """A table that narrows the gaps between its columns before it cuts their text."""
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        self.collapse_padding = False
+        wider = options.update_width(2 * options.max_width)
+        is_too_wide = console.measure(self, options=wider).maximum > options.max_width
+        self.collapse_padding = is_too_wide and all(column.no_wrap for column in self.columns)
+        return super().__rich_console__(console, options)
+
+
 def _empty_table(*columns: str) -> Table:
     """Creates a borderless status table with translated column headings and no rows."""
-    result = Table(box=None, pad_edge=False, header_style="bold")
+    result = _StatusTable(box=None, pad_edge=False, header_style="bold")
     for column in columns:
         result.add_column(_translate_term(column), no_wrap=True)
     return result

@@ -492,3 +492,12 @@ def test_an_abandoned_etcd_connection_logs_no_error_in_the_next_request(caplog):
             cluster_status.with_etcd(topology, abandon)
     assert "Event loop is closed" not in caplog.text
     assert "other errors are still logged" in caplog.text
+
+
+@pytest.mark.parametrize(("width", "gap"), [(80, " "), (100, "  ")])
+def test_node_table_narrows_its_gaps_and_cuts_nothing(width: int, gap: str) -> None:
+    output = StringIO()
+    nodes = both(commit_index=12_345_678, applied_index=12_345_678) | {"b3": None}
+    Console(file=output, width=width).print(view.table(seen(nodes)))
+    assert gap.join(("lag", "replication", "processed")) in output.getvalue()
+    assert "…" not in output.getvalue()
