@@ -11,6 +11,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from coordinator.runtime.installation import BUILD_FILE, build_version
 from deploy.clusters import ClusterError
 from deploy.clusters.subprocesses import run_or_raise
 from deploy.download_policy import REFUSAL, is_offline, without_credentials
@@ -99,6 +100,7 @@ def _populate_build_context(context: Path, python: str, etcd: Path) -> None:
         shutil.copytree(
             package, library / package.name, ignore=shutil.ignore_patterns("__pycache__")
         )
+    (library / BUILD_FILE).write_text(build_version())  # copied packages have no metadata
     binary = context / "usr" / "bin" / "etcd"
     binary.parent.mkdir(parents=True)
     shutil.copy(etcd, binary)
@@ -110,6 +112,7 @@ def _digest(etcd: Path) -> str:
     found = hashlib.sha256(
         f"{os.environ.get(BASE_IMAGE) or _distribution_codename()} {etcd}\n".encode()
     )
+    found.update(build_version().encode())
     files = [Path(__file__).with_name("Dockerfile"), PROJECT / "deploy" / "requirements.lock"]
     for file in files:
         found.update(file.read_bytes())
