@@ -67,6 +67,10 @@ def test_alert_rules_and_dashboard_use_only_existing_metrics_and_reason_labels()
     assert set(re.search(r'reason=~"(.+?)"', RULES)[1].upper().split("|")) < set(REASONS)
 
 
+def test_dashboard_shows_the_queue_of_handshakes():
+    assert "kessai_waiting_handshakes{" in (config.FILES / "dashboard.json").read_text()
+
+
 def test_every_alert_rule_has_a_firing_and_a_non_firing_test_case():
     tests = yaml.safe_load(CASES.read_text())["tests"]
     assert {test["name"] for test in tests} == ALERTS.keys()
