@@ -369,6 +369,11 @@ EXAMPLES: Final = (
         "Start testing your own payment system.",
         "自社の決済システムの試験を始めます。",
     ),
+    Suggestion(
+        "drill run retries --system bank.py",
+        "Check that its retries charge only once.",
+        "再送で二重計上しないか確認します。",
+    ),
     Suggestion("demo --compare", "Compare the old and new designs.", "新旧の構成を比較します。"),
     Suggestion(
         "review --published",

@@ -7,7 +7,7 @@ import signal
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
 from typing import Final
@@ -27,7 +27,7 @@ from loadtest.drills.faults import Fault
 from loadtest.drills.file_traffic import FileTraffic, FileTrafficSender
 from loadtest.drills.prometheus.query_guard import QueryGuard
 from loadtest.drills.steps.base import LoadContext, Step, describe_step
-from loadtest.drills.steps.load import Steady
+from loadtest.drills.steps.load import Hold, Steady
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.evaluation import evaluate_folder
@@ -81,6 +81,13 @@ def time_limit(within_s: float) -> Iterator[None]:
     finally:  # the alarm may have gone off just before it was turned off
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
+
+
+def describe_provoking(step: Step | Fault | None) -> str:
+    """Say what a drill such as `retries` does in a step, or after the last one."""
+    if isinstance(step, Hold):
+        return f"sending payments for {step.for_s:g} s"
+    return "checking the charges"
 
 
 def run_steps(
@@ -345,6 +352,8 @@ class DrillRunner(ABC):
         Warm-up means the leading `steady` steps.
         """
         step = self._drill.steps[current.number - 1] if current.number <= current.of else None
+        if self._drill.is_only_provoking:
+            current = replace(current, description=describe_provoking(step))
         if self._file_sender and step and not isinstance(step, Steady):
             self._file_sender.start()
         record.begin(self.folder, self._drill, self._target)  # a cutover changes it

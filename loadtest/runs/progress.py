@@ -16,6 +16,13 @@ class CurrentStep:
     number: int
     of: int
 
+    @property
+    def label(self) -> str:
+        """Its text in the status line, with its number if the drill has several steps."""
+        if self.of == 1:
+            return self.description
+        return f"{min(self.number, self.of)}/{self.of} {self.description}"
+
 
 @dataclass(frozen=True, slots=True)
 class ProgressReporter:

@@ -83,7 +83,7 @@ def progress_display(console: Console) -> Iterator[ProgressReporter]:
     def begin(step: CurrentStep) -> None:
         """Show the step that starts in the status line."""
         nonlocal current_step
-        current_step = f"{min(step.number, step.of)}/{step.of} {step.description}"
+        current_step = step.label
         status.update(Text(current_step))
 
     def update(second: Progress) -> None:
