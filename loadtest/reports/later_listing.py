@@ -33,6 +33,7 @@ def read_row(folder: Path) -> ListingRow:
         altered,
         result.claims,
         conclusion_ja=ja,
+        system=result.system,
         run=result.run,
         run_started_at=result.run_started_at or _read_time(result.run),
         examples=result.examples,

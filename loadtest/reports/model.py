@@ -291,6 +291,7 @@ class ListingRow:
     altered: tuple[str, ...]
     claims: tuple[Claim, ...] = ()
     conclusion_ja: str = ""
+    system: str = ""
     run: str = ""
     run_started_at: str = ""
     examples: tuple[Example, ...] = ()

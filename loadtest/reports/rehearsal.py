@@ -78,14 +78,17 @@ def summarise_rehearsal(comparison: Comparison, rollback: str = ROLLBACK) -> Reh
 def _list_drill_rows(report: DrillReport, rollback: str) -> Iterator[RehearsalRow]:
     has_cut_over = False
     for operation, ruling in zip(report.operations, report.operation_rulings, strict=True):
-        if operation.state is State.NOT_STARTED:
-            break
         step = "rollback" if operation.name == rollback else "cutover"
+        if operation.state is State.NOT_STARTED:
+            if step == "cutover":  # whose earlier parts must not pass for the whole
+                text = filled("operations_not_started", operation.name)
+                yield RehearsalRow(step, Ruling.INCONCLUSIVE, text, report.folder)
+            continue
         yield RehearsalRow(step, ruling, _describe(report, operation, ruling), report.folder)
         # The last list of such a drill also has the payments that the new system took.
-        if step == "rollback" and has_cut_over and (operation.lost or ruling is Ruling.PASS):
-            key = "not_brought_back" if operation.lost else "brought_back"
-            text = filled(key, operation.lost)
+        wrong = (operation.lost or 0) + (operation.duplicate or 0)
+        if step == "rollback" and has_cut_over and (wrong or ruling is Ruling.PASS):
+            text = filled("not_brought_back" if wrong else "brought_back", wrong)
             yield RehearsalRow("later_payments", ruling, text, report.folder)
         has_cut_over |= step == "cutover"
     if TRIAL_LOST in report.reason:
@@ -100,6 +103,9 @@ def _describe(report: DrillReport, operation: OperationResult, ruling: Ruling) -
     losses = [loss for loss in report.losses if loss.command == operation.name]
     if not losses:
         is_spared = ruling is not report.ruling
+        if report.losses and not is_spared:  # the drill's sentence is about another operation
+            key = "operation_slow" if operation.state is State.DONE else "operations_unfinished"
+            return filled(key, operation.name, (operation.downtime_ms or 0.0) / 1000)
         return word("operation_unclear") if is_spared else report.sentence
     largest = max(losses, key=lambda loss: loss.payments)
     return paragraph([*map(describe_loss, losses), suggest_cause(largest) or same("")])
@@ -112,23 +118,29 @@ def _find_step(
     rollback: str,
 ) -> str:
     """Return the row that a listing is evidence for, or ""."""
-    if not listing.run_started_at:
-        return ""
-    paid_at = datetime.fromisoformat(listing.run_started_at)
+    systems = {report.own_system.name for report in judged if report.own_system}
     before = [
-        (report, operation.name == rollback)
+        (report, operation)
         for report in sorted(reports, key=_start_of)
         if _start_of(report) < datetime.fromisoformat(listing.started_at)
         for operation in report.operations
-        if operation.state is State.DONE
+        if operation.state is not State.NOT_STARTED
     ]
-    if not before or not any(before[-1][0] is report for report in judged):
+    if not (before and listing.run_started_at and listing.system in systems):
         return ""
-    cutovers = [_start_of(report) for report, is_rollback in before if not is_rollback]
-    last, is_rollback = before[-1]
-    if not is_rollback:
-        return "earlier_payments" if paid_at < cutovers[-1] else ""
-    return "later_payments" if cutovers and cutovers[-1] <= paid_at <= _start_of(last) else ""
+    last, operation = before[-1]
+    if operation.state is not State.DONE or not any(last is report for report in judged):
+        return ""
+    paid_at = datetime.fromisoformat(listing.run_started_at)
+    cutovers = [_start_of(report) for report, each in before if each.name != rollback]
+    # A loss always counts, but a pass only if the operation had to carry those payments over.
+    has_failed = listing.ruling is Ruling.FAIL
+    if operation.name == rollback:
+        was_carried = bool(cutovers) and cutovers[-1] <= paid_at <= _start_of(last)
+        return "later_payments" if was_carried or has_failed else ""
+    if paid_at < cutovers[-1]:
+        return "earlier_payments"
+    return "cutover" if has_failed else ""
 
 
 def _start_of(report: DrillReport) -> datetime:

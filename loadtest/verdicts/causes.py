@@ -35,8 +35,8 @@ def find_cause(
         fits = balance.excess == balance.amount
     elif is_retry_declined:
         return DECLINED_RETRY
-    elif balance.was_repeated:  # its charge was right until it came again, much later
-        return Situation.LATE_RETRY
+    elif balance.was_repeated and balance.problem is Problem.DUPLICATE:
+        return Situation.LATE_RETRY  # its charge was right until it came again, much later
     else:
         fits = balance.problem is Problem.DUPLICATE
     return situation if fits else ""

@@ -47,10 +47,12 @@ def describe_service(
         yield phrase("no_approval")
     if check := missed.get(Metric.DOWNTIME) or missed.get(Metric.OUTAGE):
         length_ms, is_ongoing = figures.longest_gap_ms, figures.downtime_ongoing
-        if impact and (check.metric is Metric.OUTAGE or impact.outage_ongoing):
+        is_partial = check.metric is Metric.OUTAGE
+        if impact and (is_partial or (impact.outage_ongoing and not is_ongoing)):
+            is_partial = True
             length_ms, is_ongoing = max(length_ms, impact.outage_ms), impact.outage_ongoing
         subject = phrase(
-            "all_stopped" if check.metric is Metric.DOWNTIME else "some_stopped",
+            "some_stopped" if is_partial else "all_stopped",
             phrase("at_operation", operation) if operation else "",
             *((impact.affected, impact.customers) if impact else ()),
         )

@@ -21,6 +21,8 @@ def list_sent(
     for intent, last in calls:
         if last and last.exchange and last.exchange.calls:
             sent += last.exchange.calls
+        elif last and last.exchange and last.exchange.resent:
+            continue  # evidence before format 9 lacks the times
         elif last and (last.result is Result.OK or last.code == DECLINED_BY_SYSTEM):
             # A single call that was answered has only the times of its record.
             answer = Outcome.DECLINED if last.code == DECLINED_BY_SYSTEM else Outcome.APPROVED
@@ -42,10 +44,14 @@ def tell_payment(balance: Balance, calls: Sequence[SentCall]) -> BilingualText:
 def _tell_calls(balance: Balance, calls: Sequence[SentCall]) -> BilingualText:
     kind = phrase(balance.kind)
     paying = sorted((e for e in calls if e.method != "reverse"), key=lambda call: call.is_repeat)
+    if not paying and balance.attempts > 1:
+        return phrase("sent_often", kind, balance.attempts)
     if not paying:
         return phrase("never_sent" if balance.sent_ms is None else "never_answered", kind)
     first, last = paying[0], paying[-1]
     if reversals := [call for call in calls if call.method == "reverse"]:
+        if all(call.answer != Outcome.APPROVED.value for call in reversals):
+            return phrase("not_reversed", kind, _tell_answer(reversals[-1]))
         if reversals[0].ended_ms <= first.began_ms:
             return phrase("reversed_first", kind)
         if reversals[0].began_ms < first.ended_ms:
@@ -73,8 +79,8 @@ def tell_charge(balance: Balance) -> BilingualText:
     due, booked = sign * balance.due, sign * sum(balance.booked)
     if booked == due and balance.is_approved_twice:
         return phrase("two_references", *balance.references)
-    if booked < 0 < sign:
-        return phrase("credited", _tell_amount(due), -booked)
+    if booked < 0:
+        return phrase("credited" if sign > 0 else "debited", _tell_amount(due), -booked)
     charged = _tell_amount(booked)
     if balance.problem is Problem.DUPLICATE:
         charged = phrase("twice" if booked == 2 * due else "times", booked // due)
