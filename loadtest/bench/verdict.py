@@ -144,7 +144,7 @@ def _judge(folder: Path, requests: int) -> None:
         verify=(folder / EVENTS).exists(),
     )
     manifest = bundle.Manifest("load", "kessai bench verdict", started_at="", seed=1, versions={})
-    seal(folder, criteria, evaluate(folder, criteria), manifest)
+    seal(folder, criteria, evaluate(folder, criteria, with_csv=True), manifest)
 
 
 def _report(folder: Path, _requests: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm
-from loadtest.evidence.charges import CHARGING, list_balances
+from loadtest.evidence.charges import CHARGING
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.wrong_charges import find_wrong
 
@@ -32,7 +32,7 @@ def check(evidence: Evidence) -> CheckResult:
     listing = charges.listing
     notes = []
     if listing.repeated and found.affected:
-        balances = list_balances(evidence.history, charges)
+        balances = charges.compare(evidence.history).balances
         if doubled := sum(each.excess > 0 and each.id in listing.repeated for each in balances):
             notes.append(
                 f"{doubled} of {len(listing.repeated)} payments were charged again when they were "

@@ -5,11 +5,11 @@ Times are on the machine's monotonic clock. `history_file` reads and writes the 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, wraps
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -34,6 +34,8 @@ __all__ = [
     "Unsent",
     "gathered",
 ]
+
+_T = TypeVar("_T")
 
 
 class Header(msgspec.Struct, frozen=True, tag="header", tag_field="kind"):
@@ -138,14 +140,6 @@ class CallGroup(NamedTuple):
     final: dict[str, ResultRecord]
 
 
-class _CallIndex(NamedTuple):
-    """A history's records partitioned by call, and when each timed-out key was reversed."""
-
-    intents: Sequence[Sequence[Intent]]
-    heard: Sequence[Sequence[ResultRecord]]
-    reversed_ms: dict[str, float]
-
-
 @dataclass(frozen=True, slots=True)
 class History:
     """The records of one or more history files, by type.
@@ -169,16 +163,16 @@ class History:
 
     def groups(self) -> Iterator[CallGroup]:
         """Yield the calls in groups that fit into memory. Order is kept only within a group."""
-        index = self._index()
-        for intents, results in zip(index.intents, index.heard, strict=True):
+        partitions, reversed_ms = _index_results(self)
+        for intents, results in zip(_partition_intents(self), partitions, strict=True):
             heard = tuple(results)
             final = {line.ask: line for line in heard}
             for ask, line in final.items():
-                if line.key in index.reversed_ms and line.result is Result.UNKNOWN:
+                if line.key in reversed_ms and line.result is Result.UNKNOWN:
                     final[ask] = msgspec.structs.replace(
                         line,
                         result=Result.REVERSED,
-                        heard_ms=max(line.heard_ms, index.reversed_ms[line.key]),
+                        heard_ms=max(line.heard_ms, reversed_ms[line.key]),
                         resolved="paid otherwise: reversed",
                     )
             yield CallGroup(tuple(intents), heard, final)
@@ -215,17 +209,8 @@ class History:
         """Yield the recorded requests that reverse an earlier payment."""
         return (intent for intent in self.intents if intent.request.type == Type.REVERSAL)
 
-    def _index(self) -> _CallIndex:
-        """Partition the records by call."""
-        return _CallIndex(
-            self.scratch.partition(self.intents, Intent, attrgetter("ask")),
-            self.scratch.partition(self.heard, ResultRecord, attrgetter("ask")),
-            self._reversal_times(),
-        )
-
-    def _reversal_times(self) -> dict[str, float]:
+    def _reversal_times(self, timed_out: set[str]) -> dict[str, float]:
         """Return when the reversal of each request that timed out was approved, by its key."""
-        timed_out = {line.key for line in self.heard if line.result is Result.UNKNOWN}
         if not timed_out:
             return {}
         pairs = ((each.ask, each.request.original_key) for each in self._reversals())
@@ -243,7 +228,7 @@ class History:
 
 @dataclass(frozen=True)
 class StoredHistory(History):
-    """A history whose requests and results are in `storage`. It is indexed only once."""
+    """A history whose requests and results are in `storage`."""
 
     storage: Scratch = field(default=IN_MEMORY, compare=False)
 
@@ -252,14 +237,51 @@ class StoredHistory(History):
         """The storage that holds the records."""
         return self.storage
 
-    def _index(self) -> _CallIndex:
-        """Return the records partitioned by call."""
-        return self._kept_index
-
     @cached_property
-    def _kept_index(self) -> _CallIndex:
-        """The index, which is built at its first use."""
-        return super()._index()
+    def kept(self) -> dict[Callable[..., Any], Any]:
+        """The results of the functions that are marked `once_per_history`."""
+        return {}
+
+
+def once_per_history(compute: Callable[[History], _T]) -> Callable[[History], _T]:
+    """Keep a function's result with a stored history. What grows with it must be in its scratch."""
+
+    @wraps(compute)
+    def look_up(history: History) -> _T:
+        kept = history.kept if isinstance(history, StoredHistory) else {}
+        if look_up not in kept:
+            kept[look_up] = compute(history)
+        return cast(_T, kept[look_up])
+
+    return look_up
+
+
+@once_per_history
+def _partition_intents(history: History) -> Sequence[Sequence[Intent]]:
+    return history.scratch.partition(history.intents, Intent, attrgetter("ask"))
+
+
+@once_per_history
+def _index_results(history: History) -> tuple[Sequence[Sequence[ResultRecord]], dict[str, float]]:
+    """Partition the results by call, and find when each request that timed out was reversed."""
+    timed_out: set[str] = set()
+
+    def read_results() -> Iterator[ResultRecord]:
+        for line in history.heard:
+            if line.result is Result.UNKNOWN:
+                timed_out.add(line.key)
+            yield line
+
+    partitions = history.scratch.partition(read_results(), ResultRecord, attrgetter("ask"))
+    return partitions, history._reversal_times(timed_out)
+
+
+def with_results(history: History, heard: Sequence[ResultRecord], **changes: Any) -> History:
+    """Return a history with the same requests, which are not partitioned again."""
+    changed = replace(history, heard=heard, **changes)
+    if isinstance(changed, StoredHistory):
+        changed.kept[_partition_intents] = _partition_intents(history)
+    return changed
 
 
 def gathered(lines: Sequence[Line]) -> History:

@@ -97,9 +97,9 @@ def scan(folder: Path, scratch: DiskScratch | None = None) -> History:
         """Yield the results, and set the other lines aside."""
         for path in paths:
             for line in _lines(path):
-                if isinstance(line, ResultRecord):
+                if type(line) is ResultRecord:
                     yield line
-                elif isinstance(line, Intent):
+                elif type(line) is Intent:
                     intents.append(line)
                 elif isinstance(line, MachineSample):
                     machine.append(line)

@@ -29,15 +29,15 @@ import bisect
 import enum
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Final, NamedTuple
 
 from kessai_client.stages import NodeStages
-from loadtest.client.history import History, MachineSample, Result, ResultRecord
+from loadtest.client.history import History, MachineSample, Result, ResultRecord, with_results
 from loadtest.evidence.books import AcquirerBooks, responsible_acquirer
 from loadtest.evidence.delay import LOOP_TURNS as LOOP_TURNS
-from loadtest.evidence.delay import MeasuredDelay
+from loadtest.evidence.delay import MeasuredDelay, measure_delays
 from loadtest.evidence.usage import crowded_by
 
 
@@ -99,6 +99,7 @@ SLOW_DESPITE_CROWDING_MS: Final = 80.0
 """On a crowded machine, a disk or a link is named only if a batch waited this long for it."""
 
 _UNANSWERED: Final = (Result.UNKNOWN, Result.REVERSED)
+_CAUSE_OF: Final[dict[str, Cause]] = {cause: cause for cause in Cause}  # by a stage of its name
 _STARVED_SHARE: Final = 0.9
 _SAMPLE_SPAN_MS: Final = 2_000.0
 
@@ -213,7 +214,8 @@ class _Attributor:
 
     def __init__(self, history: History) -> None:
         has_waits = any(each.waits is not None for each in history.machine)
-        self._delay = MeasuredDelay(history) if has_waits else None
+        measured, self.delays = measure_delays(history)
+        self._delay = measured if has_waits else None
         self._crowding = _Crowding(() if has_waits else history.machine)
         self._terminals: dict[str, _Terminal] = {}
         self._last_slow: dict[str, tuple[float, Cause]] = {}  # by node
@@ -221,18 +223,20 @@ class _Attributor:
         self._starvation_ends_ms = -math.inf
 
     def first_result(
-        self, record: ResultRecord, is_acquired: bool
+        self, record: ResultRecord, delay: tuple[float, float], is_acquired: bool
     ) -> tuple[AttributedRequest, Causes]:
         """Split the latency of a request's first result by stage and cause.
 
         This result frees the terminal. Also returns the causes of the request's late start.
         """
         terminal = self._terminal_state(record)
-        crowding, share = self._crowding.during(record.sent_ms, record.heard_ms)
+        crowding, share = None, 0.0
+        if not self._delay:
+            crowding, share = self._crowding.during(record.sent_ms, record.heard_ms)
         wait = terminal.attribute_wait(record, crowding or self._explain_late_start(record))
         stages, service, is_slow = self._split_service(record, terminal.node, is_acquired)
         if self._delay:
-            service = _split_off_delay(self._delay, record, service)
+            service = _split_off_delay(self._delay, record, delay, service)
             is_slow |= service[Cause.MACHINE] >= STARVED_MS
         elif crowding and _may_be_crowding(record, service):
             service = _charge_to(crowding, share, service)
@@ -285,7 +289,7 @@ class _Attributor:
             if connect_ms:
                 stages[Stage.CONNECTING] = connect_ms
             stages[Stage.UNREPORTED] = last_ms - connect_ms
-            return stages, {Cause(stage): ms for stage, ms in stages.items()}, is_slow
+            return stages, {_CAUSE_OF[stage]: ms for stage, ms in stages.items()}, is_slow
         outside_ms = max(0.0, last_ms - node.queue_ms - node.commit_ms - node.apply_ms)
         unread_ms = min(outside_ms, LOOP_TURNS * node.lag_ms)  # in the node, before it could tell
         stages[Stage.NETWORK], stages[Stage.QUEUE] = (
@@ -320,11 +324,12 @@ def attribute(
     """Yield each completed request with its latency split by stage and by cause."""
     attributor = _Attributor(history)
     timed_out: dict[str, tuple[Causes, bool]] = {}
-    for record, is_acquired in zip(history.heard, _find_acquired(history, acquirers), strict=True):
+    acquired = _find_acquired(history, acquirers)
+    for record, delay, is_acquired in zip(history.heard, attributor.delays, acquired, strict=True):
         if record.ask.endswith("/reversal"):
             continue
         if record.ask not in timed_out:
-            request, wait = attributor.first_result(record, is_acquired)
+            request, wait = attributor.first_result(record, delay, is_acquired)
             if record.result is Result.UNKNOWN:
                 timed_out[record.ask] = wait, is_acquired
             else:
@@ -335,7 +340,7 @@ def attribute(
         return
     # A reversal may have resolved a request that has no response of its own.
     relevant = (e for e in history.heard if e.ask in timed_out or e.ask.endswith("/reversal"))
-    groups = replace(history, heard=history.scratch.store(relevant, ResultRecord)).groups()
+    groups = with_results(history, history.scratch.store(relevant, ResultRecord)).groups()
     final = (each for group in groups for each in group.final.items())
     for last in filter(None, history.scratch.look_up(timed_out, final, ResultRecord)):
         yield attributor.late_result(last, *timed_out[last.ask])
@@ -378,19 +383,20 @@ def _node_causes(
     return causes, bottleneck
 
 
-def _split_off_delay(measured: MeasuredDelay, record: ResultRecord, service: Causes) -> Causes:
+def _split_off_delay(
+    measured: MeasuredDelay, record: ResultRecord, delay: tuple[float, float], causes: Causes
+) -> Causes:
     """Charge the generator and the machine with no more of a response time than was measured."""
-    delay = measured.of_response(record)
-    causes = dict(service)
+    machine_ms, _ = delay
     if (excess_ms := causes[Cause.GENERATOR] - sum(delay)) > 0:
         causes[Cause.GENERATOR] -= excess_ms
         cause = Cause.RETRIES if record.attempts > 1 else Cause.NETWORK
         causes[cause] = causes.get(cause, 0.0) + excess_ms
     # The waits of several threads overstate what one request lost, unless they cover most of it.
     total_ms = sum(causes.values()) or 1.0
-    share = delay.machine_ms / total_ms
+    share = machine_ms / total_ms
     if share < _STARVED_SHARE:
-        share = measured.of_wait(record.sent_ms, record.heard_ms).machine_ms / total_ms
+        share = measured.longest.between(record.sent_ms, record.heard_ms) / total_ms
     return _charge_to(Cause.MACHINE, min(1.0, share), causes)
 
 
@@ -405,9 +411,10 @@ def _may_be_crowding(record: ResultRecord, service: Causes) -> bool:
 
 def _charge_to(cause: Cause, share: float, service: Causes) -> Causes:
     """Charge a share of a response time to one cause, except for the wait for an acquirer."""
-    moved: Causes = {each: share * ms for each, ms in service.items() if each is not Cause.ACQUIRER}
-    charged = {each: ms - moved.get(each, 0.0) for each, ms in service.items()}
-    charged[cause] = charged.get(cause, 0.0) + sum(moved.values())
+    charged = {each: ms - share * ms for each, ms in service.items()}
+    if acquirer_ms := service.get(Cause.ACQUIRER, 0.0):
+        charged[Cause.ACQUIRER] = acquirer_ms
+    charged[cause] = charged.get(cause, 0.0) + share * (sum(service.values()) - acquirer_ms)
     return charged
 
 

@@ -32,6 +32,7 @@ NO_SINGLE_CAUSE: Final = (
 LISTED: Final = 10
 
 _BUCKETS_PER_DOUBLING: Final = 16
+_WITHOUT_STAGES: Final = (Result.READ, Result.REFUSED)
 
 EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
     None: ("none, because even these requests were fast", "なし（これらの要求も十分に高速です）"),
@@ -283,7 +284,7 @@ def break_down(
         latency_ms = request.latency_ms
         keep = heapq.heappush if len(slowest) < LISTED else heapq.heappushpop
         keep(slowest, (latency_ms, -number, request))
-        if request.record.result not in (Result.READ, Result.REFUSED):
+        if request.record.result not in _WITHOUT_STAGES:
             buckets[int(_BUCKETS_PER_DOUBLING * math.log2(max(latency_ms, 0.01)))].add(request)
     if not buckets:
         return None

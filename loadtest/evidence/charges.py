@@ -10,16 +10,18 @@ from __future__ import annotations
 
 import enum
 import string
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
 from operator import attrgetter, itemgetter
 from typing import Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from kessai_client.records import Exchange
-from loadtest.client.history import History, Result
+from loadtest.client.history import History, Result, once_per_history
 from loadtest.client.request import Request, Type
 from loadtest.evidence.accounts import NO_ACCOUNT, Opening, Reading
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
@@ -71,6 +73,10 @@ KINDS: Final[dict[int, Kind]] = {
 ORIGINALS: Final = frozenset({Type.SALE, Type.AUTHORISE})
 FOLLOW_UPS: Final = frozenset({Type.REFUND, Type.CAPTURE})
 CHARGING: Final = frozenset(Kind) - {Kind.REFUND}
+
+_SIGNS: Final = {Kind.SALE: 1, Kind.REFUND: -1, Kind.AUTHORISATION: 0, Kind.CAPTURE: 1}
+_TOLD: Final = {Result.OK: "approved", Result.UNKNOWN: "unknown"}
+_REPEAT: Final = "repeat"  # a deliberate one, which only adds its references
 
 METHODS: Final[dict[int, str]] = {
     Type.SALE: "pay",
@@ -224,8 +230,7 @@ class Charges:
         return self._compared[0][1]
 
 
-@dataclass(frozen=True, slots=True)
-class Balance:
+class Balance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a terminal told its customer about one payment, and what the system booked."""
 
     id: str
@@ -242,6 +247,7 @@ class Balance:
     told_ms: float | None = None
     account: str = ""
     is_declined: bool = False
+    key: str = ""
 
     was_repeated: bool = False
     """Whether it was sent again after a list had shown it right."""
@@ -267,8 +273,8 @@ class Balance:
     def excess(self) -> int:
         """By how much too much was charged, or refunded; negative if too little was."""
         difference = sum(self.booked) - self.due
-        if not difference and self.is_approved_twice:  # its list may have one row for each id
-            return self.amount
+        if not difference:  # its list may have one row for each id
+            return self.amount if self.is_approved_twice else 0
         return -difference if self.kind is Kind.REFUND else difference
 
     @property
@@ -288,7 +294,7 @@ class Balance:
     @property
     def is_approved_twice(self) -> bool:
         """Whether the system gave the payment two references."""
-        return self.told == "approved" and len(self.references) > 1
+        return len(self.references) > 1 and self.told == "approved"
 
     @property
     def followed_up(self) -> int:
@@ -312,20 +318,28 @@ class Balance:
 
 
 class Compared(NamedTuple):
-    """The number of `payments` of each kind, of those with an amount `due`, and the wrong ones."""
+    """The number of `payments` of each kind, of those with an amount `due`, and the wrong ones.
 
-    payments: Counter[Kind]
-    due: Counter[Kind]
+    `balances` has them all.
+    """
+
+    payments: Mapping[Kind, int]
+    due: Mapping[Kind, int]
     faults: Sequence[Balance]
+    balances: Sequence[Balance]
 
 
 def payment_id(key: str) -> str:
     """Shorten a sale's idempotency key to twelve characters: the run, the terminal and the STAN."""
     terminal, _, stan, _ = key.split(".")
-    first, rest = divmod(terminal_number(terminal), _PAIR)
     high, low = divmod(int(stan), _PAIR)
-    prefix = terminal[1 : 1 + PREFIX_LENGTH]
-    return f"{prefix}{_DIGITS[first]}{_PAIRS[rest]}{_PAIRS[high]}{_PAIRS[low]}"
+    return _shorten_terminal(terminal) + _PAIRS[high] + _PAIRS[low]
+
+
+@lru_cache(maxsize=10_000)
+def _shorten_terminal(terminal: str) -> str:
+    first, rest = divmod(terminal_number(terminal), _PAIR)
+    return terminal[1 : 1 + PREFIX_LENGTH] + _DIGITS[first] + _PAIRS[rest]
 
 
 def to_id(request: Request) -> str:
@@ -343,49 +357,27 @@ def terminal_number(terminal: str) -> int:
     return int(terminal[-4:])
 
 
-class _Told(msgspec.Struct, frozen=True, array_like=True):
-    """One call for a payment. A deliberate repeat adds only its references."""
-
-    id: str
-    kind: Kind
-    amount: int
-    result: Result
-    original_id: str
-    references: tuple[str, ...]
-    is_repeat: bool
-    note: str
-    attempts: int
-    sent_ms: float
-    told_ms: float | None
-    account: str
-    is_declined: bool
-
-
 def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
     """Yield a balance for every id that a terminal sent or the system listed."""
-    scratch = history.scratch
-    checkpoints = charges.listing.checkpoints
-    lists = (charges.bookings, *charges.earlier)
-    for calls, listed in zip(
-        scratch.partition(_list_calls(history), _Told, attrgetter("id")),
-        zip(*(scratch.partition(each, Booking, itemgetter(0)) for each in lists), strict=True),
-        strict=True,
-    ):
+    listing = charges.listing
+    lists = (
+        history.scratch.partition(each, Booking, itemgetter(0))
+        for each in (charges.bookings, *charges.earlier)
+    )
+    for partition, *listed in zip(_partition_calls(history), *lists, strict=True):
         amounts, *earlier = map(_group_amounts, listed)
-        payments = []
+        calls = list(partition)
         later: defaultdict[str, list[str]] = defaultdict(list)
         for call in calls:
-            if call.is_repeat:
+            if call.told == _REPEAT:
                 later[call.id] += call.references
-            else:
-                payments.append(call)
-        for call in payments:
-            repeated = charges.listing.repeated.get(call.id, "")
-            references = filter(None, (*call.references, *later.get(call.id, ()), repeated))
-            last = _to_balance(call, amounts.pop(call.id, []), tuple(dict.fromkeys(references)))
-            if call.id in charges.listing.repeated:
-                last = replace(last, was_repeated=True)
-            yield _add_checkpoints(last, call, checkpoints, earlier) if checkpoints else last
+        for call in calls:
+            if call.told != _REPEAT:
+                booked = amounts.pop(call.id, [])
+                last = _book(call, booked, listing.repeated, later.get(call.id, ()))
+                yield (
+                    _add_checkpoints(last, call, listing.checkpoints, earlier) if earlier else last
+                )
         for id_, booked in amounts.items():
             yield Balance(id_, "never sent", 0, booked)
 
@@ -399,19 +391,16 @@ def _group_amounts(bookings: Iterable[Booking]) -> dict[str, list[int]]:
 
 def _add_checkpoints(
     last: Balance,
-    call: _Told,
+    call: Balance,
     checkpoints: Sequence[Checkpoint],
     lists: Sequence[dict[str, list[int]]],
 ) -> Balance:
     """Return a payment's last balance with what the checkpoints showed."""
     for place, (checkpoint, amounts) in enumerate(zip(checkpoints, lists, strict=True)):
-        repeated = checkpoint.repeated.get(call.id, "")
-        references = tuple(dict.fromkeys(filter(None, (*call.references, repeated))))
-        then = _to_balance(call, amounts.get(call.id, []), references)
+        then = _book(call, amounts.get(call.id, []), checkpoint.repeated)
         if checkpoint.judges(then) and then.excess and not last.earlier:
             then = replace(
                 then,
-                was_repeated=call.id in checkpoint.repeated,
                 checkpoint=place,
                 right_through=last.right_through,
             )
@@ -421,73 +410,70 @@ def _add_checkpoints(
     return last
 
 
-def _to_balance(call: _Told, booked: list[int], references: tuple[str, ...]) -> Balance:
-    due = {Kind.REFUND: -call.amount, Kind.AUTHORISATION: 0}.get(call.kind, call.amount)
-    told = "approved"
-    if call.result is Result.UNKNOWN:
-        # Booked once or not at all are both right. Its unknown outcome fails the run.
-        told = "unknown"
-        due = due if due * sum(booked) > 0 else 0
-    elif call.result is not Result.OK:
-        told = "not approved"
-        due = 0
-    return Balance(
-        call.id,
-        told,
-        due,
-        booked,
-        kind=call.kind,
-        amount=call.amount,
-        original_id=call.original_id,
-        references=references,
-        note=call.note,
-        attempts=call.attempts,
-        sent_ms=call.sent_ms,
-        told_ms=call.told_ms,
-        account=call.account,
-        is_declined=call.is_declined,
-    )
+def _book(
+    call: Balance, booked: list[int], repeated: Mapping[str, str], later: Sequence[str] = ()
+) -> Balance:
+    """Add a payment's bookings, and the references of its repeats after and during the load."""
+    if later or call.id in repeated:
+        references = filter(None, (*call.references, *later, repeated.get(call.id)))
+        call = replace(
+            call, references=tuple(dict.fromkeys(references)), was_repeated=call.id in repeated
+        )
+    # Without an outcome, booked once and not at all are both right. That fails the run anyway.
+    if call.told == "unknown" and call.due * sum(booked) <= 0:
+        call = replace(call, due=0)
+    return replace(call, booked=booked)
 
 
-def _list_calls(history: History) -> Iterator[_Told]:
+@once_per_history
+def _partition_calls(history: History) -> Sequence[Sequence[Balance]]:
+    return history.scratch.partition(_list_calls(history), Balance, attrgetter("id"))
+
+
+def _list_calls(history: History) -> Iterator[Balance]:
+    """Yield what each call told its customer, as a balance without bookings."""
     # A terminal that reverses has told its customer "not approved", whatever the system replies.
     with_declined_reversal = {
         line.ask.removesuffix("/reversal")
         for line in history.heard
-        if line.result is Result.REFUSED and line.ask.endswith("/reversal")
+        if line.ask.endswith("/reversal") and line.result is Result.REFUSED
     }
     for intent, last in history.customer_calls():
         request = intent.request
-        result = last.result if last else Result.UNKNOWN
+        told = _TOLD.get(last.result, "not approved") if last else "unknown"
         if intent.ask in with_declined_reversal:
-            result = Result.REFUSED
-        original_id = payment_id(request.original_key) if request.original_key else ""
+            told = "not approved"
+        kind = KINDS.get(request.type) or Kind.SALE
         exchange = (last and last.exchange) or _NO_EXCHANGE
-        yield _Told(
-            id=payment_id(intent.key),
-            kind=KINDS.get(request.type, Kind.SALE),
-            amount=request.amount_minor,
-            result=result,
-            original_id=original_id,
+        yield Balance(
+            payment_id(intent.key),
+            _REPEAT if intent.again else told,
+            0 if told == "not approved" else _SIGNS[kind] * request.amount_minor,
+            (),
+            kind,
+            request.amount_minor,
+            original_id=payment_id(request.original_key) if request.original_key else "",
             references=exchange.references,
-            is_repeat=intent.again,
             note=exchange.note,
             attempts=1 + exchange.resent,
             sent_ms=intent.written_ms,
-            told_ms=last.heard_ms if last and result is not Result.UNKNOWN else None,
+            told_ms=last.heard_ms if last and told != "unknown" else None,
             account="" if request.card_token == NO_ACCOUNT else request.card_token,
             is_declined=last is not None and last.code == DECLINED_BY_SYSTEM,
+            key=intent.key,
         )
 
 
 def _compare(history: History, charges: Charges) -> Compared:
-    payments: Counter[Kind] = Counter()
-    due: Counter[Kind] = Counter()
+    balances = history.scratch.store(list_balances(history, charges), Balance)
+    payments = dict.fromkeys(Kind, 0)
+    due = dict.fromkeys(Kind, 0)
 
     def list_faults() -> Iterator[Balance]:
-        for balance in list_balances(history, charges):
+        for balance in balances:
             payments[balance.kind] += 1
             due[balance.kind] += balance.due != 0
-            yield from balance.faults
+            if balance.excess or balance.earlier:
+                yield from balance.faults
 
-    return Compared(payments, due, history.scratch.store(list_faults(), Balance))
+    return Compared(payments, due, history.scratch.store(list_faults(), Balance), balances)

@@ -23,12 +23,14 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+import msgspec
+
 from deploy.downtime import OUTAGE_MS
-from loadtest.client.history import SETTLED, History, Result
+from loadtest.client.history import History, Result
 from loadtest.evidence.bursts import CALM_SALES, count_sales_to_end, find_bursts
 from loadtest.evidence.charges import SystemFile, terminal_number
-from loadtest.evidence.metrics import quantile_of_sorted
-from loadtest.evidence.payments import MAX_REFUSED_PERCENT, is_new_payment
+from loadtest.evidence.metrics import quantile_of_sorted, tally
+from loadtest.evidence.payments import MAX_REFUSED_PERCENT
 
 _CALM_MS: Final = 5_000.0
 """Two bursts are apart after `CALM_SALES` and `OUTAGE_MS`, or at a low rate after this long."""
@@ -131,7 +133,7 @@ class Conditions:
         return max(ends_ms, default=default)
 
 
-class _Sale(NamedTuple):
+class _Sale(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """`freed_ms` is when its terminal could go on. `told_ms` is infinite without an outcome."""
 
     due_ms: float
@@ -172,7 +174,7 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
     measured = [sale for sale in affected if sales[sale.position].due_ms >= conditions.steady_ms]
     usual_share = _usual_share(affected, sales, conditions)
     outages = list(_list_outages(measured, sales, usual_share))
-    end_ms = max((line.heard_ms for line in history.heard), default=0.0)
+    end_ms = history.heard[-1].heard_ms if history.heard else 0.0
     length_ms, at_ms = max(
         ((min(end_ms, outage.to_ms) - outage.from_ms, outage.from_ms) for outage in outages),
         default=(0.0, 0.0),
@@ -198,7 +200,7 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
             for began_ms, _ in conditions.repairs
         ),
         retried=sum(sale.is_retried for sale in sales),
-        reversed=sum(bool(intent.instead_of) for intent in history.intents),
+        reversed=tally(history).reversals,
         periods=tuple(periods),
         smallest_share=_find_smallest_share(sales, usual_share),
         in_warm_up=bisect.bisect_left(sales, conditions.steady_ms, key=attrgetter("due_ms")),
@@ -238,27 +240,22 @@ def _list_periods(
 
 
 def _list_sales(history: History, system: SystemFile) -> Iterator[_Sale]:
-    for group in history.groups():
-        first_results = {line.ask: line for line in reversed(group.heard)}
-        for intent in filter(is_new_payment, group.intents):
-            terminal = terminal_number(intent.request.terminal)
-            first, last = first_results.get(intent.ask), group.final.get(intent.ask)
-            if first is None or last is None:
-                due_ms = intent.intended_ms
-                yield _Sale(due_ms, terminal, intent.written_ms, math.inf, math.inf, False, False)
-                continue
-            told_ms = last.heard_ms
-            is_answered = last.result in SETTLED or last.result is Result.REFUSED
-            if not is_answered:
-                is_reversed = last.result is Result.REVERSED or system.on_unknown == "reverse"
-                told_ms = first.heard_ms if is_reversed else math.inf
-            is_served = last.result in SETTLED
-            is_retried = last.exchange is not None and last.exchange.resent > 0
-            # A customer waits for a preparation that hangs, as for a payment.
-            hung_ms = last.exchange.stalled_ms if last.exchange else 0.0
-            hung_ms = hung_ms if hung_ms > 1000 * system.timeout_s else 0.0
-            times_ms = first.sent_ms - hung_ms, first.heard_ms, told_ms
-            yield _Sale(intent.intended_ms - hung_ms, terminal, *times_ms, is_served, is_retried)
+    for each in tally(history).payments:
+        told_ms = each.last_ms
+        if not (each.completed or each.result is Result.REFUSED):
+            is_reversed = each.result is Result.REVERSED or system.on_unknown == "reverse"
+            told_ms = each.freed_ms if is_reversed else math.inf
+        # A customer waits for a preparation that hangs, as for a payment.
+        hung_ms = each.stalled_ms if each.stalled_ms > 1000 * system.timeout_s else 0.0
+        yield _Sale(
+            each.due_ms - hung_ms,
+            terminal_number(each.terminal),
+            each.sent_ms - hung_ms,
+            each.freed_ms,
+            told_ms,
+            each.completed,
+            each.is_retried,
+        )
 
 
 def _usual_response_ms(history: History, sales: Iterable[_Sale], conditions: Conditions) -> float:
@@ -307,7 +304,7 @@ def _usual_share(
     has_stray = any(not conditions.disturbed_ms <= sale.from_ms <= repaired_ms for sale in affected)
     if not has_stray and conditions.allowed_percent <= MAX_REFUSED_PERCENT:
         return _FLAWLESS_SHARE
-    calm = sum(sale.due_ms < conditions.disturbed_ms for sale in sales)
+    calm = bisect.bisect_left(sales, conditions.disturbed_ms, key=attrgetter("due_ms"))
     failed = sum(sale.position < calm for sale in affected)
     # The calm period is short, so take an upper bound of its Poisson count.
     at_most = (failed + 3 * math.sqrt(failed) + 6) / max(1, calm)

@@ -16,7 +16,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from deploy.downtime import OUTAGE_MS
-from loadtest.client.history import SETTLED, CoreWait, History, MachineSample, ResultRecord
+from loadtest.client.history import (
+    SETTLED,
+    CoreWait,
+    History,
+    MachineSample,
+    ResultRecord,
+    once_per_history,
+)
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.usage import Limit
 
@@ -59,8 +66,9 @@ class _Timeline:
             return 0.0
         total_ms = self._sums_ms[last + 1] - self._sums_ms[first]
         for edge in {first, last}:
-            overlap_ms = min(to_ms, self._ends_ms[edge]) - max(from_ms, self._starts_ms[edge])
-            outside = 1 - overlap_ms / max(1.0, self._ends_ms[edge] - self._starts_ms[edge])
+            start_ms, end_ms = self._starts_ms[edge], self._ends_ms[edge]
+            overlap_ms = min(to_ms, end_ms) - max(from_ms, start_ms)
+            outside = 1 - overlap_ms / max(1.0, end_ms - start_ms)
             total_ms -= outside * (self._sums_ms[edge + 1] - self._sums_ms[edge])
         return min(total_ms, to_ms - from_ms)
 
@@ -72,7 +80,7 @@ class MeasuredDelay:
         sampled = (wait for sample in history.machine for wait in sample.waits or ())
         waits = history.scratch.store(sampled, CoreWait)
         self._total = _Timeline(waits, lambda each: each.total_ms)
-        self._longest = _Timeline(waits, lambda each: each.longest_ms)
+        self.longest = _Timeline(waits, lambda each: each.longest_ms)
         self._pauses = sorted((each.at_ms, each.at_ms + each.for_ms) for each in history.stalls)
         self._longest_pause_ms = max((each.for_ms for each in history.stalls), default=0.0)
         self._silences: list[tuple[float, float]] = []
@@ -92,7 +100,7 @@ class MeasuredDelay:
         first = bisect_left(self._pauses, (from_ms - self._longest_pause_ms,))
         pauses = self._pauses[first : bisect_left(self._pauses, (to_ms,))]
         pause_ms = max((min(to_ms, end) - max(from_ms, start) for start, end in pauses), default=0)
-        machine_ms = min(max_machine_ms, self._longest.between(from_ms, to_ms))
+        machine_ms = min(max_machine_ms, self.longest.between(from_ms, to_ms))
         return Delay(machine_ms, max(0.0, pause_ms - machine_ms))
 
     def of_outage(self, from_ms: float, to_ms: float) -> Delay:
@@ -148,6 +156,8 @@ class MeasuredDelay:
 
     def _list_silences(self, from_ms: float, to_ms: float) -> Iterator[tuple[float, float]]:
         """Yield the parts of a period in which nothing completed for `_SILENCE_MS` or more."""
+        if to_ms - from_ms < _SILENCE_MS:
+            return
         first = max(0, bisect_left(self._silences, (from_ms,)) - 1)
         for start_ms, end_ms in self._silences[first : bisect_left(self._silences, (to_ms,))]:
             if min(to_ms, end_ms) - max(from_ms, start_ms) >= _SILENCE_MS:
@@ -160,3 +170,11 @@ def name_source(delay: Delay, samples: Sequence[MachineSample]) -> Limit:
     is_shared = others_cores > sum(each.generator_cores for each in samples)
     is_machine = delay.machine_ms > (0.0 if is_shared else delay.generator_ms)
     return Limit.MACHINE if is_machine else Limit.GENERATOR
+
+
+@once_per_history
+def measure_delays(history: History) -> tuple[MeasuredDelay, Sequence[tuple[float, float]]]:
+    """Return a run's delay, and the `Delay` of each of its results in turn."""
+    measured = MeasuredDelay(history)
+    delays = map(measured.of_response, history.heard)
+    return measured, history.scratch.store(delays, tuple[float, float])

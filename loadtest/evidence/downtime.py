@@ -11,7 +11,7 @@ from deploy.downtime import OUTAGE_MS, longest_stall_of_sorted
 from loadtest.client.history import History, Result
 from loadtest.client.scratch import IN_MEMORY, Scratch
 from loadtest.evidence.events import AnyEvent, Healed, OperatorCommand, ServicesProbed
-from loadtest.evidence.payments import MAX_REFUSED_PERCENT, SLOW_MS, Payment
+from loadtest.evidence.payments import MAX_REFUSED_PERCENT, SLOW_MS, Payment, PaymentRow
 
 _COINCIDENCE: Final = 1e-5
 """Refusals in a row that are less likely than this, at the run's refusal rate, are an outage."""
@@ -30,7 +30,10 @@ class DowntimeEnd(enum.StrEnum):
 
 
 def longest_downtime(
-    payments: Iterable[Payment], from_ms: float, to_ms: float, scratch: Scratch = IN_MEMORY
+    payments: Iterable[Payment | PaymentRow],
+    from_ms: float,
+    to_ms: float,
+    scratch: Scratch = IN_MEMORY,
 ) -> tuple[float, float]:
     """Return the duration and start of the longest payment outage in a time interval."""
     waits = ((each.ended_ms, each.completed, each.due_ms - each.stalled_ms) for each in payments)
@@ -38,21 +41,27 @@ def longest_downtime(
     return longest_stall_of_sorted(descending, from_ms, to_ms)
 
 
-def ends_in_outage(payments: Sequence[Payment], stopped_ms: float) -> bool:
+def ends_in_outage(payments: Sequence[Payment | PaymentRow], stopped_ms: float) -> bool:
     """Whether the last payments of a run failed, and the cluster was not seen to recover.
 
     A healthy run can end with a refusal by chance, so refusals count only if there are more in a
     row than the run's refusal rate explains.
     """
-    return _examine_end(payments, stopped_ms)[0]
+    return examine_end(payments, stopped_ms)[0]
 
 
-def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: float) -> float:
+def downtime_horizon(
+    history: History, payments: Sequence[Payment | PaymentRow], stopped_ms: float
+) -> float:
     """Return the time up to which downtime is counted: when the load's last payments completed.
 
     If the run ends in an outage, that is its last result.
     """
-    is_outage, last_ms = _examine_end(payments, stopped_ms)
+    return find_horizon(history, stopped_ms, *examine_end(payments, stopped_ms))
+
+
+def find_horizon(history: History, stopped_ms: float, is_outage: bool, last_ms: float) -> float:
+    """Return the `downtime_horizon`, given the result of `examine_end`."""
     if is_outage:
         last_ms = max((line.heard_ms for line in history.heard), default=stopped_ms)
     return max(stopped_ms, last_ms)
@@ -68,7 +77,7 @@ def skip_pause_after_load(history: History, horizon_ms: float) -> float:
     return max(drained_ms, horizon_ms - pause_ms)
 
 
-def _examine_end(payments: Sequence[Payment], stopped_ms: float) -> tuple[bool, float]:
+def examine_end(payments: Sequence[Payment | PaymentRow], stopped_ms: float) -> tuple[bool, float]:
     """Return whether a run ends in an outage, and when its latest payments completed.
 
     The latest are those scheduled within `SLOW_MS` of the last completed one. An older one that is

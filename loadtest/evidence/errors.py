@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import datetime
-from collections import Counter
 from dataclasses import dataclass
 
 from loadtest.client.history import History
+from loadtest.evidence.metrics import tally
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,27 +25,12 @@ class ErrorCount:
 
 def count_errors(history: History, began_ms: float) -> tuple[ErrorCount, ...]:
     """Return a run's errors, the commonest first."""
-    # A call that timed out has two records, of which the later has all its errors.
-    calls = {e.ask: e.exchange.errors for e in history.heard if e.exchange and e.exchange.errors}
-    attempts: Counter[str] = Counter()
-    payments: Counter[str] = Counter()
-    first_ms: dict[str, float] = {}
-    for errors in calls.values():
-        for name, count, at_ms in errors:
-            attempts[name] += count
-            payments[name] += 1
-            first_ms[name] = min(at_ms, first_ms.get(name, at_ms))
     began_ms += find_unix_at_zero_ms(history)
-    return tuple(
-        ErrorCount(
-            name,
-            attempts[name],
-            payments[name],
-            first_at=format_utc(first_ms[name]),
-            first_s=round((first_ms[name] - began_ms) / 1000, 3),
-        )
-        for name in sorted(attempts, key=lambda name: (-attempts[name], name))
+    errors = (
+        ErrorCount(name, attempts, payments, format_utc(at_ms), round((at_ms - began_ms) / 1000, 3))
+        for name, (attempts, payments, at_ms) in tally(history).errors.items()
     )
+    return tuple(sorted(errors, key=lambda error: (-error.attempts, error.name)))
 
 
 def find_unix_at_zero_ms(history: History) -> float:

@@ -15,19 +15,19 @@ from itertools import pairwise
 from typing import Final
 
 from deploy.inputs.tables.summary import count_of
-from loadtest.client.history import SETTLED, CallGroup, History, Result
+from loadtest.client.history import SETTLED, CallGroup, History, Result, once_per_history
 from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage
+from loadtest.evidence.downtime import examine_end, find_horizon, skip_pause_after_load
 from loadtest.evidence.downtime import longest_downtime as longest_downtime
-from loadtest.evidence.downtime import skip_pause_after_load
-from loadtest.evidence.outcomes import is_undecided
+from loadtest.evidence.outcomes import UNANSWERED_REPEAT, is_undecided
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT as MAX_REFUSED_PERCENT
 from loadtest.evidence.payments import SLOW_MS as SLOW_MS
 from loadtest.evidence.payments import Payment as Payment
+from loadtest.evidence.payments import PaymentRow, list_rows
 from loadtest.evidence.payments import is_new_payment as is_new_payment
 from loadtest.evidence.payments import is_payment as is_payment
 from loadtest.evidence.payments import payments_of as payments_of
-from loadtest.evidence.payments import to_payment
 
 _SINGULARS: Final = {"end-of-day mismatches": "end-of-day mismatch", "inquiries": "inquiry"}
 _RESTRICTED: Final = "FAILED_PRECONDITION"
@@ -156,24 +156,28 @@ def longest_wait(history: History, from_ms: float, to_ms: float) -> float:
 
     A payment whose outcome is unknown has waited until its terminal gave up. Refusals are left out.
     """
-    waits_ms = (ms for group in history.groups() for ms in _waits_ms(group, from_ms, to_ms))
+    return _find_longest_wait(tally(history).payments, from_ms, to_ms)
+
+
+def _find_longest_wait(payments: Iterable[PaymentRow], from_ms: float, to_ms: float) -> float:
+    waits_ms = (
+        each.last_ms - each.due_ms
+        for each in payments
+        if from_ms <= each.due_ms <= to_ms
+        if each.completed or (each.last_ms < math.inf and each.result is not Result.REFUSED)
+    )
     return max(waits_ms, default=0.0)
 
 
-def _waits_ms(group: CallGroup, from_ms: float, to_ms: float) -> Iterator[float]:
-    """Yield the latencies of which `longest_wait` is the maximum."""
-    return (
-        last.heard_ms - intent.intended_ms
-        for intent in group.intents
-        if is_new_payment(intent) and from_ms <= intent.intended_ms <= to_ms
-        if (last := group.final.get(intent.ask)) and last.result is not Result.REFUSED
-    )
-
-
 @dataclass(slots=True)
-class _RequestCounts:
-    """Counts of a run's requests, named as in `Figures`. `late` ones took over `SLOW_MS`."""
+class Tally:
+    """Counts of a run's requests, named as in `Figures`. `late` ones took over `SLOW_MS`.
 
+    `errors` has the attempts and the payments with each type of error, and its first time.
+    """
+
+    payments: Sequence[PaymentRow] = ()
+    errors: dict[str, tuple[int, int, float]] = field(default_factory=dict)
     results: Counter[Result] = field(default_factory=Counter)
     refused_why: Counter[str] = field(default_factory=Counter)
     resolved: Counter[str] = field(default_factory=Counter)
@@ -184,33 +188,58 @@ class _RequestCounts:
     restricted: int = 0
     undecided: int = 0
     late: int = 0
+    reversals: int = 0
+    unanswered_repeats: int = 0
 
     def add(self, group: CallGroup, began_ms: float) -> None:
         """Count a group of calls of a load that began at `began_ms`."""
-        first = {line.ask: line for line in reversed(group.heard)}
-        customers = [intent for intent in group.intents if not intent.instead_of]
-        final = {each.ask: last for each in customers if (last := group.final.get(each.ask))}
-        self.retried += sum(line.attempts > 1 for line in first.values())
+        first_results = {line.ask: line for line in reversed(group.heard)}
+        self.retried += sum(line.attempts > 1 for line in first_results.values())
         self.undecided += sum(map(is_undecided, group.final.values()))
-        for intent in customers:
-            if intent.intended_ms >= began_ms:
-                last = final.get(intent.ask)
-                self.results[last.result if last else Result.UNKNOWN] += 1
-                self.repeats += intent.again
-                self.failed += last is None or first[intent.ask].result is Result.UNKNOWN
+        customers = [intent for intent in group.intents if not intent.instead_of]
+        self.reversals += len(group.intents) - len(customers)
+        final = {each.ask: last for each in customers if (last := group.final.get(each.ask))}
+        unknown, refused = Result.UNKNOWN, Result.REFUSED
+        in_load = [intent for intent in customers if intent.intended_ms >= began_ms]
+        self.results.update(final[e.ask].result if e.ask in final else unknown for e in in_load)
+        self.repeats += sum(intent.again for intent in in_load)
+        self.failed += sum(
+            e.ask not in final or first_results[e.ask].result is unknown for e in in_load
+        )
         for line in final.values():
             if line.resolved:
                 self.resolved[line.resolved] += 1
-                self.failed_and_refused += line.result is Result.REFUSED
-            if line.result is Result.REFUSED:
+                self.failed_and_refused += line.result is refused
+            if line.result is refused:
                 self.refused_why[f"{line.code}: {line.detail}"] += 1
                 self.restricted += line.code == _RESTRICTED
             if line.heard_ms - line.intended_ms > SLOW_MS:
-                self.late += line.result is not Result.UNKNOWN
+                self.late += line.result is not unknown
+        for line in group.final.values():
+            if line.exchange:
+                self.unanswered_repeats += line.code == UNANSWERED_REPEAT
+                for name, count, at_ms in line.exchange.errors:
+                    attempts, payments, first_ms = self.errors.get(name, (0, 0, at_ms))
+                    self.errors[name] = attempts + count, payments + 1, min(first_ms, at_ms)
+
+
+@once_per_history
+def tally(history: History) -> Tally:
+    """Count a history's requests and list its payments, in one pass for all figures."""
+    began_ms = min((e.at_ms for e in history.marks if e.name == "load began"), default=-math.inf)
+    counts = Tally()
+
+    def read_payments() -> Iterator[PaymentRow]:
+        for group in history.groups():
+            counts.add(group, began_ms)
+            yield from list_rows(group)
+
+    counts.payments = history.scratch.store(read_payments(), PaymentRow)
+    return counts
 
 
 def _count_completed(
-    payments: Iterable[Payment], from_ms: float, to_ms: float
+    payments: Iterable[PaymentRow], from_ms: float, to_ms: float
 ) -> tuple[Counter[Result], int]:
     """Count the completed payments: those due from `from_ms`, and those ended in the interval."""
     due: Counter[Result] = Counter()
@@ -239,26 +268,21 @@ def measure(
     began_ms, stopped_ms = _load_interval(history)
     from_ms = began_ms if steady_ms is None else steady_ms
     first_ms, last_ms = disturbed
-    counts = _RequestCounts()
-    longest_waits_ms: list[float] = []
-
-    def read_payments() -> Iterator[Payment]:
-        """Yield the payments, and take the other measurements in the same pass."""
-        for group in history.groups():
-            counts.add(group, began_ms)
-            if waits_ms := list(_waits_ms(group, max(from_ms, first_ms), last_ms)):
-                longest_waits_ms.append(max(waits_ms))
-            for intent in filter(is_new_payment, group.intents):
-                yield to_payment(intent, group.final.get(intent.ask))
-
-    payments = history.scratch.store(read_payments(), Payment)
+    counts = tally(history)
+    payments = counts.payments
     completed, in_time = _count_completed(payments, from_ms, stopped_ms)
-    latencies = (each.latency_ms for each in payments if each.has_waited and each.due_ms >= from_ms)
+    latencies = (
+        each.ended_ms - each.due_ms
+        for each in payments
+        if each.has_waited and each.due_ms >= from_ms
+    )
     ascending_ms = history.scratch.sort(latencies, float) if completed.total() else ()
     results = counts.results
     unsent = sum(line.slots for line in history.unsent)
     unknown = results[Result.UNKNOWN]
-    horizon_ms = downtime_horizon(history, payments, stopped_ms)
+    is_outage, ended_ms = examine_end(payments, stopped_ms)
+    horizon_ms = find_horizon(history, stopped_ms, is_outage, ended_ms)
+    wait_ms = _find_longest_wait(payments, max(from_ms, first_ms), last_ms)
     if not counts_pause:
         horizon_ms = skip_pause_after_load(history, horizon_ms)
     gap_ms, gap_at_ms = longest_downtime(payments, from_ms, horizon_ms, history.scratch)
@@ -279,7 +303,7 @@ def measure(
         unserved=unsent + unknown,
         longest_gap_ms=gap_ms,
         longest_gap_at_ms=gap_at_ms,
-        longest_wait_ms=max(longest_waits_ms, default=0.0) if completed.total() else 0.0,
+        longest_wait_ms=wait_ms if completed.total() else 0.0,
         p50_ms=quantile_of_sorted(ascending_ms, 0.50),
         p95_ms=quantile_of_sorted(ascending_ms, 0.95),
         p99_ms=quantile_of_sorted(ascending_ms, 0.99),
@@ -293,7 +317,7 @@ def measure(
         payments_per_s=1000.0 * in_time / (stopped_ms - from_ms) if stopped_ms > from_ms else 0.0,
         restricted=counts.restricted,
         slow=unsent + unknown + counts.late,
-        downtime_ongoing=ends_in_outage(payments, stopped_ms),
+        downtime_ongoing=is_outage,
         undecided=counts.undecided,
         failed_and_refused=counts.failed_and_refused,
     )

@@ -18,7 +18,7 @@ UNANSWERED_REPEAT: Final = "REPEAT_UNANSWERED"
 def is_undecided(last: ResultRecord) -> bool:
     """Whether a request was declined only because its acquirer was down, full or silent."""
     code = last.reply.response_code if last.reply else ""
-    return last.result is Result.DECLINED and code in _UNDECIDED_CODES
+    return code in _UNDECIDED_CODES and last.result is Result.DECLINED
 
 
 def is_answered(last: ResultRecord) -> bool:

@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from loadtest.client.history import SETTLED, History, Intent, Result, ResultRecord
+import msgspec
+
+from loadtest.client.history import SETTLED, CallGroup, History, Intent, Result
 from loadtest.client.request import Call, Request, Type
 from loadtest.evidence.situations import is_abandoned
 
@@ -65,19 +67,51 @@ def is_new_payment(intent: Intent) -> bool:
     return is_payment(intent.request) and not intent.again and not is_abandoned(intent.request)
 
 
+class PaymentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """All that a run's figures need of a payment. It has the attributes of `Payment`.
+
+    `freed_ms` is the time of its first result, and `last_ms` that of its last. Both are infinite
+    if it has none.
+    """
+
+    due_ms: float
+    terminal: str
+    sent_ms: float
+    freed_ms: float = math.inf
+    last_ms: float = math.inf
+    ended_ms: float = math.inf
+    result: Result = Result.UNKNOWN
+    completed: bool = False
+    has_waited: bool = False
+    stalled_ms: float = 0.0
+    is_retried: bool = False
+
+
+def list_rows(group: CallGroup) -> Iterator[PaymentRow]:
+    """Yield the payments in a group of calls."""
+    first_results = {line.ask: line for line in reversed(group.heard)}
+    for intent in filter(is_new_payment, group.intents):
+        if (last := group.final.get(intent.ask)) is None:
+            yield PaymentRow(intent.intended_ms, intent.request.terminal, intent.written_ms)
+            continue
+        first, result, exchange = first_results[intent.ask], last.result, last.exchange
+        completed = result in SETTLED
+        yield PaymentRow(
+            intent.intended_ms,
+            intent.request.terminal,
+            first.sent_ms,
+            first.heard_ms,
+            last.heard_ms,
+            last.heard_ms if completed or result is not Result.UNKNOWN else math.inf,
+            result,
+            completed,
+            completed or result is Result.REVERSED,
+            exchange.stalled_ms if exchange else 0.0,
+            exchange is not None and exchange.resent > 0,
+        )
+
+
 def payments_of(history: History) -> list[Payment]:
     """Every payment that was sent, with its final outcome."""
-    return list(iterate_payments(history))
-
-
-def iterate_payments(history: History) -> Iterator[Payment]:
-    """Yield the `payments_of` a history one at a time."""
-    return (to_payment(intent, last) for intent, last in history.calls() if is_new_payment(intent))
-
-
-def to_payment(intent: Intent, last: ResultRecord | None) -> Payment:
-    """Return the payment that a request and its last result describe."""
-    stalled_ms = last.exchange.stalled_ms if last and last.exchange else 0.0
-    if last is None or last.result is Result.UNKNOWN:
-        return Payment(intent.intended_ms, stalled_ms=stalled_ms)
-    return Payment(intent.intended_ms, last.heard_ms, last.result, stalled_ms)
+    rows = (row for group in history.groups() for row in list_rows(group))
+    return [Payment(row.due_ms, row.ended_ms, row.result, row.stalled_ms) for row in rows]

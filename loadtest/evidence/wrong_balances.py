@@ -98,7 +98,7 @@ def add_up(history: History, balances: Iterable[Balance], until_ms: float = math
 
 def find_overdrawn(history: History, charges: Charges) -> Found:
     """Find the overdrawn accounts, among those that paid once and were asked for too much."""
-    spending = add_up(history, list_balances(history, charges))
+    spending = add_up(history, charges.compare(history).balances)
     pairs = ((each, spending.accounts[each.name]) for each in charges.opening.accounts)
     tried = [(e, spent) for e, spent in pairs if spent.has_paid and spent.asked > e.opening]
     problems = {
@@ -146,7 +146,7 @@ def _list_readings(history: History, charges: Charges) -> Iterator[tuple[str, Sp
             when = f"after command {checkpoint.commands}, "
             yield when, add_up(history, then, checkpoint.until_ms), reading
     if not last.problem:
-        yield "", add_up(history, list_balances(history, charges)), last
+        yield "", add_up(history, charges.compare(history).balances), last
 
 
 def _require_readings(charges: Charges, problems: dict[str, str]) -> None:

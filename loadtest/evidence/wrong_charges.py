@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
 from loadtest.client.history import History
-from loadtest.evidence.charges import Charges, Kind, Listing, list_balances
+from loadtest.evidence.charges import Balance, Charges, Kind, Listing
 from loadtest.evidence.ledger import ChargesNotListed
 
 _SHOWN_PAYMENTS: Final = 100
@@ -39,23 +39,20 @@ def find_wrong(
 
 def list_followed_up(
     history: History, charges: Charges, kind: Kind
-) -> Iterator[tuple[str, int, dict[str, int]]]:
-    """Yield the id and amount of each original, with what each refund or capture has used of it."""
-    # An original comes under its own id, and each follow-up under its original's.
-    rows = (
-        (each.original_id, each.followed_up, each.id)
-        if each.kind is kind
-        else (each.id, each.amount, "")
-        for each in list_balances(history, charges)
-    )
-    for partition in history.scratch.partition(rows, tuple[str, int, str], itemgetter(0)):
-        amounts: dict[str, int] = {}
-        used: defaultdict[str, dict[str, int]] = defaultdict(dict)
-        for id_, amount, follow_up in partition:
-            if not follow_up:
-                amounts[id_] = amount
-            elif amount:
-                used[id_][follow_up] = amount
+) -> Iterator[tuple[str, int, list[Balance]]]:
+    """Yield the id and amount of each original, with its booked refunds or captures."""
+    scratch, balances = history.scratch, charges.compare(history).balances
+    follow_ups = (each for each in balances if each.kind is kind and each.followed_up)
+    originals = ((each.id, each.amount) for each in balances if each.kind is not kind)
+    for partition, pairs in zip(
+        scratch.partition(follow_ups, Balance, attrgetter("original_id")),
+        scratch.partition(originals, tuple[str, int], itemgetter(0)),
+        strict=True,
+    ):
+        amounts = dict(pairs)
+        used: defaultdict[str, list[Balance]] = defaultdict(list)
+        for each in partition:
+            used[each.original_id].append(each)
         yield from ((id_, amounts.get(id_, 0), parts) for id_, parts in used.items())
 
 
@@ -63,10 +60,11 @@ def find_exceeded(history: History, charges: Charges, kind: Kind) -> Found:
     """Find the originals whose refunds, or captures, add up to more than their amount."""
     problems = _FirstProblems()
     looked_at = 0
-    for id_, amount, parts in list_followed_up(history, charges, kind):
+    for id_, amount, follow_ups in list_followed_up(history, charges, kind):
         looked_at += 1
-        if sum(parts.values()) > amount:
-            listed = " + ".join(map(str, sorted(parts.values())))
+        parts = sorted(each.followed_up for each in follow_ups)
+        if sum(parts) > amount:
+            listed = " + ".join(map(str, parts))
             problems.add(f"{id_}: {kind}s of {listed} exceed its {amount}")
     if not problems.count:
         _require_known_rows(charges.listing, is_about_sales=False)

@@ -65,14 +65,20 @@ class Measurements:
 
 
 def measure_traffic(
-    history: History, figures: Figures, criteria: Criteria, rules: Rules, *, only_sent: bool = False
+    history: History,
+    figures: Figures,
+    criteria: Criteria,
+    rules: Rules,
+    *,
+    only_sent: bool = False,
+    with_ranges: bool = True,
 ) -> Measurements:
     """Measure what the criteria need beyond the figures. `only_sent` is for a ramp's steps."""
     profile, limits = criteria.profile, criteria.thresholds
     measured = Measurements(
         figures=figures,
         totals=None if criteria.totals is None else _approved_totals(history),
-        ranges=estimate_ranges(history) if rules.is_unified else None,
+        ranges=estimate_ranges(history) if rules.is_unified and with_ranges else None,
     )
     if criteria.is_ramp:
         steps = tuple(ramp.measure_steps(history, figures, profile, limits, only_sent=only_sent))

@@ -48,13 +48,14 @@ def decide_checks(
         # An own system gets so many terminals that an overloaded generator never reaches some.
         is_own = measured.system is not None
         run = UndelayedRun(history, spare_terminals=spare_terminals, excuses_free_terminals=is_own)
-        best = _measure_undelayed(run, measured, criteria, rules)
+        best = _measure_undelayed(run, measured, criteria, rules, missed)
         checks = check_traffic(best, criteria, rules)
         return WithoutDelay(
             run.source, checks, _AFFECTED[spare_terminals]
         ), best.sustained_rate or 0.0
 
     checks = check_traffic(measured, criteria, rules)
+    missed = {each.metric for each in checks if each.status is Status.MISSED}
     limit = None
     if (rate := measured.sustained_rate) is not None:
         bound = ""
@@ -67,7 +68,6 @@ def decide_checks(
         checks[0] = ramp.qualify_rate(checks[0], measured.steps, bound)
     if criteria.thresholds.strict:
         return checks, limit
-    missed = {each.metric for each in checks if each.status is Status.MISSED}
     useful = (spare for spare, metrics in _AFFECTED.items() if missed & metrics)
     checks, source = allow_for_delay(checks, (estimate(each)[0] for each in useful))
     if usage and usage.queued_ms and _has_backlog_for_threads(history):
@@ -86,16 +86,25 @@ def _has_backlog_for_threads(history: History) -> bool:
 
 
 def _measure_undelayed(
-    run: UndelayedRun, measured: Measurements, criteria: Criteria, rules: Rules
+    run: UndelayedRun, measured: Measurements, criteria: Criteria, rules: Rules, missed: set[Metric]
 ) -> Measurements:
-    """Measure a run again without its delay.
+    """Measure a run again without its delay, as far as the `missed` metrics need that.
 
     A ramp that delay stopped might have reached any rate, unless a step also fails without it.
     """
     figures = run.measure(measured.figures, rules.measure)
     only_sent = run.unsent > 0 and not run.history.unsent
-    best = measure_traffic(run.history, figures, criteria, rules, only_sent=only_sent)
-    best = with_impact(best, run.history, criteria, measured.system, rules)
+    needed = replace(criteria, exact_rate=Metric.SERVED_SHARE in missed)
+    best = measure_traffic(
+        run.history,
+        figures,
+        needed,
+        rules,
+        only_sent=only_sent,
+        with_ranges=bool(criteria.baseline),
+    )
+    if Metric.OUTAGE in missed:
+        best = with_impact(best, run.history, criteria, measured.system, rules)
     best = replace(best, totals=with_unserved(best.totals, criteria.totals, run.unsent))
     deciding = ramp.find_deciding_step(measured.steps)
     if measured.has_died:

@@ -21,9 +21,8 @@ from loadtest.evidence.customers import Impact
 from loadtest.evidence.errors import ErrorCount, count_errors
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.losses import Loss, explain_run
-from loadtest.evidence.metrics import Figures, NothingMeasured
+from loadtest.evidence.metrics import Figures, NothingMeasured, tally
 from loadtest.evidence.notes import list_scenario_notes
-from loadtest.evidence.outcomes import UNANSWERED_REPEAT
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import RunTarget
 from loadtest.evidence.usage import Limit, Usage, summarise_usage
@@ -110,10 +109,16 @@ class LoadResult:
         return cluster.describe() if cluster and (cluster.fault_count or cluster.failover) else ""
 
 
-def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
+def evaluate(
+    folder: Path,
+    criteria: Criteria,
+    evidence_format: int = bundle.FORMAT,
+    *,
+    with_csv: bool = False,
+) -> LoadResult:
     """Compute a load test's metrics and pass/fail checks from its evidence folder.
 
-    Applies the rules of `evidence_format`.
+    Applies the rules of `evidence_format`. `with_csv` adds any wrong payments to the folder.
     Raises `EvidenceError` if the directory has no measurable history.
     """
     rules = rules_of(evidence_format)
@@ -122,18 +127,20 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
             history = history_file.scan(folder)
         else:
             history = history_file.read(sorted(folder.glob("history-*.ndjson")))
-        return _evaluate_history(folder, history, criteria, rules)
+        return _evaluate_history(folder, history, criteria, rules, with_csv)
     except (NothingMeasured, history_file.HistoryError, OSError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
 
 
 def _evaluate_history(
-    folder: Path, history: History, criteria: Criteria, rules: Rules
+    folder: Path, history: History, criteria: Criteria, rules: Rules, with_csv: bool
 ) -> LoadResult:
     """Compute the result from a folder's history and its other files."""
     figures = rules.measure(history)
     verify = criteria.verify and not (criteria.interrupted or criteria.unfinished)
-    checked = _check_ledgers(folder, history, rules, figures.began_ms) if verify else _Checked()
+    checked = (
+        _check_ledgers(folder, history, rules, figures.began_ms, with_csv) if verify else _Checked()
+    )
     acquirers = bundle.list_acquirers(folder)
     usage = summarise_usage(history, figures.began_ms, figures.stopped_ms)
     target = bundle.read_target(folder)
@@ -200,7 +207,7 @@ def with_claims(result: LoadResult, target: RunTarget, history: History) -> Load
     """Add what a load test on a user's own system has checked, and what it has not."""
     if not (target.system and target.listing):
         return result
-    unanswered = sum(line.code == UNANSWERED_REPEAT for line in history.heard)
+    unanswered = tally(history).unanswered_repeats
     scope = Scope(
         system=target.system,
         listing=target.listing,
@@ -244,7 +251,9 @@ class _Checked(NamedTuple):
     examples: tuple[Example, ...] = ()
 
 
-def _check_ledgers(folder: Path, history: History, rules: Rules, began_ms: float) -> _Checked:
+def _check_ledgers(
+    folder: Path, history: History, rules: Rules, began_ms: float, with_csv: bool
+) -> _Checked:
     """Run the checkers; return their findings, a check for each, and an own system's losses."""
     losses: tuple[Loss, ...] = ()
     examples: tuple[Example, ...] = ()
@@ -255,6 +264,8 @@ def _check_ledgers(folder: Path, history: History, rules: Rules, began_ms: float
         if rules.judges_customers and combine_verdicts(findings) is Verdict.FAIL:
             losses = explain_run(history, evidence.charges, (), began_ms)
             examples = list_examples(history, evidence.charges, findings)
+        if examples and with_csv:
+            write_csv(folder, history, evidence.charges, (), findings)
     except EvidenceError as problem:
         findings, gaps = (), gaps or [str(problem)]
     if rules.is_read_from_disk:  # what is sealed must not depend on the size of the partitions
@@ -277,9 +288,6 @@ def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifes
     """Write a load test's criteria and result, then a manifest of its files' hashes."""
     for name, content in ((CRITERIA, criteria), (VERDICT, result)):
         write_json(folder / name, content)
-    if result.examples:
-        history = history_file.scan(folder)
-        write_csv(folder, history, bundle.scan(folder, history).charges, (), result.findings)
     bundle.seal(folder, manifest)
 
 

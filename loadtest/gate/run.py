@@ -69,7 +69,7 @@ def run_load_test(
 def _conclude(folder: Path, criteria: Criteria, manifest: Manifest) -> LoadResult:
     """Evaluate a run and seal it. If that cannot be written, return it as unfinished."""
     try:
-        result = evaluate(folder, criteria)
+        result = evaluate(folder, criteria, with_csv=True)
     except EvidenceError as problem:
         if criteria.interrupted:
             raise KeyboardInterrupt from None

@@ -7,8 +7,7 @@ from collections import Counter
 from typing import Final
 
 from loadtest.client.history import History
-from loadtest.evidence.metrics import quantile_of_sorted
-from loadtest.evidence.payments import iterate_payments
+from loadtest.evidence.metrics import quantile_of_sorted, tally
 from loadtest.verdicts.checks import Metric
 
 STANDARD_ERRORS: Final = 3.0
@@ -24,7 +23,9 @@ def estimate_ranges(history: History) -> Ranges:
     One hiccup slows many consecutive payments. The standard error of a percentile's rank therefore
     comes from the variation between seconds, unless that of independent payments is larger.
     """
-    waits = ((e.due_ms // 1000, e.latency_ms) for e in iterate_payments(history) if e.has_waited)
+    waits = (
+        (e.due_ms // 1000, e.ended_ms - e.due_ms) for e in tally(history).payments if e.has_waited
+    )
     payments = history.scratch.store(waits, tuple[float, float])
     if not payments:
         return {}

@@ -59,6 +59,9 @@ def _build(
     system = target.system
     if not result.claims:  # evidence before format 9
         result = with_claims(result, target, history)
+    breakdown = result.latency_breakdown
+    if manifest.format < bundle.FORMAT:  # whose causes were named by earlier rules, if at all
+        breakdown = break_down_run(folder, history, figures.began_ms)
     return LoadTestReport(
         folder=folder.name,
         system_name=system.name if system else "",
@@ -66,7 +69,7 @@ def _build(
         altered=altered,
         result=replace(result, latency_breakdown=None),
         reason=_inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
-        latency_breakdown=break_down_run(folder, history, figures.began_ms),
+        latency_breakdown=breakdown,
         latency_plot=plot_latency(history, figures.began_ms, figures.stopped_ms, folder),
         usage_plot=plot_usage(history, figures.began_ms, figures.stopped_ms),
         drift=measure_drift(history, figures.began_ms, figures.stopped_ms),

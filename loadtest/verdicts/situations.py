@@ -17,7 +17,7 @@ from kessai_client.system import Outcome
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.request import Type
 from loadtest.evidence.accounts import SMALL_BALANCE
-from loadtest.evidence.charges import Balance, Kind, SystemFile, list_balances, payment_id, to_id
+from loadtest.evidence.charges import Balance, Kind, SystemFile, payment_id, to_id
 from loadtest.evidence.errors import find_unix_at_zero_ms
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
@@ -191,7 +191,7 @@ def judge_situations(
     """
     if not planned or evidence.charges is None or evidence.charges.listing.problem:
         return ()
-    balances = {each.id: each for each in list_balances(evidence.history, evidence.charges)}
+    balances = {each.id: each for each in evidence.charges.compare(evidence.history).balances}
     by_situation: defaultdict[Situation, list[_Case]] = defaultdict(list)
     listing = evidence.charges.listing
     confirmed = listing.repeated.keys() - set(listing.unconfirmed)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from operator import attrgetter
 from typing import Final
 
 import msgspec
 
-from loadtest.client.history import History, Result, ResultRecord
-from loadtest.evidence.delay import Delay, MeasuredDelay, name_source
+from loadtest.client.history import History, Result, ResultRecord, with_results
+from loadtest.evidence.delay import Delay, measure_delays, name_source
 from loadtest.evidence.metrics import SLOW_MS, Figures
 from loadtest.evidence.usage import Limit
 
@@ -40,18 +41,18 @@ class UndelayedRun:
         excuses_free_terminals: bool = False,
     ) -> None:
         self._recorded = recorded
-        self.delay = MeasuredDelay(recorded)
+        self.delay, self._delays = measure_delays(recorded)
         self._spare_terminals = spare_terminals
         self._machine_ms = self._generator_ms = 0.0
         self._was_only_delayed: dict[str, bool] = {}  # by terminal, at its latest request
         self._is_behind: dict[str, bool] = {}  # likewise, and without the delay
         heard = recorded.scratch.sort(
-            self._move_results(recorded), ResultRecord, lambda each: each.heard_ms
+            self._move_results(recorded), ResultRecord, attrgetter("heard_ms")
         )
         unsent = tuple(e for e in recorded.unsent if not self._was_only_delayed.get(e.terminal))
         if excuses_free_terminals:
             unsent = tuple(each for each in unsent if self._is_behind.get(each.terminal))
-        self.history = replace(recorded, heard=heard, unsent=unsent)
+        self.history = with_results(recorded, heard, unsent=unsent)
         self.unsent = sum(e.slots for e in recorded.unsent) - sum(e.slots for e in unsent)
         source = name_source(Delay(self._machine_ms, self._generator_ms), recorded.machine)
         self.source = Limit.TERMINALS if spare_terminals else source
@@ -79,7 +80,7 @@ class UndelayedRun:
         free_at_ms: dict[str, tuple[float, float]] = {}  # by terminal: as recorded, and as moved
         gained_ms: dict[str, float] = {}  # by call that timed out, and still does
         served: set[str] = set()  # the calls that timed out, and no longer do
-        for record in recorded.heard:
+        for record, delay in zip(recorded.heard, self._delays, strict=True):
             if record.ask in gained_ms:
                 heard_ms = record.heard_ms - gained_ms[record.ask]
                 yield msgspec.structs.replace(record, heard_ms=heard_ms)
@@ -89,7 +90,7 @@ class UndelayedRun:
                 if record.result is Result.REFUSED:
                     yield record
             else:
-                moved = self._move_first_result(record, free_at_ms)
+                moved = self._move_first_result(record, delay, free_at_ms)
                 if moved.result is Result.UNKNOWN:
                     gained_ms[record.ask] = record.heard_ms - moved.heard_ms
                 elif record.result is Result.UNKNOWN:
@@ -97,15 +98,18 @@ class UndelayedRun:
                 yield moved
 
     def _move_first_result(
-        self, record: ResultRecord, free_at_ms: dict[str, tuple[float, float]]
+        self,
+        record: ResultRecord,
+        delay: tuple[float, float],
+        free_at_ms: dict[str, tuple[float, float]],
     ) -> ResultRecord:
         """Move the result that frees a terminal for its next request."""
         terminal = record.ask.partition("/")[0]
         due_ms = record.intended_ms
         was_free_ms, is_free_ms = free_at_ms.get(terminal, (-math.inf, -math.inf))
-        delay = self.delay.of_response(record)
-        self._machine_ms += delay.machine_ms
-        self._generator_ms += delay.generator_ms + max(0, record.sent_ms - max(due_ms, was_free_ms))
+        machine_ms, generator_ms = delay
+        self._machine_ms += machine_ms
+        self._generator_ms += generator_ms + max(0, record.sent_ms - max(due_ms, was_free_ms))
         took_ms = record.heard_ms - record.sent_ms
         sent_ms = min(record.sent_ms, max(due_ms, is_free_ms))
         heard_ms = sent_ms + max(_LEAST_MS, took_ms - sum(delay))

@@ -49,7 +49,7 @@ class _Wrong(NamedTuple):
     story: BilingualText
     cells: dict[str, object]
     balance: Balance | None = None
-    follow_ups: Sequence[str] = ()
+    payments: Sequence[Balance] = ()
 
     @property
     def order(self) -> tuple[float, str]:
@@ -63,7 +63,7 @@ def _list_all(
     commands = list_commands(events)
     for balance, number in list_wrong(history, charges, commands):
         cells: dict[str, object] = {"command": "" if number is None else commands[number].name}
-        yield _Wrong(balance.id, balance.problem, tell_charge(balance), cells, balance)
+        yield _Wrong(balance.id, balance.problem, tell_charge(balance), cells, balance, [balance])
     for finding in findings:
         harm = harm_of(finding.checker) if finding.affected else None
         if harm in _EXCEEDING:
@@ -79,10 +79,12 @@ def _list_exceeded(history: History, charges: Charges, harm: Harm) -> Iterator[_
     kind = _EXCEEDING[harm]
     original = Kind.SALE if kind is Kind.REFUND else Kind.AUTHORISATION
     for id_, amount, parts in list_followed_up(history, charges, kind):
-        if (used := sum(parts.values())) > amount:
+        if (used := sum(each.followed_up for each in parts)) > amount:
             cells = {"kind": original, "amount": amount, "difference": used - amount}
             story = tell_excess(kind, used, amount)
-            yield _Wrong(id_, PROBLEMS[harm][0], story, cells, follow_ups=sorted(parts))
+            yield _Wrong(
+                id_, PROBLEMS[harm][0], story, cells, payments=sorted(parts, key=lambda e: e.id)
+            )
 
 
 def list_examples(
@@ -95,16 +97,20 @@ def list_examples(
     for wrong in _list_all(history, charges, findings, ()):
         key = wrong.problem, wrong.balance is not None and wrong.balance.kind is Kind.REFUND
         chosen[key] = sorted([*chosen[key], wrong], key=lambda each: each.order)[:_EXAMPLES]
-    ids = {id_ for group in chosen.values() for e in group for id_ in e.follow_ups or [e.id]}
-    requests = defaultdict(list)
-    for intent, last in history.calls():
-        if (id_ := to_id(intent.request)) in ids:
-            requests[id_].append((intent, last))
-    sent = {id_: list_sent(requests[id_], find_unix_at_zero_ms(history)) for id_ in ids}
+    keys = {each.key for group in chosen.values() for wrong in group for each in wrong.payments} - {
+        ""
+    }
+    intents = [e for e in history.intents if e.key in keys or e.request.original_key in keys]
+    asks = {intent.ask for intent in intents}
+    final = {line.ask: line for line in history.heard if line.ask in asks}
+
+    def list_calls(id_: str) -> tuple[SentCall, ...]:
+        calls = ((e, final.get(e.ask)) for e in intents if to_id(e.request) == id_)
+        return list_sent(calls, find_unix_at_zero_ms(history))
 
     def to_example(wrong: _Wrong, is_refund: bool) -> Example:
-        story = tell_payment(wrong.balance, sent[wrong.id]) if wrong.balance else wrong.story
-        calls = tuple((id_, call) for id_ in wrong.follow_ups or [wrong.id] for call in sent[id_])
+        story = tell_payment(wrong.balance, list_calls(wrong.id)) if wrong.balance else wrong.story
+        calls = tuple((each.id, call) for each in wrong.payments for call in list_calls(each.id))
         return Example(wrong.id, wrong.problem, is_refund, story, calls)
 
     return tuple(to_example(wrong, key[1]) for key in sorted(chosen) for wrong in chosen[key])

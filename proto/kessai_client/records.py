@@ -1,6 +1,7 @@
 """The records of a call, in journals and load test histories. Field names are file keys.
 
 `ask` is the ID of a call. Times are on the monotonic clock, except `settled_at_ms`.
+Records form no cycles, so the garbage collector need not track them.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ DISMISSED = "dismissed"
 """The `resolved` of such an outcome once it has been settled by hand."""
 
 
-class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
+class Reply(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A stored SettleReply; see proto/settlement.proto."""
 
     key: str
@@ -65,7 +66,7 @@ class SentCall(msgspec.Struct, frozen=True):
     note: str = ""
 
 
-class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
+class Exchange(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """What a load generator notes about a call to a user's own system.
 
     `connect_ms` is the last attempt's wait for a connection. `unanswered` counts the attempts that
@@ -93,7 +94,9 @@ class Exchange(msgspec.Struct, frozen=True, omit_defaults=True):
     errors: tuple[tuple[str, int, float], ...] = ()
 
 
-class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_defaults=True):
+class Intent(
+    msgspec.Struct, frozen=True, gc=False, tag="intent", tag_field="kind", omit_defaults=True
+):
     """The write-ahead record of a request, complete enough to retry it.
 
     `again` marks a deliberate duplicate. `instead_of` is the call that this reversal replaces.
@@ -108,7 +111,9 @@ class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_d
     instead_of: str = ""
 
 
-class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", omit_defaults=True):
+class ResultRecord(
+    msgspec.Struct, frozen=True, gc=False, tag="heard", tag_field="kind", omit_defaults=True
+):
     """The result of a call, or UNKNOWN if its deadline has passed.
 
     A late response adds a second record, with `resolved` set. `code` is a refusal's gRPC status,

@@ -118,7 +118,7 @@ class Total(msgspec.Struct, frozen=True):
     refunded_minor: int = 0
 
 
-class Request(msgspec.Struct, frozen=True, omit_defaults=True):
+class Request(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A complete request, as it is journaled and retried.
 
     Reads have no idempotency key. INQUIRE names the key to look up in `target`. A journaled client

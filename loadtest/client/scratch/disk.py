@@ -23,7 +23,7 @@ from zlib import crc32
 
 import msgspec
 
-from loadtest.client.scratch import IN_MEMORY, Scratch
+from loadtest.client.scratch import Scratch
 from loadtest.client.scratch.rows import FileRows, SharedFile
 
 _T = TypeVar("_T")
@@ -134,14 +134,25 @@ class DiskScratch(Scratch):
         *,
         reverse: bool = False,
     ) -> Sequence[_T]:
-        """Sort runs of rows in memory, and merge them."""
+        """Sort rows in memory, a batch at a time, and merge the runs that this gives.
+
+        The end of each batch is sorted again with the next. So rows that are nearly in order, as
+        most times are, make a single run.
+        """
         file = _TemporaryFile(self.directory, kind)
         remaining = iter(rows)
-        run_rows = self._partitions * self._block_rows
-        runs: list[Sequence[Any]] = []
-        while run := IN_MEMORY.sort(islice(remaining, run_rows), kind, key, reverse=reverse):
-            runs.append(RowWriter[_T](file, self._block_rows).finish(run))
-            del run  # before the next one is read
+        batch_rows = self._partitions * self._block_rows
+        writers: list[RowWriter[Any]] = []
+        batch: list[Any] = list(islice(remaining, batch_rows // 2))
+        last: Any = None
+        while batch := batch + list(islice(remaining, batch_rows)):
+            batch.sort(key=key, reverse=reverse)
+            if not writers or sorted((last, batch[0]), key=key, reverse=reverse)[0] is not last:
+                writers.append(RowWriter(file, self._block_rows))
+            writers[-1].finish(batch[:batch_rows])
+            last = batch[:batch_rows][-1]
+            del batch[:batch_rows]
+        runs = [writer.finish() for writer in writers]
         if len(runs) == 1:
             return runs[0]
         return self.store(heapq.merge(*runs, key=key, reverse=reverse), kind)

@@ -17,7 +17,6 @@ not lost, or duplicates that are on their way. So:
 
 from __future__ import annotations
 
-import hashlib
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -356,8 +355,9 @@ class ChargeReader:
         self.is_wrong = False
         missing: dict[str, int] = {}
         for balance in self.list_balances():
-            self.is_wrong |= balance.excess != 0
-            if balance.excess < 0:
+            excess = balance.excess
+            self.is_wrong |= excess != 0
+            if excess < 0:
                 missing[balance.id] = sum(balance.booked)
                 if len(missing) > 2:  # a page is cut at one end or the other
                     del missing[sorted(missing)[1]]
@@ -444,5 +444,5 @@ def _digest(path: Path) -> _Digest:
     with path.open("rb") as lines:
         for line in lines:
             rows += 1
-            total += int.from_bytes(hashlib.blake2b(line, digest_size=16).digest())
+            total += hash(line)  # keyed, with 64 bits, and compared only within this process
     return rows, total
