@@ -31,6 +31,7 @@ from loadtest.load.plan import NO_NODES, LoadPlan
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds
 from loadtest.reports import load_test
+from loadtest.reports.load_plots import save_plots
 from loadtest.runs.memory import peak_memory_mib
 from loadtest.runs.own_system.listing import save_charges
 from loadtest.runs.own_system.system import OwnSystem
@@ -144,7 +145,7 @@ def _judge(folder: Path, requests: int) -> None:
         verify=(folder / EVENTS).exists(),
     )
     manifest = bundle.Manifest("load", "kessai bench verdict", started_at="", seed=1, versions={})
-    seal(folder, criteria, evaluate(folder, criteria, with_csv=True), manifest)
+    seal(folder, criteria, evaluate(folder, criteria, save_plots=save_plots), manifest)
 
 
 def _report(folder: Path, _requests: int) -> None:

@@ -75,6 +75,7 @@ from loadtest.load.replay.row_index import save_index
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import describe_scope, load_junit_xml
+from loadtest.reports.load_plots import save_plots
 from loadtest.reports.load_text import list_load_details
 from loadtest.runs.progress import ProgressReporter
 
@@ -208,7 +209,7 @@ def _run(
     target.describe(folder, log)
     reporter = ProgressReporter(log, lambda second: log(progress_line(second)))
     try:
-        return run_load_test(plan, criteria, target, reporter, options)
+        return run_load_test(plan, criteria, target, reporter, options, save_plots)
     finally:
         target.release(folder, log)
 

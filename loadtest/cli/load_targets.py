@@ -33,6 +33,7 @@ from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.params import refuse_options
 from loadtest.cli.real_acquirers import refuse_real_acquirers
 from loadtest.cli.system_option import NEEDS_CLUSTER
+from loadtest.client.history import History
 from loadtest.evidence.charges import LISTING, SYSTEM, Listing
 from loadtest.evidence.cluster_health import CLUSTER_HEALTH, ClusterHealth, ClusterState
 from loadtest.evidence.events import EventLog
@@ -212,14 +213,16 @@ class SystemTarget:
     def attach(self, criteria: Criteria) -> None:
         """Do nothing: the system's processes are unknown."""
 
-    def collect(self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter) -> None:
+    def collect(
+        self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter
+    ) -> History | None:
         """List the charges, if they are to be checked."""
         folder = Path(plan.history).parent
         if criteria.verify:
             log = EventLog(folder / EVENTS, reporter.log)
-            save_charges(self._system, plan, log)
-        else:
-            write_json(folder / LISTING, Listing(problem="add --verify"))
+            return save_charges(self._system, plan, log)
+        write_json(folder / LISTING, Listing(problem="add --verify"))
+        return None
 
     def release(self, folder: Path, log: _Log) -> None:
         """Name the log of the user's code, if it has printed anything."""

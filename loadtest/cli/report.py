@@ -21,7 +21,7 @@ from deploy.cli.terminal import plain_console
 from deploy.state import STATE
 from loadtest.cli.drill.options import PagePath
 from loadtest.cli.later_listing import unfinished_junit_xml, verify_system
-from loadtest.cli.output import print_finding
+from loadtest.cli.output import load_verdict_lines, print_finding
 from loadtest.cli.params import refuse_options
 from loadtest.cli.verdict_status import JunitCommand, junit_option
 from loadtest.drills.verdict import record
@@ -31,18 +31,21 @@ from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.charges import SYSTEM
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import is_load_test, recheck
-from loadtest.gate.unfinished import is_abandoned
+from loadtest.gate.run import finish
+from loadtest.gate.unfinished import is_abandoned, lacks_only_verdict
 from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.cutover import compare_systems
 from loadtest.reports.later_listing import read_row
+from loadtest.reports.load_plots import save_plots
 from loadtest.reports.model import DrillReport, ListingRow
 from loadtest.reports.rehearsal import ROLLBACK, summarise_rehearsal
 from loadtest.runs.own_system import later_listing
 from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult
 
 _SHOWN: Final = 20
+_say: Final = partial(click.echo, err=True)
 _LATEST: Final = "latest"
 _UNSEALED: Final = "still running, or ended without a verdict"
 
@@ -80,12 +83,15 @@ def verify(
         raise click.UsageError(f"{'--junit' if junit else '--resend'} needs --system")
     try:
         path = _folder(folder, needs_ledgers=not system, needs_system=bool(system))
+        if lacks_only_verdict(path) and not system:
+            for line in load_verdict_lines(finish(path, save_plots, _say)):
+                _say(line)
         if system:
             sys.exit(verify_system(path, system, junit, resend=resend, as_json=as_json))
         if later_listing.is_later_listing(path):
             verified = later_listing.recheck(path)
         else:
-            verified = recheck(path) if is_load_test(path) else verify_evidence(path)
+            verified = recheck(path, _say) if is_load_test(path) else verify_evidence(path)
     except EvidenceError as problem:
         raise CannotRunError(f"cannot be read: {problem}") from problem
     if as_json:
@@ -138,7 +144,7 @@ def report(
                 if len(folders) > 1:
                     raise CannotRunError(f"{folder} is a load test, which needs its own report")
                 refuse_options({"note", "rollback"}, "needs the evidence of a drill")
-                load_test.write(load_test.read(folder), out)
+                load_test.write(load_test.read(folder, _say), out)
                 _announce(out, f"1 load test ({folder.name})", as_json)
                 return
             reports.append(build(record.read(folder), bundle.altered(folder)))

@@ -180,8 +180,8 @@ class History:
     def calls(self) -> Iterator[tuple[Intent, ResultRecord | None]]:
         """Yield each request with its last result, if it has one, in the order of `groups`."""
         for group in self.groups():
-            for intent in group.intents:
-                yield intent, group.final.get(intent.ask)
+            asks = map(attrgetter("ask"), group.intents)
+            yield from zip(group.intents, map(group.final.get, asks), strict=True)
 
     def customer_calls(self) -> Iterator[tuple[Intent, ResultRecord | None]]:
         """Yield the `calls` that were made for `customers`."""

@@ -76,6 +76,11 @@ def read(paths: Iterable[Path]) -> History:
     return gathered([line for path in paths for line in _lines(path)])
 
 
+def estimate_requests(folder: Path) -> int:
+    """Return about how many requests a folder's histories have. Raises `OSError`."""
+    return 1 + sum(e.stat().st_size for e in folder.glob("history-*.ndjson")) // BYTES_PER_REQUEST
+
+
 def scan(folder: Path, scratch: DiskScratch | None = None) -> History:
     """Read a folder's histories like `read`, but keep requests and results in temporary files.
 
@@ -83,7 +88,7 @@ def scan(folder: Path, scratch: DiskScratch | None = None) -> History:
     Raises `HistoryError`, and `OSError`, as can any use of the history.
     """
     paths = sorted(folder.glob("history-*.ndjson"))
-    requests = 1 + sum(path.stat().st_size for path in paths) // BYTES_PER_REQUEST
+    requests = estimate_requests(folder)
     scratch = scratch or DiskScratch.near(folder, requests, requests * SCRATCH_BYTES_PER_REQUEST)
     if scratch is None:
         if requests <= _MAX_REQUESTS_IN_MEMORY:

@@ -133,7 +133,7 @@ class Conditions:
         return max(ends_ms, default=default)
 
 
-class _Sale(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
+class _Sale(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """`freed_ms` is when its terminal could go on. `told_ms` is infinite without an outcome."""
 
     due_ms: float
@@ -169,7 +169,7 @@ class _Outage:
 
 def measure_impact(history: History, conditions: Conditions) -> Impact:
     """Count a run's affected customers, and find its longest outage."""
-    sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
+    sales = _sort_sales(history, conditions.system)
     affected = _find_affected(history, sales, conditions)
     measured = [sale for sale in affected if sales[sale.position].due_ms >= conditions.steady_ms]
     usual_share = _usual_share(affected, sales, conditions)
@@ -216,7 +216,7 @@ def _find_smallest_share(sales: Sequence[_Sale], usual_share: float) -> float:
 
 def list_waits(history: History, conditions: Conditions) -> list[tuple[float, float]]:
     """Return from when until when each affected customer could not pay."""
-    sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
+    sales = _sort_sales(history, conditions.system)
     return [(sale.from_ms, sale.to_ms) for sale in _find_affected(history, sales, conditions)]
 
 
@@ -237,6 +237,10 @@ def _list_periods(
             is_outage_over=to_ms == math.inf
             or not any(_lasted_until(outage, to_ms, conditions) for outage in outages),
         )
+
+
+def _sort_sales(history: History, system: SystemFile) -> Sequence[_Sale]:
+    return history.scratch.sort(_list_sales(history, system), _Sale, msgspec.structs.astuple)
 
 
 def _list_sales(history: History, system: SystemFile) -> Iterator[_Sale]:

@@ -92,7 +92,8 @@ class MeasuredDelay:
                     self._silences.append((last_ms, each.heard_ms))
                 last_ms = each.heard_ms
                 second, took_ms = int(each.sent_ms // 1000), each.heard_ms - each.sent_ms
-                self._quickest_ms[second] = min(took_ms, self._quickest_ms.get(second, took_ms))
+                if took_ms < self._quickest_ms.get(second, math.inf):
+                    self._quickest_ms[second] = took_ms
         self._silences.append((last_ms, math.inf))
 
     def of_wait(self, from_ms: float, to_ms: float, max_machine_ms: float = math.inf) -> Delay:

@@ -35,7 +35,7 @@ ARCHIVE_TYPE: Final = 37
 """The command that raises the horizon or deletes archived records. It has no record either."""
 
 
-class Command(msgspec.Struct, frozen=True):
+class Command(msgspec.Struct, frozen=True, gc=False):
     """One ledger command in an exported log entry."""
 
     key: str
@@ -50,7 +50,7 @@ class Command(msgspec.Struct, frozen=True):
     acquirer: str = ""
 
 
-class Entry(msgspec.Struct, frozen=True, tag="entry", tag_field="kind"):
+class Entry(msgspec.Struct, frozen=True, gc=False, tag="entry", tag_field="kind"):
     """An exported replication log entry. An epoch's first has no timestamp or commands."""
 
     index: int
@@ -60,7 +60,7 @@ class Entry(msgspec.Struct, frozen=True, tag="entry", tag_field="kind"):
     commands: tuple[Command, ...]
 
 
-class Record(msgspec.Struct, frozen=True, tag="record", tag_field="kind"):
+class Record(msgspec.Struct, frozen=True, gc=False, tag="record", tag_field="kind"):
     """An exported ledger row: the transaction stored under one idempotency key.
 
     `type` 0 is a tombstone. `state`, `captured_minor` and `refunded_minor` are current; the rest is
@@ -122,7 +122,7 @@ class Decision(msgspec.Struct, frozen=True, tag="decision", tag_field="kind"):
     reason: str
 
 
-class Balance(msgspec.Struct, frozen=True, tag="balance", tag_field="kind"):
+class Balance(msgspec.Struct, frozen=True, gc=False, tag="balance", tag_field="kind"):
     """One account's stored value, or one coupon's use."""
 
     key: str

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -32,9 +32,12 @@ from loadtest.gate.baseline import Workload
 from loadtest.gate.criteria import Criteria as Criteria
 from loadtest.gate.criteria import measure_traffic, with_impact
 from loadtest.gate.sampling_error import Ranges
+from loadtest.gate.steps import Step, estimate_steps
+from loadtest.gate.unfinished import CRITERIA as CRITERIA
 from loadtest.load.replay.compiler import Totals
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.load.verdict import Check, display, error_percent
+from loadtest.runs.countdown import counting_down
 from loadtest.runs.seal import (
     EVENTS,
     VERDICT,
@@ -58,7 +61,6 @@ from loadtest.verdicts.text import describe_check, describe_source
 from loadtest.verdicts.verify import Shown, list_facts
 from loadtest.verdicts.wrong_payments import Example, list_examples, write_csv
 
-CRITERIA: Final = "load-test.json"
 HISTORY: Final = "history-load.ndjson"
 
 
@@ -109,39 +111,57 @@ class LoadResult:
         return cluster.describe() if cluster and (cluster.fault_count or cluster.failover) else ""
 
 
+SavePlots = Callable[[Path, History, Figures], None]
+
+
 def evaluate(
     folder: Path,
     criteria: Criteria,
     evidence_format: int = bundle.FORMAT,
     *,
-    with_csv: bool = False,
+    history: History | None = None,
+    save_plots: SavePlots | None = None,
+    say: Callable[[str], None] = lambda text: None,
 ) -> LoadResult:
-    """Compute a load test's metrics and pass/fail checks from its evidence folder.
+    """Compute a load test's metrics and checks, by the rules of `evidence_format`.
 
-    Applies the rules of `evidence_format`. `with_csv` adds any wrong payments to the folder.
+    `history` is the folder's, if that has been read already. For evidence that will be sealed, pass
+    `save_plots`; the folder then also gets the list of wrong payments. `say` gets the progress.
     Raises `EvidenceError` if the directory has no measurable history.
     """
     rules = rules_of(evidence_format)
     try:
-        if rules.is_read_from_disk:
-            history = history_file.scan(folder)
-        else:
-            history = history_file.read(sorted(folder.glob("history-*.ndjson")))
-        return _evaluate_history(folder, history, criteria, rules, with_csv)
+        with counting_down(estimate_steps(folder, is_read=bool(history)), say) as begin:
+            if not rules.is_read_from_disk:
+                history = history_file.read(sorted(folder.glob("history-*.ndjson")))
+            history = history or history_file.scan(folder)
+            result = _evaluate_history(folder, history, criteria, rules, bool(save_plots), begin)
+            begin(Step.LATENCY)
+            breakdown = break_down_run(folder, history, result.figures.began_ms)
+            if save_plots:
+                save_plots(folder, history, result.figures)
     except (NothingMeasured, history_file.HistoryError, OSError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
+    return replace(result, latency_breakdown=breakdown)
 
 
 def _evaluate_history(
-    folder: Path, history: History, criteria: Criteria, rules: Rules, with_csv: bool
+    folder: Path,
+    history: History,
+    criteria: Criteria,
+    rules: Rules,
+    with_csv: bool,
+    begin: Callable[[str], None],
 ) -> LoadResult:
     """Compute the result from a folder's history and its other files."""
+    begin(Step.FIGURES)
     figures = rules.measure(history)
+    begin(Step.BOOKS)
     verify = criteria.verify and not (criteria.interrupted or criteria.unfinished)
     checked = (
         _check_ledgers(folder, history, rules, figures.began_ms, with_csv) if verify else _Checked()
     )
-    acquirers = bundle.list_acquirers(folder)
+    begin(Step.LIMITS)
     usage = summarise_usage(history, figures.began_ms, figures.stopped_ms)
     target = bundle.read_target(folder)
     measured = measure_traffic(history, figures, criteria, rules)
@@ -150,16 +170,12 @@ def _evaluate_history(
     if rules.is_unified:
         checks, limit = delays.decide_checks(history, measured, criteria, usage, rules)
     else:
+        acquirers = bundle.list_acquirers(folder)
         checks, limit = old_formats.decide_checks(history, measured, criteria, acquirers, rules)
     cluster = read_cluster_health(folder)
     if criteria.thresholds.require_healthy:
         checks.append(_check_health(cluster))
-    if criteria.scenario_error and not criteria.scenario_failed_after_load:
-        checks = []  # it cut the load short, so the thresholds say nothing
-    elif criteria.unfinished:
-        checks = [without_result(Metric.COMPLETED, f"unfinished: {criteria.unfinished}")]
-    if criteria.scenario_error:
-        checks.append(compare(Metric.SCENARIO_ERRORS, 1, 0, detail=criteria.scenario_error))
+    checks = _allow_for_early_end(checks, criteria)
     checks += checked.checks
     if verify and figures.unknown_at_end:
         detail = f"{figures.unknown_at_end:,} outcomes are still unknown"
@@ -191,7 +207,6 @@ def _evaluate_history(
         examples=checked.examples,
         errors=count_errors(history, figures.began_ms),
         cluster=cluster,
-        latency_breakdown=break_down_run(folder, history, figures.began_ms),
         reason=_explain(checks, checked.findings, limit, usage) if is_inconclusive else "",
         limited_by=limit,
         advice=advise_workers(history, usage, limit, criteria.profile.rate),
@@ -201,6 +216,16 @@ def _evaluate_history(
         latency_ranges=measured.ranges or {},
     )
     return with_claims(result, target, history)
+
+
+def _allow_for_early_end(checks: list[MeasuredCheck], criteria: Criteria) -> list[MeasuredCheck]:
+    if criteria.scenario_error and not criteria.scenario_failed_after_load:
+        checks = []  # it cut the load short, so the thresholds say nothing
+    elif criteria.unfinished:
+        checks = [without_result(Metric.COMPLETED, f"unfinished: {criteria.unfinished}")]
+    if criteria.scenario_error:
+        checks.append(compare(Metric.SCENARIO_ERRORS, 1, 0, detail=criteria.scenario_error))
+    return checks
 
 
 def with_claims(result: LoadResult, target: RunTarget, history: History) -> LoadResult:
@@ -296,7 +321,7 @@ def is_load_test(folder: Path) -> bool:
     return unfinished.is_unsealed(folder) or CRITERIA in bundle.read_manifest(folder).files
 
 
-def recheck(folder: Path) -> VerificationResult:
+def recheck(folder: Path, say: Callable[[str], None] = lambda text: None) -> VerificationResult:
     """Check a load test's evidence hashes and recompute its result. Raises `EvidenceError`."""
     if unfinished.is_unsealed(folder):
         raise EvidenceError(f"{folder}: this load test is unfinished; `kessai report` shows it")
@@ -306,7 +331,7 @@ def recheck(folder: Path) -> VerificationResult:
     try:
         sealed = bundle.read_json(folder / VERDICT, LoadResult)
         criteria = bundle.read_json(folder / CRITERIA, Criteria)
-        again = evaluate(folder, criteria, evidence_format)
+        again = evaluate(folder, criteria, evidence_format, say=say)
     except EvidenceError as problem:
         if not found.altered:
             raise

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -14,16 +14,18 @@ from typing import Protocol
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
 from deploy.signals import outlive_terminal
+from deploy.state import COMMAND
+from loadtest.client.history import History
 from loadtest.client.request import JST
-from loadtest.evidence.bundle import EvidenceError, Manifest
+from loadtest.evidence.bundle import EvidenceError, Manifest, read_json
 from loadtest.gate.ramp import SaturationDetector
-from loadtest.gate.result import Criteria, LoadResult, evaluate, seal
-from loadtest.gate.unfinished import Started, reserving_space, running
+from loadtest.gate.result import Criteria, LoadResult, SavePlots, evaluate, seal
+from loadtest.gate.unfinished import CRITERIA, STARTED, Started, reserving_space, running
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import ProgressReporter
-from loadtest.runs.seal import VERDICT, versions
+from loadtest.runs.seal import VERDICT, versions, write_json
 
 
 class LoadTarget(Protocol):
@@ -32,8 +34,13 @@ class LoadTarget(Protocol):
     def attach(self, criteria: Criteria) -> Cluster | None:
         """Get ready for the load, and return the cluster whose processes are sampled."""
 
-    def collect(self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter) -> None:
-        """Add to the evidence what the criteria need of the target's own records."""
+    def collect(
+        self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter
+    ) -> History | None:
+        """Add to the evidence what the criteria need of the target's own records.
+
+        Return the run's whole history, if that had to be read.
+        """
 
 
 def run_load_test(
@@ -42,6 +49,7 @@ def run_load_test(
     target: LoadTarget,
     reporter: ProgressReporter,
     locust_options: Sequence[str] = (),
+    save_plots: SavePlots = lambda folder, history, figures: None,
 ) -> LoadResult:
     """Run the load, then evaluate and seal its evidence.
 
@@ -53,23 +61,45 @@ def run_load_test(
     command = shlex.join(["kessai", *sys.argv[1:]])
     manifest = Manifest("load", command, started, plan.seed, versions())
     cluster = target.attach(criteria)
+    history = None
     with running(folder, Started(manifest, criteria)):
         try:
             with reserving_space(folder):
                 criteria = _generate(plan, criteria, cluster, reporter, locust_options)
-                target.collect(plan, criteria, reporter)
+                history = target.collect(plan, criteria, reporter)
         except KeyboardInterrupt:
             criteria = replace(criteria, interrupted=True)
         except (ClusterError, GeneratorFailed, OSError) as problem:
             criteria = replace(criteria, unfinished=str(problem))
         reporter.log("computing the verdict")
-        return _conclude(folder, criteria, manifest)
+        with suppress(OSError):  # sealing reports a full disk
+            write_json(folder / CRITERIA, criteria)
+        return _conclude(folder, Started(manifest, criteria), history, save_plots, reporter.log)
 
 
-def _conclude(folder: Path, criteria: Criteria, manifest: Manifest) -> LoadResult:
+def finish(folder: Path, save_plots: SavePlots, say: Callable[[str], None]) -> LoadResult:
+    """Compute and seal the verdict of a run that `lacks_only_verdict`. Raises `EvidenceError`."""
+    started = read_json(folder / STARTED, Started)
+    criteria = read_json(folder / CRITERIA, Criteria)
+    return _conclude(folder, replace(started, criteria=criteria), None, save_plots, say)
+
+
+def _conclude(
+    folder: Path,
+    started: Started,
+    history: History | None,
+    save_plots: SavePlots,
+    say: Callable[[str], None],
+) -> LoadResult:
     """Evaluate a run and seal it. If that cannot be written, return it as unfinished."""
+    manifest, criteria = started.manifest, started.criteria
     try:
-        result = evaluate(folder, criteria, with_csv=True)
+        result = evaluate(
+            folder, criteria, manifest.format, history=history, save_plots=save_plots, say=say
+        )
+    except KeyboardInterrupt:
+        say(f"nothing is lost; to finish the verdict, run: {COMMAND} verify {folder.name}")
+        raise
     except EvidenceError as problem:
         if criteria.interrupted:
             raise KeyboardInterrupt from None

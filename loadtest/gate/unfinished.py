@@ -19,6 +19,9 @@ from loadtest.evidence.bundle import Manifest
 from loadtest.gate.criteria import Criteria
 
 STARTED: Final = "load-started.json"
+CRITERIA: Final = "load-test.json"
+"""It is written once everything that the verdict needs is in the folder."""
+
 _RESERVED_BYTES: Final = 128 * 1024
 
 
@@ -58,6 +61,11 @@ def is_abandoned(folder: Path) -> bool:
     if not is_unsealed(folder) or _is_running(folder):
         return False
     return any(each.stat().st_size for each in folder.glob("history-load*"))
+
+
+def lacks_only_verdict(folder: Path) -> bool:
+    """Whether a load test's command ended while it was computing the verdict."""
+    return is_abandoned(folder) and (folder / CRITERIA).exists()
 
 
 def _is_running(folder: Path) -> bool:

@@ -13,8 +13,7 @@ from typing import Final
 
 from deploy.bilingual import same
 from loadtest.client.history import History
-from loadtest.evidence.metrics import quantile_rank
-from loadtest.evidence.payments import list_rows
+from loadtest.evidence.metrics import quantile_rank, tally
 from loadtest.reports.usage_panels import Line, Panel
 from loadtest.reports.usage_plot import NAMED_PROCESSES, Series
 from loadtest.reports.words import word
@@ -69,7 +68,7 @@ def measure_drift(history: History, began_ms: float, stopped_ms: float) -> Drift
             if number in values
         )
 
-    waits = (each for group in history.groups() for each in list_rows(group) if each.has_waited)
+    waits = (each for each in tally(history).payments if each.has_waited)
     latencies = ((interval_of(each.due_ms), each.ended_ms - each.due_ms) for each in waits)
     ordered = history.scratch.sort(latencies, tuple[int, float])
     starts = [bisect_left(ordered, (number, -math.inf)) for number in range(count + 1)]

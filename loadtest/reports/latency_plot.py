@@ -92,16 +92,14 @@ def plot_latency(
                 exponent = math.log10(max(1.0, each.heard_ms - each.intended_ms))
                 yield each.intended_ms - began_ms, exponent, each.result in _FAILURES
 
-    lowest, highest = math.inf, -math.inf
-    for _, exponent, _ in points():
-        lowest, highest = min(lowest, exponent), max(highest, exponent)
-    if lowest > highest:
+    stored = history.scratch.store(points(), tuple[float, float, bool])
+    if not (decades := {int(exponent) for _, exponent, _ in stored}):
         return None
-    bottom, top = math.floor(lowest), math.floor(highest) + 1
+    bottom, top = min(decades), max(decades) + 1
     length_ms = max(stopped_ms - began_ms, 1000.0)
     counts: Counter[tuple[int, int]] = Counter()
     marks: dict[tuple[int, int], str] = {}
-    for at_ms, exponent, failed in points():
+    for at_ms, exponent, failed in stored:
         row = min(ROWS - 1, int(ROWS * (top - exponent) / (top - bottom)))
         cell = row, min(COLUMNS - 1, int(COLUMNS * at_ms / length_ms))
         counts[cell] += 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -13,12 +14,15 @@ from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import LoadResult, evaluate, with_claims
+from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import is_unsealed, read_unsealed
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.reports import page
-from loadtest.reports.drift import Drift, measure_drift
-from loadtest.reports.latency_plot import LatencyPlot, plot_latency
-from loadtest.reports.usage_plot import UsagePlot, plot_usage
+from loadtest.reports.drift import Drift
+from loadtest.reports.latency_plot import LatencyPlot
+from loadtest.reports.load_plots import LOAD_PLOTS, LoadPlots, draw_plots
+from loadtest.reports.usage_plot import UsagePlot
+from loadtest.runs.countdown import counting_down
 from loadtest.runs.seal import VERDICT
 
 
@@ -41,27 +45,34 @@ class LoadTestReport:
     system_name: str = ""
 
 
-def read(folder: Path) -> LoadTestReport:
+def read(folder: Path, say: Callable[[str], None] = lambda text: None) -> LoadTestReport:
     """Build a load test's report from its evidence folder. Raises `EvidenceError`."""
     try:
-        return _build(folder, *_read_result(folder))
+        return _build(folder, *_read_result(folder, say), say)
     except (OSError, history_file.HistoryError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
 
 
 def _build(
-    folder: Path, manifest: Manifest, altered: tuple[str, ...], result: LoadResult
+    folder: Path,
+    manifest: Manifest,
+    altered: tuple[str, ...],
+    result: LoadResult,
+    say: Callable[[str], None],
 ) -> LoadTestReport:
     """Compute the report's tables and plots. Raises `EvidenceError` and `OSError`."""
-    history = history_file.scan(folder)
-    figures = result.figures
     target = bundle.read_target(folder)
-    system = target.system
-    if not result.claims:  # evidence before format 9
-        result = with_claims(result, target, history)
-    breakdown = result.latency_breakdown
-    if manifest.format < bundle.FORMAT:  # whose causes were named by earlier rules, if at all
-        breakdown = break_down_run(folder, history, figures.began_ms)
+    system, breakdown = target.system, result.latency_breakdown
+    if LOAD_PLOTS in manifest.files and not altered:
+        plots = bundle.read_json(folder / LOAD_PLOTS, LoadPlots)
+    else:  # as for evidence before format 9, which has no claims either
+        with counting_down(estimate_steps(folder) | {Step.BOOKS: 0, Step.LIMITS: 0}, say) as begin:
+            history = history_file.scan(folder)
+            begin(Step.FIGURES)
+            plots = draw_plots(folder, history, result.figures)
+            result = with_claims(result, target, history)
+            begin(Step.LATENCY)
+            breakdown = break_down_run(folder, history, result.figures.began_ms)
     return LoadTestReport(
         folder=folder.name,
         system_name=system.name if system else "",
@@ -70,17 +81,20 @@ def _build(
         result=replace(result, latency_breakdown=None),
         reason=_inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
         latency_breakdown=breakdown,
-        latency_plot=plot_latency(history, figures.began_ms, figures.stopped_ms, folder),
-        usage_plot=plot_usage(history, figures.began_ms, figures.stopped_ms),
-        drift=measure_drift(history, figures.began_ms, figures.stopped_ms),
+        latency_plot=plots.latency,
+        usage_plot=plots.usage,
+        drift=plots.drift,
     )
 
 
-def _read_result(folder: Path) -> tuple[Manifest, tuple[str, ...], LoadResult]:
+def _read_result(
+    folder: Path, say: Callable[[str], None]
+) -> tuple[Manifest, tuple[str, ...], LoadResult]:
     """Return the manifest, the altered files and the result, which an unsealed run gets now."""
     if is_unsealed(folder):
         started = read_unsealed(folder)
-        return started.manifest, (), evaluate(folder, started.criteria, started.manifest.format)
+        result = evaluate(folder, started.criteria, started.manifest.format, say=say)
+        return started.manifest, (), result
     result = bundle.read_json(folder / VERDICT, LoadResult)
     return bundle.read_manifest(folder), tuple(bundle.altered(folder)), result
 

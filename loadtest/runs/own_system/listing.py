@@ -78,23 +78,22 @@ def save_charges(
     *,
     repeats: bool = False,
     checkpoints: Sequence[Checkpoint] = (),
-) -> None:
+) -> History | None:
     """Write the charges of a plan's run, or why they are unknown. Raises `OSError`.
 
-    With `repeats`, steps 4 and 5 are done too.
+    With `repeats`, steps 4 and 5 are done too. Returns the run's history if there is a list.
     """
     folder = Path(plan.history).parent
     if not system.file.can_list:
         skip_charges(folder, f"{system.file.path} has no method charges", log)
-        return
+        return None
     repairs_ms = [event.at_ms for event in log.events if isinstance(event, Healed)]
     since_ms = max(repairs_ms, default=now_ms())
     workers = plan.workers.count if plan.workers and plan.workers.remote else 0
     log.note("listing the charges until two lists agree")
     try:
-        reader = ChargeReader(
-            system, history_file.scan(folder), plan.tag[:PREFIX_LENGTH], folder / CHARGES
-        )
+        history = history_file.scan(folder)
+        reader = ChargeReader(system, history, plan.tag[:PREFIX_LENGTH], folder / CHARGES)
         if checkpoints:
             reader.repeated |= checkpoints[-1].repeated
         reader.read_until_settled()
@@ -105,7 +104,7 @@ def save_charges(
     except (InputError, history_file.HistoryError) as problem:
         (folder / CHARGES).unlink(missing_ok=True)
         skip_charges(folder, str(problem), log)
-        return
+        return None
     reader.save_reading(folder / READING, log.note)
     unknown = reader.count_unknown_charges(WORKERS_TRIAL_AMOUNTS if workers else ())
     listing = replace(
@@ -121,6 +120,7 @@ def save_charges(
     has_commands = any(isinstance(event, Injected) for event in log.events)
     if repeats and has_commands and not reader.is_wrong and system.has_lost_trial():
         log.add(CheckFailed(TRIAL_LOST))
+    return history
 
 
 def _require_every_worker(balances: Iterable[Balance], workers: int) -> None:

@@ -73,7 +73,7 @@ def test_conclusion_says_if_the_new_system_needed_the_repair(old, new, ending):
     new = replace(new, outcome=replace(new.outcome, gap_ended=ending))
     sentence = compare_systems([old, new]).renewal.sentence.en
     assert "no lost payments or duplicate charges" in sentence
-    assert ("only with the repair" in sentence) == (ending is DowntimeEnd.REPAIR)
+    assert ("only after the repair" in sentence) == (ending is DowntimeEnd.REPAIR)
     assert "did worse" not in sentence
     assert "did worse" in compare_systems([new, old]).renewal.sentence.en
 
@@ -81,7 +81,7 @@ def test_conclusion_says_if_the_new_system_needed_the_repair(old, new, ending):
 def test_verdict_says_that_a_frozen_server_needed_the_repair(runs):
     folder = runs / "own-pass"
     verdict = evaluate_folder(folder, record.read_drill(folder).thresholds, 7)
-    assert "only after the repair" in describe_verdict(verdict).en
+    assert "only with the repair" in describe_verdict(verdict).en
     verdict = replace(verdict, course=replace(verdict.course, needed_repair=False))
     assert "only after the repair" not in describe_verdict(verdict).en
 

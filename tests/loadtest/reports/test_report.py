@@ -258,7 +258,7 @@ def test_report_shows_timeouts_and_altered_evidence_files(tmp_path: Path) -> Non
     told = build(record.read(folder), ["history-0.ndjson"])
     assert told.ruling is Ruling.FAIL
     assert "3 requests never got an answer" in told.sentence.en
-    assert "期限内に結果不明 3" in told.sentence.ja
+    assert "3 件の要求" in told.sentence.ja
     assert told.figures is not None
     assert told.figures.failed == 3
     assert told.altered == ("history-0.ndjson",)
