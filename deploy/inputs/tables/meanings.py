@@ -216,8 +216,8 @@ SETTLED_AMOUNT: Final = f"({_SETTLED})(amount|金?額)?|({_LATER_STAGE})(amount|
 """The headings of what was finally charged."""
 CHARGED_AMOUNT: Final = (
     "(?!orig|un|net|.*(refund|able|paidout|元|未|残|可能|対象))"
-    ".*(charge|bill|invoice|debited|paid|collected|(payment|customer|cardholder)(amount|amt|total)"
-    "|請求|課金|引き?落|領収|徴収|支払|(利用|決済|会計|買い?上げ?)(金|総|合計)?額).*"
+    ".*(charge|bill|debited|paid|collected|(payment|customer|cardholder)(amount|amt|total)"
+    "|請求|課金|引き?落|領収|徴収|支払|(利用|決済)(金|総|合計)?額).*"
 )
 """The headings of what a customer paid. `Fee Charged` matches, but does not repeat the amount."""
 _WORD: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[ァ-ー]+|[ぁ-ん]+|[一-龥]+")

@@ -56,10 +56,10 @@ class SecondAmount:
     """
 
     def __init__(
-        self, read: int, position: int, currency: int | None, tip: int | None, *, is_settled: bool
+        self, read: int, position: int, currencies: list[int], tip: int | None, *, is_settled: bool
     ) -> None:
         self._tip = None if is_settled else tip
-        self._currency = None if is_settled else currency
+        self._currencies = [] if is_settled else currencies
         self._read, self.position, self.is_settled = read, position, is_settled
         self._equal: Counter[RowKind] = Counter()
         self._differing: defaultdict[tuple[RowKind, bool], Lines] = defaultdict(Lines)
@@ -82,8 +82,8 @@ class SecondAmount:
         theirs, written = batch.values[self.position], batch.values[self._read]
         if self._is_dropped() or not (self.is_settled or any(theirs)):
             return
-        if self._currency is not None:  # a bill in the cardholder's currency cannot be compared
-            bills = zip(theirs, batch.values[self._currency], strict=True)
+        for at in self._currencies:  # a bill in the cardholder's currency cannot be compared
+            bills = zip(theirs, batch.values[at], strict=True)
             theirs = ["" if _FOREIGN.fullmatch(unit) else text for text, unit in bills]
         if self._tip is not None:
             theirs = list(map(_without_tip, theirs, written, batch.values[self._tip]))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from deploy.inputs.tables.column_batch import ColumnBatch, read_number
 from deploy.inputs.tables.declared_columns import DeclaredColumns, name_as_written
@@ -26,6 +26,8 @@ from deploy.inputs.tables.value_tally import (
 )
 from deploy.inputs.tables.vocabulary import YEN_WORDS
 from deploy.inputs.values import quote
+
+_CURRENCY_HEADING: Final = re.compile("(currency|ccy|通貨)(code|コード)?$")
 
 
 class Doubt(NamedTuple):
@@ -83,11 +85,12 @@ class UnreadColumns:
         compared = {each.position: each for each in self.tallies if not each.named}
         names = {fold(heading): at for at, heading in enumerate(headings)}
         tip = next((at for e, at in names.items() if re.match("tip|gratuity|チップ", e)), None)
+        currencies = [at for name, at in names.items() if _CURRENCY_HEADING.search(name)]
         self._amounts = [
             SecondAmount(
                 matches["amount"][0].position,
                 at,
-                _find_currency(compared[at].name, names),
+                currencies,
                 tip,
                 is_settled=bool(re.fullmatch(SETTLED_AMOUNT, compared[at].name)),
             )
@@ -197,12 +200,6 @@ def _advise(heading: str, remedies: Iterable[str]) -> str:
     """Join the remedies for a contradiction, and end with the one that changes no row."""
     last = f"disregard the column with {format_rule('ignore.column', heading)}"
     return ", or ".join([*remedies, last])
-
-
-def _find_currency(amount: str, names: Mapping[str, int]) -> int | None:
-    stem = re.sub("amount|amt|金?額", "", amount)
-    endings = "currency", "currencycode", "ccy", "通貨", "通貨コード"
-    return next((names[stem + each] for each in endings if stem + each in names), None)
 
 
 def _states_yen(heading: str) -> bool:

@@ -303,10 +303,30 @@ def test_filter_does_not_drop_a_shifted_row(replay, headings, cells, rule):
         replay(headings, cells, rule)
 
 
-@pytest.mark.parametrize("headings", ["Billing Amount,Billing Currency", "請求金額,請求通貨"])
+@pytest.mark.parametrize(
+    "headings",
+    [
+        "Billing Amount,Billing Currency",
+        "Billing Amount,Card Currency",
+        "Billing Amount,DCC Currency Code",
+        "請求金額,請求通貨",
+        "請求金額,カード通貨",
+    ],
+)
 def test_bill_in_another_currency_is_no_overcharge(daily, headings):
     assert not daily(headings, "1200,JPY|49800,KRW|980,JPY|200,JPY").unread
     assert daily(headings, "1200,JPY|49800,KRW|1980,JPY|200,JPY").unread
+
+
+def test_fee_for_a_currency_explains_no_overcharge(daily):
+    assert daily("Billing Amount,Currency Fee", "1200,|49800,120|980,|200,").unread
+
+
+@pytest.mark.parametrize("heading", ["Invoice Total", "お買上金額", "会計金額"])
+def test_purchase_that_was_partly_paid_otherwise_only_warns(daily, heading):
+    summary = daily(heading, "1200|5900|980|200")
+    assert summary.warnings
+    assert not summary.unread
 
 
 def test_stated_tip_is_no_overcharge(daily):
