@@ -132,6 +132,11 @@ class SystemDrills:
                 if list_holds(drill, self._system.operations):
                     abort += f", and a fault is repaired after {limits.repair_after_s:g} s at most"
                 log(f"{abort}.")
+            if limits.abort_after_s < (limit_s := (drill.thresholds.longest_gap_ms or 0) / 1000):
+                warn(
+                    f"--abort-after {limits.abort_after_s:g} may end {drill.name} within its "
+                    f"downtime limit of {limit_s:g} s; the result is then INCONCLUSIVE"
+                )
         log("Test payments are not undone.")
         if self._options.dry_run:
             log("dry run: nothing changed")

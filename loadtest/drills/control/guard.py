@@ -32,7 +32,9 @@ class AbortGuard:
         log: EventLog,
         limits: SafetyLimits,
         lock_lost: Callable[[], bool] = lambda: False,
+        allowed_outage_s: float = 0.0,
     ) -> None:
+        self._allowed_outage_s = allowed_outage_s
         self._clock = clock
         self._log = log
         self._limits = limits
@@ -63,11 +65,17 @@ class AbortGuard:
     def check(self, *, poll_lock: bool = False) -> None:
         """Raise if an outage or a fault has lasted too long, or the drill's lock was lost.
 
-        An outage after an injected fault raises `StepCheckFailed`; the rest raise `DrillFailed`.
+        Only an outage after an injected fault, and beyond what the drill allows, fails the system
+        with `StepCheckFailed`. The rest raise `DrillFailed`.
         """
         if self._outage_s >= self._limits.abort_after_s:
             injected = any(isinstance(each, Injected) for each in self._log.events)
             reason = f"no request was served for {self._outage_s:.0f} s (--abort-after)"
+            if self._outage_s < self._allowed_outage_s:
+                raise DrillFailed(
+                    f"{reason}, which ended the drill within its downtime limit of "
+                    f"{self._allowed_outage_s:g} s"
+                )
             raise StepCheckFailed(reason) if injected else DrillFailed(reason)
         if self._oldest_fault_s() >= self._limits.repair_after_s:
             raise DrillFailed(

@@ -107,7 +107,7 @@ class SystemDrillRunner(DrillRunner):
         self._limit_s = (drill.thresholds.longest_gap_ms or 0.0) / 1000
         self._served_at_s = 0.0
         self._stall_ms = SLOW_MS
-        self._guard = AbortGuard(clock, self._log, limits)
+        self._guard = AbortGuard(clock, self._log, limits, allowed_outage_s=self._limit_s)
         self._output = open_log(log_path(self.folder))
         self._nemesis = CommandNemesis(
             system, clock, self._log, self._output, reporter.log, limits.repair_after_s

@@ -76,11 +76,6 @@ def fit_limits(
     """Return the safety limits, with defaults that suit the drill. Raises `InputError`."""
     limit_s = (drill.thresholds.longest_gap_ms or 0.0) / 1000
     hold_s = max(list_holds(drill, operations), default=0.0)
-    if abort_after_s is not None and abort_after_s < limit_s:
-        raise InputError(
-            f"--abort-after {abort_after_s:g} would end {drill.name} within its downtime limit of "
-            f"{limit_s:g} s; raise it or leave it out"
-        )
     if repair_after_s is not None and repair_after_s <= hold_s:
         raise InputError(
             f"--repair-after {repair_after_s:g} would cut short the fault of {drill.name}, which "

@@ -113,6 +113,23 @@ def test_series_goes_on_after_a_failure_only_if_the_system_is_healthy_again(shop
 
 
 def test_conflict_with_a_time_limit_is_refused_before_the_confirmation(shop):
-    arguments = [str(shop.drill), "--system", str(shop.path), "--abort-after=5"]
+    arguments = [str(shop.drill), "--system", str(shop.path), "--repair-after=1"]
     result = CliRunner().invoke(run, arguments)
-    assert (result.exit_code, "--abort-after 5 would end" in result.output) == (3, True)
+    assert (result.exit_code, "--repair-after 1 would cut" in result.output) == (3, True)
+
+
+@pytest.mark.parametrize(("seconds", "warns"), [(5, True), (1000, False)])
+def test_abort_within_the_downtime_limit_only_warns(shop, seconds, warns):
+    arguments = [str(shop.drill), "--system", str(shop.path), f"--abort-after={seconds}"]
+    result = CliRunner().invoke(run, [*arguments, "--dry-run"])
+    assert (result.exit_code, "INCONCLUSIVE" in result.output) == (0, warns)
+
+
+@pytest.mark.soak(ci=True)
+def test_drill_that_is_cut_short_within_its_downtime_limit_is_inconclusive(shop):
+    shop.shorten_quiet_period()
+    shop.write_drill(hold_s=60)
+    done = shop.run(*shop.drill_arguments, "--abort-after=2")
+    assert done.returncode == 2, done.stdout
+    assert "(--abort-after), which ended the drill" in " ".join(done.stdout.split())
+    assert not (shop.folder / "down").exists()

@@ -353,8 +353,7 @@ def test_time_limits_follow_from_the_drill(tmp_path, hold_s, limit_s, limits, lo
 def test_given_time_limit_stands_unless_it_would_end_the_drill_early(tmp_path):
     drill = load(tmp_path, f"method = [{FAULT}]\nhold_s = 50\nthresholds.rto_s = 45")
     assert fit_limits(drill, 60, abort_after_s=45, repair_after_s=51) == SafetyLimits(45, 51)
-    with pytest.raises(InputError, match="--abort-after 30"):
-        fit_limits(drill, 60, abort_after_s=30, repair_after_s=None)
+    assert fit_limits(drill, 60, abort_after_s=30, repair_after_s=None).abort_after_s == 30
     with pytest.raises(InputError, match="--repair-after 50"):
         fit_limits(drill, 60, abort_after_s=None, repair_after_s=50)
 
