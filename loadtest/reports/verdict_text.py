@@ -43,9 +43,10 @@ def list_details(verdict: DrillVerdict) -> Iterator[BilingualText]:
     if verdict.ruling is Ruling.FAIL and verdict.course.broken:
         yield filled("failed_steps", verdict.course.broken)
     yield from map(describe_error, verdict.errors)
-    for loss in () if verdict.is_only_provoked else verdict.losses:
-        yield describe_loss(loss)
-        yield from filter(None, [suggest_cause(loss)])
+    if not verdict.is_only_provoked:
+        for loss in verdict.losses:
+            yield describe_loss(loss)
+            yield from filter(None, [suggest_cause(loss)])
     # A situation's row has told a payment's story already, but not that of a balance or a total.
     is_told = any(result.wrong for result in verdict.situations)
     yield from list_stories(e for e in verdict.examples if not (is_told and e.calls))
@@ -85,9 +86,14 @@ def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
 
 def _list_remarks(verdict: DrillVerdict) -> Iterator[BilingualText]:
     """Yield the sentences that say how the drill differed from its file."""
-    for state in (State.UNFINISHED, State.NOT_STARTED):
-        if names := [each.name for each in verdict.operations if each.state is state]:
-            yield filled(f"operations_{state.name.lower()}", ", ".join(names))
+    begun, left = (
+        ", ".join(each.name for each in verdict.operations if each.state is state)
+        for state in (State.UNFINISHED, State.NOT_STARTED)
+    )
+    if begun:
+        yield filled("operations_both" if left else "operations_unfinished", begun, left)
+    elif left:
+        yield filled("operations_not_started", left)
     reduction = verdict.course.reduction
     if reduction and not verdict.course.carried:  # a capacity search sets its own rates
         yield filled("rate_reduced", f"{reduction.played:,.0f}", f"{reduction.asked:,.0f}")

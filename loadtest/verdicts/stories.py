@@ -38,7 +38,15 @@ def tell_payment(balance: Balance, calls: Sequence[SentCall]) -> BilingualText:
     event = _tell_calls(balance, calls)
     if balance.was_repeated and balance.excess > 0:
         event = phrase("sent_after_load", phrase(balance.kind))
-    return BilingualText("{} {}", "{}{}").fill(event, tell_charge(balance))
+    story = BilingualText("{} {}", "{}{}").fill(event, tell_charge(balance))
+    # With these, a developer finds the bookings and the servers that made them.
+    references = () if _has_only_two_references(balance) else balance.references
+    named = dict.fromkeys(filter(None, (*references, *(call.note for call in calls))))
+    return phrase("replies_named", story, ", ".join(named)) if named else story
+
+
+def _has_only_two_references(balance: Balance) -> bool:
+    return balance.is_approved_twice and sum(balance.booked) == balance.due
 
 
 def _tell_calls(balance: Balance, calls: Sequence[SentCall]) -> BilingualText:
@@ -77,7 +85,7 @@ def tell_charge(balance: Balance) -> BilingualText:
     """Say what the customer owes, and what was booked."""
     sign = -1 if balance.kind is Kind.REFUND else 1
     due, booked = sign * balance.due, sign * sum(balance.booked)
-    if booked == due and balance.is_approved_twice:
+    if _has_only_two_references(balance):
         return phrase("two_references", *balance.references)
     if booked < 0:
         return phrase("credited" if sign > 0 else "debited", _tell_amount(due), -booked)

@@ -65,7 +65,7 @@ def test_load_test_and_later_listing_check_the_balances(wallet, options):
     wallet.query("UPDATE accounts SET balance = balance + 1")
     later = wallet.run(*again)
     assert count_wrong(json.loads(later.stdout)) == {"wrong_balance": 2}
-    assert "Wrong balances: 2." in later.stderr
+    assert "2 balances" in later.stderr
     assert wallet.run("verify", json.loads(later.stdout)["evidence"]).returncode == 0
 
 
@@ -119,7 +119,7 @@ def test_rollback_does_not_hide_the_balances_that_its_cutover_got_wrong(wallet, 
     """)
     done = wallet.run(*wallet.shop.drill_arguments, "--json")
     assert count_wrong(json.loads(done.stdout)["runs"][0]) == {"wrong_balance": 2}, done.stderr
-    assert "after command 1, it opened with" in done.stderr
+    assert "After command 1, it opened with" in done.stderr
 
 
 @pytest.mark.parametrize(

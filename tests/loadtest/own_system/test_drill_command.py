@@ -78,7 +78,7 @@ def test_dead_shard_fails_a_drill_and_the_report_counts_its_customers(shop):
     (result,) = json.loads(done.stdout)["runs"]
     turned_away = sum(id_.startswith("ZZZZZ") for id_ in shop.bookings())
     assert (done.returncode, result["impact"]["turned_away"]) == (1, turned_away)
-    assert "outage for some customers" in done.stderr.splitlines()[-1]
+    assert "customers could not pay" in done.stderr.splitlines()[-1]
     assert shop.run("verify", "latest").returncode == 0
     report = shop.run("report", "latest", "--json", "--out", shop.folder / "report.html")
     (line,) = json.loads(report.stdout)["comparison"]["lines"]

@@ -39,7 +39,7 @@ def answer_if(condition, reply):
         (
             answer_if("os.path.exists('down')", "Outcome.APPROVED"),
             1,
-            "lost payments",
+            " lost.",
         ),
         (
             answer_if("os.path.exists('down')", "Outcome.DECLINED"),
@@ -55,7 +55,7 @@ def answer_if(condition, reply):
             0,
             "have the right charge",
         ),
-        (KEYS_STAY_BEHIND, 1, "duplicate charges"),
+        (KEYS_STAY_BEHIND, 1, "charged twice"),
         ("def __init__(self): __import__('signal').signal(1, 1)", 3, "connecting raised"),
         (
             "faults = {'down': Commands('touch down', 'rm down; false', 'test ! -e down')}",

@@ -98,7 +98,8 @@ def test_one_payment_that_is_dropped_doubled_or_rounded_fails(migrate, members, 
     with open(f"{document['evidence']}/wrong-payments.csv", encoding="utf-8-sig") as file:
         rows = [(row["id"], row["problem"]) for row in csv.DictReader(file)]
     assert rows == [(migrate.last_id, problem)]
-    assert "The run itself found none wrong" in document["reason"]
+    may_be_paged = problem == "lost" and not members  # that `charges` ignores its prefix
+    assert ("every page" if may_be_paged else "itself found none wrong") in document["reason"]
 
 
 def test_system_without_any_of_the_payments_may_be_the_wrong_one(migrate):

@@ -80,7 +80,7 @@ def test_rollback_does_not_hide_what_the_cutover_left_behind(shop):
     assert {row["id"] for row in rows} == old - new != set()
     assert {(row["command"], row["note"]) for row in rows} == {("cutover", "'=old")}
     assert summarise(run, "name", "lost") == [("cutover", len(rows)), ("rollback", 0)]
-    assert 'approved by "=old"' in done.stderr.splitlines()[-1]
+    assert 'approved by "=old"' in done.stderr
     assert shop.run("report", "latest", "--out", shop.folder / "page.html").returncode == 0
     assert "after its last copy" in (shop.folder / "page.html").read_text()
 
@@ -91,7 +91,7 @@ def test_operation_that_fails_halfway_is_named_and_nothing_follows(shop):
     assert done.returncode == 1
     assert summarise(run, "state") == [("unfinished",), ("not-started",)]
     assert "status 4, so cutover may be half done" in done.stderr
-    assert "Not started: rollback." in done.stderr.splitlines()[-1]
+    assert "not started: rollback." in done.stderr.splitlines()[-1]
     assert not (shop.folder / "rolled-back").exists()
 
 

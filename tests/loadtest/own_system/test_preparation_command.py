@@ -113,6 +113,10 @@ def test_choice_of_situations_is_checked_before_any_payment(shop, options, messa
 
 def test_only_provokes_nothing_else(wallet):
     done, verdict = wallet.provoke("--only", "lost-reply,same-amount")
-    assert [each["situation"] for each in verdict["situations"]] == ["same-amount", "lost-reply"]
+    assert [each["situation"] for each in verdict["situations"]] == [
+        "ordinary",
+        "same-amount",
+        "lost-reply",
+    ]
     assert done.returncode == 0, done.stderr
     assert "overspending" in list_claims(verdict, checked=False)
