@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import pairwise
 
 from deploy.bilingual import BilingualText, same
 from loadtest.availability import labels
 from loadtest.review import words
 from loadtest.review.cells import Amount, Cell, Row, Table, comparison_mark, modelled_cell
 from loadtest.review.changes import BreakEven, Change
+from loadtest.review.conclusion import subject
+from loadtest.review.cost_table import round_costs
 from loadtest.review.costs import Cost
 from loadtest.review.decision import Decision
 from loadtest.review.purchases import AUTOMATIC_FAILOVER, REPLACEMENT, STANDBY
 from loadtest.review.summary import Review
+from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
 from loadtest.review.worth import CostBenefit
 from loadtest.review.yearly_cells import (
+    abbreviate_money,
     count_cell,
     duration_cell,
     format_time,
@@ -25,7 +30,11 @@ from loadtest.review.yearly_cells import (
 
 
 def changes(review: Review, decision: Decision, *, for_spreadsheet: bool = False) -> Table:
-    """Build the table of the purchases in their order. Its last column is the break-even."""
+    """Build the table of the purchases in their order.
+
+    Only the spreadsheet has the break-evens, and judges by default targets. Beside a choice, the
+    page has no total for the design under review, which a reader would take for the choice's.
+    """
     value_head = "net_gain" if decision.business.has_costs else "price_per_hour"
     savings = ("saved_downtime", "saved_reduced", "saved_payments")
     heads = ("row_cost", *savings, value_head, "needed_for", "break_even")
@@ -33,24 +42,62 @@ def changes(review: Review, decision: Decision, *, for_spreadsheet: bool = False
     blank = [modelled_cell("")] * 2
     needs = {
         each.change: [Cell(_needed_for(each), each.change), _break_even_cell(each.break_even)]
-        for each in decision.changes
+        for each in (decision.changes if for_spreadsheet else _with_choice(review, decision))
     }
     worths = dict(decision.purchases)
     if for_spreadsheet:  # programs look these rows up by name, even if there is nothing to buy
         worths |= {each.change: each.worth for each in decision.changes}
         worths |= {REPLACEMENT: decision.remainder} if decision.remainder else {}
+    has_total = for_spreadsheet or not decision.chosen
+    if not has_total:
+        worths.pop(REPLACEMENT, None)
+    rounded = None if has_total else round_costs(decision, subject(review, decision))
     rows = []
     for change, worth in worths.items():
         cells = [*_worth_cells(worth, decision, mark), *needs.get(change, blank)]
+        if rounded and change in rounded.gains:
+            shown = abbreviate_money(rounded.gains[change], decision.business.currency)
+            cells[4] = replace(cells[4], value=shown)
         subtitle = None if worth.cost.yearly_yen is None else _list_items(worth.cost)
-        title = "remainder" if for_spreadsheet and change == REPLACEMENT else f"change_{change}"
+        title = "remainder" if change == REPLACEMENT else f"change_{change}"
         rows.append(Row(text(title), cells, subtitle))
-    if rows and (total := decision.designs[review.design].worth):
+    if rows and has_total and (total := decision.designs[review.design].worth):
         cells = [*_worth_cells(total, decision, mark), *blank]
         rows.append(Row(text("total"), cells, text("against", review.design, decision.old_system)))
-    table = Table("changes", text("change"), list(map(text, heads)), rows, [_explain(decision)])
+    table = Table(
+        "changes", text("change"), list(map(text, heads)), rows, [_explain(review, decision)]
+    )
     is_priced = any(each.cost.yearly_yen is not None for each in decision.purchases.values())
-    return table if is_priced else table.select(0, 1, 2, 3, 5, 6)
+    is_shown = {
+        value_head: is_priced,
+        "needed_for": for_spreadsheet or _has_targets(decision),
+        "break_even": for_spreadsheet,
+    }
+    return table.select(*(at for at, head in enumerate(heads) if is_shown.get(head, True)))
+
+
+def _with_choice(review: Review, decision: Decision) -> list[Change]:
+    """Return the changes. A chosen purchase is also needed for each target that it brings in reach.
+
+    The whole design may do without it, where another change prevents the same outage.
+    """
+    found = {each.change: each for each in decision.changes}
+    bought = decision.candidates[subject(review, decision)].purchases
+    if not bought:
+        return list(decision.changes)
+    steps = [e for e in decision.partial_renewals.values() if len(e.purchases) <= len(bought)]
+    for before, after in pairwise([decision.designs[decision.old_system], *steps]):
+        change = found[after.purchases[-1]]
+        missed = before.list_targets(TargetStatus.MISSED)
+        reached = [key for key in after.list_targets(TargetStatus.MET) if key in missed]
+        needed_for = tuple(dict.fromkeys((*change.needed_for, *reached)))
+        found[change.change] = replace(change, needed_for=needed_for)
+    return list(found.values())
+
+
+def _has_targets(decision: Decision) -> bool:
+    """Whether the changes were judged by the centre's own targets."""
+    return decision.targets.rto_s == decision.change_targets.rto_s
 
 
 def break_evens(decision: Decision) -> list[Table]:
@@ -62,23 +109,22 @@ def break_evens(decision: Decision) -> list[Table]:
     return [table] if rows else []
 
 
-def _explain(decision: Decision) -> BilingualText:
+def _explain(review: Review, decision: Decision) -> BilingualText:
     """Say how the rows add up, and which targets need a change that does not pay for itself."""
     sentences = [text("in_order", text("the_present_system" if decision.old_system else "bare"))]
     if {STANDBY, AUTOMATIC_FAILOVER} <= decision.purchases.keys():
         sentences.append(text("needs_standby"))
-    if decision.not_recommended and not decision.partial_renewal:
-        left_out = (text(f"change_{change}") for change in decision.not_recommended)
-        sentences.append(text("not_recommended", joined(left_out)))
-    for change in decision.changes:
+    left_out = decision.not_recommended
+    if bought := decision.candidates[subject(review, decision)].purchases:
+        left_out = tuple(each for each in decision.purchases if each not in (*bought, REPLACEMENT))
+    if left_out:
+        sentences.append(text("not_recommended", joined(text(f"change_{e}") for e in left_out)))
+    needed = _with_choice(review, decision) if _has_targets(decision) else []
+    for change in needed:
         if change.needed_for and change.worth.net_gain and change.worth.net_gain.value < 0:
             sentences.append(
                 text("unprofitable", text(f"change_{change.change}"), _needed_for(change))
             )
-    targets = decision.change_targets
-    if decision.targets.rto_s != targets.rto_s:
-        limits = (words.format_target(key, targets) for key in ("rto", "rpo", "availability"))
-        sentences.append(text("default_targets", *limits))
     return words.paragraph(sentences)
 
 

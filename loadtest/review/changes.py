@@ -22,6 +22,7 @@ from loadtest.review.purchases import (
     STANDBY,
     THIRD_NODE,
     Design,
+    Purchase,
     Renewal,
 )
 from loadtest.review.summary import MAX_DOWNTIME_MS, Review
@@ -130,7 +131,7 @@ def list_candidates(review: Review, old: str) -> list[str]:
 
 def rank_purchases(
     review: Review, designs: Mapping[str, Design], old: str, unwanted: Container[str]
-) -> dict[str, CostBenefit]:
+) -> dict[str, Purchase]:
     """Rank the purchases. Without an old system, start from the design without its changes."""
     if not (changes := systems_without(review)):
         return {}

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -17,8 +18,8 @@ from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms
 from loadtest.review.estimated import estimate_runs
 from loadtest.review.observations import Impact, Observation, Run, SteadyState
 from loadtest.review.plan import Plan, ReviewError
-from loadtest.review.scenarios import STEADY
-from loadtest.review.summary import Origin, Review, UnusedRuns, summarise
+from loadtest.review.scenarios import SCENARIOS, STEADY
+from loadtest.review.summary import Origin, Review, UnusedRuns, summarise, summarise_system
 
 
 def combine(
@@ -71,6 +72,22 @@ def combine(
         published_rtt_ms=published_rtt_ms,
         estimated_columns=tuple(dict.fromkeys(run.name for run in guessed)),
         unused_runs=tuple(dataclasses.replace(each, count=n) for each, n in unused.items()),
+    )
+
+
+def with_estimate(review: Review, name: str, topology: Topology) -> Review:
+    """Add a column that is estimated from a review's runs. Without similar runs, it is empty."""
+    scenarios = [STEADY, *(SCENARIOS[each] for each in review.failures)]
+    donors = [run for run in review.runs if run.name not in review.estimated_columns]
+    runs: list[Run] = []
+    if any(run.observations for run in donors):
+        with suppress(ReviewError):
+            runs = list(estimate_runs(name, topology, scenarios, donors))
+    return dataclasses.replace(
+        review,
+        systems=review.systems | {name: summarise_system(name, topology, scenarios, runs)},
+        columns=(*review.columns, name),
+        estimated_columns=(*review.estimated_columns, name),
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial, reduce
 
 from deploy.bilingual import BilingualText
@@ -11,12 +11,13 @@ from loadtest.availability.estimate import Estimate
 from loadtest.evidence.ruling import Ruling
 from loadtest.review import words
 from loadtest.review.changes import list_candidates
+from loadtest.review.cost_table import round_costs
 from loadtest.review.decision import Decision
 from loadtest.review.ranges import SensitivityCase
 from loadtest.review.summary import Review
 from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
-from loadtest.review.yearly_cells import format_modelled_money, format_money
+from loadtest.review.yearly_cells import abbreviate_money, format_modelled_money, format_money
 
 
 def conclusion(
@@ -32,16 +33,14 @@ def conclusion(
 
 
 def subject(review: Review, decision: Decision) -> str:
-    """Return the design that the conclusion is about: the one under review, unless another wins."""
-    if decision.partial_renewal:
-        return decision.old_system
+    """Return what the conclusion is about: the design under review, unless another one wins."""
     chosen = decision.chosen or (review.design,)
     return review.design if review.design in chosen else chosen[0]
 
 
 def tone(review: Review, decision: Decision) -> Ruling:
     """Return the colour of the conclusion: by the targets if there are any, else by the verdict."""
-    design = decision.designs[subject(review, decision)]
+    design = decision.candidates[subject(review, decision)]
     if design.targets and not review.check_failed:
         met = Ruling.INCONCLUSIVE if review.missing else Ruling.PASS
         rulings = {TargetStatus.MET: met, TargetStatus.MISSED: Ruling.FAIL}
@@ -51,50 +50,65 @@ def tone(review: Review, decision: Decision) -> Ruling:
     return Ruling.INCONCLUSIVE if is_qualified else review.ruling
 
 
-def _describe(review: Review, decision: Decision, names: Iterable[str]) -> BilingualText:
+def _describe(review: Review, decision: Decision, names: Sequence[str]) -> BilingualText:
     """Call designs by their servers, and add a name only where that is ambiguous."""
     plain = {
         name: words.describe_design(review.systems[name].topology)
         for name in list_candidates(review, decision.old_system)
     }
     plain[decision.old_system] = text("the_present_system")
+    # A longer run of purchases is named only without a shorter one, which it includes.
+    shortest = next((name for name in names if name in decision.partial_renewals), "")
+    names = [name for name in names if name in plain]
+    if shortest and decision.old_system not in names:
+        plain[shortest] = text("present_with", _list_purchases(decision, shortest))
+        names.insert(0, shortest)
     known = list(plain.values())
     shown = (text("because", plain[n], n) if known.count(plain[n]) > 1 else plain[n] for n in names)
     return reduce(partial(text, "either"), shown)
 
 
+def _list_purchases(decision: Decision, name: str) -> BilingualText:
+    changes = decision.candidates[name].purchases
+    return joined(text("quoted", text(f"change_{change}")) for change in changes)
+
+
 def _choice(review: Review, decision: Decision) -> BilingualText:
     """Say what to choose, with its price and gain, or else why there is no choice."""
     name = subject(review, decision)
-    design = decision.designs[name]
+    design = decision.candidates[name]
     called = _describe(review, decision, decision.chosen or [name])
     if not (decision.chosen or design.targets):
         return words.headline(review.systems[name], called)
     if not decision.chosen:
         if not (missed := design.list_targets(TargetStatus.MISSED)):
             return text("sentence", text("none_shown"))
-        is_certain = all(each.status is TargetStatus.MISSED for each in decision.designs.values())
+        is_certain = all(
+            each.status is TargetStatus.MISSED for each in decision.candidates.values()
+        )
         verdict = text("none_meets" if is_certain else "none_shown")
         return text("misses", verdict, called, words.name_targets(missed))
     currency = decision.business.currency
-    if bought := decision.partial_renewal:
-        names = joined(text("quoted", text(f"change_{change}")) for change in bought)
-        extra = sum(worth.cost.yearly_yen or 0 for worth in bought.values())
-        gain = sum(worth.net_gain.value for worth in bought.values() if worth.net_gain)
-        return text("buy_only", names, format_money(extra, currency), _gain(gain, currency))
-    choice = text("keep") if decision.chosen == (decision.old_system,) else text("choose", called)
+    choice = text("choose", called)
+    if called == text("the_present_system"):
+        choice = text("keep")
+    elif design.purchases:
+        choice = text("buy_only", _list_purchases(decision, name))
     if design.targets:
         choice = text("for_targets", choice)
-    if any(decision.designs[each].cost.unpriced for each in decision.chosen):
+    if any(decision.candidates[each].cost.unpriced for each in decision.chosen):
         return text("sentence", choice)
-    price = format_money(design.cost.yearly_yen or 0, currency)
-    if design.worth and design.worth.net_gain:
-        return text("price_and_gain", choice, price, _gain(design.worth.net_gain.value, currency))
-    return text("price_only", choice, price)
+    if not design.worth or (extra := design.worth.cost.yearly_yen) is None:
+        return text("price_only", choice, format_money(design.cost.yearly_yen or 0, currency))
+    price = text("to_approve" if extra >= 0 else "saves", format_money(abs(extra), currency))
+    if costs := round_costs(decision, name):
+        gain = _gain(costs.net_gain, abbreviate_money(abs(costs.net_gain), currency))
+        return text("price_and_gain", choice, price, gain)
+    return text("extra_price", choice, price)
 
 
-def _gain(amount: float, currency: str) -> BilingualText:
-    return text("gain" if amount >= 0 else "loss", format_modelled_money(abs(amount), currency))
+def _gain(amount: float, shown: BilingualText) -> BilingualText:
+    return text("gain" if amount >= 0 else "loss", shown)
 
 
 def _conditions(
@@ -103,13 +117,13 @@ def _conditions(
     """Yield what would change the choice or reverse its gain, or else what matters most."""
     name = subject(review, decision)
     old = decision.old_system
-    missed = decision.designs[name].list_targets(TargetStatus.MISSED)
+    missed = decision.candidates[name].list_targets(TargetStatus.MISSED)
     if missed and all(key.endswith("_overlapping") for key in missed):
         yield text("only_overlapping_missed")
         return
 
     def assumption(key: str) -> BilingualText:
-        compared = [estimates[each] for each in (name, old) if each]
+        compared = [estimates[each] for each in (name, old) if each in estimates]
         return words.describe_assumption(key, compared, estimates.values())
 
     def suppose(case: SensitivityCase) -> BilingualText:
@@ -117,41 +131,35 @@ def _conditions(
             return text("if_failover" if case.factor else "if_no_failover")
         return text("if_doubled" if case.factor > 1 else "if_halved", assumption(case.input))
 
-    found = decision.recommendation
+    found = decision.choice
     changing = None
-    worths = {text("the_choice"): decision.designs[name].worth} if decision.chosen else {}
-    if bought := decision.partial_renewal:
-        # Name a purchase that would stop paying, or else a further one that would start to.
-        worths = {
-            text("quoted", text(f"change_{change}")): worth
-            for change, worth in decision.purchases.items()
-            if worth.net_gain and (worth.net_gain.value > 0) == (change in bought)
-        }
-    # Without targets, the order of the whole designs has no bearing on a partial renewal.
-    if found and not found.holds and (decision.designs[name].targets or not bought):
+    if found and not found.holds:
         changing = SensitivityCase(found.input, found.factor)
         other = text("none_meets")
         if found.becomes:
             other = text("choose", _describe(review, decision, found.becomes))
         yield text("then", suppose(changing), other)
-    for called, worth in worths.items():
-        if worth and worth.reversal:
-            case, gain = worth.reversal
-            condition = text("in_that_case") if case == changing else suppose(case)
-            yield text("reverses", condition, called, _gain(gain, decision.business.currency))
-            return
-    if decision.largest_influence and not changing:
-        if decision.chosen and not bought:
-            yield text("keeping_holds" if name == old else "holds")
+    if decision.chosen and (worth := decision.candidates[name].worth) and worth.reversal:
+        case, gain = worth.reversal
+        condition = text("in_that_case") if case == changing else suppose(case)
+        shown = format_modelled_money(abs(gain), decision.business.currency)
+        yield text("reverses", condition, text("the_choice"), _gain(gain, shown))
+    elif decision.largest_influence and not changing:
+        if decision.chosen:
+            yield text("holds")
         yield text("largest_influence", assumption(decision.largest_influence))
 
 
 def _gaps(review: Review, decision: Decision) -> Iterator[BilingualText]:
     """Yield what the choice leaves open."""
-    designs = [decision.designs[name] for name in decision.chosen or [review.design]]
+    designs = [decision.candidates[name] for name in decision.chosen or [review.design]]
     keys = [key for design in designs for key in design.list_targets(TargetStatus.NOT_MEASURED)]
     if decision.targets.peak_per_s is None:
         keys.append("capacity")
+    if any(design.purchases for design in designs) and decision.old_system not in decision.chosen:
+        yield text("only_modelled")
+    elif subject(review, decision) in review.estimated_columns:
+        yield text("only_estimated")
     if keys:
         yield words.name_targets(dict.fromkeys(keys))
     if not decision.targets.overlapping_failures and designs[0].targets.keys() & {"rto", "rpo"}:

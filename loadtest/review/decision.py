@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
 from typing import Final
@@ -23,8 +23,9 @@ from loadtest.review.changes import (
     rank_purchases,
     systems_without,
 )
+from loadtest.review.combined import with_estimate
 from loadtest.review.costs import Cost, count_items, price, subtract
-from loadtest.review.purchases import REPLACEMENT, Design
+from loadtest.review.purchases import REPLACEMENT, Design, Purchase
 from loadtest.review.ranges import Range, SensitivityCase, YearlyFigures
 from loadtest.review.recommendation import Recommendation, recommend
 from loadtest.review.summary import Review
@@ -34,7 +35,6 @@ from loadtest.review.yearly import measurements
 
 _RESPONSE: Final = "operator.response_s"
 """The one assumption that affects more than the yearly figures: it is part of a manual RTO."""
-_VISIBLY_MORE: Final = 1.01  # gains are shown with two digits
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +42,7 @@ class Assessment:
     """One design's status for each target that is set, its cost, and the figures to judge.
 
     `worth` compares it with the old system, if there is one and this is another design.
+    A partial renewal is the old system after its `purchases`.
     """
 
     targets: dict[str, TargetStatus]
@@ -52,6 +53,8 @@ class Assessment:
     worth: CostBenefit | None
     reduced_service_s: Range
     reduced_service_cost: Range | None
+    outage_cost: float | None
+    purchases: tuple[str, ...]
 
     @property
     def status(self) -> TargetStatus:
@@ -72,6 +75,9 @@ class Decision:
     them in the order in which to buy, with any remainder as `replacement`. A `recommendation` needs
     targets, or prices and the costs of outages. `largest_influence` is the assumed input that moves
     the design's gain most, or its downtime if there is no old system.
+
+    The `recommendation` is the best of the `designs`. The `choice` applies the same rule to the
+    `partial_renewals` too, which are the running totals of the purchases.
     """
 
     targets: Targets
@@ -85,32 +91,18 @@ class Decision:
     largest_influence: str
     purchases: dict[str, CostBenefit]
     not_recommended: tuple[str, ...]  # the purchases that no recommended design includes
+    partial_renewals: dict[str, Assessment]
+    choice: Recommendation | None
+
+    @property
+    def candidates(self) -> dict[str, Assessment]:
+        """The designs and the partial renewals."""
+        return self.designs | self.partial_renewals
 
     @property
     def chosen(self) -> tuple[str, ...]:
-        """The recommended designs."""
-        return self.recommendation.designs if self.recommendation else ()
-
-    @property
-    def partial_renewal(self) -> dict[str, CostBenefit]:
-        """The first few purchases, if stopping after them gains more than any whole design."""
-        if not (self.chosen and self.old_system):
-            return {}
-        choice = self.designs[self.chosen[0]]
-        if choice.targets and self.old_system not in self.chosen:  # they may miss a target
-            return {}
-        best = choice.worth.net_gain.value if choice.worth and choice.worth.net_gain else 0
-        total = 0.0
-        count = 0
-        rows = list(self.purchases.items())
-        for position, (_, worth) in enumerate(rows[:-1], 1):
-            if not worth.net_gain:
-                break
-            total += worth.net_gain.value
-            if total > best * _VISIBLY_MORE:
-                best = total
-                count = position
-        return dict(rows[:count])
+        """The names of the best candidates."""
+        return self.choice.designs if self.choice else ()
 
 
 def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> Decision:
@@ -127,9 +119,12 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
     yearly = YearlyFigures(estimates, business)
     costs = {name: price(count_items(own[name].topology), own[name].assumptions) for name in names}
 
-    def assess(name: str) -> Assessment:
-        """Assess one design."""
+    def assess(
+        review: Review, estimates: Mapping[str, Estimate], name: str, bought: tuple[str, ...] = ()
+    ) -> Assessment:
+        """Assess one candidate."""
         figures = judge(review, name, estimates[name], assumptions.targets)
+        yearly = YearlyFigures(estimates, business)
         worth = None
         if old and old != name:
             worth = assess_worth(subtract(costs[name], costs[old]), old, name, yearly)
@@ -143,9 +138,11 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
             worth=worth,
             reduced_service_s=yearly.range_of(lambda case: yearly.at(name, case).reduced_service_s),
             reduced_service_cost=weighted_s.map(yearly.cost_of) if business.has_costs else None,
+            outage_cost=yearly.outage_cost(name, SensitivityCase()) if business.has_costs else None,
+            purchases=bought,
         )
 
-    designs = {name: assess(name) for name in names}
+    designs = {name: assess(review, estimates, name) for name in names}
     listed = list_candidates(review, old)
     candidates = {name: designs[name] for name in names if name in listed}
     # A fault that stops every design alike has no bearing on the choice.
@@ -162,7 +159,18 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
         if chosen
         and not any(design is own[review.design] or design.has(change) for design in chosen)
     )
-    purchases = rank_purchases(review, own, old, unwanted)
+    ranked = rank_purchases(review, own, old, unwanted)
+    purchases = {change: each.worth for change, each in ranked.items()}
+    partial: dict[str, Assessment] = {}
+    extended, solved = review, dict(estimates)
+    totals = _add_up(costs[old], ranked) if old and recommendation else ()
+    for bought, cost, last in totals:
+        same_price = (each for each in candidates if costs[each].yearly_yen == cost.yearly_yen)
+        if not any(last.design.is_like(own[each]) for each in same_price):
+            name = " + ".join((old, *bought))
+            extended = with_estimate(extended, name, last.design.topology)
+            costs[name], solved[name] = cost, last.estimate
+            partial[name] = assess(extended, solved, name, bought)
     whole = costs[review.design]
     free = Cost(dict.fromkeys(whole.items, 0), None if whole.unpriced else 0, whole.unpriced)
     nothing = assess_worth(free, review.design, review.design, yearly)
@@ -180,7 +188,24 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
         largest_influence=influence,
         purchases=purchases,
         not_recommended=tuple(change for change in purchases if change in unwanted),
+        partial_renewals=partial,
+        choice=_recommend(extended, candidates | partial, solved, assumptions, influence),
     )
+
+
+def _add_up(
+    cost: Cost, purchases: Mapping[str, Purchase]
+) -> Iterator[tuple[tuple[str, ...], Cost, Purchase]]:
+    """Yield each running total: its changes, the whole system's cost, and its last purchase."""
+    bought: tuple[str, ...] = ()
+    for change, purchase in purchases.items():
+        if change != REPLACEMENT:
+            bought += (change,)
+            added = purchase.worth.cost
+            unpriced = tuple(dict.fromkeys((*cost.unpriced, *added.unpriced)))
+            total = None if unpriced else (cost.yearly_yen or 0) + (added.yearly_yen or 0)
+            cost = Cost(count_items(purchase.design.topology), total, unpriced)
+            yield bought, cost, purchase
 
 
 def _is_peak_open(designs: Mapping[str, Assessment]) -> bool:
@@ -200,7 +225,7 @@ def _recommend(
 ) -> Recommendation | None:
     """Return the recommendation, if the centre has said enough to choose by."""
     business, percent = assumptions.business, assumptions.targets.availability_percent
-    is_priced = not any(each.cost.unpriced for each in designs.values())
+    is_priced = not any(each.cost.unpriced for each in designs.values() if not each.purchases)
     if not (designs[review.design].targets or (business.has_costs and is_priced)):
         return None
     yearly = YearlyFigures({name: estimates[name] for name in designs}, business)

@@ -1,4 +1,4 @@
-"""The tables of the review's first page: the designs, and then what to buy first."""
+"""The tables of the review's first page: the choice's cost, the designs, and what to buy first."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ from loadtest.review.cells import (
 )
 from loadtest.review.change_table import changes
 from loadtest.review.changes import list_candidates
+from loadtest.review.conclusion import subject
+from loadtest.review.cost_table import costs
 from loadtest.review.decision import Decision
 from loadtest.review.inheritance import with_inherited
 from loadtest.review.scenarios import SCENARIOS
@@ -45,10 +47,17 @@ def list_tables(
 ) -> list[Table]:
     """Build the tables of the first page, which leaves some of their columns to the spreadsheet."""
     count = len(list_candidates(review, decision.old_system))
-    purchases = changes(review, decision)
+    compared = designs(review, estimates, decision).select(*range(count))
+    # Directly above the price, one part of the outages' cost would read as a part of that price.
+    rows = [
+        replace(row, subtitle=text("equipment_only")) if row.title == text("row_cost") else row
+        for row in compared.rows
+        if row.title != text("row_reduced_cost")
+    ]
     found = (
-        designs(review, estimates, decision).select(*range(count)),
-        purchases.select(*range(len(purchases.heads) - 1)),
+        costs(decision, subject(review, decision)),
+        replace(compared, rows=rows),
+        changes(review, decision),
     )
     # A heading says once that its column is estimated.
     return [table.without_mark(words.MARKS[Origin.ESTIMATED]) for table in found if table.rows]

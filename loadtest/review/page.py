@@ -18,6 +18,7 @@ from loadtest.review import (
     change_table,
     chart,
     conclusion,
+    cost_table,
     markdown,
     modelled,
     overview,
@@ -64,7 +65,8 @@ def write(
     notes = [*conclusion.conclusion(review, estimates, decision), words.provenance(review)]
     notes += [*words.warnings(review), *(note for each in first_tables for note in each.notes)]
     changes = change_table.changes(review, decision, for_spreadsheet=True)
-    whole = overview.designs(review, estimates, decision), changes
+    costs = cost_table.costs(decision, conclusion.subject(review, decision))
+    whole = overview.designs(review, estimates, decision), changes, costs
     spreadsheet.write(folder / SPREADSHEET, whole, language, notes)
     return estimates, decision
 

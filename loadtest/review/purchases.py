@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,7 +27,7 @@ SECOND_SWITCH: Final = "second_switch"
 STANDBY: Final = "synchronous_standby"
 AUTOMATIC_FAILOVER: Final = "automatic_failover"
 REPLACEMENT: Final = "replacement"
-"""Gives what the old system already has the design's prices, failure rates and settings."""
+"""The remainder, which nobody can buy: the design's prices, failure rates and settings."""
 
 _UPGRADED_BY: Final = {"site": STANDBY, "link": STANDBY, "witness": AUTOMATIC_FAILOVER}
 _TIMED_BY: Final = {"switch": SECOND_SWITCH, "standby": STANDBY, "site": AUTOMATIC_FAILOVER}
@@ -63,11 +63,27 @@ class Design:
             AUTOMATIC_FAILOVER: fails_over_by_itself(self.topology),
         }[change]
 
+    def is_like(self, other: Design) -> bool:
+        """Whether two designs have the same layout, settings and assumptions, apart from prices."""
+        ours, theirs = (
+            {key: used.value for key, used in design.assumptions.inputs().items()}
+            for design in (self, other)
+        )
+        return ours == theirs and fails_over_alike(self.topology, other.topology)
+
     def solve(self) -> tuple[Estimate, Callable[[], Estimate]]:
         """Return the yearly figures, and a function that returns them with their ranges."""
         if solved := self.solved:
             return solved, lambda: solved
         return estimate_in_stages("", self.topology, self.assumptions, self.measured)
+
+
+class Purchase(NamedTuple):
+    """What a purchase is worth, and the design that it and the earlier ones leave."""
+
+    worth: CostBenefit
+    design: Design
+    estimate: Estimate
 
 
 class Renewal:
@@ -78,15 +94,15 @@ class Renewal:
         self._new = new
         self._changes = [change for change in changes if not old.has(change)]
 
-    def rank(self, unwanted: Container[str] = ()) -> dict[str, CostBenefit]:
-        """Return the worth of each purchase, in the order in which to buy.
+    def rank(self, unwanted: Container[str] = ()) -> dict[str, Purchase]:
+        """Return the purchases in the order in which to buy, and then any remainder.
 
         The first is the best single one. After it the `unwanted` come last, because bought early
         they would take the credit for outages that the wanted ones prevent anyway.
         """
         purchases = [*self._changes, REPLACEMENT] if self._needs_replacement() else self._changes
         business = self._new.assumptions.business
-        bought: dict[str, CostBenefit] = {}
+        bought: dict[str, Purchase] = {}
         present = self._old
         _, add_ranges = present.solve()
         before = add_ranges()
@@ -96,6 +112,7 @@ class Renewal:
                 for change in left
                 # Coordinators never promote a lagging standby.
                 if not (change == AUTOMATIC_FAILOVER and STANDBY in left)
+                if change != REPLACEMENT or len(left) == 1
             }
             preferred = [change for change in offers if not (bought and change in unwanted)]
             stages = {change: offers[change].solve() for change in preferred or offers}
@@ -111,8 +128,9 @@ class Renewal:
             _, add_ranges = stages[best]
             after = add_ranges()
             yearly = YearlyFigures({"before": before, "after": after}, business)
-            bought[best] = assess_worth(costs[best], "before", "after", yearly)
             present = offers[best]
+            worth = assess_worth(costs[best], "before", "after", yearly)
+            bought[best] = Purchase(worth, present, after)
             before = after
         return bought
 
@@ -161,13 +179,8 @@ class Renewal:
     def _needs_replacement(self) -> bool:
         """Whether the changes alone fall short of the new design."""
         changed = self.build(set(self._changes))
-        ours, theirs = (
-            {key: used.value for key, used in design.assumptions.inputs().items()}
-            for design in (changed, self._new)
-        )
-        is_alike = ours == theirs and fails_over_alike(changed.topology, self._new.topology)
         is_repriced = bool(self._price(REPLACEMENT, changed, self._new).upgrades)
-        return is_repriced or not (is_alike and self._changes)
+        return is_repriced or not (changed.is_like(self._new) and self._changes)
 
     def _price(self, change: str, before: Design, after: Design) -> Cost:
         """Price the items that a purchase adds, and the rise for those that it upgrades."""

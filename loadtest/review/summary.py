@@ -325,7 +325,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
     """Aggregate the runs that match the plan into a `Review`."""
     runs = plan.current(runs)
     systems = {
-        name: _summarise_system(
+        name: summarise_system(
             name, topology, plan.scenarios(name), [r for r in runs if r.name == name]
         )
         for name, topology in plan.all_topologies().items()
@@ -411,7 +411,7 @@ def _attribute_benefits(
     return Attribution(variant.change, variant.name, variant.base or design.name, benefits)
 
 
-def _summarise_system(
+def summarise_system(
     name: str, topology: Topology, wanted: Sequence[Scenario], runs: list[Run]
 ) -> System:
     """Aggregate one topology's runs into its latency, capacity and failure outcomes."""

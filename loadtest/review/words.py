@@ -255,7 +255,7 @@ def describe_assumption(key: str, *groups: Iterable[Estimate]) -> BilingualText:
         values = values or sorted(used.value for used in inputs if used and not used.measured)
     table, _, field = key.partition(".")
     name = text("the_input", labels.input_label(key))
-    if field in ("per_year", "duration_s", "response_s"):
+    if field in ("per_year", "duration_s", "response_s", "payments_per_s"):
         name = text(f"the_{field}", labels.causes_label([table]))
     shown = format_range([labels.format_input(key, value) for value in values])
     if field == "per_year" and all(0 < value < 1 for value in values):

@@ -65,7 +65,11 @@ def format_money(amount: float, currency: str) -> str:
 
 def format_modelled_money(amount: float, currency: str) -> BilingualText:
     """Format a sum to two significant digits, such as `¥440M` or `¥4.4億`."""
-    rounded = _round(amount)
+    return abbreviate_money(_round(amount), currency)
+
+
+def abbreviate_money(rounded: float, currency: str) -> BilingualText:
+    """Format a sum with all its digits, such as `¥438.6M` or `¥4.386億`."""
     sign_and_currency = format_money(rounded, currency).rstrip("0123456789,")
 
     def abbreviate(units: Sequence[tuple[str, float]]) -> str:

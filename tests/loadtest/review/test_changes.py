@@ -22,7 +22,8 @@ PLAN = plan_of(nodes=(2, 3), repeat=2)
 PAIR = "renewed-2node-one-copy"
 
 
-def needed_for(table, title):
+def needed_for(review, decision, title):
+    table = change_table.changes(review, decision, for_spreadsheet=True)
     return next(str(row.cells[-2]) for row in table.rows if row.title.en == title)
 
 
@@ -50,9 +51,9 @@ def priced():
 
 
 @pytest.fixture
-def no_search(priced, monkeypatch):
+def no_search(monkeypatch):
     monkeypatch.setattr("loadtest.review.changes.downtime_function", lambda *_: lambda _: 0)
-    monkeypatch.setattr("loadtest.review.decision.rank_purchases", lambda *_: priced[2].purchases)
+    monkeypatch.setattr("loadtest.review.decision.rank_purchases", lambda *_: {})
 
 
 @pytest.mark.soak(ci=True)
@@ -76,16 +77,15 @@ def test_change_is_needed_for_the_targets_that_are_missed_only_without_it(priced
 def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_search):
     review = reviewed("renewed-2node", "leader-hangs", OUTAGE)
     decision = decide(review, priced[1], replace(DEFAULTS, targets=Targets(p99_ms=1)))
-    table = change_table.changes(review, decision)
-    assert needed_for(table, "Third node") == "RTO"
-    assert "RTO 5 s and RPO 0 s" in table.notes[0].en
+    assert needed_for(review, decision, "Third node") == "RTO"
+    assert "Needed for" not in str(change_table.changes(review, decision).heads)
 
 
 @pytest.mark.soak(ci=True)
 def test_unmeasured_change_is_not_called_unnecessary(priced, no_search):
     review = summarise(PLAN, [run for run in completed(PLAN) if run.name != "renewed-2node"])
     decision = decide(review, priced[1], DEFAULTS)
-    assert needed_for(change_table.changes(review, decision), "Third node") == "undetermined"
+    assert needed_for(review, decision, "Third node") == "undetermined"
 
 
 @pytest.mark.soak(ci=True)
@@ -94,7 +94,7 @@ def test_unmeasured_change_is_not_called_unnecessary(priced, no_search):
 )
 def test_target_beyond_the_design_makes_no_change_needless(priced, no_search, percent, needed):
     decision = decide(*priced[:2], replace(DEFAULTS, targets=Targets(availability_percent=percent)))
-    assert needed_for(change_table.changes(priced[0], decision), "Automatic failover") == needed
+    assert needed_for(priced[0], decision, "Automatic failover") == needed
 
 
 @pytest.mark.soak(ci=True)
@@ -113,7 +113,7 @@ def test_decision_warns_of_an_unusable_estimate(priced):
 
 @pytest.mark.soak(ci=True)
 def test_new_estimate_at_each_break_even_just_meets_the_target(priced, monkeypatch):
-    monkeypatch.setattr("loadtest.review.decision.rank_purchases", lambda *_: priced[2].purchases)
+    monkeypatch.setattr("loadtest.review.decision.rank_purchases", lambda *_: {})
     decision = decide(*priced[:2], replace(DEFAULTS, targets=Targets(availability_percent=99.9993)))
     subjects = {each.name: each for each in measurements(priced[0])}
     for change in decision.changes:

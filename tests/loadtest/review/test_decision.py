@@ -281,7 +281,8 @@ def test_conclusion_names_the_cheapest_design_that_meets_every_target():
     busy = [replace(run, busy_share=0.9) for run in completed(PLAN)]
     review, estimates, decision = decided(busy, targets=targets, prices=PRICES)
     assert conclusion(review, estimates, decision)[0].en == (
-        "For your targets, choose the design with 2 + 2 servers: it costs ¥24,411 a year."
+        "For your targets, choose the design with 2 + 2 servers: "
+        "the sum to approve is ¥1,200 a year."
     )
     assert (tone(review, decision), tone(*decided()[::2])) == ("pass", "fail")
 
@@ -289,7 +290,7 @@ def test_conclusion_names_the_cheapest_design_that_meets_every_target():
 def test_conclusion_names_every_design_of_the_lowest_cost():
     targets = replace(TARGETS, overlapping_failures=False)
     first = conclusion(*decided(targets=targets, prices=replace(PRICES, server=0)))[0]
-    assert "2 + 2 servers or the design with 3 + 3 servers: it costs ¥20,411" in first.en
+    assert "2 + 2 servers or the design with 3 + 3 servers: the sum to approve is ¥200" in first.en
 
 
 @pytest.mark.parametrize(("p99_ms", "is_named"), [(200, True), (1, False)])

@@ -147,7 +147,7 @@ def test_present_system_is_first_and_an_estimate_is_marked_in_its_heading(
 ):
     business = Business(downtime_per_hour=1, old_system=old_system)
     arguments = decided(edited("renewed-3node", manual), prices=PRICES, business=business)
-    designs, changes = overview.list_tables(*arguments)
+    _, designs, changes = overview.list_tables(*arguments)
     assert designs.heads[0].en == old_system
     assert ("legacy-2node" in [head.en for head in designs.heads]) == (old_system != "ours")
     assert "legacy-2node" in arguments[2].designs

@@ -150,7 +150,7 @@ def test_recommendation_says_whether_it_holds_across_the_range(
     found = arguments[2].recommendation
     assert (found.designs == (OLD,), found.holds) == (is_old_best, holds)
     said = " ".join(each.en for each in conclusion(*arguments))
-    assert ("any one assumption" in said, "is doubled, choose" in said) == (holds, not holds)
+    assert ("No single assumption" in said, "is doubled, choose" in said) == (holds, not holds)
     assert "of site outage" in said  # software faults stop both systems alike
 
 
@@ -225,7 +225,9 @@ def read_csv(path, tables):
 
 def test_spreadsheet_has_the_figures_as_numbers(decided, tmp_path):
     arguments = decided(prices=PRICES, business=COSTS)
-    lines = read_csv(tmp_path / "d.csv", overview.list_tables(*arguments))
+    lines = read_csv(
+        tmp_path / "d.csv", [change_table.changes(*arguments[::2], for_spreadsheet=True)]
+    )
     *rows, total = (float(e["value"]) for e in lines if e["column"] == "Net gain a year")
     assert sum(rows) == pytest.approx(total)
     assert total == arguments[2].designs[DESIGN].worth.net_gain.value
