@@ -17,7 +17,6 @@ from coordinator.etcd.client import EtcdClient
 from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import Changed, Listing
 from coordinator.records import Keys
-from coordinator.runtime.addresses import split_address
 from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.structured_log import StructuredLog, print_error
 from coordinator.tls.certificate_changes import log_certificate_changes
@@ -238,7 +237,7 @@ class NodeRuntime:
         service = SettlementService(
             payments, telemetry.metrics, relay=relay, nodes=nodes, stages=telemetry.stages
         )
-        self._handshakes = HandshakeQueue(_cluster_hosts(settings), self.log.write)
+        self._handshakes = HandshakeQueue(self.log.write)
         server = build_server(
             [service.handler()],
             services=[messages.SERVICE],
@@ -275,16 +274,6 @@ class NodeRuntime:
         """Serve the metrics and the health checks over HTTP. Raises `OSError`."""
         address = self._settings.addresses_to_bind(self._settings.metrics)[0]
         http.serve(metrics, status, address, self._tls, disk)
-
-
-def _cluster_hosts(settings: Settings) -> set[str]:
-    """Return the hosts of the nodes and of etcd, which is where coordinators usually run."""
-    nodes: list[Settings | Peer] = [settings, *settings.others]
-    hosts = {path for node in nodes for path in node.paths}
-    for address in (*settings.etcd, *(node.terminals for node in nodes)):
-        with suppress(ValueError):  # gRPC also takes other forms of address
-            hosts.add(split_address(address)[0])
-    return hosts
 
 
 async def _report_overload(

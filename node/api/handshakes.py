@@ -3,7 +3,7 @@
 gRPC has one thread pool in a process. It performs the handshakes, and also carries the etcd lease
 and the connected clients. If gRPC accepted a fleet itself, those would wait behind all of it.
 
-A connection is *silent* until its client sends something, and then *waiting* until there is room
+A connection is *silent* until its whole hello has arrived, and then *waiting* until there is room
 in the `HandshakeWindow`. A client that gives up before that has cost no cryptography. The newest
 waiting one starts first: its client is the least likely to give up during the handshake, and a
 latecomer need not wait for a whole fleet.
@@ -19,12 +19,12 @@ import asyncio
 import select
 import socket
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from node.api.handshake_window import HandshakeWindow
-from node.api.port_sockets import BACKLOG, has_whole_hello, open_listeners, renumber
+from node.api.port_sockets import BACKLOG, has_whole_hello, open_listeners, speaks_another_protocol
 
 CHECK_S: Final = 0.005
 """How often to look for answered handshakes, which gRPC does not report."""
@@ -55,36 +55,23 @@ class _Connection(NamedTuple):
 
     listener: socket.socket
     socket: socket.socket
-    lane: _Lane
     accepted_at_s: float
 
 
-class _Lane(NamedTuple):
-    """The waiting connections of one kind of client, and their handshakes in progress."""
-
-    waiting: dict[int, _Connection]  # by file descriptor, the oldest first
-    window: HandshakeWindow
-
-
 class HandshakeQueue:
-    """Serves the TLS ports of one gRPC server. Create and use it on one event loop.
+    """Serves the TLS ports of one gRPC server. Create and use it on one event loop."""
 
-    The IP addresses in `cluster_hosts` have a lane of their own, so that terminals cannot keep out
-    probes and relays. It is bounded too, because terminals may share those addresses.
-    """
-
-    def __init__(self, cluster_hosts: Iterable[str], log: Callable[[str, str], None]) -> None:
+    def __init__(self, log: Callable[[str, str], None]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._cluster_hosts = frozenset(cluster_hosts)
         self._log = log
         self._last_problem = ""
         self._listeners: dict[socket.socket, HandOver] = {}
         # The event loop cannot watch for the end of a connection that has unread data.
         self._epoll = select.epoll()
-        self._silent: OrderedDict[int, _Connection] = OrderedDict()  # like `_Lane.waiting`
-        self._cluster = _Lane({}, HandshakeWindow())
-        self._others = _Lane({}, HandshakeWindow())
-        self._lanes = (self._cluster, self._others)
+        # Both are by file descriptor, the oldest first.
+        self._silent: OrderedDict[int, _Connection] = OrderedDict()
+        self._waiting: dict[int, _Connection] = {}
+        self._window = HandshakeWindow()
         self._impatient = 0
         self._last_impatient_at_s = 0.0
         self._check_timer: asyncio.TimerHandle | None = None
@@ -93,7 +80,7 @@ class HandshakeQueue:
     @property
     def waiting(self) -> int:
         """How many clients wait for their handshake to start."""
-        return len(self._others.waiting) + len(self._cluster.waiting)
+        return len(self._waiting)
 
     @property
     def is_narrow(self) -> bool:
@@ -118,10 +105,9 @@ class HandshakeQueue:
         for listener in self._listeners:
             self._loop.remove_reader(listener.fileno())
             listener.close()
-        for descriptor in (*self._silent, *self._others.waiting, *self._cluster.waiting):
+        for descriptor in (*self._silent, *self._waiting):
             self._take(descriptor).socket.close()
-        for lane in self._lanes:
-            lane.window.close()
+        self._window.close()
         self._loop.remove_reader(self._epoll.fileno())
         self._epoll.close()
 
@@ -132,14 +118,12 @@ class HandshakeQueue:
             self._log("handshakes", problem)
 
     def _keep_up(self) -> None:
-        """Watch every listener, and release the connections that are finished or overdue."""
+        """Watch every listener, and close the connections that have been silent for too long."""
         self._upkeep_timer = self._loop.call_later(UPKEEP_S, self._keep_up)
         for listener in self._listeners:
             self._loop.add_reader(listener.fileno(), self._accept, listener)
         if self._loop.time() >= self._last_impatient_at_s + UPKEEP_S:
             self._set_impatient(0)
-        for lane in self._lanes:
-            lane.window.sweep(self._loop.time())
         while self._silent:
             descriptor, oldest = next(iter(self._silent.items()))
             if self._loop.time() < oldest.accepted_at_s + SILENCE_TIMEOUT_S:
@@ -158,8 +142,7 @@ class HandshakeQueue:
         """Take new connections from the kernel's queue."""
         for _ in range(NARROW_BACKLOG // 4 if self.is_narrow else _SOCKETS_PER_TURN):
             try:
-                accepted, peer = listener.accept()
-                accepted = renumber(accepted)
+                accepted, _ = listener.accept()
                 self._epoll.register(accepted, select.EPOLLIN | _HAS_LEFT | select.EPOLLET)
             except (BlockingIOError, ConnectionError):
                 break
@@ -168,19 +151,18 @@ class HandshakeQueue:
                 self._loop.remove_reader(listener.fileno())
                 self.report(f"cannot accept connections: {problem}")
                 break
-            is_from_cluster = peer[0].removeprefix("::ffff:") in self._cluster_hosts
-            lane = self._cluster if is_from_cluster else self._others
-            connection = _Connection(listener, accepted, lane, self._loop.time())
-            self._silent[accepted.fileno()] = connection
+            self._silent[accepted.fileno()] = _Connection(listener, accepted, self._loop.time())
         self._on_client_events()
 
     def _on_client_events(self) -> None:
-        """Queue the clients that have spoken, and forget those that have left."""
+        """Queue the clients that gRPC can answer or refuse, and forget those that have left."""
         for descriptor, events in self._epoll.poll(0, _SOCKETS_PER_TURN):
             if events & _HAS_LEFT:
                 self._on_departure(self._take(descriptor))
-            elif connection := self._silent.pop(descriptor, None):
-                connection.lane.waiting[descriptor] = connection
+            elif descriptor in self._silent:
+                accepted = self._silent[descriptor].socket
+                if has_whole_hello(accepted) or speaks_another_protocol(accepted):
+                    self._waiting[descriptor] = self._silent.pop(descriptor)
         self._start_handshakes()
 
     def _on_departure(self, connection: _Connection) -> None:
@@ -196,34 +178,26 @@ class HandshakeQueue:
         """Replace the handshakes that gRPC has answered."""
         self._check_timer = None
         now_s = self._loop.time()
-        for lane in self._lanes:
-            has_backlog = bool(lane.waiting) or self.is_narrow  # which keeps the fleet outside
-            lane.window.update(now_s, lag_s=now_s - due_s, has_backlog=has_backlog)
+        has_backlog = bool(self._waiting) or self.is_narrow  # which keeps the fleet outside
+        self._window.update(now_s, lag_s=now_s - due_s, has_backlog=has_backlog)
         self._start_handshakes()
 
     def _start_handshakes(self) -> None:
         """Give gRPC as many waiting connections as it has room for."""
-        is_busy = any(lane.waiting or lane.window.has_unanswered for lane in self._lanes)
         # The timer comes first, so that an unforeseen error loses only one connection.
-        if self._check_timer is None and is_busy:
+        if self._check_timer is None and (self._waiting or self._window.has_unanswered):
             due_s = self._loop.time() + CHECK_S
             self._check_timer = self._loop.call_at(due_s, self._check, due_s)
-        for lane in self._lanes:
-            for _ in range(min(len(lane.waiting), lane.window.room)):
-                newest = self._take(next(reversed(lane.waiting)))
-                # Without a free file for the window, the client dials again.
-                with newest.socket as accepted, suppress(OSError):
-                    accepted.setblocking(False)
-                    if has_whole_hello(accepted):  # a stalled client must not hold a place
-                        lane.window.add(accepted, self._loop.time())
-                    hand_over = self._listeners[newest.listener]
-                    hand_over(newest.listener, accepted)
+        for _ in range(min(len(self._waiting), self._window.room)):
+            newest = self._take(next(reversed(self._waiting)))
+            # Without a free file for the window, the client dials again.
+            with newest.socket as accepted, suppress(OSError):
+                accepted.setblocking(False)
+                self._window.add(accepted, self._loop.time())
+                hand_over = self._listeners[newest.listener]
+                hand_over(newest.listener, accepted)
 
     def _take(self, descriptor: int) -> _Connection:
         """Remove a silent or waiting connection, and return it."""
         self._epoll.unregister(descriptor)
-        return (
-            self._silent.pop(descriptor, None)
-            or self._cluster.waiting.pop(descriptor, None)
-            or self._others.waiting.pop(descriptor)
-        )
+        return self._silent.pop(descriptor, None) or self._waiting.pop(descriptor)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
 import socket
 import struct
 from contextlib import suppress
@@ -15,10 +13,10 @@ PEER_TIMEOUT_MS: Final = 10_000
 """A connection ends when its client has acknowledged nothing for this long."""
 
 BACKLOG: Final = 65_535  # Linux lowers it to net.core.somaxconn
-_FIRST_CONNECTION_FILE: Final = 2048  # above all other files of a node
 _ESTABLISHED: Final = 1
 _TCP_INFO: Final = struct.Struct("=B151xII")  # tcpi_state, tcpi_data_segs_in, tcpi_data_segs_out
 _TLS_RECORD: Final = struct.Struct(">3xH")  # the length of what follows
+_TLS_MAJOR_VERSION: Final = 3  # a record's second byte, in every version of TLS
 
 
 def open_listeners(address: str) -> list[socket.socket]:
@@ -36,7 +34,7 @@ def open_listeners(address: str) -> list[socket.socket]:
                 (found[0], port, *found[2:]),
                 family=family,
                 backlog=BACKLOG,
-                dualstack_ipv6=family == socket.AF_INET6,
+                dualstack_ipv6=family == socket.AF_INET6 and socket.has_dualstack_ipv6(),
             )
             listeners.append(listener)
             port = listener.getsockname()[1]
@@ -49,40 +47,37 @@ def open_listeners(address: str) -> list[socket.socket]:
     return listeners
 
 
-def renumber(connection: socket.socket) -> socket.socket:
-    """Move a connection to a file descriptor that no other thread will get, if one is free.
-
-    gRPC closes the descriptor twice if the client resets during the hand-over. Linux reuses the
-    lowest number first, so the second close could hit a file that another thread has just opened.
-    """
-    lowest = min(_FIRST_CONNECTION_FILE, os.sysconf("SC_OPEN_MAX") // 2)
-    try:
-        descriptor = fcntl.fcntl(connection, fcntl.F_DUPFD_CLOEXEC, lowest)
-    except OSError:
-        return connection
-    with connection:
-        return socket.socket(connection.family, connection.type, connection.proto, descriptor)
-
-
 def has_whole_hello(connection: socket.socket) -> bool:
-    """Whether the first TLS record has arrived in full. It stays unread."""
-    flags = socket.MSG_PEEK | socket.MSG_DONTWAIT
-    try:
-        (length,) = _TLS_RECORD.unpack(connection.recv(_TLS_RECORD.size, flags))
-        size: int = _TLS_RECORD.size + length
-        return len(connection.recv(size, flags)) == size
-    except (OSError, struct.error):
+    """Whether the first TLS record has arrived in full."""
+    if not (header := _peek(connection, _TLS_RECORD.size)):
         return False
+    (length,) = _TLS_RECORD.unpack(header)
+    return bool(_peek(connection, _TLS_RECORD.size + length))
 
 
-def count_segments(connection: socket.socket) -> tuple[int, int]:
-    """Return how many segments with data a connection has received and sent.
+def speaks_another_protocol(connection: socket.socket) -> bool:
+    """Whether enough has arrived for gRPC to refuse the connection as not being TLS."""
+    header = _peek(connection, _TLS_RECORD.size)
+    return bool(header) and header[1] != _TLS_MAJOR_VERSION
 
-    Both are 0 once either side has closed it, or if the kernel does not tell, as in some sandboxes.
+
+def _peek(connection: socket.socket, size: int) -> bytes:
+    """Return the first `size` bytes and leave them unread; nothing if fewer have arrived."""
+    try:
+        data = connection.recv(size, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError:
+        return b""
+    return data if len(data) == size else b""
+
+
+def is_unanswered(connection: socket.socket) -> bool:
+    """Whether an open connection has received data, and sent none.
+
+    It is false if the kernel does not tell, as in some sandboxes.
     """
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         state, received, sent = _TCP_INFO.unpack(info)
     except (OSError, struct.error):
-        return 0, 0
-    return (received, sent) if state == _ESTABLISHED else (0, 0)
+        return False
+    return bool(state == _ESTABLISHED and received and not sent)

@@ -3,7 +3,6 @@
 import asyncio
 import errno
 import os
-import resource
 import socket
 import struct
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
@@ -28,7 +27,7 @@ from tests.ports import free_port
 from tests.waiting import LIMIT_S, until_async
 
 HELLO = b"\x16\x03\x01\x00\x05hello"
-CLUSTER_HOST = "127.0.1.1"
+PLAIN_HTTP = b"GET / HTTP/1.0\r\n\r\n"
 RESET_ON_CLOSE = (socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
@@ -39,7 +38,7 @@ class Port:
         self._stack = stack
         self.logged = []
         self.started = []
-        self.queue = HandshakeQueue([CLUSTER_HOST], lambda *line: self.logged.append(line))
+        self.queue = HandshakeQueue(lambda *line: self.logged.append(line))
         # IPv4 clients then have mapped addresses, as behind a wildcard.
         self.number = self.queue.listen(f"[::ffff:127.0.0.1]:{free_port()}", self._take)
         self.queue.start()
@@ -48,9 +47,9 @@ class Port:
     def _take(self, listener, connection):
         self.started.append(self._stack.enter_context(socket.socket(fileno=connection.detach())))
 
-    def dial(self, count, hello=HELLO, source="127.0.0.1"):
+    def dial(self, count, hello=HELLO):
         address = ("127.0.0.1", self.number)
-        clients = [socket.create_connection(address, LIMIT_S, (source, 0)) for _ in range(count)]
+        clients = [socket.create_connection(address, LIMIT_S) for _ in range(count)]
         for client in clients:
             self._stack.enter_context(client).sendall(hello)
         return clients
@@ -89,16 +88,12 @@ async def test_each_answer_admits_the_newest_waiting_connection(port):
     assert port.started[-1].getpeername()[1] == newest.getsockname()[1]
 
 
-async def test_answered_handshakes_are_bounded_until_their_clients_reply(port, monkeypatch):
-    monkeypatch.setattr(handshake_window, "MAX_ANSWERED", MAX_UNANSWERED)
-    clients = await port.fill()
-    for connection in port.started:
-        connection.send(b"answer")
-    port.dial(3)
-    await port.settles_at(started=MAX_UNANSWERED, waiting=3)
-    clients[0].send(b"reply")
-    clients[1].close()
-    await port.settles_at(started=MAX_UNANSWERED + 2, waiting=1)
+async def test_clients_that_never_reply_to_the_answer_hold_no_place(port):
+    for count in range(MAX_UNANSWERED, 150, MAX_UNANSWERED):
+        port.dial(MAX_UNANSWERED)
+        await until_async(lambda count=count: len(port.started) == count)
+        for connection in port.started[-MAX_UNANSWERED:]:
+            connection.send(b"answer")
 
 
 async def test_clients_that_have_left_never_reach_the_server(port):
@@ -123,6 +118,7 @@ def backlog_of(queue):
         (3, HELLO, LIMIT_S, True),
         (2, HELLO, LIMIT_S, False),
         (3, b"", LIMIT_S, False),
+        (3, PLAIN_HTTP, LIMIT_S, False),
         (3, HELLO, 0, False),
     ],
 )
@@ -142,27 +138,29 @@ async def test_port_narrows_only_while_many_clients_give_up_early(
     assert backlog_of(port.queue) > handshakes.NARROW_BACKLOG
 
 
-async def test_cluster_has_its_own_bounded_lane(port):
+@pytest.mark.parametrize("cut", [0, 1, 5, -1])
+async def test_split_hello_holds_no_place_and_then_waits_like_any_other(port, cut):
+    clients = port.dial(20, HELLO[:cut])
     await port.fill()
-    port.dial(MAX_UNANSWERED + 1, source=CLUSTER_HOST)
-    await port.settles_at(started=2 * MAX_UNANSWERED, waiting=1)
+    for client in clients:
+        client.send(HELLO[cut:])
+    await port.settles_at(started=MAX_UNANSWERED, waiting=20)
 
 
-@pytest.mark.parametrize(("sent", "passed_on"), [(b"", 0), (HELLO[:2], 20), (HELLO[:-1], 20)])
-async def test_clients_without_a_whole_hello_hold_no_place(port, sent, passed_on):
-    port.dial(20, sent)
-    await port.settles_at(started=passed_on, waiting=0)
-    port.dial(MAX_UNANSWERED)
-    await port.settles_at(started=passed_on + MAX_UNANSWERED, waiting=0)
-
-
-async def test_silent_client_may_speak_later_but_not_for_ever(port, monkeypatch):
-    late, mute = port.dial(2, b"")
+@pytest.mark.parametrize("cut", [0, -1])
+async def test_client_may_finish_its_hello_later_but_not_for_ever(port, monkeypatch, cut):
+    late, mute = port.dial(2, HELLO[:cut])
     await until_async(lambda: len(port.queue._silent) == 2)
-    late.send(HELLO)
+    late.send(HELLO[cut:])
     await port.settles_at(started=1, waiting=0)
     monkeypatch.setattr(handshakes, "SILENCE_TIMEOUT_S", 0)
-    assert await asyncio.to_thread(mute.recv, 1) == b""
+    await asyncio.to_thread(read_until_closed, mute)
+
+
+def read_until_closed(client):
+    with suppress(ConnectionResetError):
+        while client.recv(100):
+            pass
 
 
 async def test_handshakes_that_never_end_give_up_their_places(port, monkeypatch):
@@ -178,11 +176,13 @@ async def test_all_are_admitted_if_the_kernel_reports_no_counters(port, monkeypa
 
 
 async def test_unforeseen_error_loses_only_one_connection(port, monkeypatch):
-    def fail_once(_):
-        monkeypatch.setattr(handshakes, "has_whole_hello", port_sockets.has_whole_hello)
+    add = HandshakeWindow.add
+
+    def fail_once(*_):
+        monkeypatch.setattr(HandshakeWindow, "add", add)
         raise RuntimeError
 
-    monkeypatch.setattr(handshakes, "has_whole_hello", fail_once)
+    monkeypatch.setattr(HandshakeWindow, "add", fail_once)
     port.dial(3)
     await port.settles_at(started=2, waiting=0)
 
@@ -235,6 +235,19 @@ def test_either_wildcard_serves_ipv4_and_ipv6(wildcard):
             socket.create_connection((host, number), LIMIT_S).close()
 
 
+def test_name_with_an_ipv6_address_is_bound_on_a_host_without_ipv6(monkeypatch):
+    number = free_port()
+    found = [
+        socket.getaddrinfo(host, number, type=socket.SOCK_STREAM)[0]
+        for host in ("::1", "127.0.0.1")
+    ]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
+    with ExitStack() as stack:
+        listeners = map(stack.enter_context, port_sockets.open_listeners(f"localhost:{number}"))
+        assert "127.0.0.1" in [listener.getsockname()[0] for listener in listeners]
+
+
 @pytest.fixture(scope="module")
 def tls(tmp_path_factory):
     root = tmp_path_factory.mktemp("certificates")
@@ -246,7 +259,7 @@ def tls(tmp_path_factory):
 async def grpc_server(tls, *addresses):
     """Yield the server's queue, and the kinds of the events that it logs."""
     logged = []
-    queue = HandshakeQueue([], lambda kind, _: logged.append(kind))
+    queue = HandshakeQueue(lambda kind, _: logged.append(kind))
     server = build_server(
         [],
         services=[],
@@ -284,12 +297,24 @@ async def test_installed_grpcio_serves_queued_connections_at_every_address_until
         socket.create_connection(("127.0.0.1", number), LIMIT_S)
 
 
+@pytest.mark.parametrize("sent", [PLAIN_HTTP, b"PRI * HTTP/2.0", b"PROXY", b"\r\n\r\n\0"])
+async def test_client_without_tls_is_refused_at_once_and_frees_its_place(tls, monkeypatch, sent):
+    monkeypatch.setattr(handshake_window, "TIMEOUT_S", 10 * LIMIT_S)
+    number = free_port()
+    async with grpc_server(tls, f"127.0.0.1:{number}"):
+        with ExitStack() as stack:
+            for _ in range(MAX_UNANSWERED + 1):
+                client = socket.create_connection(("127.0.0.1", number), LIMIT_S)
+                stack.enter_context(client).send(sent)
+                await asyncio.to_thread(read_until_closed, client)
+
+
 async def test_grpc_survives_a_reset_just_before_it_gets_the_connection(tls, monkeypatch):
     number = free_port()
     async with grpc_server(tls, f"127.0.0.1:{number}"):
         client = socket.create_connection(("127.0.0.1", number), LIMIT_S)
         client.setsockopt(*RESET_ON_CLOSE)
-        monkeypatch.setattr(handshakes, "has_whole_hello", lambda _: client.close())
+        monkeypatch.setattr(HandshakeWindow, "add", lambda *_: client.close())
         client.send(HELLO)
         await until_async(lambda: client.fileno() < 0)
         await check_health(f"127.0.0.1:{number}", tls)
@@ -307,28 +332,17 @@ async def test_reset_just_before_the_hand_over_leaks_no_file(tls, monkeypatch):
     number = free_port()
     inodes = []
 
-    def reset(connection):
+    def reset(window, connection, now_s):
         inodes.append(os.fstat(connection.fileno()).st_ino)
         client.close()
 
-    monkeypatch.setattr(handshakes, "has_whole_hello", reset)
+    monkeypatch.setattr(HandshakeWindow, "add", reset)
     async with grpc_server(tls, f"127.0.0.1:{number}"):
         client = socket.create_connection(("127.0.0.1", number), LIMIT_S)
         client.setsockopt(*RESET_ON_CLOSE)
         client.send(HELLO)
         await until_async(lambda: inodes)
     assert not is_open(inodes[0])
-
-
-async def test_no_other_file_gets_the_number_of_a_connection_that_grpc_has_closed(port):
-    """gRPC closes that number twice if the client resets during the hand-over."""
-    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))  # as a node does
-    await port.fill()
-    number = port.started[0].fileno()
-    port.started[0].close()
-    with ExitStack() as stack:
-        assert number not in [stack.enter_context(socket.socket()).fileno() for _ in range(50)]
 
 
 async def test_untested_grpcio_accepts_connections_itself(tls, monkeypatch):
