@@ -166,6 +166,7 @@ class NodeRuntime:
         self._host.add_to(status)
         if self._handshakes is not None:
             status.waiting_handshakes = self._handshakes.waiting
+            status.handshake_queue_off = self._handshakes.is_bypassed
         if self._expiry is not None:
             self._expiry.add_to(status)
 

@@ -144,6 +144,7 @@ class NodeStatus:
     snapshot_bytes: int = 0
     backup_interval_ms: int = 0
     waiting_handshakes: int = 0
+    handshake_queue_off: bool = False
 
     @property
     def replica(self) -> str:

@@ -62,6 +62,8 @@ class HandshakeQueue:
     """Serves the TLS ports of one gRPC server. Create and use it on one event loop."""
 
     def __init__(self, log: Callable[[str, str], None]) -> None:
+        self.is_bypassed = False
+        """Set by the server if gRPC must accept the connections of a TLS port itself."""
         self._loop = asyncio.get_running_loop()
         self._log = log
         self._last_problem = ""

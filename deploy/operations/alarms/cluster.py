@@ -198,13 +198,16 @@ def _cluster_id_mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _overload_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield an alarm for each node that is shedding load, or has a backlog of handshakes."""
+    """Yield an alarm for each node that sheds load, or whose handshake queue is long or off."""
     for name, status in cluster.statuses.items():
         if status is not None and status.overloaded:
             yield Alarm("overloaded", f"{name} is overloaded and is shedding load", name)
         if status is not None and status.waiting_handshakes >= HANDSHAKE_ALARM_COUNT:
             text = f"{name} has {status.waiting_handshakes:,} connections waiting for a handshake"
             yield Alarm("handshake-backlog", text, name)
+        if status is not None and status.handshake_queue_off:
+            text = f"{name} cannot queue new connections with its version of grpcio"
+            yield Alarm("handshake-queue-off", text, name)
 
 
 def _limited_services_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:

@@ -42,6 +42,9 @@ ALARM_TYPES: Final = {
     "handshake-backlog": AlarmType(
         "warning", "overload", "{} で新規接続が TLS ハンドシェイク待ち", advisory=True
     ),
+    "handshake-queue-off": AlarmType(
+        "warning", "overload", "{} で新規接続の待ち行列が無効", advisory=True
+    ),
     "slow-node": AlarmType("warning", "slow-node", "{} が他のノードより大幅に低速", advisory=True),
     "slow-site": AlarmType("warning", "slow-node", "サイト {} のディスクが低速", advisory=True),
     "services-limited": AlarmType(

@@ -97,6 +97,7 @@ class RpcServer(grpc.aio.Server):
         if self._handshakes is not None:
             if hand_over := self._external.add(self._core, credentials):
                 return self._handshakes.listen(address, hand_over)
+            self._handshakes.is_bypassed = True
             self._handshakes.report(f"cannot queue new connections with grpcio {grpc.__version__}")
         return self._bind_port(address, credentials)
 
