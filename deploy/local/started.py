@@ -48,7 +48,10 @@ def is_down(root: Path, topology: Topology) -> bool:
     """Whether the cluster was stopped or never created.
 
     A cluster with external certificates, or without TLS, may have been started by other means.
+    The folder `root` says nothing about the Compose cluster of the same name.
     """
+    if Folder(root).is_compose_twin(topology):
+        return False
     never_made = not topology.tls and not (root / "certificates").exists()
     return not topology.hosts and (never_made or (root / _DOWN).exists())
 

@@ -63,6 +63,15 @@ def test_commands_default_to_the_running_cluster(clusters: Path) -> None:
     assert "one-site is not up: `kessai up` with the same option starts it" in never.output
 
 
+def test_stopping_a_local_cluster_does_not_mark_its_compose_twin_as_down(clusters: Path) -> None:
+    twin = clusters / "mine-compose"
+    topology = msgspec.structs.replace(small.topology("mine"), tls=str(twin / "certificates"))
+    Folder(twin).prepare(topology, in_use=False)
+    started.mark_down(mark_cluster_up(clusters, "mine"))
+    assert selected_cluster(topology_option, "-t", "mine").exit_code == 2
+    assert selected_cluster(topology_option, "-t", "mine-compose").exit_code == 0
+
+
 def test_commands_fail_without_a_running_cluster_and_up_uses_the_default_topology(
     clusters: Path,
 ) -> None:
