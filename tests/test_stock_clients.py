@@ -171,6 +171,10 @@ async def test_documented_grpc_service_config_retries_not_leader_and_overloaded_
     assert not errors
 
 
+def test_documented_haproxy_does_not_hold_a_client_while_it_redials_a_dead_leader():
+    assert re.search(r"^ +retries 0$", code_block("HAProxy"), re.MULTILINE)
+
+
 def test_grpc_client_guide_lists_every_rpc_and_error_reason():
     control_only = {"ETCD_AWAY", "AUDIT_UNAVAILABLE", "UNSUPPORTED"}
     names = {*REASONS, *pb.DESCRIPTOR.services_by_name["Settlement"].methods_by_name}
