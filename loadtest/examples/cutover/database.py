@@ -22,7 +22,10 @@ SETTINGS = {
     "wal_retrieve_retry_interval": "100ms",  # also the least time between two workers' starts
 }
 SERVICE_SESSIONS = "FROM pg_stat_activity WHERE usename = 'service'"
-HAS_REPLAYED = "SELECT 1 FROM pg_stat_replication WHERE replay_lsn >= %s"
+# Standbys and change-data tools have rows too. A subscription connects under its own name.
+HAS_REPLAYED = (
+    "SELECT 1 FROM pg_stat_replication WHERE application_name = 'follower' AND replay_lsn >= %s"
+)
 REPLY_S = 0.1
 
 
