@@ -147,12 +147,26 @@ def rejoin_members(
             _repeat(cluster, partial(admin.add_member, member.peers, as_learner=True), advice)
             cluster.start([member.name])
             _repeat(cluster, EtcdAdmin([member.client], tls).revision, advice)  # until it answers
-            _repeat(cluster, partial(admin.promote_member, member.peers), advice)
+            _repeat(cluster, partial(_promote, topology, admin, member), advice)
             report(f"etcd member {member.name} has rejoined")
         except ClusterError as problem:
             problems[member.name] = str(problem)
             _remove_learners(admin)
     return problems
+
+
+def _promote(topology: Topology, admin: EtcdAdmin, learner: EtcdMember) -> None:
+    """Give a learner its vote, through etcd's leader if that answers. Raises `EtcdRequestError`.
+
+    A follower forwards the request without the caller's certificate, so with authentication the
+    leader refuses it.
+    """
+    tls = topology.credentials()
+    outside = _without_vote(topology, admin)
+    voters = {member.name: member for member in topology.etcd if member not in outside}
+    if leader := etcd_health.leader(voters.values(), tls):
+        admin = EtcdAdmin([voters[leader].client], tls)
+    admin.promote_member(learner.peers)
 
 
 def _remove_learners(admin: EtcdAdmin) -> None:
