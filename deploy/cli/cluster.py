@@ -34,7 +34,7 @@ from deploy.clusters.node_client import leader_of
 from deploy.hosts.cluster import SshCluster
 from deploy.local import started
 from deploy.local.edits import check_start, confirm_copies_min
-from deploy.local.etcd import find_etcdutl
+from deploy.local.etcd_record import EtcdRecord
 from deploy.local.etcd_startup import EtcdDegraded
 from deploy.local.folder import Folder
 from deploy.local.migrations import move_legacy_folder
@@ -262,8 +262,9 @@ def _start_cluster(cluster: ProcessCluster | SshCluster, consent: Consent) -> No
     if consent.new_ledger and former_id and cluster.recorded_id() != former_id:
         record_action(cluster.topology, "ledger-abandoned", f"cluster id {former_id}")
     if cluster.topology.allows_last_site:
+        record = Folder(cluster.root).etcd_record(cluster.topology)
         try:  # now, because no mirror may be reachable in a disaster
-            find_etcdutl(partial(click.echo, err=True))
+            EtcdRecord(record, partial(click.echo, err=True)).find_etcdutl()
         except ClusterError as problem:
             click.echo(f"Warning: `site switch --last-site` needs etcdutl: {problem}", err=True)
 

@@ -15,7 +15,8 @@ from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.processes import started_cluster
 from deploy.clusters.cluster_status import fetch_status, record_event
-from deploy.local import etcd
+from deploy.local.etcd_record import EtcdRecord
+from deploy.local.folder import Folder
 from deploy.operations.last_site import RUNBOOK, LastSiteTakeover, describe_lost_quorum
 from deploy.operations.site_rejoin import SiteRejoin
 from deploy.operations.site_switch import SwitchTimedOut, check_site
@@ -28,8 +29,8 @@ def take_over(
     """Make the last site serve alone, and print the result."""
     report = progress_printer(as_json)
     cluster = started_cluster(topology, (), as_json)
-    etcdutl = etcd.find_etcdutl(report)
     work = cluster_of(topology).root
+    etcdutl = EtcdRecord(Folder(work).etcd_record(topology), report).find_etcdutl()
     done = LastSiteTakeover(cluster, to, operator(), confirmed, etcdutl, work, report).run()
     leader = done.leader
     report(f"{leader.node} leads in site {to}, epoch {leader.epoch}")

@@ -193,11 +193,16 @@ def admin_tool(name: str) -> Tool:
     )
 
 
-def find_etcdutl(report: Callable[[str], None]) -> Path:
-    """Find etcdutl, also beside `KESSAI_ETCD` and in the Debian package. Raises `ToolMissing`."""
+def find_etcdutl(report: Callable[[str], None], recorded: Path | None = None) -> Path:
+    """Find etcdutl, preferably of the cluster's series. Raises `ToolMissing`.
+
+    Without `KESSAI_ETCDUTL`, look beside `KESSAI_ETCD`, the `recorded` etcd and the Debian
+    package's, and then as for any tool.
+    """
     tool = admin_tool("etcdutl")
-    beside = (_SERVER.override() or Path("/usr/lib/kessai/bin/etcd")).with_name("etcdutl")
-    return tool.override() or (beside if beside.exists() else tool.find(report=report))
+    servers = filter(None, (_SERVER.override(), recorded, Path("/usr/lib/kessai/bin/etcd")))
+    beside = (server.with_name("etcdutl") for server in servers)
+    return tool.override() or next(filter(Path.exists, beside), None) or tool.find(report=report)
 
 
 def command(

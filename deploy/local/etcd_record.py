@@ -81,6 +81,15 @@ class EtcdRecord:
             )
         self._former = chosen
 
+    def find_etcdutl(self) -> Path:
+        """Find the etcdutl that belongs to the recorded binary. Raises `ToolMissing`."""
+        try:
+            recorded = self._read()
+        except ClusterError as problem:  # which must not stop a takeover
+            self._report(f"Warning: {problem}")
+            recorded = None
+        return etcd.find_etcdutl(self._report, Path(recorded.path) if recorded else None)
+
     def _read(self) -> EtcdBinary | None:
         """Read the record; None if there is none. Raises `ClusterError` if it is unreadable."""
         if not self._file.exists():

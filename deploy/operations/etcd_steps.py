@@ -13,6 +13,11 @@ _MINIMUM_BEFORE: Final[dict[tuple[int, ...], tuple[int, ...]]] = {
 }
 """For each series, the release that its upgrade guide at etcd.io requires first."""
 
+_LEARNER_RISK: Final = (
+    "If `kessai site rejoin` ever ran on etcd 3.5.19 or earlier, 3.6 can refuse to start with "
+    '"too many learner members"'
+)
+
 
 def step_error(old: str, new: str) -> str:
     """Explain why etcd `new` cannot take over the data of etcd `old`, or return ""."""
@@ -41,5 +46,6 @@ def step_warning(old: str, new: str) -> str:
     minimum = _MINIMUM_BEFORE.get(after[:2])
     if minimum and before < minimum:
         least = format_version(minimum)
-        return f"Warning: etcd supports an upgrade to {new} only from {least} or later, not {old}"
+        text = f"Warning: etcd supports an upgrade to {new} only from {least} or later, not {old}"
+        return f"{text}. {_LEARNER_RISK}" if after[:2] == (3, 6) else text
     return ""

@@ -1,7 +1,9 @@
 """A cluster keeps its etcd binary, and never changes to an unsuitable one silently."""
 
 import json
+import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -81,6 +83,27 @@ def test_binary_that_cannot_read_the_data_is_refused_until_the_record_is_deleted
     assert start(binary("3.5.33"))[1] == ""
 
 
+def test_etcdutl_is_the_one_beside_the_recorded_etcd_unless_a_variable_names_another(
+    start, binary, tmp_path, monkeypatch
+):
+    own, other = (Path(shutil.copy(each, f"{each}utl")) for each in map(binary, ("3.6.1", "3.6.2")))
+    record = EtcdRecord(tmp_path / "etcd.json", print)
+    start(binary("3.6.1"))
+    monkeypatch.delenv("KESSAI_ETCD")
+    assert record.find_etcdutl() == own
+    monkeypatch.setenv("KESSAI_ETCD", str(binary("3.6.2")))
+    assert record.find_etcdutl() == other
+    monkeypatch.setenv("KESSAI_ETCDUTL", str(own))
+    assert record.find_etcdutl() == own
+
+
+@pytest.mark.parametrize("content", ["", "{", '{"path": "/gone/etcd", "version": "3.5.99"}'])
+def test_etcdutl_is_found_without_a_usable_record(tmp_path, content):
+    if content:
+        (tmp_path / "etcd.json").write_text(content)
+    assert EtcdRecord(tmp_path / "etcd.json", print).find_etcdutl().exists()
+
+
 def test_record_of_format_1_is_read(start, binary, tmp_path):
     own = binary("3.5.99")
     (tmp_path / "etcd.json").write_text(f'{{"path": "{own}", "version": "3.5.99", "format": 1}}')
@@ -113,6 +136,11 @@ def test_unreadable_record_is_an_error_that_names_it(start, tmp_path, content):
 def test_step_between_etcd_versions_is_judged_by_the_rules_of_etcd(old, new, verdict):
     assert bool(step_error(old, new)) is (verdict == "error")
     assert bool(step_warning(old, new)) is (verdict != "fine")
+
+
+def test_warning_about_an_early_step_to_3_6_names_the_risk_after_a_rejoin():
+    assert "too many learner members" in step_warning("3.5.16", "3.6.14")
+    assert "learner" not in step_warning("3.6.10", "3.7.1")
 
 
 @pytest.fixture
