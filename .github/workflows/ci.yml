@@ -81,7 +81,7 @@ jobs:
           sudo --preserve-env=KESSAI_PYTHON ./kessai soak --all --shard "$shard"
       - name: Keep the evidence of a failure
         if: failure()
-        uses: actions/upload-artifact@v5
+        uses: actions/upload-artifact@v6
         with:
           name: evidence
           path: .kessai/evidence
