@@ -142,6 +142,8 @@ class NodeRecord(Record, frozen=True):
     """The cluster id and index of a disk that was restored, and unused when the node started."""
     is_waiting: bool = False
     """Whether the node does not campaign until it has heard from the other site (X8)."""
+    is_leading: bool = False
+    """Whether it had completed a leader's takeover when it wrote this. Only X8 may rely on it."""
 
 
 class EventRecord(Record, frozen=True, omit_defaults=True):

@@ -214,6 +214,14 @@ class Session:
         """
         self._etcd.set_health_checks(enabled)
 
+    def set_leading(self, is_leading: bool) -> None:
+        """Note whether this node leads. That costs an etcd write only while a node waits (X8)."""
+        publisher = self._publisher
+        if is_leading != publisher.record.is_leading:
+            publisher.record = replace(publisher.record, is_leading=is_leading)
+            if any(node.is_waiting for node in self.nodes.values()):
+                publisher.republish()
+
     def publish(self, last_index: int, health: str) -> None:
         """Update this node's log index and health in etcd. Each change costs an etcd write."""
         self._publisher.update(

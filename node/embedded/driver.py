@@ -341,6 +341,7 @@ class Driver:
         if not self._apply_due:
             self._apply()
         self._pruner.tick(self._loop.time())
+        self.session.set_leading(isinstance(self.replica.role, Leader))
         self.session.set_health_checks(self.replica.has_late_peer(self.now_ms()))
 
     def _tick_sooner_if_urgent(self) -> None:

@@ -11,8 +11,6 @@ from contextlib import suppress
 from enum import StrEnum
 from functools import partial
 
-from msgspec.structs import replace
-
 from coordinator import superseded
 from coordinator.election.cold_start import RESUME_EVENT
 from coordinator.event_log import write_event
@@ -114,9 +112,14 @@ class LastSiteSimulation(World):
     """
 
     def __init__(self, seed: int, past: Past, *, waits: bool = False) -> None:
-        self.waits = waits
         self.etcds: list[SimEtcd] = []
-        setup = Setup(SITES, copies_min=2, switching=Switching(mode=Mode.AUTOMATIC), terminals=3)
+        setup = Setup(
+            SITES,
+            copies_min=2,
+            switching=Switching(mode=Mode.AUTOMATIC),
+            terminals=3,
+            wait_for_other_site=waits,
+        )
         super().__init__(seed, setup, (self._watch_rivals,))
         self.rng = random.Random(seed)
         self.past = past
@@ -133,9 +136,6 @@ class LastSiteSimulation(World):
         if not self.etcds:
             self.etcds.append(self.etcd)
         return self.etcds[0]
-
-    def settings(self, node):
-        return replace(super().settings(node), wait_for_other_site=self.waits)
 
     def etcd_client(self, host, loop):
         return ChoosingClient(self, host, loop)

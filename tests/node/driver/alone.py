@@ -83,6 +83,9 @@ class _Elections:
         ):
             asyncio.get_running_loop().call_soon(self._deliver, event)
 
+    def set_leading(self, is_leading: bool) -> None:
+        """Ignore the role, because no other node waits for this one."""
+
     def set_health_checks(self, enabled: bool) -> None:
         """Ignore the health checks, because this fake has no etcd session."""
 
