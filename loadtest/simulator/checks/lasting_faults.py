@@ -17,10 +17,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from itertools import permutations
 from typing import Final
 
+from coordinator.configuration import majority
+from coordinator.election.cold_start import RESUME_EVENT
 from coordinator.keyvalue import Delete, Put
-from coordinator.records import PauseRecord
+from coordinator.records import EventRecord, NodeRecord, PauseRecord
 from loadtest.simulator.checks import acquirer_checks, deadlines, ledger_time, sufficiency
 from loadtest.simulator.checks.exemptions import (
     HEALTHY_LINK,
@@ -270,6 +273,30 @@ class LastingFaults:
             record = PauseRecord(by, world.wall_ms(), "maintenance").to_json()
             world.etcd.transact(by, (), [Put(key, record) if is_paused else Delete(key)])
 
+    def _resume_waiting_sites(self, healthy: frozenset[str]) -> None:
+        """Do what `kessai site resume` does, but only if no healthy node must end the wait (X8)."""
+        world = self._world
+        keys, sites, by = world.etcd.keys, world.setup.sites, world.operator.name
+        pairs = world.etcd.keyspace.list(keys.nodes).pairs
+        records = [NodeRecord.from_json(pair.value) for pair in pairs]
+        waiting = {record.node for record in records if record and record.is_waiting}
+        holder = world.nodes[world.leader()].running if world.leader() in healthy else None
+        if not waiting or (holder and holder.replica.role.role == "leader"):
+            return
+
+        def has_majority(site: str, nodes: frozenset[str]) -> bool:
+            """Whether `nodes` include a majority of the site's nodes."""
+            return len(nodes.intersection(sites[site])) >= majority(len(sites[site]))
+
+        if all(has_majority(site, healthy) for site in sites):
+            return
+        for site, other in permutations(sites):
+            own = healthy.intersection(sites[site])
+            if own and own <= waiting and not has_majority(other, healthy - waiting):
+                event = EventRecord(world.wall_ms(), by, site, RESUME_EVENT, 0, 0, "")
+                key = keys.event(event.at_ms, by, site)
+                world.etcd.transact(by, (), [Put(key, event.to_json())])
+
     # -- the verdict -------------------------------------------------------------------------------
 
     def _require_payments(
@@ -328,6 +355,7 @@ class LastingFaults:
                 message = f"{missing} in {limit_ms / 1000:.0f} s, with {healthy} healthy"
                 raise Violation(INVARIANT, message)
             ledger_time.correct_if_wrong(world)  # or a service window may never end
+            self._resume_waiting_sites(judge.healthy)
             offered.append(payments.offer())
             world.run(world.timeline.now + deadlines.INTERVAL_MS)
         return None

@@ -23,7 +23,7 @@ from loadtest.client.history import Result
 from tests.deploy.operations.lasting_faults import MeteredCluster
 from tests.loadtest.simulator.cluster import CLUSTER
 
-AUTOMATIC = find("renewed-3node")
+AUTOMATIC = replace(find("renewed-3node"), wait_for_other_site=True)
 MANUAL = replace(AUTOMATIC, switching=Switching(Mode.MANUAL))
 ONE_SITE = find("one-site-3node")
 
