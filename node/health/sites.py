@@ -10,7 +10,7 @@ leader, which very slow disks cause by themselves (T10).
 - A site is *fast again* once a majority of its running nodes have been below the limit for 5 s. A
   node counts as running until it has been silent or halted for 5 s.
 - A node's *usual* fsync time is the best that it has kept up for about 1.5 s since it started or
-  its site became active, whichever is later. It is no less than its last time as the standby,
+  its site became active, whichever is later. It is no less than its worst time as the standby,
   unless the disk has become four times as fast. Its disk has *worsened* once it is slow at twice
   that time in the active site, and until it has been below that for 5 s or its site becomes active
   anew. A slow site has *failed* while at least half of its running nodes report this.
@@ -155,7 +155,9 @@ class SlowSiteDetector:
         if is_active and not self._is_active:
             self._active_syncs.clear()
             self.usual_ms = math.inf
-            self._standby_ms = self._syncs.sustained
+        # The fault for which the site was left is not usual, unless it becomes active with it.
+        if not self._is_active and (is_active or not self._has_worsened):
+            self._standby_ms = max(self._standby_ms, self._syncs.sustained)
         self._is_active = is_active
         # Three intervals, so that neither one lucky fsync nor a takeover's writes set `usual_ms`.
         if is_active and self._active_syncs.intervals >= 3:

@@ -88,3 +88,17 @@ def test_standby_that_sometimes_misses_the_eviction_timeout_always_returns(is_id
         for terminal in run.world.terminals:
             terminal.stop()
         assert cluster.wait(lambda: len(run.leader.in_sync_nodes) == 6, 40, 1)
+
+
+@soak(ci=True)
+def test_H4_switchover_at_night_stands_through_the_next_ordinary_peak():
+    peak_ms, night_ms = 50, 18
+    with running(TWO_SITES, 3) as run:
+        for fsync_ms in (peak_ms, night_ms):
+            run.slow_down("b", fsync_ms)
+            run.cluster.sleep(10)
+        assert run.cluster.switch_site(run.leader.node, "b").started
+        run.cluster.sleep(6)
+        run.slow_down("b", peak_ms)
+        run.cluster.sleep(20)
+        assert (run.leader.site, run.leader.mode) == ("b", "in sync")
