@@ -1,4 +1,4 @@
-"""`kessai site switch --last-site`, `kessai site rejoin` and `kessai site resume`."""
+"""`kessai site switch --last-site`, and `kessai site cancel-takeover`, `rejoin` and `resume`."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from deploy.clusters.cluster_status import fetch_status, record_event
 from deploy.local.etcd_record import EtcdRecord
 from deploy.local.folder import Folder
 from deploy.operations.last_site import RUNBOOK, LastSiteTakeover, describe_lost_quorum
+from deploy.operations.last_site_cancel import cancel_takeover
 from deploy.operations.site_rejoin import SiteRejoin
 from deploy.operations.site_switch import SwitchTimedOut, check_site
 from deploy.topology import Topology
@@ -127,3 +128,19 @@ def rejoin(topology: Topology, as_json: bool) -> None:
         click.get_current_context().exit(1)
     text = "everything has rejoined; `kessai status --wait` waits until the nodes are in sync"
     print_result(as_json, result, text if changed else "there is nothing to rejoin")
+
+
+@click.command("cancel-takeover")
+@topology_option
+@json_option
+def cancel(topology: Topology, as_json: bool) -> None:
+    """Undo an interrupted --last-site, and keep every payment.
+
+    The hosts of the other site and the witness must be back. It restarts every node and
+    coordinator. It refuses once the takeover is decided.
+    """
+    with cli_errors():
+        cluster = started_cluster(topology, (), as_json)
+        changed = cancel_takeover(cluster, cluster_of(topology).root, progress_printer(as_json))
+    text = "the takeover is cancelled" if changed else "no takeover is unfinished"
+    print_result(as_json, {"changed": changed}, f"{text}: see `kessai status`")

@@ -12,7 +12,7 @@ from coordinator.configuration import SwitchRefused
 from deploy.cli import actions
 from deploy.cli.actions import operator
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
-from deploy.cli.last_site import explaining_lost_quorum, rejoin, resume, take_over
+from deploy.cli.last_site import cancel, explaining_lost_quorum, rejoin, resume, take_over
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.status import status as status_command
 from deploy.clusters.cluster_status import fetch_status
@@ -27,6 +27,7 @@ def site() -> None:
     """Change the active site."""
 
 
+site.add_command(cancel)
 site.add_command(rejoin)
 site.add_command(resume)
 

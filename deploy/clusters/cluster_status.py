@@ -235,6 +235,17 @@ class ClusterStatus:
         return records.last_site.site if records.last_site else ""
 
     @property
+    def can_cancel_takeover(self) -> bool:
+        """Whether a takeover is unfinished, and no replica is known to have promised its epoch."""
+        if not (self.records and self.unfinished_takeover):
+            return False
+        record = self.records.last_site
+        if record and record.commit_index is not None:
+            return False
+        earlier_revision = record.revision if record else self.records.revision
+        return not is_superseded(earlier_revision, highest_epoch(self.statuses))
+
+    @property
     def waiting_site(self) -> str:
         """The site that has restarted, and waits to hear from the other (X8); otherwise empty."""
         nodes = self.records.nodes if self.records and not self.leader else ()

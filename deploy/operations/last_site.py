@@ -93,7 +93,9 @@ def check_alone(status: ClusterStatus, to: str) -> list[NodeStatus]:
     ]
     if outside:
         advice = "Restore etcd's quorum, which loses nothing, or else"
-        if status.records is not None:
+        if status.can_cancel_takeover:
+            advice = "`kessai site cancel-takeover` loses nothing. To take over anyway, first run"
+        elif status.records is not None:
             advice = "A takeover has replaced etcd, and must be finished. First run"
         raise SwitchRefused(
             f"site {to} is not the last site while these answer: {', '.join(outside)}. "

@@ -37,7 +37,7 @@ def restart_alone(cluster: Cluster, member: EtcdMember, etcdutl: Path, work: Pat
     call can be repeated. Raises `ClusterError`.
     """
     topology = cluster.topology
-    copy = work / f"etcd-{member.name}.db"
+    copy = database_copy(work, member)
     cluster.stop([member.name])
     try:
         work.mkdir(parents=True, exist_ok=True)
@@ -56,10 +56,15 @@ def restart_alone(cluster: Cluster, member: EtcdMember, etcdutl: Path, work: Pat
         cluster.start([member.name])
         # The copy keeps the alarms of all earlier members, and each of them blocks writes.
         admin = EtcdAdmin([member.client], topology.credentials(), _MEMBER_TIMEOUT_S)
-        _repeat(cluster, admin.disarm_alarms, f"see `kessai logs {member.name}`")
+        repeat(cluster, admin.disarm_alarms, f"see `kessai logs {member.name}`")
         copy.unlink()
     except OSError as problem:
         raise ClusterError(f"cannot copy the data of {member.name}: {problem}") from problem
+
+
+def database_copy(work: Path, member: EtcdMember) -> Path:
+    """Return where `restart_alone` keeps the member's file while it replaces the member's data."""
+    return work / f"etcd-{member.name}.db"
 
 
 def _restore_options(topology: Topology, member: EtcdMember) -> list[str]:
@@ -144,10 +149,10 @@ def rejoin_members(
             continue
         advice = f"check its link and `kessai logs {member.name}`"
         try:
-            _repeat(cluster, partial(admin.add_member, member.peers, as_learner=True), advice)
+            repeat(cluster, partial(admin.add_member, member.peers, as_learner=True), advice)
             cluster.start([member.name])
-            _repeat(cluster, EtcdAdmin([member.client], tls).revision, advice)  # until it answers
-            _repeat(cluster, partial(_promote, topology, admin, member), advice)
+            repeat(cluster, EtcdAdmin([member.client], tls).revision, advice)  # until it answers
+            repeat(cluster, partial(_promote, topology, admin, member), advice)
             report(f"etcd member {member.name} has rejoined")
         except ClusterError as problem:
             problems[member.name] = str(problem)
@@ -176,7 +181,7 @@ def _remove_learners(admin: EtcdAdmin) -> None:
             admin.remove_member(peers)
 
 
-def _repeat(cluster: Cluster, request: Callable[[], object], advice: str) -> None:
+def repeat(cluster: Cluster, request: Callable[[], object], advice: str) -> None:
     """Repeat a request that etcd refuses while a member starts. Raises `ClusterError`."""
     deadline_ms = cluster.now_ms() + _MEMBER_TIMEOUT_S * 1000
     while True:

@@ -66,6 +66,7 @@ class SiteRejoin:
             raise ClusterError(
                 "the last site's takeover is unfinished, so nothing can rejoin yet: run "
                 f"`kessai site switch --to {status.unfinished_takeover or 'SITE'} --last-site`"
+                + (", or `kessai site cancel-takeover`" if status.can_cancel_takeover else "")
             )
         record = records.last_site
         if record is not None:

@@ -53,6 +53,9 @@ _HUNG: Final = BilingualText(
     "Next: look for a stopped process, swapping or a stalled disk, and then restart.",
     "次にプロセスの一時停止、スワップ、ディスクの停滞を確認し、再起動します。",
 )
+_CANCEL: Final = BilingualText(
+    "Next: cancel the unfinished takeover.", "未完了の単独での再開を取り消します。"
+)
 _REJOIN: Final = BilingualText(
     "Next: rejoin the lost hosts when they are back.", "失ったホストの復旧後に再参加させます。"
 )
@@ -100,6 +103,8 @@ def _choose_next_step(cluster: ClusterStatus, alarms: AlarmGroup) -> tuple[Bilin
         # A command that can lose payments is not offered for copying: its runbook comes first.
         return step, outlook.command if outlook.is_lossless_failover else ""
     if alarms.runbook == LAST_SITE_RUNBOOK and not is_outage:
+        if cluster.can_cancel_takeover:
+            return _CANCEL, "kessai site cancel-takeover"
         return _REJOIN, "kessai site rejoin"
     if cause.kind == "node-unreachable" and (stop := _find_stop_request(cluster, cause.about)):
         at = local(stop.at_ms, "%m-%d %H:%M")

@@ -133,12 +133,13 @@ def _lost_data_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if no leader can be elected because etcd or all the nodes have no data."""
     nodes = [each for each in cluster.statuses.values() if each]
     if site := cluster.unfinished_takeover:  # a leader could only be one of the earlier etcd
-        yield Alarm(
-            "configuration-missing",
+        text = (
             f"etcd has no configuration, because the takeover by site {site} is unfinished: with "
-            f"the other site and the witness off, run `kessai site switch --to {site} --last-site`",
-            specific_runbook=LAST_SITE_RUNBOOK,
+            f"the other site and the witness off, run `kessai site switch --to {site} --last-site`"
         )
+        if cluster.can_cancel_takeover:
+            text += ". If they are back, `kessai site cancel-takeover` keeps every payment"
+        yield Alarm("configuration-missing", text, specific_runbook=LAST_SITE_RUNBOOK)
     if site or cluster.leader is not None or cluster.records is None or not nodes:
         return
     configuration, has_all = cluster.records.configuration, len(nodes) == len(cluster.statuses)

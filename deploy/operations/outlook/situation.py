@@ -55,6 +55,7 @@ class Situation:
     """Whether `configuration` is only the topology's, because neither etcd nor a node has one."""
     taking_over: str = ""
     """The site whose takeover as the last site is unfinished."""
+    can_cancel_takeover: bool = False
     cooldowns_ms: Mapping[str, int] = field(default_factory=dict)
     """For how long each coordinator still withholds its vote after the last failover."""
 
@@ -208,6 +209,7 @@ def observe(cluster: ClusterStatus) -> Situation | None:
         is_paused=cluster.pause is not None,
         is_assumed=_is_membership_unknown(cluster),
         taking_over=cluster.unfinished_takeover,
+        can_cancel_takeover=cluster.can_cancel_takeover,
         cooldowns_ms=_read_cooldowns_ms(cluster),
     )
     situation = replace(situation, down=down | _find_cut_witness_links(situation))

@@ -69,6 +69,13 @@ def describe_cause(outlook: Outlook) -> BilingualText:
 def describe_remedy(outlook: Outlook) -> BilingualText:
     """Say during an outage what restores payments."""
     situation = outlook.situation
+    if situation.can_cancel_takeover:
+        return BilingualText(
+            "if the other site and the witness are back, `kessai site cancel-takeover` loses "
+            f"nothing; otherwise run `{outlook.command}` again",
+            "他方のサイトと第三拠点が復旧していれば、`kessai site cancel-takeover` で"
+            f"取引を失わずに戻せます。そうでなければ `{outlook.command}` を再実行します",
+        )
     if situation.taking_over:
         return BilingualText(
             f"run `{outlook.command}` again", f"`{outlook.command}` を再実行します"

@@ -6,14 +6,14 @@ import shlex
 import shutil
 import socket
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 from aetcd import rpc
 
 from deploy.cli.status_json import document
-from deploy.clusters import etcd_client
+from deploy.clusters import ClusterError, etcd_client
 from deploy.operations.alarms import faults
 from tests.deploy.runbooks import Checkout, await_state, prevent_unplanned_failovers
 from tests.waiting import until
@@ -23,6 +23,8 @@ pytestmark = pytest.mark.soak
 CONFIRMED = "--confirm b --confirm-off a"
 TAKE_OVER = f"site switch --to b --last-site {CONFIRMED}"
 TAKEOVER_STEPS, REJOIN_STEPS = 14, 22
+DECISION_STEP = 10
+"""The takeover's step that fences the replicas."""
 KILLER = Path(__file__).with_name("killed_command.py")
 
 
@@ -65,7 +67,8 @@ class Disaster:
             shown = json.loads(document(status))
             advice = shown["outage"]["remedy"] if shown["outage"] else " ".join(shown["alarms"])
             print(advice)
-            if command := re.search(r"`(kessai site .+?)`", advice):
+            # Site a stays lost here, so the takeover cannot be cancelled.
+            if command := re.search(r"`(kessai site (?!cancel).+?)`", advice):
                 self.shell(f"./{command[1]} {CONFIRMED if '--last-site' in command[1] else ''}")
             return False
 
@@ -97,6 +100,32 @@ def test_status_leads_on_after_each_command_is_killed_at(disaster, step):
     disaster.follow_status(lambda status: status.leader)
     assert disaster.kill_after(step, "site rejoin") == (step <= REJOIN_STEPS)
     assert disaster.cluster.view().records, "etcd has lost its quorum"
+    disaster.follow_status(lambda status: not faults(status))
+    disaster.check_loss()
+
+
+@pytest.mark.parametrize("step", range(1, TAKEOVER_STEPS + 1))
+def test_X7_site_that_returns_loses_nothing_until_the_takeover_is_decided(disaster, step):
+    cluster = disaster.cluster
+    disaster.strike()
+    assert disaster.kill_after(step, TAKE_OVER)
+    for name in ("e2", "e1", "e3", "site:a", "cw"):  # as their hosts do when they boot
+        with suppress(ClusterError):  # a member whose data was archived may exit
+            cluster.start([name])
+    status = await_state(cluster, lambda status: status.leader or status.unfinished_takeover)
+    is_offered = "`kessai site cancel-takeover`" in str(json.loads(document(status))["alarms"])
+    if step < DECISION_STEP:
+        if is_offered:
+            disaster.shell("./kessai site cancel-takeover")
+            await_state(cluster, lambda status: not faults(status))
+        assert disaster.pay()
+        disaster.shell(f"./kessai inquire {disaster.lost}")
+        return
+    assert not is_offered
+    assert not any(node.site == "a" for node in status.serving)
+    if status.unfinished_takeover:
+        assert "--last-site" in disaster.shell("./kessai site cancel-takeover", status=1)
+        cluster.kill(["site:a", "site:witness"])
     disaster.follow_status(lambda status: not faults(status))
     disaster.check_loss()
 

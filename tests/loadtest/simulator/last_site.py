@@ -233,6 +233,20 @@ class LastSiteSimulation(World):
             node.start()
         self.advance(3_000)
 
+    def cancel_takeover(self) -> None:
+        """Do what `kessai site cancel-takeover` does, after checking what it checks."""
+        revision = self.earlier_etcd.keyspace.revision
+        for name in SITES[self.last]:
+            state = self.nodes[name].running.replica.state
+            assert not superseded.is_superseded(revision, max(state.promised, state.revision))
+        self.etcd.begin_outage()
+        self.etcd = self.earlier_etcd
+        self.network.recover()
+        for host in self.processes:
+            host.crash()
+            host.start()
+            self.advance(0, 1_000)
+
     def resume(self, site: str) -> None:
         """Do what `kessai site resume` does."""
         event = EventRecord(0, BY, site, RESUME_EVENT, 0, 0, "")

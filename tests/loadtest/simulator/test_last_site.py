@@ -29,6 +29,20 @@ RETURNS = [
 CASES = [(past, reach, with_witness) for reach, with_witness in RETURNS for past in Past]
 
 
+def settle(simulation):
+    """Wait until all replicas are in sync and at rest, and return the evidence."""
+    simulation.wait_until(lambda: final_checks.why_not_in_sync(simulation))
+    for terminal in simulation.terminals:
+        terminal.stop()
+    simulation.wait_until(
+        lambda: (
+            ", ".join(each.name for each in simulation.terminals if not each.idle)
+            or final_checks.why_not_converged(simulation)
+        )
+    )
+    return final_checks.collect_evidence(simulation)
+
+
 def check_seed(seed: int) -> None:
     past, reach, with_witness = CASES[seed % len(CASES)]
     # Only waiting stops a site that has the witness, and that nothing of the last site refuses.
@@ -41,16 +55,7 @@ def check_seed(seed: int) -> None:
         simulation.take_over()
         simulation.bring_back(reach, with_witness=with_witness)
         listed = simulation.rejoin()
-        simulation.wait_until(lambda: final_checks.why_not_in_sync(simulation))
-        for terminal in simulation.terminals:
-            terminal.stop()
-        simulation.wait_until(
-            lambda: (
-                ", ".join(each.name for each in simulation.terminals if not each.idle)
-                or final_checks.why_not_converged(simulation)
-            )
-        )
-        evidence = final_checks.collect_evidence(simulation)
+        evidence = settle(simulation)
     assert not simulation.rivals
     (loss,) = simulation.operator.losses
     assert bool(loss.settled) == past.loses_payments
@@ -88,6 +93,21 @@ def test_X7_replaced_site_does_not_serve_from_the_copied_configuration(has_rule,
         with nullcontext() if has_rule else pytest.raises(Violation):
             simulation.take_over(interrupted_ms=8_000)
         assert max(state.commit for state in states) == before
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("seed", range(2 * len(Past)))
+def test_X7_cancelled_takeover_loses_no_payment(seed):
+    past = list(Past)[seed % len(Past)]
+    with closing(LastSiteSimulation(seed, past, waits=seed % 2 == 1)) as simulation:
+        simulation.lose_site_and_witness()
+        simulation.take_over(interrupted_ms=4_000)
+        simulation.bring_back(Reach.ALL, with_witness=True)
+        assert not simulation.rivals, "the takeover could still have been finished"
+        simulation.cancel_takeover()
+        findings = run_checkers(settle(simulation))
+    assert not simulation.operator.losses
+    assert [each for each in findings if each.verdict in (Verdict.FAIL, Verdict.UNKNOWN)] == []
 
 
 def rivals_after_return(reach: Reach, seed: int = 1) -> set[str]:
