@@ -122,12 +122,16 @@ def _without_vote(topology: Topology, admin: EtcdAdmin) -> list[EtcdMember]:
 
 
 def rejoin_members(
-    cluster: Cluster, left_out: Collection[str], report: Callable[[str], None]
+    cluster: Cluster,
+    left_out: Collection[str],
+    report: Callable[[str], None],
+    before_joining: Callable[[], None] = lambda: None,
 ) -> dict[str, str]:
     """Add the members that were `left_out` to etcd, empty. Return why some could not, by name.
 
-    Each joins as a learner, so etcd needs it for a quorum only once it has caught up. Raises
-    `ClusterError` or `EtcdRequestError`.
+    Each joins as a learner, so etcd needs it for a quorum only once it has caught up.
+    `before_joining` is called first, unless no member can be reached.
+    Raises `ClusterError` or `EtcdRequestError`.
     """
     topology, tls = cluster.topology, cluster.topology.credentials()
     admin = EtcdAdmin([each.client for each in topology.etcd if each.name not in left_out], tls)
@@ -144,6 +148,8 @@ def rejoin_members(
                     f"{member.name} runs, and must be stopped: {problem}"
                 ) from problem
             problems[member.name] = str(problem)
+    if not left_out or len(problems) < len(left_out):
+        before_joining()
     for member in outside:
         if member.name in problems:
             continue

@@ -69,15 +69,21 @@ class SiteRejoin:
                 + (", or `kessai site cancel-takeover`" if status.can_cancel_takeover else "")
             )
         record = records.last_site
-        if record is not None:
-            record = replace(record, is_rejoining=True)
-            self._store(record)
-        else:
+        if record is None:
             stated = [event.why for event in status.events if event.why.startswith(_LOSS_EVENT)]
             self.loss = stated[-1].removeprefix(_LOSS_EVENT) if stated else ""
             if not records.left_out:
                 return False
-        left_out = last_site_etcd.rejoin_members(self.cluster, records.left_out, self.report)
+
+        def before_joining() -> None:
+            """Record the rejoin, unless the nodes have already completed theirs."""
+            nonlocal record
+            if record is not None:
+                record = self._mark_rejoining(record)
+
+        left_out = last_site_etcd.rejoin_members(
+            self.cluster, records.left_out, self.report, before_joining
+        )
         self.pending |= left_out
         self._start([each.name for each in topology.coordinators])
         last_site_etcd.record_left_out(topology, left_out)
@@ -92,7 +98,10 @@ class SiteRejoin:
         site = next(site for site in topology.sites if site.name != record.site)
         names = [node.name for node in site.nodes if node.name not in record.rejoined]
         self._start(names)
-        discarded = self._await_halts(record, [name for name in names if name not in self.pending])
+        started = [name for name in names if name not in self.pending]
+        if started and not record.is_rejoining:
+            record = self._mark_rejoining(record)
+        discarded = self._await_halts(record, started)
         statuses = cluster.statuses()
         earlier = [name for name in discarded if _has_earlier_disk(statuses[name], record)]
         record = self._list_loss(record, site, earlier)
@@ -104,6 +113,12 @@ class SiteRejoin:
             self.report(f"{name} has an empty disk, and its old data is archived")
         rejoined = record.rejoined.union(name for name in names if name not in self.pending)
         self._store(None if rejoined.issuperset(names) else replace(record, rejoined=rejoined))
+
+    def _mark_rejoining(self, record: LastSiteRecord) -> LastSiteRecord:
+        """Store that the other site may take over again, so that this one waits for it (X8)."""
+        record = replace(record, is_rejoining=True)
+        self._store(record)
+        return record
 
     def _store(self, record: LastSiteRecord | None) -> None:
         key = Keys(self.cluster.topology.cluster).last_site

@@ -4,13 +4,17 @@ import json
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from coordinator.keyvalue import Put
 from coordinator.records import LastSiteRecord
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
+from deploy.clusters.etcd_health import Health
 from deploy.clusters.node_client import PeerStatus
-from deploy.operations import site_rejoin
+from deploy.operations import last_site_etcd, site_rejoin
 from deploy.topology import find
 from tests.deploy.small import status
 
@@ -100,3 +104,30 @@ def test_record_of_release_0_5_0_is_read():
         b'"revision":3,"site":"a"}'
     )
     assert LastSiteRecord.from_json(stored) == RECORD
+
+
+@pytest.mark.parametrize("reachable", ["", "e2", "b1"])
+def test_X8_last_site_waits_again_only_once_a_rejoin_reaches_a_host(
+    reachable, monkeypatch, tmp_path
+):
+    topology, stored = find("renewed-3node"), [RECORD]
+
+    def reach(names):
+        if names != [reachable]:
+            raise ClusterError("no route to the host")
+
+    def add_member(peers, as_learner):
+        assert stored[-1].is_rejoining
+
+    admin = Mock(members=lambda stale=False: {}, add_member=add_member)
+    monkeypatch.setattr(last_site_etcd, "EtcdAdmin", lambda *_: admin)
+    monkeypatch.setattr(last_site_etcd.etcd_health, "diagnose", lambda *_: Health("timed out"))
+    monkeypatch.setattr(last_site_etcd, "record_left_out", Mock())
+    monkeypatch.setattr(site_rejoin, "record_event", Mock())
+    records = EtcdRecords(None, 3, None, (), (), last_site=RECORD, left_out=frozenset(["e2", "e3"]))
+    cluster = Mock(topology=topology, start=reach, stop=reach, now_ms=lambda: 0)
+    cluster.view.return_value = ClusterStatus(topology, {}, records)
+    work = site_rejoin.SiteRejoin(cluster, "me", tmp_path, print)
+    monkeypatch.setattr(work, "_store", stored.append)
+    work.run()
+    assert stored[-1].is_rejoining == bool(reachable)
