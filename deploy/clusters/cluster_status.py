@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -16,6 +16,7 @@ import msgspec
 
 from coordinator.configuration import Configuration
 from coordinator.election.transactions import state_from_outcome
+from coordinator.etcd.admin import EtcdAdmin
 from coordinator.event_log import read_events, write_event
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
 from coordinator.records import (
@@ -40,6 +41,8 @@ _Result = TypeVar("_Result")
 
 _COMPARE_MEMBERS_S: Final = 0.3
 """How long a command waits for an etcd member's revision. A member that hangs costs that much."""
+
+_COPY_TIMEOUT_S: Final = 2.0
 
 
 class ReconfigurationProgress(msgspec.Struct, frozen=True):
@@ -393,15 +396,15 @@ def fetch_status(
             statuses, refusals = poll.ask(timeout_s), poll.refusals
         if tls and not refusals and not any(statuses.values()):
             refusals = diagnose_handshakes(topology, tls, timeout_s)
+        etcd = {name: answer.result() for name, answer in healthy.items()}
         try:
             found, events = records_future.result()
-            epoch = highest_epoch(statuses)
-            if found.configuration and is_superseded(found.revision, epoch):
+            reached = max(highest_epoch(statuses), _read_copy_revision(topology, etcd, role))
+            if found.configuration and is_superseded(found.revision, reached):
                 found = None  # an earlier etcd has answered before the current one (X7)
-                found, events = with_etcd(topology, request, role, epoch)
+                found, events = with_etcd(topology, request, role, reached)
         except EtcdRequestError as caught:
             problem = str(caught)
-        etcd = {name: answer.result() for name, answer in healthy.items()}
     status = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
     known = {name: check.version for name, check in etcd.items() if check.version}
     status = replace(
@@ -413,6 +416,21 @@ def fetch_status(
         events=events,
     )
     return status.with_etcd_health(etcd)
+
+
+def _read_copy_revision(
+    topology: Topology, checks: Mapping[str, etcd_health.Health], role: Role
+) -> int:
+    """Return the revision of a member that is an etcd of its own beside others (X7), or else 0.
+
+    On a busy host it can miss `_COMPARE_MEMBERS_S`, which would hide an unfinished takeover.
+    """
+    healthy = [each for each in topology.etcd if checks[each.name].ok and checks[each.name].id]
+    alone = [each.client for each in healthy if not checks[each.name].peers]
+    if alone and len(healthy) > 1:
+        with suppress(EtcdRequestError):
+            return EtcdAdmin(alone, topology.credentials(role), _COPY_TIMEOUT_S).revision()
+    return 0
 
 
 def poll_nodes(endpoints: Mapping[str, Endpoint], timeout_s: float) -> dict[str, NodeStatus | None]:

@@ -131,3 +131,23 @@ def test_status_reads_etcd_again_if_the_nodes_know_a_later_one(monkeypatch):
         lambda topology, request, role, reached=0: (current if reached else earlier, ()),
     )
     assert cluster_status.fetch_status(without("").topology).records == current
+
+
+def test_status_reads_the_copy_of_etcd_although_the_earlier_one_answers_first(monkeypatch):
+    topology, earlier, copy = without("").topology, without("").records, after_takeover().records
+
+    def diagnose(client, *options):
+        is_copy = client == topology.etcd[0].client
+        return Health(responds=True, id=client, peers=frozenset([] if is_copy else ["peer"]))
+
+    monkeypatch.setattr(cluster_status, "StatusPoll", lambda _: Mock(ask=lambda timeout_s: {}))
+    monkeypatch.setattr(cluster_status.etcd_health, "diagnose", diagnose)
+    monkeypatch.setattr(
+        cluster_status, "EtcdAdmin", lambda *_: Mock(revision=lambda: REVISION_JUMP)
+    )
+    monkeypatch.setattr(
+        cluster_status,
+        "with_etcd",
+        lambda topology, request, role, reached=0: (copy if reached else earlier, ()),
+    )
+    assert cluster_status.fetch_status(topology).records == copy
