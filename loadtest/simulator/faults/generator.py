@@ -235,7 +235,7 @@ def generate_plan(seed: int, scenario_count: int = _SCENARIOS) -> Plan:
         faults += _copies_min_faults(random.Random(f"copies_min/{seed}"), timings, end)
     if seed % 4 == 1:
         faults += _time_corrections(random.Random(f"time/{seed}"), end)
-    if random.Random(f"wait/{seed}").random() < 0.5:
+    if seed // len(PROFILES) % 2:  # every other run of each profile
         setup = replace(setup, wait_for_other_site=True)
     return Plan(seed, profile.name, setup, tuple(in_order(faults)))
 
