@@ -74,7 +74,7 @@ def explaining_lost_quorum(topology: Topology, to: str) -> Iterator[None]:
 @click.option("--confirm", metavar="SITE", help="For scripts: the name of the other site.")
 @json_option
 def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
-    """Let a restarted site serve although it has not heard from the other.
+    """Let a restarted site stop waiting for the other.
 
     A site waits only with wait_for_other_site. First make sure that nobody has run --last-site
     for the other site, or both will approve payments.
@@ -99,7 +99,7 @@ def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
 @topology_option
 @json_option
 def rejoin(topology: Topology, as_json: bool) -> None:
-    """Bring back the other site and the witness after --last-site.
+    """Bring back the lost site and witness after --last-site.
 
     Their etcd members and nodes restart empty, and their old data is archived. The payments that
     only they had are listed first. Exits with 1 if some are still missing: run it again later.
