@@ -399,8 +399,10 @@ def fetch_status(
         etcd = {name: answer.result() for name, answer in healthy.items()}
         try:
             found, events = records_future.result()
-            reached = max(highest_epoch(statuses), _read_copy_revision(topology, etcd, role))
-            if found.configuration and is_superseded(found.revision, reached):
+            reached = _read_copy_revision(topology, etcd, role)
+            if found.configuration:
+                reached = max(reached, highest_epoch(statuses))
+            if is_superseded(found.revision, reached):
                 found = None  # an earlier etcd has answered before the current one (X7)
                 found, events = with_etcd(topology, request, role, reached)
         except EtcdRequestError as caught:

@@ -1,10 +1,15 @@
-"""Runs `kessai` and kills it after its Nth change: `python - N ARGUMENTS <THIS_FILE`."""
+"""Runs `kessai` and kills it after its Nth change: `python - N ARGUMENTS <THIS_FILE`.
+
+With `+N`, the count starts at the first fence that a replica accepts. The number of changes before
+that varies, because a takeover repeats its attempt until the nodes have found the new etcd.
+"""
 
 import inspect
 import itertools
 import os
 import signal
 import sys
+import threading
 
 import kessai
 from coordinator.etcd.admin import EtcdAdmin
@@ -14,13 +19,16 @@ from deploy.local.processes import ProcessCluster
 from deploy.operations import forced_promotion, last_site, last_site_etcd
 
 STEPS = itertools.count(1)
+COUNTING = threading.Event()
 
 
 def count_calls(owner, name, last_step, is_change=lambda *arguments: True):
     original = getattr(owner, name)
 
     def finish(has_changed, result):
-        if has_changed and next(STEPS) == last_step:
+        if name == "fence_nodes" and any(reply.promised for reply in result.values()):
+            COUNTING.set()
+        if has_changed and COUNTING.is_set() and next(STEPS) == last_step:
             print(f"killed after {name}", flush=True)
             os.kill(os.getpid(), signal.SIGKILL)
         return result
@@ -43,6 +51,8 @@ def has_data(cluster, name):
 
 
 if __name__ == "__main__":
+    if not sys.argv[1].startswith("+"):
+        COUNTING.set()
     step = int(sys.argv.pop(1))
     count_calls(ProcessCluster, "stop", step, lambda cluster, names: cluster.pid(*names))
     count_calls(ProcessCluster, "start", step, lambda cluster, names: not cluster.pid(*names))

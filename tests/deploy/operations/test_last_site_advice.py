@@ -133,8 +133,11 @@ def test_status_reads_etcd_again_if_the_nodes_know_a_later_one(monkeypatch):
     assert cluster_status.fetch_status(without("").topology).records == current
 
 
-def test_status_reads_the_copy_of_etcd_although_the_earlier_one_answers_first(monkeypatch):
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_status_reads_the_copy_of_etcd_although_another_answers_first(is_empty, monkeypatch):
     topology, earlier, copy = without("").topology, without("").records, after_takeover().records
+    if is_empty:  # members whose data was archived have formed a new etcd
+        earlier = replace(earlier, configuration=None, revision=0)
 
     def diagnose(client, *options):
         is_copy = client == topology.etcd[0].client

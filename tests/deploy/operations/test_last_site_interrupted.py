@@ -23,8 +23,6 @@ pytestmark = pytest.mark.soak
 CONFIRMED = "--confirm b --confirm-off a"
 TAKE_OVER = f"site switch --to b --last-site {CONFIRMED}"
 TAKEOVER_STEPS, REJOIN_STEPS = 14, 22
-DECISION_STEP = 10
-"""The takeover's step that fences the replicas."""
 KILLER = Path(__file__).with_name("killed_command.py")
 
 
@@ -104,17 +102,18 @@ def test_status_leads_on_after_each_command_is_killed_at(disaster, step):
     disaster.check_loss()
 
 
-@pytest.mark.parametrize("step", range(1, TAKEOVER_STEPS + 1))
+@pytest.mark.parametrize("step", [*range(1, 10), "+1", "+2", "+3", "+4", "+5"])
 def test_X7_site_that_returns_loses_nothing_until_the_takeover_is_decided(disaster, step):
     cluster = disaster.cluster
     disaster.strike()
     assert disaster.kill_after(step, TAKE_OVER)
+    is_decided = str(step).startswith("+")
     for name in ("e2", "e1", "e3", "site:a", "cw"):  # as their hosts do when they boot
         with suppress(ClusterError):  # a member whose data was archived may exit
             cluster.start([name])
     status = await_state(cluster, lambda status: status.leader or status.unfinished_takeover)
     is_offered = "`kessai site cancel-takeover`" in str(json.loads(document(status))["alarms"])
-    if step < DECISION_STEP:
+    if not is_decided:
         if is_offered:
             disaster.shell("./kessai site cancel-takeover")
             await_state(cluster, lambda status: not faults(status))
