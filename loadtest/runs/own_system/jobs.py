@@ -99,6 +99,8 @@ class ListCharges(Job, frozen=True):
     ids: str = ""
     """A file of the ids that were sent, for a system that can only look one up."""
 
+    names_strangers: bool = True
+
 
 class Answer(msgspec.Struct, frozen=True):
     """What a job has found."""
@@ -300,7 +302,8 @@ def _write_charges(reader: RowReader, file: SystemFile, job: ListCharges) -> Ans
                 out.write(encode(booking) + b"\n")
             else:
                 name, amount = cast(tuple[str, object], row)
-                strangers[name.strip()] = abs(to_minor_units(amount) or 0)
+                if job.names_strangers:
+                    strangers[name.strip()] = abs(to_minor_units(amount) or 0)
                 ignored += 1
             if rows - ignored > job.max_rows:
                 raise InputError(

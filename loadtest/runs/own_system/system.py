@@ -56,6 +56,7 @@ class OwnSystem:
     bookkeeper: Bookkeeper = field(init=False)
 
     _latest_list: jobs.Answer | None = None
+    _listed_rows: int = 0
     _trial_references: dict[str, str] = field(default_factory=dict)
     _trial_prefix: str = ""
     _trial_due: dict[str, int] = field(default_factory=dict)
@@ -125,7 +126,7 @@ class OwnSystem:
             return
         if not self.file.can_list:
             say(f"warning: {self.file.path} has no method charges, so this run cannot pass")
-        elif (found := self._await_charges(prefix, expected)) != expected:
+        elif (found := self._await_charges(prefix, expected, is_probe=False)) != expected:
             raise InputError(
                 f"{self.file.path}: {self.quiet_period_s:.0f} s after the trial, "
                 f"charges({prefix!r}) lists {_describe(found)}, but should list "
@@ -150,10 +151,6 @@ class OwnSystem:
     def strangers(self) -> int:
         """How many rows of the latest list belong to no payment that was asked for."""
         return self._latest_list.ignored if self._latest_list else 0
-
-    @property
-    def _listed_rows(self) -> int:
-        return self._latest_list.rows if self._latest_list else 0
 
     def count_new_strangers(self, amounts: Container[int]) -> int:
         """Count the latest list's strangers that have such an amount, and came after the trial."""
@@ -199,11 +196,13 @@ class OwnSystem:
         self._trial_prefix, self._trial_due = prefix, answer.due
         return prefix, _drop_zeros(answer.due)
 
-    def _await_charges(self, prefix: str, expected: Mapping[str, int]) -> dict[str, int]:
+    def _await_charges(
+        self, prefix: str, expected: Mapping[str, int], *, is_probe: bool = True
+    ) -> dict[str, int]:
         """List until the charges are as expected or the quiet period ends, and return the last."""
         paid_s = time.monotonic()
         waited_s = 0.0
-        while (found := self.read_net_charges(prefix)) != expected:
+        while (found := self.read_net_charges(prefix, is_probe=is_probe)) != expected:
             if waited_s >= self.quiet_period_s:
                 return found
             time.sleep(self.settle_s / 2)
@@ -211,13 +210,15 @@ class OwnSystem:
         self.settle_s = max(self.settle_s, waited_s)
         return found
 
-    def read_net_charges(self, prefix: str, requests: int = 0) -> dict[str, int]:
+    def read_net_charges(
+        self, prefix: str, requests: int = 0, *, is_probe: bool = True
+    ) -> dict[str, int]:
         """Return the net charges, other than 0, of a few payments. Raises `InputError`."""
         net: Counter[str] = Counter()
         with tempfile.NamedTemporaryFile(prefix="kessai-charges-") as out:
             references = (pair for pair in self._trial_references.items() if prefix in pair[1])
             ids = self._trial_due if prefix == self._trial_prefix else [prefix]
-            self.write_charges(prefix, Path(out.name), requests, references, ids)
+            self.write_charges(prefix, Path(out.name), requests, references, ids, is_probe=is_probe)
             for id_, amount in read_bookings(Path(out.name)):
                 net[id_] += amount
         return _drop_zeros(net)
@@ -240,11 +241,14 @@ class OwnSystem:
         requests: int,
         references: Iterable[tuple[str, str]],
         ids: Iterable[str],
+        *,
+        is_probe: bool = False,
     ) -> None:
         """Write one list of the charges of a run with so many `requests`. Raises `InputError`.
 
         A row may have one of the `references` in place of the id that is paired with it. The
-        `ids` that were sent are read only if the system must look each one up.
+        `ids` that were sent are read only if the system must look each one up. A probe for a
+        few payments notes no strangers, because those could be all the run's own rows.
         """
         max_rows = _MAX_BOOKINGS_PER_REQUEST * (requests + 10)
         file, per_request_s = self.file, _LIST_S_PER_REQUEST
@@ -259,12 +263,21 @@ class OwnSystem:
                 sent.flush()
                 per_request_s = file.timeout_s
             job = jobs.ListCharges(
-                file.path, file.sha256, prefix, str(out), max_rows, known.name, sent.name
+                file.path,
+                file.sha256,
+                prefix,
+                str(out),
+                max_rows,
+                known.name,
+                sent.name,
+                names_strangers=not is_probe,
             )
             answer = jobs.run(job, _LIST_S + per_request_s * requests)
         self.ignores_prefix |= answer.ignored > 0
         self.lists_references |= answer.by_reference > 0
-        self._latest_list = answer
+        self._listed_rows = answer.rows
+        if not is_probe:
+            self._latest_list = answer
 
 
 def _drop_zeros(net: Mapping[str, int]) -> dict[str, int]:

@@ -210,6 +210,12 @@ def test_new_row_with_an_amount_of_the_run_is_an_unknown_charge(scripted, later,
     assert found.unknown_charges == unknown
 
 
+def test_search_for_a_lost_payment_takes_no_row_of_the_run_for_an_unknown_charge(scripted):
+    scripted.try_out(lambda *_: [("ch_1", 100), *scripted.trials])
+    found, _ = scripted.save(lambda *_: [("ch_1", 100), *scripted.trials, *ALL[1:], ("ch_2", 100)])
+    assert (found.problem, found.unknown_charges) == ("", 1)
+
+
 @pytest.mark.parametrize(
     ("page", "is_cut"), [(slice(10), True), (slice(-10, None), True), (slice(10, None), False)]
 )

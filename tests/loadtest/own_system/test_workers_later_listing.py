@@ -34,7 +34,7 @@ def verify(tmp_path, monkeypatch):
             write_json(run / name, content)
         bundle.seal(run, bundle.Manifest("load", "", "", 0, versions()))
 
-        def write_charges(self, prefix, out, *_):
+        def write_charges(self, prefix, out, *_, **__):
             out.write_text("".join(f'["{id_}",100]\n' for id_ in listed))
 
         monkeypatch.setattr(own_system, "_QUIET_PERIOD_S", 0)
