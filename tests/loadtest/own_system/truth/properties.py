@@ -104,7 +104,7 @@ class Judge:
         case, ruling, harms = self._case, result["ruling"], self._count_harms()
         if ruling == "pass":
             yield from (f"1: passed with {count} {name}" for name, count in harms.items())
-            yield from (f"1: passed, but it {flaw}" for flaw in self._list_claimed_flaws())
+            yield from (f"1: passed, but it {flaw}" for flaw in self._list_claimed_flaws(result))
             yield from (f"1: passed with {each}" for each in self._list_claimed_outages(result))
         if ruling == "fail" and not (case.flaws & FLAWS.keys() or self._has_long_outage):
             yield "2: failed without a flaw"
@@ -127,9 +127,14 @@ class Judge:
     def _list_wrong_counts(self, result, harms):
         has_wrong_charges = any(name.startswith(("extra", "missing")) for name in harms)
         has_unknown_rows = result["listing"]["unknown_charges"] > 0
+        # A payment that is still being retried at the end is an unknown outcome, and fails as one.
+        pending = {e.id for e in self._payments if not (e.is_answered or e.is_abandoned)}
+        if len(pending) != (result.get("figures") or {}).get("unknown_at_end"):
+            pending = set()
         for finding in result["findings"]:
             name, count = finding["checker"], finding["affected"]
             is_right = count == harms[name] or finding["verdict"] == "unknown"
+            is_right |= count == harms[name] - len(pending.intersection(self._latest.get(name, ())))
             if name.startswith("wrong") and has_wrong_charges:
                 # A wrong charge may hide an error in a sum. An unknown row shows only there.
                 is_right |= count < harms[name] or has_unknown_rows
@@ -143,9 +148,13 @@ class Judge:
                 if impact[name] != count:
                     yield f"{name} is {impact[name]}, and in the model {count}"
 
-    def _list_claimed_flaws(self):
-        """A case has only flaws that its run is meant to find."""
-        return sorted(self._case.flaws & (FLAWS | OBSTACLES).keys())
+    def _list_claimed_flaws(self, result):
+        """A case has only flaws that its run is meant to find, but one thread causes no race."""
+        flaws = self._case.flaws & (FLAWS | OBSTACLES).keys()
+        omits_races = any("races" in e["text"] for e in result["claims"] if not e["is_checked"])
+        if self._case.client == "one thread" and omits_races:
+            flaws -= {"loses updates of a balance"}
+        return sorted(flaws)
 
     def _list_claimed_outages(self, result):
         """Yield those that payments or health checks met for longer than the limit."""
