@@ -97,17 +97,17 @@ def list_rows(group: CallGroup) -> Iterator[PaymentRow]:
         first, result, exchange = first_results[intent.ask], last.result, last.exchange
         completed = result in SETTLED
         yield PaymentRow(
-            intent.intended_ms,
-            intent.request.terminal,
-            first.sent_ms,
-            first.heard_ms,
-            last.heard_ms,
-            last.heard_ms if completed or result is not Result.UNKNOWN else math.inf,
-            result,
-            completed,
-            completed or result is Result.REVERSED,
-            exchange.stalled_ms if exchange else 0.0,
-            exchange is not None and exchange.resent > 0,
+            due_ms=intent.intended_ms,
+            terminal=intent.request.terminal,
+            sent_ms=first.sent_ms,
+            freed_ms=first.heard_ms,
+            last_ms=last.heard_ms,
+            ended_ms=last.heard_ms if completed or result is not Result.UNKNOWN else math.inf,
+            result=result,
+            completed=completed,
+            has_waited=completed or result is Result.REVERSED,
+            stalled_ms=exchange.stalled_ms if exchange else 0.0,
+            is_retried=exchange is not None and exchange.resent > 0,
         )
 
 

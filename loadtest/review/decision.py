@@ -118,31 +118,7 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
     old = find_old_system(review, business)
     yearly = YearlyFigures(estimates, business)
     costs = {name: price(count_items(own[name].topology), own[name].assumptions) for name in names}
-
-    def assess(
-        review: Review, estimates: Mapping[str, Estimate], name: str, bought: tuple[str, ...] = ()
-    ) -> Assessment:
-        """Assess one candidate."""
-        figures = judge(review, name, estimates[name], assumptions.targets)
-        yearly = YearlyFigures(estimates, business)
-        worth = None
-        if old and old != name:
-            worth = assess_worth(subtract(costs[name], costs[old]), old, name, yearly)
-        weighted_s = yearly.range_of(lambda case: yearly.at(name, case).weighted_reduced_service_s)
-        return Assessment(
-            targets={key: each.status for key, each in figures.items() if each.status},
-            cost=costs[name],
-            figures=figures,
-            downtime_s=yearly.range_of(lambda case: yearly.at(name, case).downtime_s),
-            single_copy_s=yearly.range_of(lambda case: yearly.at(name, case).single_copy_s),
-            worth=worth,
-            reduced_service_s=yearly.range_of(lambda case: yearly.at(name, case).reduced_service_s),
-            reduced_service_cost=weighted_s.map(yearly.cost_of) if business.has_costs else None,
-            outage_cost=yearly.outage_cost(name, SensitivityCase()) if business.has_costs else None,
-            purchases=bought,
-        )
-
-    designs = {name: assess(review, estimates, name) for name in names}
+    designs = {name: _assess(review, estimates, costs, assumptions, name) for name in names}
     listed = list_candidates(review, old)
     candidates = {name: designs[name] for name in names if name in listed}
     # A fault that stops every design alike has no bearing on the choice.
@@ -170,7 +146,7 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
             name = " + ".join((old, *bought))
             extended = with_estimate(extended, name, last.design.topology)
             costs[name], solved[name] = cost, last.estimate
-            partial[name] = assess(extended, solved, name, bought)
+            partial[name] = _assess(extended, solved, costs, assumptions, name, bought)
     whole = costs[review.design]
     free = Cost(dict.fromkeys(whole.items, 0), None if whole.unpriced else 0, whole.unpriced)
     nothing = assess_worth(free, review.design, review.design, yearly)
@@ -190,6 +166,37 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
         not_recommended=tuple(change for change in purchases if change in unwanted),
         partial_renewals=partial,
         choice=_recommend(extended, candidates | partial, solved, assumptions, influence),
+    )
+
+
+def _assess(
+    review: Review,
+    estimates: Mapping[str, Estimate],
+    costs: Mapping[str, Cost],
+    assumptions: Assumptions,
+    name: str,
+    bought: tuple[str, ...] = (),
+) -> Assessment:
+    """Assess one candidate."""
+    business = assumptions.business
+    old = find_old_system(review, business)
+    figures = judge(review, name, estimates[name], assumptions.targets)
+    yearly = YearlyFigures(estimates, business)
+    worth = None
+    if old and old != name:
+        worth = assess_worth(subtract(costs[name], costs[old]), old, name, yearly)
+    weighted_s = yearly.range_of(lambda case: yearly.at(name, case).weighted_reduced_service_s)
+    return Assessment(
+        targets={key: each.status for key, each in figures.items() if each.status},
+        cost=costs[name],
+        figures=figures,
+        downtime_s=yearly.range_of(lambda case: yearly.at(name, case).downtime_s),
+        single_copy_s=yearly.range_of(lambda case: yearly.at(name, case).single_copy_s),
+        worth=worth,
+        reduced_service_s=yearly.range_of(lambda case: yearly.at(name, case).reduced_service_s),
+        reduced_service_cost=weighted_s.map(yearly.cost_of) if business.has_costs else None,
+        outage_cost=yearly.outage_cost(name, SensitivityCase()) if business.has_costs else None,
+        purchases=bought,
     )
 
 
