@@ -366,7 +366,14 @@ class TerminalLoop:
         call = create_call(call_id, action.request)
         self._spawn(self._serve(index, call, action.again, max(due_ms, terminal.free_at_ms)))
         if action.companion:
-            self._send_aside(terminal, create_call(f"{call_id}+", action.companion))
+            companion = create_call(f"{call_id}+", action.companion)
+            self._spawn(self._serve_companion(terminal, companion))
+
+    async def _serve_companion(self, terminal: _Terminal, call: RecordedCall) -> None:
+        """Run the second of two payments at once, and reverse it as the first would be."""
+        await self._run_aside(terminal, call)
+        if call.needs_reversal:
+            self._reverse(terminal, call, terminal.traffic.take_back(call.request))
 
     async def _serve(
         self, index: int, call: RecordedCall, is_repeat: bool, ready_ms: float
@@ -400,12 +407,12 @@ class TerminalLoop:
     def _reverse(self, terminal: _Terminal, call: RecordedCall, request: Request | None) -> None:
         """Start sending the reversal of a call's payment, if there is one."""
         if request is not None:
-            self._send_aside(terminal, call.reversal(request))
+            self._spawn(self._run_aside(terminal, call.reversal(request)))
 
-    def _send_aside(self, terminal: _Terminal, call: RecordedCall) -> None:
-        """Start a call for which its terminal does not wait."""
+    async def _run_aside(self, terminal: _Terminal, call: RecordedCall) -> None:
+        """Run a call for which its terminal does not wait."""
         count = partial(self._count, ready_ms=math.inf)
-        self._spawn(self._run_call(terminal, call, count, in_background=True))
+        await self._run_call(terminal, call, count, in_background=True)
 
     async def _run_call(
         self,

@@ -27,6 +27,7 @@ def simulate(*arguments):
     [
         (1, 5),
         pytest.param(5, 68, marks=pytest.mark.soak(ci=True)),  # every flaw once
+        pytest.param(488, 489, marks=pytest.mark.soak(ci=True)),  # one of two sales at once fails
         pytest.param(68, 500, marks=pytest.mark.soak),
     ],
 )
