@@ -183,7 +183,7 @@ def show(console: Console, result: DrillResult) -> None:
         console.print()
     if verdict.ruling is Ruling.FAIL and verdict.course.unplayed:
         console.print(Text(f"not run as written: {verdict.course.unplayed}"), soft_wrap=True)
-    _print_situations(console, verdict.situations)
+    _print_situations(console, verdict.situation_rows)
     _print_main_figures(console, verdict)
     if details := [f"  {tr(*detail)}" for detail in list_details(verdict)]:
         console.print(Text("\n".join(["", *details])), soft_wrap=True)

@@ -220,6 +220,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         own_system=evidence.target.system,
         listing=verdict.listing,
         situations=verdict.situations,
+        ordinary=verdict.ordinary,
         losses=verdict.losses,
         wrong_examples=list_examples(evidence.wrong, figures.began_ms) if figures else (),
         operations=verdict.operations,

@@ -52,7 +52,8 @@ def junit_xml(drills: Sequence[Document]) -> str:
             metrics += describe_scope(claims, run.get("warnings", ()))
             output = SubElement(case, "system-out")
             output.text = "\n".join([*metrics, f"evidence: {run['evidence']}"])
-            for result in msgspec.convert(run.get("situations", ()), tuple[SituationResult, ...]):
+            results = list(filter(None, (run.get("ordinary"), *run.get("situations", ()))))
+            for result in msgspec.convert(results, tuple[SituationResult, ...]):
                 _add_situation(suite, title, result)
     return _serialise(root)
 

@@ -217,6 +217,7 @@ class DrillReport:
     own_system: SystemFile | None = None
     listing: Listing | None = None
     situations: tuple[SituationResult, ...] = ()
+    ordinary: SituationResult | None = None
     losses: tuple[Loss, ...] = ()
     wrong_examples: tuple[WrongExample, ...] = ()
     operations: tuple[OperationResult, ...] = ()

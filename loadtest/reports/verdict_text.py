@@ -48,7 +48,7 @@ def list_details(verdict: DrillVerdict) -> Iterator[BilingualText]:
             yield describe_loss(loss)
             yield from filter(None, [suggest_cause(loss)])
     # A situation's row has told a payment's story already, but not that of a balance or a total.
-    is_told = any(result.wrong for result in verdict.situations)
+    is_told = any(result.wrong for result in verdict.situation_rows)
     yield from list_stories(e for e in verdict.examples if not (is_told and e.calls))
 
 
@@ -61,7 +61,7 @@ def list_stories(examples: Iterable[Example]) -> Iterator[BilingualText]:
 def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
     """Yield what happened to the money, and then the worst of everything else."""
     harms = describe_harms(verdict.findings, verdict.losses)
-    wrong = sorted((e for e in verdict.situations if e.wrong), key=lambda result: -result.wrong)
+    wrong = sorted((e for e in verdict.situation_rows if e.wrong), key=lambda result: -result.wrong)
     if wrong and not harms:
         harms = phrase("situation_wrong", LESSONS[wrong[0].situation].title)
     elif any(result.situation is Situation.ORDINARY for result in wrong):

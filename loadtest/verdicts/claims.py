@@ -152,7 +152,7 @@ def _about_charges(scope: Scope) -> Iterator[Claim]:
 
 
 def _about_situations(scope: Scope) -> Iterator[Claim]:
-    results = [each for each in scope.situations if each.situation is not Situation.ORDINARY]
+    results = scope.situations
     if not results:
         en = "lost replies and races (run the drill `retries`)"
         yield _unchecked(Topic.SITUATIONS, en, "応答の消失と競合（訓練 `retries` で検査）")

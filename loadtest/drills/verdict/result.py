@@ -26,6 +26,7 @@ from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.operations import OperationResult
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.situations import Situation
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.evidence.usage import Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Status
@@ -68,6 +69,12 @@ class DrillVerdict:
     claims: tuple[Claim, ...] = ()
     errors: tuple[ErrorCount, ...] = ()
     examples: tuple[Example, ...] = ()
+    ordinary: SituationResult | None = None
+
+    @property
+    def situation_rows(self) -> tuple[SituationResult, ...]:
+        """The result of any ordinary payments, and then those of the provoked `situations`."""
+        return (self.ordinary, *self.situations) if self.ordinary else self.situations
 
     @property
     def partial_outage_ms(self) -> float | None:
@@ -117,6 +124,7 @@ def compute_verdict(
     checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
     hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
     maker = RowMaker(checks, shows_void=not hides_void)
+    ordinary = next((e for e in situations if e.situation is Situation.ORDINARY), None)
     verdict = DrillVerdict(
         ruling=rule(checks),
         rows=tuple(list_rows(maker, thresholds, measured, rules)),
@@ -127,7 +135,8 @@ def compute_verdict(
         usage=usage,
         listing=target.listing,
         impact=impact,
-        situations=situations,
+        situations=tuple(each for each in situations if each is not ordinary),
+        ordinary=ordinary,
         losses=losses,
         operations=operations,
         measured_checks=tuple(checks),

@@ -92,4 +92,4 @@ async def send(plan):
 
 
 def wrong_rows(verdict):
-    return {result.situation for result in verdict.situations if result.wrong}
+    return {result.situation for result in verdict.situation_rows if result.wrong}

@@ -113,10 +113,7 @@ def test_choice_of_situations_is_checked_before_any_payment(shop, options, messa
 
 def test_only_provokes_nothing_else(wallet):
     done, verdict = wallet.provoke("--only", "lost-reply,same-amount")
-    assert [each["situation"] for each in verdict["situations"]] == [
-        "ordinary",
-        "same-amount",
-        "lost-reply",
-    ]
+    assert [each["situation"] for each in verdict["situations"]] == ["same-amount", "lost-reply"]
+    assert verdict["ordinary"]["ran"] > 0
     assert done.returncode == 0, done.stderr
     assert "overspending" in list_claims(verdict, checked=False)

@@ -19,7 +19,7 @@ REAL_PAUSES_S = provoker._RETRY_PAUSES_S
 
 
 def row(verdict, situation):
-    return next(result for result in verdict.situations if result.situation is situation)
+    return next(result for result in verdict.situation_rows if result.situation is situation)
 
 
 async def test_late_retry_that_is_declined_fails(provoke):

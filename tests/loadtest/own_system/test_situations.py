@@ -41,7 +41,7 @@ async def test_bug_fails_in_its_own_row(provoke, bug, seed):
     verdict = await provoke(Bank(bug, key_ttl_s=0.25), policy, seed=seed)
     assert verdict.ruling is Ruling.FAIL
     assert situation in wrong_rows(verdict)
-    assert next(each for each in verdict.situations if each.situation is situation).remedy
+    assert next(each for each in verdict.situation_rows if each.situation is situation).remedy
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -49,7 +49,7 @@ async def test_bug_fails_in_its_own_row(provoke, bug, seed):
 async def test_sound_system_passes_every_row(provoke, twin, seed):
     verdict = await provoke(Bank(twin), TWINS[twin], seed=seed)
     assert verdict.ruling is Ruling.PASS, describe_verdict(verdict).en
-    assert len(verdict.situations) == 13
+    assert len(verdict.situation_rows) == 13
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ async def test_terminals_with_a_line_of_their_own_meet_every_situation(
 ):
     verdict = await provoke(Bank(bug), "reverse", members=members)
     assert verdict.ruling is ruling, describe_verdict(verdict).en
-    assert len(verdict.situations) == (16 if "retries" in members else 13)
+    assert len(verdict.situation_rows) == (16 if "retries" in members else 13)
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ async def test_terminals_that_give_up_get_one_finding(provoke):
 async def test_what_was_not_exercised_does_not_pass(provoke, trait, system, unexercised):
     verdict = await provoke(Bank(trait), **system)
     assert verdict.ruling is Ruling.INCONCLUSIVE
-    assert {result.situation for result in verdict.situations if not result.ran} == unexercised
+    assert {result.situation for result in verdict.situation_rows if not result.ran} == unexercised
     assert len(to_junit(verdict).findall(".//testcase[@classname='retries']/error")) == len(
         unexercised
     )

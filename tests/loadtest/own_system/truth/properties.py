@@ -115,7 +115,8 @@ class Judge:
 
     def _list_wrong_advice(self, result):
         flaws = self._case.flaws
-        advised = {each["cause"] for each in (*result.get("situations", ()), *result["losses"])}
+        rows = result.get("ordinary"), *result.get("situations", ()), *result["losses"]
+        advised = {each["cause"] for each in rows if each}
         for cause in filter(None, advised):
             if flaws.isdisjoint({*_CLASSIC_ADVICE.get(cause, ()), *_OTHER_ADVICE.get(cause, ())}):
                 yield f"the advice for {cause} names no flaw of the model"
