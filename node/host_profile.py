@@ -58,46 +58,61 @@ FieldValue = Annotated[
 
 
 class Framing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What surrounds each message. The length counts the `header` and the `trailer`."""
+    """What surrounds each message."""
 
     length_bytes: Annotated[int, msgspec.Meta(ge=2, le=8)] = 2
+    """Size of the length prefix, from 2 to 8 bytes."""
     length_encoding: Literal["binary", "little-endian", "ascii", "bcd"] = "binary"
+    """Encoding of the length: `"binary"` (big-endian), `"little-endian"`, `"ascii"` or `"bcd"`."""
     length_includes_itself: bool = False
+    """Whether the length counts the prefix. It always counts the header and the trailer."""
     header: HexBytes = ""
+    """Bytes before each message, in hexadecimal. A received header may have any content of that
+    size."""
     trailer: HexBytes = ""
+    """Bytes after each message, in hexadecimal."""
 
 
 class Encoding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How all fields are written. `numbers` covers the message type and fields' lengths too."""
+    """How all fields are written."""
 
     bitmap: Literal["binary", "hex"] = "binary"
+    """`"hex"` writes the bitmaps, and fields 52, 64, 96 and 128, as hexadecimal text."""
     text: Literal["ascii", "ebcdic"] = "ascii"
+    """Character set: `"ascii"`, or `"ebcdic"` for code page 037."""
     numbers: Literal["text", "bcd"] = "text"
+    """`"bcd"` packs the message type, the numeric fields and the lengths of variable fields. An odd
+    number of digits gets a zero: before a fixed field, and after a variable one."""
 
 
 class FieldFormat(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One field's format: a fixed `length`, or a length `prefix` of that many digits.
-
-    A field with a `value` is sent in every payment, advice and reversal.
-    """
+    """One field's format: a fixed `length`, or a length `prefix` of that many digits."""
 
     number: Annotated[int, msgspec.Meta(ge=2, le=128)]
+    """Number of the field, from 2 to 128."""
     length: Annotated[int, msgspec.Meta(ge=0, le=999)] = 0
+    """Its fixed length in characters, digits or bytes."""
     prefix: Annotated[int, msgspec.Meta(ge=0, le=6)] = 0
+    """The number of digits in its length prefix, up to 6."""
     encoding: Literal["standard", "text", "bcd", "binary"] = "standard"
+    """`"text"`, `"bcd"` or `"binary"`. With `"standard"`, the acquirer's `encoding` table
+    decides."""
     value: FieldValue = ""
+    """A constant for every payment, advice and reversal, such as a merchant type in field 18. Not
+    for a field that Kessai fills, or one for card data."""
 
 
 class Network(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The values of field 70. Without `sign_on`, a connection starts with an echo.
-
-    A request from the host is accepted if it has one of these codes, or one in `acknowledged`.
-    """
+    """The values of field 70. A request from the host is accepted if it has one of them."""
 
     sign_on: OptionalNetworkCode = "001"
+    """The code of a sign-on. With `""`, a connection starts with an echo instead."""
     sign_off: NetworkCode = "002"
+    """The code of the acquirer's sign-off."""
     echo: NetworkCode = "301"
+    """The code of an echo from either side."""
     acknowledged: tuple[NetworkCode, ...] = ()
+    """Further values to which a node responds `00`, such as `"201"` for a cutover."""
 
 
 class Codes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -111,21 +126,25 @@ class Codes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     conditional: tuple[Code, ...] = ("08", "10", "11", "16", "32", "85", "87")
+    """A payment was approved in part or with conditions. Every default must stay in this list or in
+    `uncertain`."""
     uncertain: tuple[Code, ...] = ("09", "68", "91", "94", "96")
+    """A payment may have been charged. Every default must stay in this list or in `conditional`."""
     repeat: tuple[Code, ...] = ("06", "09", "19", "22", "28", "68", "90", "91", "92", "96")
+    """An advice or reversal must be sent again. This list cannot share a code with
+    `nothing_to_reverse` or `duplicate`."""
     nothing_to_reverse: tuple[Code, ...] = ("12", "21", "25", "94")
+    """Kessai's own reversal found no charge. Only `12`, `21`, `25`, `56`, `76`, `79` and `94` are
+    allowed."""
     duplicate: tuple[Code, ...] = ()
+    """An earlier copy of an advice or reversal has taken effect. Only `26` and `94` are allowed."""
 
 
 DEFAULT_CODES: Final = Codes()
 
 
 class HostProfile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """How an acquirer's host speaks ISO 8583.
-
-    `unique_trace` derives field 11 from the RRN, and gives every terminal a field 41.
-    `original_time` puts the payment's field 7 into field 90. `local_time` adds fields 12 and 13.
-    """
+    """How an acquirer's host speaks ISO 8583."""
 
     codes: Codes = DEFAULT_CODES
     framing: Framing = Framing()
@@ -133,8 +152,13 @@ class HostProfile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     fields: tuple[FieldFormat, ...] = ()
     network: Network = Network()
     unique_trace: bool = False
+    """Whether [fields 11 and 41 are unique](acquirer-protocol.md#host-profiles), for a host or
+    gateway that matches by them. If true, field 11 is derived from the RRN, and every terminal gets
+    a field 41."""
     original_time: bool = True
+    """Whether field 90 has the payment's time. Turn it off for a host that requires zeros there."""
     local_time: bool = False
+    """Whether every request has fields 12 and 13: the time of field 7, in JST."""
 
 
 DEFAULT_PROFILE: Final = HostProfile()

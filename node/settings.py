@@ -31,24 +31,31 @@ class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A node's configurable timeouts and intervals, in milliseconds.
-
-    `suspicion_ms` is the election timeout. It grows up to threefold while the leader's messages are
-    late. `slow_node_ms` is the least delay for which a node counts as slow (`node.health`); 0 turns
-    that detection off. `slow_site_ms` is the same for the fsync time of a whole site (H4).
-    """
+    """A node's configurable timeouts and intervals, in milliseconds."""
 
     OMIT_IF_DEFAULT: ClassVar = ("slow_node_ms", "slow_site_ms")
 
     heartbeat_ms: Positive = 50
+    """Interval between the leader's heartbeats."""
     suspicion_ms: Positive = 200
+    """Election timeout. It [grows up to threefold](protocol.md#leader-election-and-takeover) while
+    the leader's messages are late. It must be at least three times `heartbeat_ms`."""
     eviction_ms: Positive = 500
+    """Time until an unresponsive replica leaves the in-sync set. More than `suspicion_ms`."""
     etcd_deadline_ms: Positive = 800
+    """Timeout of an etcd request."""
     lease_ms: Positive = 5000
+    """TTL of the leader key. A multiple of 1000, at least 2000."""
     handover_ms: Positive = 200
+    """Timeout of a planned leader or site change."""
     retransmit_ms: Positive = 300
+    """Time until an unacknowledged append is sent again."""
     slow_node_ms: Annotated[int, msgspec.Meta(ge=0)] = 20
+    """The least delay for which a node counts as [slow](slow-nodes.md). 0 turns that detection
+    off."""
     slow_site_ms: Annotated[int, msgspec.Meta(ge=0)] = 40
+    """The least fsync time for which a [site counts as slow](slow-nodes.md#a-slow-site). 0 turns
+    that detection off."""
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -63,21 +70,45 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "log_keep_absent_s",
     )
 
-    waiting_commands: Positive = 16_384  # after a failover all terminals call at once
+    waiting_commands: Positive = 16_384
+    """Maximum number of queued requests. It is high because all terminals call at once after a
+    failover."""
     batch_commands: Positive = 256
+    """Maximum number of requests in a log entry."""
     batches_under_way: Positive = 8
-    batch_interval_ms: Annotated[float, msgspec.Meta(ge=1)] = 30.0  # upper bound
+    """Maximum number of batches in flight."""
+    batch_interval_ms: Annotated[float, msgspec.Meta(ge=1)] = 30.0
+    """Upper bound of the [gap between batches](overload.md#group-commit), which follows CPU
+    pressure."""
     message_bytes: Positive = 65536
+    """Maximum size of a gRPC request."""
     append_bytes: Positive = 1_048_576
+    """Size limit for the entries of one replication message."""
     entries_in_memory: Positive = 1024
-    log_keep_entries: Positive = 20_000  # kept beyond what an in-sync replica may still need
-    snapshot_bytes_s: Positive = 33_554_432  # how fast a snapshot is sent, at most
-    queue_delay_ms: Positive = 100  # under overload, calls that wait longer are rejected
-    scrub_bytes_s: Annotated[int, msgspec.Meta(ge=65_536)] = 8_388_608  # for the page scan
+    """Log entries cached in memory."""
+    log_keep_entries: Positive = 20_000
+    """Log entries retained for lagging replicas, beyond those that an in-sync replica may still
+    need. Older entries stay for another 15 ms times this number, which is 5 minutes by default,
+    because a leader can write hundreds of small entries per second."""
+    snapshot_bytes_s: Positive = 33_554_432
+    """Rate limit of a snapshot transfer, in bytes per second."""
+    queue_delay_ms: Positive = 100
+    """Under overload, calls that have waited this long are rejected."""
+    scrub_bytes_s: Annotated[int, msgspec.Meta(ge=65_536)] = 8_388_608
+    """I/O budget of the [background page scan](integrity.md#background-scans), in bytes per second;
+    at least 65536."""
     stage_timing: bool = True  # see node/stages.py
-    held_rows: Positive = 1_000_000  # changed rows that an audit or export may keep in memory
-    test_retention: bool = False  # allows fewer than 35 days, and a compressed calendar
+    """Whether nodes time the [stages of each payment](latency.md#stages)."""
+    held_rows: Positive = 1_000_000
+    """Changed ledger rows that a node keeps in memory during [a long
+    read](integrity.md#long-reads), before it cancels that read."""
+    test_retention: bool = False
+    """For tests: allows fewer than 35 `days` and a `test_calendar` in `[retention]`. The nodes read
+    it when they start ([example](retention.md#trying-it-in-a-minute))."""
     log_keep_absent_s: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    """Seconds for which the log is also retained for an absent replica, [while there is
+    space](operations/long-absence.md#how-long-the-log-is-retained). A replica that returns later
+    receives a snapshot. Default: 7200, or 0 if `log_keep_entries` is below its default."""
 
     @property
     def absence_covered_s(self) -> int:
@@ -91,42 +122,34 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Rebuild(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Whether and when a node replaces its damaged data with a copy from its peers.
-
-    `delay_s` is how long it stays halted first. It does not rebuild while it keeps the damaged
-    files of `max_archives` earlier rebuilds.
-    """
+    """Whether and when a node replaces its damaged data with a copy from its peers."""
 
     automatic: bool = False
+    """Whether the node archives its damaged files and copies the ledger from its peers."""
     delay_s: Annotated[float, msgspec.Meta(ge=0, le=86_400)] = 30.0
+    """How long the node stays halted before it rebuilds, so that monitoring records the damage and
+    a failover can finish."""
     max_archives: Positive = 2
+    """Maximum number of archives of damaged files from automatic rebuilds. A node that keeps this
+    many does not rebuild again."""
 
 
 class Gateway(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The terminals that a gateway may act for, and its rate limit.
-
-    `terminals` holds MERCHANT/TERMINAL patterns with `*` wildcards. `calls_s` is the limit per node
-    and second, or 0 for none.
-    """
+    """The terminals that a gateway may act for, and its rate limit."""
 
     name: str
+    """The name in the certificate `gateway/NAME`."""
     terminals: tuple[str, ...]
+    """`MERCHANT/TERMINAL` patterns for which it may pay; `*` matches anything."""
     calls_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    """Rate limit per node, in requests per second. 0 is unlimited."""
 
 
 SignOnName = Annotated[str, msgspec.Meta(pattern="^[0-9A-Za-z-]{0,31}$")]
 
 
 class Acquirer(HostProfile, frozen=True, forbid_unknown_fields=True):
-    """A card company or bank that decides the payments of `services` (docs/acquirers.md).
-
-    Empty `brands` means every brand that no other acquirer names. `repeats` says that it detects
-    duplicates, and `remembers_reversals` that it declines a payment which arrives after its
-    reversal. Otherwise each timeout reversal is sent again after `reverse_again_ms`.
-
-    `ca`, `certificate` and `key` are PEM files: the CA of its certificate, and this node's client
-    certificate. Without `ca`, the link is unencrypted, which is allowed only on loopback.
-    """
+    """A card company or bank that decides the payments of `services` (docs/acquirers.md)."""
 
     OMIT_IF_DEFAULT: ClassVar[tuple[str, ...]] = (
         *HostProfile.__struct_fields__,
@@ -135,21 +158,44 @@ class Acquirer(HostProfile, frozen=True, forbid_unknown_fields=True):
     )
 
     name: str
+    """Name of the acquirer. The ledger stores it with each payment, so do not change it."""
     address: str
+    """Its `host:port`. For a simulated acquirer, a loopback IP address and a free port."""
     services: tuple[Literal["CREDIT", "UNIONPAY", "J_DEBIT", "DCC"], ...]
+    """Some of `CREDIT`, `UNIONPAY`, `J_DEBIT` and `DCC`."""
     brands: tuple[str, ...] = ()
+    """The brands that it takes, in any case. An acquirer that names a brand wins over one for all
+    brands. Two acquirers cannot take the same service and brand. Default: all."""
     repeats: bool = False
+    """Whether it [detects duplicates](acquirers.md#what-the-acquirer-must-do), so that pending
+    payments may be repeated after a failover."""
     remembers_reversals: bool = False
+    """Whether it declines a payment that arrives after its reversal."""
     timeout_ms: Positive = 5000
+    """Time after which an unanswered payment is declined and reversed."""
     echo_ms: Positive = 2000
+    """Interval of the echo test that checks the link."""
     reverse_again_ms: Positive = 30_000
+    """Without `remembers_reversals`, the delay before each timeout reversal is sent a second
+    time."""
     max_in_flight: Positive = 1000
+    """Maximum number of its payments in progress on one node. Further ones are declined with code
+    91."""
     ca: str = ""
+    """The CA of its server certificate, in PEM. Required unless `address` is on loopback. Default:
+    no TLS."""
     certificate: str = ""
+    """The nodes' client certificate, in PEM."""
     key: str = ""
-    server_name: str = ""  # the name in its certificate; empty: the host in `address`
-    backup_addresses: tuple[str, ...] = ()  # tried in this order if `address` fails
+    """The unencrypted private key of that certificate. Default: `certificate`."""
+    server_name: str = ""
+    """The name that its server certificate must have. Default: the host in `address`."""
+    backup_addresses: tuple[str, ...] = ()
+    """[Further addresses](acquirers.md#several-addresses), in the order in which they are tried.
+    Not for a simulated acquirer."""
     sign_on_name: SignOnName = ""
+    """Up to 31 letters, digits and hyphens that each sign-on [carries](acquirer-protocol.md). A
+    test acquirer always gets the node's name."""
 
     @property
     def all_addresses(self) -> tuple[str, ...]:

@@ -22,16 +22,21 @@ class Mode(StrEnum):
 
 
 class Switching(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The mode and timeouts of site failover, in milliseconds.
-
-    `agree_ms` is how long the active site must be unavailable from two locations.
-    """
+    """The mode and timeouts of site failover, in milliseconds."""
 
     mode: Mode = Mode.AUTOMATIC
+    """When two coordinators see the [active site down](operations/active-site-lost.md), `automatic`
+    fails over, `manual` proposes it in an alarm, and `observe-only` records an event."""
     probe_ms: Positive = 250
+    """Interval between probes of a node."""
     probe_deadline_ms: Positive = 500
+    """Timeout of a probe. A node that does not respond has half of this time to accept a
+    connection."""
     agree_ms: Positive = 400
+    """How long the active site must be unavailable from two locations before a site failover. For a
+    site that hangs, the wait is twice as long."""
     fresh_ms: Positive = 1500
+    """Maximum age of a coordinator's report. At least `probe_ms` + `probe_deadline_ms`."""
 
 
 class MonitoredNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -68,16 +68,23 @@ class Simulation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     OMIT_IF_DEFAULT: ClassVar = ("detects_duplicates", "remembers_reversals")
 
     latency_ms: Annotated[int, msgspec.Meta(ge=0, le=600_000)] = 300
+    """Delay of each response."""
     decline_rate: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
+    """Share of payments that it declines, from 0 to 1."""
     detects_duplicates: bool | None = None
+    """Whether it really charges a repeated payment once. Default: the acquirer's `repeats`."""
     remembers_reversals: bool | None = None
+    """Whether it really declines a payment that arrives after its reversal. Default: the acquirer's
+    `remembers_reversals`."""
 
 
 class SiteAddresses(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The addresses at which the nodes of one site reach an acquirer, the preferred one first."""
 
     name: Name
+    """The site."""
     addresses: tuple[Address, ...]
+    """The acquirer's addresses, in the order in which they are tried."""
 
 
 class _LineKeys(settings.Acquirer, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -108,6 +115,8 @@ class Acquirer(_LineKeys, frozen=True, forbid_unknown_fields=True):
     brands: tuple[Brand, ...] = ()
     server_name: ServerName = ""
     simulated: bool = False
+    """Whether a local cluster runs a [test acquirer](acquirers.md#the-test-acquirer) at `address`,
+    with generated certificates. Not with `[[hosts]]` or Docker."""
     simulation: Simulation = Simulation()
 
     @property

@@ -22,7 +22,11 @@ class Firewall(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How many new connections each node's payment port admits, apart from those of `exempt`."""
 
     new_connections_per_s: Annotated[int, msgspec.Meta(ge=1, le=100_000)]
+    """The rate that a node admits. A tenth of it may arrive at once, and the excess is refused."""
     exempt: tuple[IpNetwork, ...] = ()
+    """IP addresses and CIDR ranges that are never refused, such as those of gateways. Exempting a
+    load balancer exempts every terminal behind it. The IP addresses in the topology are always
+    exempt. List the cluster's hosts here if the topology has only their names."""
 
     def ruleset(self, node: str, port: int, cluster_addresses: Iterable[str]) -> str:
         """Return an `nft -f` script that installs or replaces the limit of one node.

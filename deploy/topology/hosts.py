@@ -26,24 +26,29 @@ ClientCertificate = Annotated[
 
 
 class HostService(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A long-running `kessai` command that systemd supervises, such as the exporter.
-
-    `command` holds the arguments after `kessai`. It runs in a read-only directory that contains
-    `topology.toml`, the listed client `certificates` and copies of `files`.
-    """
+    """A long-running `kessai` command that systemd supervises, in a read-only directory."""
 
     name: Name
+    """Name of the service. It must differ from those of all other services and programs."""
     command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
+    """The arguments after `kessai`, as a list. The working directory contains `topology.toml`."""
     certificates: tuple[ClientCertificate, ...] = ()
+    """The client certificates that it receives, as `ROLE` or `ROLE/NAME`."""
     files: tuple[str, ...] = ()
+    """Files or folders to copy into its working directory. A relative path starts at the topology
+    file's folder."""
 
 
 class Host(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A machine, and the nodes, etcd members and coordinators (`programs`) that it runs."""
 
     name: Name
+    """Name of the host."""
     ssh: SshDestination = ""
+    """`HOST` or `USER@HOST`. Ports, keys and jump hosts come from the OpenSSH configuration.
+    Default: `name`."""
     programs: tuple[Name, ...] = ()
+    """Its nodes, etcd members and coordinators. Each is on exactly one host."""
     services: tuple[HostService, ...] = ()
 
     def __post_init__(self) -> None:

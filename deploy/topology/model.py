@@ -45,22 +45,25 @@ class Endpoint:
 
 
 class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One settlement node and its `host:port` addresses.
-
-    `paths` are extra IP addresses of its host, one per network switch, with the same ports.
-    `replication` defaults to `peers` with `REPLICATION_ABOVE` added to the port. For `listen`, see
-    `listen_host`.
-    """
+    """One settlement node and its `host:port` addresses."""
 
     OMIT_IF_DEFAULT: ClassVar = ("listen",)
 
     name: Name
+    """Name of the node."""
     terminals: Address
+    """Address of the settlement API."""
     peers: Address
+    """Address of the control API for operators."""
     metrics: Address
+    """Address of the Prometheus endpoint."""
     paths: tuple[IpAddress, ...] = ()
+    """Additional IP addresses of the host, one for each redundant network, with the same ports."""
     replication: Address = ""
+    """Address for replication and snapshots. Default: `peers`, port + 400."""
     listen: IpAddress = ""
+    """The IP address to bind in place of the advertised host, as behind NAT. Default: see
+    [Addresses](#addresses)."""
 
     def __post_init__(self) -> None:
         """Default the replication address to a fixed port offset from the `peers` address."""
@@ -81,41 +84,42 @@ class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Site(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A data centre: a group of nodes, each connected to all of the site's network switches.
-
-    `batch_every_ms` is the asynchronous replication interval while the site is the standby; 0 means
-    synchronous. `services` are offered while it is active; empty means all.
-    """
+    """A data centre: a group of nodes, each connected to all of the site's network switches."""
 
     name: Name
+    """Name of the site. It cannot be `witness`."""
     nodes: tuple[Node, ...]
     switches: Annotated[int, msgspec.Meta(ge=1, le=2)] = 2
+    """Number of network switches, 1 or 2. Drills in network namespaces can make them fail."""
     batch_every_ms: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """Interval of asynchronous batch replication while the site is the standby. 0 is synchronous,
+    and is required for `active_site`."""
     services: tuple[schema.ServiceName, ...] = ()
+    """Services offered while the site is active. Default: all."""
 
 
 class Operators(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How the scripted operators in drills respond to an outage.
-
-    `decide_s` is the delay before their first command. `network_failures` allows them to fail over
-    to the standby when network equipment fails.
-    """
+    """How the scripted operators in drills respond to an outage."""
 
     decide_s: Annotated[float, msgspec.Meta(ge=0)] = 10.0
+    """Time from an outage to the operator's first action."""
     network_failures: bool = True
+    """Whether the operator may fail over to the standby when network equipment fails."""
 
 
 class Retention(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How many business dates the ledger keeps, and how fast older records are deleted.
-
-    `test_calendar` has the three fields of a compressed `Calendar`.
-    """
+    """How many business dates the ledger keeps, and how fast older records are deleted."""
 
     OMIT_IF_DEFAULT: ClassVar = ("records_per_s", "test_calendar")
 
     days: Annotated[int, msgspec.Meta(ge=1, le=DAYS_MAX)]
+    """How many past business dates stay in the ledger, beside the current one; at least 35."""
     records_per_s: Annotated[int, msgspec.Meta(ge=1)] = 1000
+    """Upper limit of the deletion rate. While the cluster is busy, deletion slows to as little as a
+    fifth of it. Keep it at several times the average rate of payments."""
     test_calendar: tuple[int, ...] = ()
+    """For tests: `[DATE, START, LENGTH]` begins the date YYYYMMDD at the Unix time `START`, and
+    makes every date last `LENGTH`, both in milliseconds."""
 
     @property
     def calendar(self) -> Calendar:
@@ -124,16 +128,22 @@ class Retention(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EtcdMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One etcd member, with its failure domain (`place`) and addresses. See `Node` for `paths`."""
+    """One etcd member, with its failure domain and addresses."""
 
     OMIT_IF_DEFAULT: ClassVar = ("listen",)
 
     name: Name
+    """Name of the member."""
     place: Name
+    """Failure domain: a site's name or `witness`."""
     client: Address
+    """Address for etcd clients."""
     peers: Address
+    """Address for the other members."""
     paths: tuple[IpAddress, ...] = ()
+    """Additional IP addresses of the host, as for a node."""
     listen: IpAddress = ""
+    """The IP address to bind, as for a node. Default: see [Addresses](#addresses)."""
 
     def addresses(self) -> tuple[tuple[str, str], ...]:
         """Return the member's addresses as (label, address) pairs, for validation messages."""
@@ -151,18 +161,16 @@ def listen_host(server: Node | EtcdMember) -> str:
 
 
 class Coordinator(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A process that probes the sites and votes on failover. `place` is its failure domain."""
+    """A process that probes the sites and votes on failover."""
 
     name: Name
+    """Name of the coordinator."""
     place: Name
+    """Failure domain: a site's name or `witness`."""
 
 
 class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A cluster's complete configuration. Use `load` or `find` to get a validated one.
-
-    `tls` is the certificate directory (docs/operations/certificates.md) or `PLAIN`. If it is empty,
-    a local cluster generates its own certificates.
-    """
+    """A cluster's complete configuration. Use `load` or `find` to get a validated one."""
 
     OMIT_IF_DEFAULT: ClassVar = (
         "external_etcd",
@@ -179,8 +187,11 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     )
 
     cluster: Name
+    """Name of the cluster and of its folder in `.kessai/clusters`."""
     active_site: Name
+    """The active site at the first start. After that, etcd records it."""
     copies_min: int
+    """Minimum number of disks that hold a payment before it is approved."""
     sites: tuple[Site, ...]
     etcd: tuple[EtcdMember, ...] = ()
     coordinators: tuple[Coordinator, ...] = ()
@@ -190,17 +201,29 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     limits: Limits = Limits()
     gateways: tuple[Gateway, ...] = ()
     tls: Tls = ""
+    """A [certificate folder](operations/certificates.md), or `"off"` in any case. `~` is expanded,
+    and a relative path starts at the topology file's folder. Default: generated certificates."""
     hosts: tuple[Host, ...] = ()
     ssh_config: str = ""
+    """An OpenSSH configuration file for reaching the `[[hosts]]`. Default: the user's own."""
     rtt_ms: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 0.0
+    """Round-trip time between the two sites. A much slower link raises
+    [`link-slow`](operations/network-fault.md). Drills, `capacity`, `compare` and `review` emulate
+    it in network namespaces; `up`, `bench` and real hosts do not. Links to the witness and the
+    terminals have no delay."""
     external_etcd: ExternalEtcd | None = None
     postgres: Postgres | None = None
     rebuild: Rebuild = Rebuild()
     acquirers: tuple[Acquirer, ...] = ()
     without_acquirer: tuple[AcquiredService, ...] = ()
+    """Card services whose payments the ledger is [meant to decide by
+    itself](acquirers.md#card-payments-without-an-acquirer), such as `["dcc"]`."""
     retention: Retention | None = None
     firewall: Firewall | None = None
     wait_for_other_site: bool = False
+    """Whether a site that has wholly restarted [waits for the
+    other](operations/last-site.md#a-site-waits-after-a-restart), which may have taken over. It has
+    no effect with one site, an external etcd or PostgreSQL."""
 
     @property
     def allows_last_site(self) -> bool:

@@ -40,16 +40,18 @@ def _parse_dsn(text: str) -> str:
 
 
 class Patroni(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Settings of a local Patroni cluster. The default timings are the lowest that Patroni accepts.
-
-    `parameters` are PostgreSQL settings. `passfile` is set when the cluster's directory is known.
-    """
+    """Settings of a local Patroni cluster. The default timings are the lowest that it accepts."""
 
     ttl_s: Annotated[int, msgspec.Meta(ge=20)] = 20
+    """Patroni's `ttl`. At least 20, and at least `loop_wait_s` plus twice `retry_timeout_s`."""
     loop_wait_s: Positive = 1
+    """Patroni's `loop_wait`."""
     retry_timeout_s: Annotated[int, msgspec.Meta(ge=3)] = 3
+    """Patroni's `retry_timeout`. At least 3."""
     parameters: dict[str, str | int | float | bool] = {}
+    """PostgreSQL settings, such as `{ shared_buffers = "2GB" }`."""
     passfile: str = ""
+    """The database's password file. Kessai sets it. Default: generated."""
 
     def __post_init__(self) -> None:
         """Reject timeouts under which Patroni's leader lease could expire between renewals."""
@@ -58,16 +60,18 @@ class Patroni(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Postgres(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The user's database or, without `dsn`, a Patroni cluster with a server beside each node.
-
-    `node.settings.Postgres` describes `durability` and `timeout_ms`.
-    """
+    """The user's database or, without `dsn`, a Patroni cluster with a server beside each node."""
 
     OMIT_IF_DEFAULT: ClassVar = ("dsn", "patroni")
 
     dsn: Annotated[str, msgspec.Meta(description=_DSN, extra={"parse": _parse_dsn})] = ""
+    """A libpq connection string without a password. If omitted, Kessai runs PostgreSQL and Patroni
+    beside each node, on its `peers` port plus 500 and 600."""
     durability: Literal["checked", "provider"] = "checked"
+    """With `"checked"`, nodes serve only while commits reach `copies_min` servers. `"provider"` is
+    for a service that replicates below PostgreSQL."""
     timeout_ms: Positive = 3000
+    """Deadline of one transaction."""
     patroni: Patroni = Patroni()
 
 

@@ -34,6 +34,7 @@ from loadtest.drills.definition import aliases
 from loadtest.drills.definition.keys import check_choice, check_non_negative, correct_misspelt_keys
 from loadtest.drills.definition.mix import include_mix
 from loadtest.drills.definition.step_list import UNREADABLE_STEP, StepKinds, read_steps
+from loadtest.drills.definition.thresholds import Thresholds as Thresholds
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.prometheus.client import PrometheusSettings
@@ -47,7 +48,6 @@ from loadtest.drills.steps.repair import Heal, Operators
 from loadtest.drills.steps.replication import Await, AwaitInSync
 from loadtest.drills.steps.service import Services
 from loadtest.drills.steps.support import explain_unsupported
-from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
 from loadtest.load.mix import Mix
 from node.settings import Limits as NodeLimits
 from node.settings import Rebuild, Timings
@@ -76,122 +76,62 @@ class DrillError(ValueError):
 
 
 class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The `load` table of a drill file: total requests/s, terminals and their connections.
-
-    Without `--rate`, the rate is reduced until the machine's measured capacity is `headroom` times
-    the rate, but never below `min_rate`. `mix` is the parsed table, or the content of its file.
-    The terminals hedge late requests unless `hedge` is false. `constant`: evenly spaced arrivals.
-    `provoke_percent`: on a user's own system, how many payments meet a situation of `retries`.
-    `only` and `skip` choose among the situations by name.
-    """
+    """The `load` table of a drill file. `include_mix` has already read a file that `mix` names."""
 
     rate: float = 300.0
+    """Requests/s of all terminals together. A drill with network faults and no `load` table uses
+    150."""
     terminals: int = 100
+    """Number of terminals."""
     headroom: Annotated[float, msgspec.Meta(ge=HEADROOM, le=100)] = HEADROOM
+    """Without `--rate`, the load is at most the highest rate that the machine reaches, divided by
+    this number."""
     min_rate: Annotated[float, msgspec.Meta(gt=0)] = DEFAULT_MIN_RATE
+    """The lowest rate to which the load is reduced on a slow machine."""
     mix: Mix | msgspec.UnsetType = msgspec.UNSET
+    """A [traffic mix](traffic.md#mix): a file, relative to the drill file, or a table with that
+    file's keys. Default: built in."""
     hedge: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the terminals send [hedged requests](client.md#hedged-requests). Default: true."""
     constant: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether requests arrive evenly spaced instead of at random. Default: false."""
     connections: Annotated[int, msgspec.Meta(ge=1)] | msgspec.UnsetType = msgspec.UNSET
+    """How many [connections](load.md#connections) the terminals share, up to one each; `drill run
+    --connections` replaces it. Default: 1."""
     provoke_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | msgspec.UnsetType = (
         msgspec.UNSET
     )
+    """With `--system`: the percentage of payments for which Kessai provokes a [lost reply or a
+    race](own-system.md#find-double-charges). Default: 0."""
     only: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """With `provoke_percent`: the names of the [situations](own-system.md#keep-it-in-your-ci) to
+    provoke. Default: all."""
     skip: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
-
-
-class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Pass criteria in addition to the checkers. `DEFAULT_LIMITS` apply where none is given.
-
-    `longest_gap_ms`: downtime. `p99_ms`: payment latency. `longest_wait_ms`: maximum latency from
-    the first fault to the last steady state. `failed`: requests that timed out. `unserved`:
-    requests without a response. `new_leader`: whether there must, or must not, be a new epoch.
-    `resumed_ms`: from the first repair to the next completed payment. `services`: the minimum
-    number of services on offer. `refused_percent`: refused requests; if `services` allows some
-    services to stop, refusals for a stopped service are expected and not counted.
-
-    `steady_p50_ms`: the median latency before the first fault. `p50_ratio`: the median from
-    `p50_after_ms` after that fault until its repair, as a multiple of the steady one.
-
-    For each `overload` step: `goodput_percent` is the minimum goodput relative to the peak, and
-    `recovery_ms` and `leader_changes` are maximums.
-
-    With acquirers: `out_at_acquirers` is the minimum of payments in flight at the first fault, and
-    `failover_declines` a maximum. `acquirer_p99_ms` limits each acquirer's latency.
-    `healthy_p99_ratio`: the p99 of each acquirer without a fault, during faults against before.
-    `approval_gap_ms`: any acquirer's longest time without an approval while the faults last.
-    `undecided_percent`: declines with code 68 or 91 that the drill did not provoke.
-
-    `failover`: on a user's own system, payments must resume before each repair.
-
-    `strict`: a miss fails even if measured delay explains it.
-
-    `scale`: the time limits are meant for the default timings, and grow with a slower topology.
-    `built_in_gap_ms` and `built_in_p50_ms` tighten `longest_gap_ms` and `steady_p50_ms` on an
-    unchanged built-in topology. `scale_thresholds` resolves both before a run.
-
-    `max_downtime_ms` and `rto_s` are other names of `longest_gap_ms`, and are moved there.
-    """
-
-    longest_gap_ms: float | None = None
-    longest_wait_ms: float | None = None
-    p99_ms: float | None = None
-    failed: int | None = None
-    unserved: int | None = None
-    new_leader: bool | None = None
-    resumed_ms: float | None = None
-    services: int | None = None
-    refused_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] = MAX_REFUSED_PERCENT
-    goodput_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
-    recovery_ms: float | None = None
-    leader_changes: int | None = None
-    p50_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
-    p50_after_ms: Annotated[float, msgspec.Meta(ge=0)] = 3000.0
-    out_at_acquirers: int | None = None
-    failover_declines: int | None = None
-    acquirer_p99_ms: float | None = None
-    healthy_p99_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
-    approval_gap_ms: float | None = None
-    steady_p50_ms: float | None = None
-    scale: bool = False
-    undecided_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
-    strict: bool = False
-    built_in_gap_ms: float | None = None
-    built_in_p50_ms: float | None = None
-    max_downtime_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
-    rto_s: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
-    failover: bool | msgspec.UnsetType = msgspec.UNSET
-
-    def __post_init__(self) -> None:
-        schema.move_alias(self, "max_downtime_ms", "longest_gap_ms")
-        schema.move_alias(self, "rto_s", "longest_gap_ms", divisor=0.001)
-
-    @property
-    def about_acquirers(self) -> tuple[str, ...]:
-        """The keys that are set, of those that need a topology with acquirers."""
-        keys = ("out_at_acquirers", "failover_declines", "acquirer_p99_ms", "healthy_p99_ratio")
-        return tuple(key for key in (*keys, "approval_gap_ms") if getattr(self, key) is not None)
+    """With `provoke_percent`: the names of the situations to leave out."""
 
 
 class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A drill's overrides for the topology's [limits], [timings] and [rebuild]."""
 
     limits: dict[str, int | float] = {}
+    """Keys that replace those of the topology's [`[limits]`](topology.md#limits)."""
     timings: dict[str, int] = {}
+    """Keys that replace those of the topology's [`[timings]`](topology.md#timings)."""
     rebuild: dict[str, bool | int | float] = {}
+    """Keys that replace those of the topology's [`[rebuild]`](topology.md#rebuild)."""
 
 
 class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The short form of a drill file: a `method` that is wrapped in the standard steps.
-
-    `steady_s` and `hold_s` are the durations of the first steady state and of the fault. With
-    `whole` false, not all nodes have to rejoin.
-    """
+    """The short form of a drill file: a `method` that is wrapped in the standard steps."""
 
     method: list[Any]
+    """The faults to inject. A file needs either `method` or `steps`. Default: none."""
     steady_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
+    """Duration of the first steady state."""
     hold_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
+    """How long the faults stay active."""
     whole: bool = True
+    """Whether every node must be in sync again at the end."""
 
     def around(
         self, method: Sequence[Step | Fault], *, has_cluster: bool = True
@@ -213,30 +153,41 @@ class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A failure test: its topology, load, steps and thresholds.
-
-    `copies_min` and `overrides` replace the topology's settings. A file needs only one of `title`
-    and `title_ja`. `begins_as`: the old topology from which a cutover starts. `on`: the kind of
-    cluster, by default the first that supports all steps. `longest_s`: a timeout, after which the
-    drill is healed and inconclusive. `prometheus`: the server for alert steps and abort queries.
-    `settled`: the number of payments that are in the ledger before the drill begins.
-    """
+    """A failure test: its topology, load, steps and thresholds."""
 
     title: str
+    """Title in English. A file needs at least one of the two titles. Default: `title_ja`."""
     title_ja: str
+    """Title in Japanese. Default: `title`."""
     steps: tuple[Step | Fault, ...]
+    """[Everything that the drill does](#steps), in order. A file needs either `steps` or
+    [`method`](#the-steps-around-a-method). Default: none."""
     thresholds: Thresholds = Thresholds()
+    """The [pass criteria](#thresholds)."""
     about: str = ""
+    """Description for lists and reports."""
     load: Load = Load()
+    """The [load](#load) that runs during the drill."""
     topology: str = "renewed-3node"
+    """A built-in topology, or a file in the working directory or beside the drill."""
     begins_as: str = ""
+    """The old system's topology; `cutover` steps turn it into `topology`."""
     on: Kind | None = None
+    """Where the cluster runs: `processes`, `netns` or `docker`. Default: the first that supports
+    the faults."""
     copies_min: int | None = None
+    """Minimum number of copies of an acknowledged payment. Default: the topology's."""
     overrides: Overrides = Overrides()
+    """[Changes to the topology's settings](#overrides)."""
     longest_s: float = 300.0
+    """Timeout of the whole drill. When it expires, the faults are healed, and the verdict is at
+    best [INCONCLUSIVE](verdicts.md#no-result)."""
     name: str = ""
     prometheus: PrometheusSettings | None = None
+    """The [Prometheus server](#prometheus) for alert steps and abort queries."""
     settled: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """Payments that are [in the ledger before the drill](drills.md#an-aged-ledger); `--settled`
+    replaces it."""
 
     @property
     def needs(self) -> frozenset[Ability]:

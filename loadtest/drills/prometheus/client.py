@@ -35,11 +35,14 @@ class NoData(DrillFailed):
 
 
 class AbortCondition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Aborts a drill when a value of the PromQL `query` is above `above` or below `below`."""
+    """A query, and the bounds outside which it aborts a drill."""
 
     query: Annotated[str, msgspec.Meta(min_length=1)]
+    """A PromQL instant query."""
     above: float | None = None
+    """The drill is aborted if any series is strictly above this value."""
     below: float | None = None
+    """The drill is aborted if any series is strictly below this value."""
 
     def describe_breach(self, value: float) -> str:
         """Describe how `value` is out of bounds, or return "" if it is within them."""
@@ -51,15 +54,17 @@ class AbortCondition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PrometheusSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The `prometheus` table. A drill stops if an `abort` query has no data for `no_data_s`.
-
-    The report of a drill on a user's own system draws the queries in `plot`.
-    """
+    """The `prometheus` table of a drill file."""
 
     url: str
+    """The server, with its path prefix if any. Proxies and redirects are not used."""
     abort: tuple[AbortCondition, ...] = ()
+    """Queries that can abort the drill. They are evaluated every second."""
     no_data_s: Annotated[float, msgspec.Meta(gt=0)] = 15.0
+    """How long an abort query may have no data. It must have data at the start and at the end."""
     plot: tuple[Annotated[str, msgspec.Meta(min_length=1)], ...] = ()
+    """With `--system`: queries that the report draws under its timeline. It draws those of `abort`
+    too. Each plot shows the query's four highest series, with the times of Prometheus's clock."""
 
     def check(self) -> None:
         """Raise `ValueError` if the URL or an abort condition is invalid."""

@@ -1,0 +1,97 @@
+"""The `thresholds` table of a drill file (docs/drill-files.md)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from deploy.inputs import schema
+from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
+
+
+class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Pass criteria in addition to the checkers. `DEFAULT_LIMITS` apply where none is given.
+
+    `scale_thresholds` resolves `scale` and the `built_in_` limits before a run.
+    """
+
+    longest_gap_ms: float | None = None
+    """Maximum downtime (RTO). You can also write it as `max_downtime_ms` or `rto_s`."""
+    longest_wait_ms: float | None = None
+    """Maximum latency from the first fault to the last steady state. Without a fault, the whole run
+    counts."""
+    p99_ms: float | None = None
+    """Maximum p99 latency, measured from each payment's scheduled start."""
+    failed: int | None = None
+    """Maximum number of requests that had no final response by their deadline of 10 s."""
+    unserved: int | None = None
+    """Maximum number of requests that were never sent or never got a response. Default: 0."""
+    new_leader: bool | None = None
+    """With `true`, the epoch must change, as it does with a new leader. With `false`, it must not
+    change."""
+    resumed_ms: float | None = None
+    """Maximum time from the first `heal` until a payment completes."""
+    services: int | None = None
+    """Minimum number of the 7 services that every `services` step must find available."""
+    refused_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] = MAX_REFUSED_PERCENT
+    """Maximum percentage of requests that were refused with an error. Declines and [expected
+    refusals](drills.md#thresholds) do not count."""
+    goodput_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
+    """Minimum goodput in every [`overload` step](drills.md#overload), as a percentage of the
+    peak."""
+    recovery_ms: float | None = None
+    """Maximum time that the cluster takes to recover after each `overload` step."""
+    leader_changes: int | None = None
+    """Maximum number of new epochs that start during an `overload` step."""
+    p50_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    """Maximum p50 latency during the first fault, as a multiple of p50 before it. It is measured
+    from `p50_after_ms` after the fault until its repair."""
+    p50_after_ms: Annotated[float, msgspec.Meta(ge=0)] = 3000.0
+    """How long after the first fault the measurement for `p50_ratio` begins."""
+    out_at_acquirers: int | None = None
+    """With acquirers: minimum number of payments that were waiting for an acquirer when the first
+    fault struck."""
+    failover_declines: int | None = None
+    """With acquirers: maximum number of payments that were declined because of a failover."""
+    acquirer_p99_ms: float | None = None
+    """With acquirers: maximum p99 latency of each acquirer's payments."""
+    healthy_p99_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    """With acquirers: maximum p99 latency during the faults, as a multiple of p99 before them. It
+    applies to each acquirer that had no fault."""
+    approval_gap_ms: float | None = None
+    """With acquirers: the longest time that any acquirer may go without an approval while the
+    faults last."""
+    steady_p50_ms: float | None = None
+    """Maximum p50 latency from the first steady state to the first fault."""
+    scale: bool = False
+    """Whether the time limits [grow with a slower topology](drills.md#built-in-time-limits).
+    Otherwise they apply as written."""
+    undecided_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
+    """With acquirers: maximum percentage of requests that were declined with code 68 or 91.
+    Default: 1."""
+    strict: bool = False
+    """Whether a missed threshold fails the drill even if [a slow
+    machine](verdicts.md#a-slow-machine) explains it, as with `--strict`."""
+    built_in_gap_ms: float | None = None
+    """Like `max_downtime_ms`, but checked only on an [unchanged built-in
+    topology](drills.md#built-in-time-limits)."""
+    built_in_p50_ms: float | None = None
+    """Like `steady_p50_ms`, but checked only on an unchanged built-in topology."""
+    max_downtime_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
+    """Maximum downtime (RTO). It is another name for `longest_gap_ms`."""
+    rto_s: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
+    """The same limit as `max_downtime_ms`, in seconds."""
+    failover: bool | msgspec.UnsetType = msgspec.UNSET
+    """With `--system`: if true, payments must [resume before each repair](own-system-drills.md). It
+    needs a `hold_s` above the downtime limit."""
+
+    def __post_init__(self) -> None:
+        schema.move_alias(self, "max_downtime_ms", "longest_gap_ms")
+        schema.move_alias(self, "rto_s", "longest_gap_ms", divisor=0.001)
+
+    @property
+    def about_acquirers(self) -> tuple[str, ...]:
+        """The keys that are set, of those that need a topology with acquirers."""
+        keys = ("out_at_acquirers", "failover_declines", "acquirer_p99_ms", "healthy_p99_ratio")
+        return tuple(key for key in (*keys, "approval_gap_ms") if getattr(self, key) is not None)
