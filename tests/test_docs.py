@@ -7,7 +7,7 @@ import shlex
 import subprocess
 import tomllib
 from functools import cache
-from itertools import chain
+from itertools import chain, combinations
 from pathlib import Path
 
 import click
@@ -23,6 +23,7 @@ TEST = re.compile(r"^(?:test_|Test)\w+$")
 ROW = re.compile(r"^\| (.+?) \| (.*?) \| (.*?) \|$", re.MULTILINE)
 NOT_BUILT = "not built yet"
 DOCS = ROOT / "docs"
+COMMAND_REFERENCE = DOCS / "commands.md"
 FOLDERS = ("coordinator", "deploy", "docs", "loadtest", "node", "proto", "tests", ".ci")
 PAGES = sorted(
     page
@@ -122,7 +123,8 @@ def test_only_the_changelog_and_the_upgrade_guide_name_a_past_release() -> None:
     named = {
         str(page.relative_to(ROOT)): found
         for page in PAGES
-        if page not in HISTORY_PAGES and (found := past_releases(page.read_text()))
+        if page not in (*HISTORY_PAGES, COMMAND_REFERENCE)  # an option's value may be a release
+        and (found := past_releases(page.read_text()))
     }
     assert named == {}
 
@@ -180,7 +182,8 @@ def usage_error(command: str) -> str:
 
 @pytest.mark.parametrize(
     "page",
-    [page for page in PAGES if page.name != "CHANGELOG.md"],  # it omits required arguments
+    # These two pages name commands without their required arguments.
+    [page for page in PAGES if page not in (ROOT / "CHANGELOG.md", COMMAND_REFERENCE)],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
 def test_documented_commands_are_accepted_by_the_parser(page: Path) -> None:
@@ -221,7 +224,8 @@ def linked_files(page: Path) -> set[Path]:
 
 
 def test_manual_index_lists_every_page_or_the_index_of_its_folder() -> None:
-    listed = linked_files(DOCS / "README.md")
+    _introduction, _, parts = (DOCS / "README.md").read_text("utf-8").partition("\n## ")
+    listed = {(DOCS / path).resolve() for path, _ in LINK.findall(parts)}
     indexes = {
         "operations": "operations/README.md",
         "decisions": "decisions/README.md",
@@ -233,6 +237,15 @@ def test_manual_index_lists_every_page_or_the_index_of_its_folder() -> None:
         listed |= {page for page in linked_files(index) if page.parent.name == folder}
     pages = {page.resolve() for page in DOCS.rglob("*.md") if page != DOCS / "README.md"}
     assert pages - listed == set()
+
+
+def test_manual_index_has_three_parts_that_share_no_page() -> None:
+    parts = (DOCS / "README.md").read_text("utf-8").split("\n## ")[1:]
+    titles = [part.partition("\n")[0] for part in parts]
+    assert titles == ["The manual", "The reference", "The internals"]
+    pages = [{path for path, _ in LINK.findall(part) if path} for part in parts]
+    for first, second in combinations(pages, 2):
+        assert first & second == set()
 
 
 @pytest.mark.soak

@@ -1,7 +1,7 @@
 """A Sphinx extension that lets the pages stay plain Markdown, as GitHub shows it.
 
 It derives the navigation from the index, keeps GitHub's anchors, and indexes each runbook under
-the codes of its alarms. It also fills the command reference.
+the codes of its alarms.
 """
 
 import re
@@ -43,7 +43,7 @@ def navigation() -> dict[Path, dict[str, list[Path]]]:
                 placed.add(page)
                 tree.setdefault(parent, {}).setdefault(caption, []).append(page)
 
-    for section in INDEX.read_text("utf-8").split("\n## ")[1:]:
+    for section in re.split(r"\n##+ ", INDEX.read_text("utf-8"))[1:]:
         place(INDEX, section.partition("\n")[0], section, DOCS.parent)
     for page in sorted(placed - {INDEX}):
         folder = page.parent if page.name == INDEX.name else page.with_suffix("")
@@ -100,12 +100,6 @@ def index_alarm_codes(app: Sphinx, name: str, source: list[str]) -> None:
         source[0] = f"```{{index}} ! {code}\n```\n{source[0]}"
 
 
-def add_command_help(app: Sphinx, name: str, source: list[str]) -> None:
-    """Append to the command reference what `command_help.py` has written for this build."""
-    if name == "docs/commands":
-        source[0] += "\n" + Path(app.config.command_help).read_text("utf-8")
-
-
 def setup(app: Sphinx) -> None:
     """Register the extension."""
     for language in UNHIGHLIGHTED:
@@ -114,5 +108,3 @@ def setup(app: Sphinx) -> None:
     app.connect("source-read", unlink_folders)
     app.connect("doctree-read", add_github_anchors)
     app.connect("source-read", index_alarm_codes)
-    app.add_config_value("command_help", "", "env")
-    app.connect("source-read", add_command_help)
