@@ -16,8 +16,12 @@ from coordinator.keyvalue import (
     Unavailable,
     UnsupportedVersion,
 )
-from coordinator.runtime.addresses import is_numeric
-from coordinator.tls.connections import ClientCredentials, accepts_connections, dial
+from coordinator.tls.connections import (
+    ClientCredentials,
+    accepts_connections,
+    dial,
+    resolves_quickly,
+)
 from kessai_wire.keepalive import keepalive_options
 
 _OPTIONS: Final = (
@@ -76,10 +80,8 @@ class Member:
             async with asyncio.timeout(within_s):
                 # Once asked, gRPC dials until it succeeds. At the end of a partition, every
                 # process would then make a handshake with every address, and use only one.
-                # A name is left to gRPC, which keeps its addresses while DNS is down.
                 is_idle = self.channel.get_state() is grpc.ChannelConnectivity.IDLE
-                was_lost = is_idle and self.checked and is_numeric(self.endpoint)
-                if was_lost and not await accepts_connections(self.endpoint, within_s):
+                if is_idle and self.checked and await self._is_absent(within_s):
                     return False
                 state = self.channel.get_state(try_to_connect=True)
                 while state is not grpc.ChannelConnectivity.READY:
@@ -90,6 +92,12 @@ class Member:
         except TimeoutError:
             return False
         return True
+
+    async def _is_absent(self, within_s: float) -> bool:
+        """Whether the member's address can be resolved, and accepts no connection."""
+        if not await resolves_quickly(self.endpoint, within_s):
+            return False
+        return not await accepts_connections(self.endpoint, within_s)
 
 
 class Stream:

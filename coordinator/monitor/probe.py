@@ -15,8 +15,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from coordinator.monitor.site_health import TIMED_OUT, UNRESPONSIVE, ProbeResult
 from coordinator.records import LEADER_SILENT_KEY, PROBE_HEADER, PROBE_KEY, Reach
-from coordinator.runtime.addresses import is_numeric
-from coordinator.tls.connections import Credentials, accepts_connections, dial
+from coordinator.tls.connections import Credentials, accepts_connections, dial, resolves_quickly
 from kessai_wire import settlement_pb2
 
 _OPTIONS: Final = (("grpc.enable_retries", 0),)
@@ -40,9 +39,6 @@ every call at once, as it does after a refusal or a rejected certificate."""
 class ProbeChannel(Protocol):
     """A coordinator's connection to a node's payment port, real or simulated."""
 
-    needs_lookup: bool
-    """Whether a bare connection depends on DNS, so that its failure proves no absence."""
-
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
         """Probe the node with a payment inquiry for `key`, and classify the response.
 
@@ -51,6 +47,9 @@ class ProbeChannel(Protocol):
 
     async def accepts_connections(self, within_s: float) -> bool:
         """Whether the port accepts TCP connections, which it does even if the node is busy."""
+
+    async def resolves_quickly(self, connect_timeout_s: float) -> bool:
+        """Whether DNS is fast enough, or not needed, for a failed connection to prove absence."""
 
     async def reconnect(self) -> None:
         """Reconnect, cancelling the calls in flight."""
@@ -63,7 +62,6 @@ class GrpcProbeChannel:
     """Sends health probes over gRPC to the node at `endpoint` (`host:port`)."""
 
     def __init__(self, endpoint: str, tls: Credentials | None = None) -> None:
-        self.needs_lookup = not is_numeric(endpoint)
         self._endpoint = endpoint
         self._tls = tls
         self._open()
@@ -95,6 +93,10 @@ class GrpcProbeChannel:
     async def accepts_connections(self, within_s: float) -> bool:
         """Whether a TCP connection to the node's port succeeds within the timeout."""
         return await accepts_connections(self._endpoint, within_s)
+
+    async def resolves_quickly(self, connect_timeout_s: float) -> bool:
+        """Whether looking up the node's address leaves most of the timeout for connecting."""
+        return await resolves_quickly(self._endpoint, connect_timeout_s)
 
     async def reconnect(self) -> None:
         """Replace the gRPC channel to the node, cancelling the probes in flight."""
@@ -183,7 +185,6 @@ class Probe:
     ) -> None:
         self._paths = tuple(_Path(channel) for channel in channels)
         self.channels = channels
-        self._can_seek = not any(channel.needs_lookup for channel in channels)
         self._in_use = self._paths[0]
         self._least_s = deadline_ms / 1000
         self._late = late
@@ -226,7 +227,8 @@ class Probe:
         With `all_paths`, the other paths are tried at once instead of after a delay.
         """
         self._last_sent += 1
-        if self._silent_checks >= _STUCK and self._can_seek:
+        main = self.channels[0]  # the other paths are always IP addresses
+        if self._silent_checks >= _STUCK and await main.resolves_quickly(self.connect_timeout_s):
             return await self._seek()
         self._is_dialling = True
         first = self._in_use

@@ -28,15 +28,6 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def is_numeric(address: str) -> bool:
-    """Whether `address` is an IP address and a port, so that dialling it needs no lookup."""
-    try:
-        ipaddress.ip_address(split_address(address)[0])
-    except ValueError:
-        return False
-    return True
-
-
 def is_loopback(host: str) -> bool:
     """Whether a host is `localhost` or a loopback IP address. No name is looked up."""
     try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import ssl
 import time
 from collections.abc import Callable, Sequence
@@ -313,6 +314,21 @@ class ClientCredentials(Protocol):
 
     def channel(self) -> grpc.ChannelCredentials:
         """Return the gRPC credentials for a TLS channel."""
+
+
+async def resolves_quickly(address: str, connect_timeout_s: float) -> bool:
+    """Whether looking up `host:port` leaves most of the timeout for connecting.
+
+    If not, a failure of `accepts_connections` says nothing about the server. Leave such an address
+    to gRPC, which waits longer for DNS, and keeps a name's addresses while DNS is down.
+    """
+    loop = asyncio.get_running_loop()
+    try:
+        async with asyncio.timeout(connect_timeout_s / 4):
+            await loop.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
+    except (OSError, ValueError):
+        return False
+    return True
 
 
 async def accepts_connections(address: str, within_s: float) -> bool:

@@ -83,8 +83,6 @@ class SimCoordinator(RestartableHost):
 class SimProbeChannel:
     """A simulated connection over which a coordinator probes one node."""
 
-    needs_lookup = False
-
     def __init__(self, sim: ClusterContext, caller: str, node: str) -> None:
         self._sim = sim
         self._caller = caller
@@ -122,6 +120,10 @@ class SimProbeChannel:
             await asyncio.sleep(within_s)
             return False
         return self._sim.nodes[self._node].loop is not None
+
+    async def resolves_quickly(self, connect_timeout_s: float) -> bool:
+        """Return True, because the simulated network has no DNS."""
+        return True
 
     async def reconnect(self) -> None:
         """End every pending probe as unreachable, as dropping the connection would."""

@@ -1,5 +1,6 @@
 """When the channel to an etcd member dials."""
 
+import asyncio
 import socket
 from unittest.mock import Mock
 
@@ -11,8 +12,9 @@ from tests.ports import free_port
 from tests.waiting import LIMIT_S
 
 
-async def test_lost_member_is_dialled_only_once_its_port_accepts_connections():
-    member = Member(f"127.0.0.1:{free_port()}")
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_lost_member_is_dialled_only_once_its_port_accepts_connections(host):
+    member = Member(f"{host}:{free_port()}")
     member.checked = True
     assert not await member.connect(LIMIT_S)
     assert member.channel.get_state() is grpc.ChannelConnectivity.IDLE
@@ -46,3 +48,14 @@ async def test_lost_member_is_dialled_if_only_grpc_can_resolve_it(host, monkeypa
     finally:
         await member.channel.close()
         await server.stop(None)
+
+
+@pytest.mark.soak(ci=True)
+async def test_lost_member_is_dialled_if_the_lookup_hangs(monkeypatch):
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "getaddrinfo", lambda *_, **__: loop.create_future())
+    member = Member(f"localhost:{free_port()}")
+    member.checked = True
+    assert not await member.connect(8)
+    assert member.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+    await member.channel.close()

@@ -194,7 +194,6 @@ class FakeChannel:
     asked: list[str] = field(default_factory=list)
     renewed: int = 0
     closed: bool = False
-    needs_lookup: bool = False
     _waiting: list[asyncio.Future[ProbeResult]] = field(default_factory=list)
 
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
@@ -214,6 +213,9 @@ class FakeChannel:
         if self.there is None:
             await asyncio.sleep(within_s)
         return bool(self.there)
+
+    async def resolves_quickly(self, connect_timeout_s: float) -> bool:
+        return True
 
     async def reconnect(self) -> None:
         self.renewed += 1
@@ -424,4 +426,14 @@ async def test_restarted_node_is_found_although_looking_up_its_name_is_slow(engi
     monkeypatch.setattr(loop, "getaddrinfo", look_up_slowly)
     async with served(engine, address=f"127.0.0.1:{port}"):
         await until_async(lambda: serves(probe))
+    await probe.close()
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_grpc_stops_dialling_an_absent_node(host):
+    channel = GrpcProbeChannel(f"{host}:{free_port()}")
+    probe = Probe([channel], LONG_MS, ignore)
+    for _ in range(5):
+        assert (await probe.check()).reach is Reach.SILENT
+    assert channel._channel.get_state() is grpc.ChannelConnectivity.IDLE
     await probe.close()
