@@ -27,17 +27,17 @@ class Countdown:
         self._current = step, self._clock()
 
     def describe(self) -> str:
-        """Name the step, the share that is done, and the time left."""
+        """Name the step, and estimate the time left."""
         step, since_s = self._current
         place = list(self._usual_s).index(step)
         usual_s = list(self._usual_s.values())
         done_s = sum(usual_s[:place])
         slowness = (since_s - self._began_s) / done_s if done_s else 1.0
-        now_s = self._clock()
-        left_s = max(1.0, slowness * usual_s[place] - (now_s - since_s))
+        spent_s = self._clock() - since_s
+        # A step can take several times as long as usual, as when a limit is missed.
+        left_s = max(1.0, spent_s / 4, slowness * usual_s[place] - spent_s)
         left_s += slowness * sum(usual_s[place + 1 :])
-        share = 1 - left_s / (now_s - self._began_s + left_s)
-        return f"{step}: {share:.0%} of all steps, about {left_s:,.0f} s left"
+        return f"{step}: step {place + 1} of {len(usual_s)}, about {left_s:,.0f} s left"
 
 
 @contextmanager

@@ -13,10 +13,10 @@ from tests.loadtest.own_system.shop import Shop
 def test_time_left_follows_the_speed_of_the_finished_steps():
     times_s = iter([0, 4, 20, 30, 200])
     steps = countdown.Countdown({"read": 10, "check": 20, "draw": 10}, times_s.__next__)
-    assert steps.describe() == "read: 10% of all steps, about 36 s left"
+    assert steps.describe() == "read: step 1 of 3, about 36 s left"
     steps.begin("check")
-    assert steps.describe() == "check: 38% of all steps, about 50 s left"
-    assert steps.describe().endswith("about 21 s left")
+    assert steps.describe() == "check: step 2 of 3, about 50 s left"
+    assert steps.describe().endswith("about 65 s left"), "an overdue step is not about to end"
 
 
 def test_only_a_long_computation_shows_its_progress(monkeypatch):
