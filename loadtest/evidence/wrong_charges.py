@@ -41,7 +41,10 @@ def list_followed_up(
     history: History, charges: Charges, kind: Kind
 ) -> Iterator[tuple[str, int, list[Balance]]]:
     """Yield the id and amount of each original, with its booked refunds or captures."""
-    scratch, balances = history.scratch, charges.compare(history).balances
+    compared = charges.compare(history)
+    if not compared.payments[kind]:
+        return
+    scratch, balances = history.scratch, compared.balances
     follow_ups = (each for each in balances if each.kind is kind and each.followed_up)
     originals = ((each.id, each.amount) for each in balances if each.kind is not kind)
     for partition, pairs in zip(
