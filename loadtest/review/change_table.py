@@ -64,9 +64,12 @@ def changes(review: Review, decision: Decision, *, for_spreadsheet: bool = False
     if rows and has_total and (total := decision.designs[review.design].worth):
         cells = [*_worth_cells(total, decision, mark), *blank]
         rows.append(Row(text("total"), cells, text("against", review.design, decision.old_system)))
-    table = Table(
-        "changes", text("change"), list(map(text, heads)), rows, [_explain(review, decision)]
-    )
+    note = _explain(review, decision)
+    if for_spreadsheet and not _has_targets(decision):
+        keys = ("rto", "rpo", "availability")
+        limits = (words.format_target(key, decision.change_targets) for key in keys)
+        note = words.paragraph([note, text("default_targets", *limits)])
+    table = Table("changes", text("change"), list(map(text, heads)), rows, [note])
     is_priced = any(each.cost.yearly_yen is not None for each in decision.purchases.values())
     is_shown = {
         value_head: is_priced,

@@ -258,3 +258,10 @@ def test_spreadsheet_has_every_released_row(review, tmp_path, old, old_prices):
     changes = {"Third node", "Second switch", "Identical standby", "Automatic failover"}
     assert gains.keys() == {*changes, "Shared and other"}
     assert sum(gains.values()) == pytest.approx(total)
+
+
+@pytest.mark.parametrize("for_spreadsheet", [True, False])
+def test_only_the_spreadsheet_names_the_default_targets_that_it_uses(decided, for_spreadsheet):
+    arguments = decided(prices=PRICES, business=COSTS)
+    table = change_table.changes(*arguments[::2], for_spreadsheet=for_spreadsheet)
+    assert ("The default targets apply" in table.notes[0].en) == for_spreadsheet
