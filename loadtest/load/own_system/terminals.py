@@ -143,6 +143,8 @@ class SystemConnections:
             if result.outcome is Outcome.APPROVED:
                 self._trial_amount = amount
                 return
+            if result.outcome is Outcome.UNKNOWN and self._file.has_totals:
+                break  # it may have been booked, so no total could be judged any more
         raise InputError(
             f"its trial payment was not approved ({result.cause or result.outcome}); "
             f"check its secrets and its network, and see {self._system.log} there"
