@@ -1,0 +1,117 @@
+"""A load test whose load is over keeps its verdict, wherever its command is stopped."""
+
+import errno
+import json
+import shutil
+import signal
+import threading
+
+import pytest
+
+from loadtest.client import history_file
+from loadtest.gate import result, unfinished
+from loadtest.runs import countdown
+from tests.loadtest.own_system.shop import Shop
+
+pytestmark = pytest.mark.soak(ci=True)
+
+_CHARGES_TWICE = """
+def charges(self, prefix):
+    rows = read_book()
+    return rows + rows[10:11]
+"""
+
+
+def _terminate(*arguments):
+    signal.raise_signal(signal.SIGTERM)
+
+
+def _load(shop, replaced, replacement=_terminate):
+    """Run a load test with one function replaced, and return its process and its folder."""
+    shop.shorten_quiet_period()
+    options = "--rate=20", "--duration=1", "--pattern=constant", "--verify"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(replaced, replacement)
+        done = shop.run("load", "--system", shop.path, *options)
+    (run,) = (shop.state / "load").iterdir()
+    return done, run
+
+
+@pytest.fixture(scope="module")
+def stopped_run(tmp_path_factory):
+    """A run with a duplicate charge, which was stopped during its verdict."""
+    shop = Shop(tmp_path_factory.mktemp("stopped"))
+    shop.write(_CHARGES_TWICE)
+    _, run = _load(shop, "loadtest.gate.result.run_checkers")
+    assert unfinished.lacks_only_verdict(run)
+    return run
+
+
+@pytest.fixture
+def shop(tmp_path):
+    return Shop(tmp_path)
+
+
+@pytest.fixture
+def run(shop, stopped_run):
+    return shutil.copytree(stopped_run, shop.state / "load" / stopped_run.name)
+
+
+def test_a_signal_during_the_listing_keeps_the_checks_of_the_complete_load(shop):
+    _, run = _load(shop, "loadtest.runs.own_system.listing.ChargeReader.read_until_settled")
+    shop.run("verify", run.name)
+    assert json.loads((run / "verdict.json").read_bytes())["checks"]
+
+
+def test_a_signal_while_the_files_are_hashed_says_how_to_finish(shop):
+    done, run = _load(shop, "loadtest.evidence.bundle.digest")
+    assert unfinished.lacks_only_verdict(run)
+    assert f"verify {run.name}" in done.stdout + done.stderr
+
+
+def test_a_long_listing_shows_its_progress(shop, monkeypatch):
+    has_spoken = threading.Event()
+    scan, spoken = history_file.scan, []
+
+    def scan_slowly(folder):
+        spoken.append(has_spoken.wait(2))
+        return scan(folder)
+
+    monkeypatch.setattr(countdown, "_EVERY_S", 0.01)
+    monkeypatch.setattr(countdown.Countdown, "describe", lambda self: has_spoken.set() or "")
+    _load(shop, "loadtest.client.history_file.scan", scan_slowly)
+    assert spoken[0]
+
+
+def test_a_disk_too_full_for_the_wrong_payments_still_gives_the_summary(shop):
+    def fill_disk(*arguments):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    shop.write(_CHARGES_TWICE)
+    done, _ = _load(shop, "loadtest.gate.result.write_csv", fill_disk)
+    assert "p99" in done.stdout.partition("computing the verdict")[2], done.stderr
+
+
+def test_finishing_a_failed_verdict_does_not_exit_with_success(shop, run):
+    done = shop.run("verify", run.name)
+    assert "FAIL" in done.stderr
+    assert done.returncode == 1
+
+
+def test_verify_latest_finishes_the_stopped_run_and_not_an_older_one(shop, run):
+    shop.run("verify", shutil.copytree(run, run.with_name("20200101-000000-OLDER")))
+    done = shop.run("verify", "latest")
+    assert not unfinished.is_unsealed(run), done.stderr
+
+
+def test_report_shows_the_duplicate_or_says_how_to_finish(shop, run):
+    done = shop.run("report", run.name, "--json", "--out", shop.folder / "report.html")
+    ruling = json.loads(done.stdout)["report"]["result"]["ruling"]
+    assert ruling == "fail" or f"verify {run.name}" in done.stderr
+
+
+def test_finishing_computes_the_verdict_once(shop, run, monkeypatch):
+    check, calls = result.run_checkers, []
+    monkeypatch.setattr(result, "run_checkers", lambda evidence: calls.append(1) or check(evidence))
+    shop.run("verify", run.name)
+    assert len(calls) == 1
