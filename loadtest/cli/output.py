@@ -148,7 +148,7 @@ def load_verdict_lines(result: LoadResult) -> list[str]:
 
     An inconclusive verdict's reason has the checks without a result, so they appear only there.
     """
-    if result.interrupted:
+    if result.interrupted and not result.checks:
         return ["interrupted: the results cover the run so far, and no threshold was checked"]
     checks = [
         each

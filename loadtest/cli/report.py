@@ -23,7 +23,7 @@ from loadtest.cli.drill.options import PagePath
 from loadtest.cli.later_listing import unfinished_junit_xml, verify_system
 from loadtest.cli.output import load_verdict_lines, print_finding
 from loadtest.cli.params import refuse_options
-from loadtest.cli.verdict_status import JunitCommand, junit_option
+from loadtest.cli.verdict_status import EXIT_CODES, JunitCommand, junit_option
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.verify import verify as verify_evidence
 from loadtest.evidence import bundle
@@ -78,14 +78,15 @@ def verify(
 
     Exit status 0: confirmed; 1: the verdict differs, or a file was changed, removed or added;
     2: the evidence cannot be read. With --system, 0: pass; 1: fail; 2: no verdict.
+
+    A load test that was stopped during its verdict is finished, and exits as `load` does.
     """
     if (junit or resend) and not system:
         raise click.UsageError(f"{'--junit' if junit else '--resend'} needs --system")
     try:
         path = _folder(folder, needs_ledgers=not system, needs_system=bool(system))
         if lacks_only_verdict(path) and not system:
-            for line in load_verdict_lines(finish(path, save_plots, _say)):
-                _say(line)
+            sys.exit(_finish_load_test(path, as_json=as_json))
         if system:
             sys.exit(verify_system(path, system, junit, resend=resend, as_json=as_json))
         if later_listing.is_later_listing(path):
@@ -99,6 +100,15 @@ def verify(
     else:
         _show(plain_console(), verified)
     sys.exit(0 if verified.holds else 1)
+
+
+def _finish_load_test(folder: Path, *, as_json: bool) -> int:
+    """Seal a load test that lacks only its verdict, and return the exit status of that verdict."""
+    result = finish(folder, save_plots, _say)
+    click.echo("\n".join(load_verdict_lines(result)), err=as_json)
+    if as_json:
+        click.echo(msgspec.json.encode(result))
+    return EXIT_CODES[result.ruling]
 
 
 @click.command()
@@ -220,7 +230,8 @@ def _reason_not_to_list(folder: Path) -> str:
 
 def _reason_to_skip(folder: Path, *, needs_ledgers: bool, needs_drill: bool) -> str:
     """Return why the `latest` argument cannot select this run, or an empty string."""
-    if not (needs_ledgers or needs_drill) and is_abandoned(folder):
+    is_usable = lacks_only_verdict if needs_ledgers else is_abandoned
+    if not needs_drill and is_usable(folder):
         return ""
     if not (folder / bundle.MANIFEST).exists():
         return _UNSEALED

@@ -43,6 +43,9 @@ class Criteria:
     scenario_error: str = ""
     scenario_failed_after_load: bool = False
 
+    interrupted_listing: bool = False
+    """Whether the signal came only while an own system's charges were being listed."""
+
     @property
     def is_ramp(self) -> bool:
         """Whether the load rises until saturation."""

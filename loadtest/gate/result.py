@@ -180,7 +180,9 @@ def _evaluate_history(
     if verify and figures.unknown_at_end:
         detail = f"{figures.unknown_at_end:,} outcomes are still unknown"
         checks.append(without_result(Metric.LEDGER_CHECK, detail))
-    if criteria.interrupted:
+    if criteria.interrupted_listing:
+        checks.append(without_result(Metric.EVIDENCE, "the listing of the charges was interrupted"))
+    elif criteria.interrupted:
         checks = []
     steps = measured.steps
     if rules.names_limits:

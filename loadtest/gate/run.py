@@ -18,6 +18,7 @@ from deploy.state import COMMAND
 from loadtest.client.history import History
 from loadtest.client.request import JST
 from loadtest.evidence.bundle import EvidenceError, Manifest, read_json
+from loadtest.evidence.charges import CHARGES
 from loadtest.gate.ramp import SaturationDetector
 from loadtest.gate.result import Criteria, LoadResult, SavePlots, evaluate, seal
 from loadtest.gate.unfinished import CRITERIA, STARTED, Started, reserving_space, running
@@ -48,8 +49,8 @@ def run_load_test(
     criteria: Criteria,
     target: LoadTarget,
     reporter: ProgressReporter,
-    locust_options: Sequence[str] = (),
-    save_plots: SavePlots = lambda folder, history, figures: None,
+    locust_options: Sequence[str],
+    save_plots: SavePlots,
 ) -> LoadResult:
     """Run the load, then evaluate and seal its evidence.
 
@@ -62,19 +63,31 @@ def run_load_test(
     manifest = Manifest("load", command, started, plan.seed, versions())
     cluster = target.attach(criteria)
     history = None
+    is_listing = False
     with running(folder, Started(manifest, criteria)):
         try:
             with reserving_space(folder):
                 criteria = _generate(plan, criteria, cluster, reporter, locust_options)
+                is_listing = criteria.verify and plan.system is not None
                 history = target.collect(plan, criteria, reporter)
         except KeyboardInterrupt:
-            criteria = replace(criteria, interrupted=True)
+            criteria = replace(criteria, interrupted=True, interrupted_listing=is_listing)
+            if is_listing:
+                (folder / CHARGES).unlink(missing_ok=True)
+                again = f"{COMMAND} verify {folder.name} --system FILE"
+                reporter.log(f"the load is complete; to check its charges, run: {again}")
         except (ClusterError, GeneratorFailed, OSError) as problem:
             criteria = replace(criteria, unfinished=str(problem))
         reporter.log("computing the verdict")
         with suppress(OSError):  # sealing reports a full disk
             write_json(folder / CRITERIA, criteria)
-        return _conclude(folder, Started(manifest, criteria), history, save_plots, reporter.log)
+        try:
+            return _conclude(folder, Started(manifest, criteria), history, save_plots, reporter.log)
+        except KeyboardInterrupt:
+            if not criteria.interrupted or is_listing:
+                again = f"{COMMAND} verify {folder.name}"
+                reporter.log(f"nothing is lost; to finish the verdict, run: {again}")
+            raise
 
 
 def finish(folder: Path, save_plots: SavePlots, say: Callable[[str], None]) -> LoadResult:
@@ -97,19 +110,17 @@ def _conclude(
         result = evaluate(
             folder, criteria, manifest.format, history=history, save_plots=save_plots, say=say
         )
-    except KeyboardInterrupt:
-        say(f"nothing is lost; to finish the verdict, run: {COMMAND} verify {folder.name}")
-        raise
-    except EvidenceError as problem:
+        seal(folder, criteria, result, manifest)
+    except (EvidenceError, OSError) as problem:
+        cause = problem if isinstance(problem, OSError) else problem.__cause__
+        if isinstance(cause, OSError):  # usually a full disk, which must not cost the summary
+            (folder / VERDICT).unlink(missing_ok=True)
+            why = criteria.unfinished or f"its verdict cannot be written: {cause}"
+            with suppress(EvidenceError):
+                return evaluate(folder, replace(criteria, unfinished=why))
         if criteria.interrupted:
             raise KeyboardInterrupt from None
         raise EvidenceError(criteria.unfinished or str(problem)) from problem
-    try:
-        seal(folder, criteria, result, manifest)
-    except OSError as problem:
-        (folder / VERDICT).unlink(missing_ok=True)
-        cause = criteria.unfinished or f"its verdict cannot be written: {problem}"
-        return evaluate(folder, replace(criteria, unfinished=cause))
     return result
 
 

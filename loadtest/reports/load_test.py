@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from deploy.state import COMMAND
 from loadtest.client import history_file
 from loadtest.evidence import bundle
 from loadtest.evidence.breakdown import LatencyBreakdown
@@ -15,7 +16,7 @@ from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import LoadResult, evaluate, with_claims
 from loadtest.gate.steps import Step, estimate_steps
-from loadtest.gate.unfinished import is_unsealed, read_unsealed
+from loadtest.gate.unfinished import is_unsealed, lacks_only_verdict, read_unsealed
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.reports import page
 from loadtest.reports.drift import Drift
@@ -92,6 +93,8 @@ def _read_result(
 ) -> tuple[Manifest, tuple[str, ...], LoadResult]:
     """Return the manifest, the altered files and the result, which an unsealed run gets now."""
     if is_unsealed(folder):
+        if lacks_only_verdict(folder):
+            say(f"this run has no verdict yet; to get it, run: {COMMAND} verify {folder.name}")
         started = read_unsealed(folder)
         result = evaluate(folder, started.criteria, started.manifest.format, say=say)
         return started.manifest, (), result

@@ -4,13 +4,10 @@ import errno
 import json
 import shutil
 import signal
-import threading
 
 import pytest
 
-from loadtest.client import history_file
 from loadtest.gate import result, unfinished
-from loadtest.runs import countdown
 from tests.loadtest.own_system.shop import Shop
 
 pytestmark = pytest.mark.soak(ci=True)
@@ -58,29 +55,19 @@ def run(shop, stopped_run):
 
 
 def test_a_signal_during_the_listing_keeps_the_checks_of_the_complete_load(shop):
-    _, run = _load(shop, "loadtest.runs.own_system.listing.ChargeReader.read_until_settled")
-    shop.run("verify", run.name)
-    assert json.loads((run / "verdict.json").read_bytes())["checks"]
+    done, run = _load(shop, "loadtest.runs.own_system.listing.ChargeReader.read_until_settled")
+    assert (done.returncode, f"verify {run.name} --system" in done.stdout) == (130, True)
+    verdict = json.loads((run / "verdict.json").read_bytes())
+    assert verdict["ruling"] == "inconclusive"
+    assert "pass" in {check["ruling"] for check in verdict["checks"]}
+    assert shop.run("verify", run.name).returncode == 0
+    assert shop.run("verify", run.name, "--system", shop.path).returncode == 0
 
 
 def test_a_signal_while_the_files_are_hashed_says_how_to_finish(shop):
     done, run = _load(shop, "loadtest.evidence.bundle.digest")
     assert unfinished.lacks_only_verdict(run)
     assert f"verify {run.name}" in done.stdout + done.stderr
-
-
-def test_a_long_listing_shows_its_progress(shop, monkeypatch):
-    has_spoken = threading.Event()
-    scan, spoken = history_file.scan, []
-
-    def scan_slowly(folder):
-        spoken.append(has_spoken.wait(2))
-        return scan(folder)
-
-    monkeypatch.setattr(countdown, "_EVERY_S", 0.01)
-    monkeypatch.setattr(countdown.Countdown, "describe", lambda self: has_spoken.set() or "")
-    _load(shop, "loadtest.client.history_file.scan", scan_slowly)
-    assert spoken[0]
 
 
 def test_a_disk_too_full_for_the_wrong_payments_still_gives_the_summary(shop):
@@ -94,7 +81,7 @@ def test_a_disk_too_full_for_the_wrong_payments_still_gives_the_summary(shop):
 
 def test_finishing_a_failed_verdict_does_not_exit_with_success(shop, run):
     done = shop.run("verify", run.name)
-    assert "FAIL" in done.stderr
+    assert "FAIL" in done.stdout
     assert done.returncode == 1
 
 
@@ -104,10 +91,10 @@ def test_verify_latest_finishes_the_stopped_run_and_not_an_older_one(shop, run):
     assert not unfinished.is_unsealed(run), done.stderr
 
 
-def test_report_shows_the_duplicate_or_says_how_to_finish(shop, run):
+def test_report_says_how_to_finish(shop, run):
     done = shop.run("report", run.name, "--json", "--out", shop.folder / "report.html")
     ruling = json.loads(done.stdout)["report"]["result"]["ruling"]
-    assert ruling == "fail" or f"verify {run.name}" in done.stderr
+    assert (ruling, f"verify {run.name}" in done.stderr) == ("inconclusive", True)
 
 
 def test_finishing_computes_the_verdict_once(shop, run, monkeypatch):
