@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
@@ -190,6 +191,7 @@ class Probe:
         self._late = late
         self.recent_latency_s = 0.0
         """What the slowest answer of late took."""
+        self._latencies_s: deque[float] = deque(maxlen=4)
         self._last_sent = 0
         self._silent_checks = 0  # since the last answer
         self._last_silence = UNREACHABLE
@@ -204,8 +206,12 @@ class Probe:
 
     @property
     def unusual_s(self) -> float:
-        """Return the seconds to await a reply before checking that the site accepts connections."""
-        return self._adaptive_timeout_s(_UNUSUAL_S)
+        """Return the seconds to await a reply before checking that the site accepts connections.
+
+        That check has a timeout of its own, so starting it early accuses nobody. The wait follows
+        the fastest recent reply: one slow reply must not delay the next failover.
+        """
+        return max(_UNUSUAL_S, 2 * min(self._latencies_s, default=0.0))
 
     @property
     def _deadline_s(self) -> float:
@@ -317,6 +323,7 @@ class Probe:
                 # A follower is probed rarely, so one hang would stretch its deadline for a minute,
                 # and delay the failover of its whole site.
                 took_s = min(took_s, self._least_s / 2)
+            self._latencies_s.append(took_s)
             self.recent_latency_s = max(took_s, 0.8 * self.recent_latency_s)
         if not response.done():
             response.set_result(result)

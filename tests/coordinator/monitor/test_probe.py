@@ -437,3 +437,23 @@ async def test_grpc_stops_dialling_an_absent_node(host):
         assert (await probe.check()).reach is Reach.SILENT
     assert channel._channel.get_state() is grpc.ChannelConnectivity.IDLE
     await probe.close()
+
+
+@pytest.mark.parametrize(("latencies_s", "wait_s"), [((0.01, 0.3), 0.04), ((0.3,) * 4, 0.6)])
+async def test_only_lasting_slowness_delays_the_check_for_a_vanished_site(
+    ways, latencies_s, wait_s, monkeypatch
+):
+    clock_s = [asyncio.get_running_loop().time()]
+    remaining_s = iter(latencies_s)
+
+    async def answer(key, within_s):
+        clock_s[0] += next(remaining_s)
+        return SERVES
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: clock_s[0])
+    monkeypatch.setattr(ways.first, "inquire", answer)
+    probe = Probe([ways.first], 500, ignore)
+    for _ in latencies_s:
+        await probe.check()
+    assert probe.unusual_s == pytest.approx(wait_s)
+    assert probe.connect_timeout_s == pytest.approx(0.45), "the check itself stays patient"
