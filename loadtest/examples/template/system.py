@@ -1,7 +1,7 @@
 """Tells Kessai how to pay through your system, list its charges, and break it.
 
-This one is for an HTTP API. Any blocking client library works, if Kessai's Python has it.
-Kessai does not undo its payments, so use a test environment.
+This one is for an HTTP API. Any client library works, blocking or asynchronous, if Kessai's Python
+has it. Kessai does not undo its payments, so use a test environment.
 """
 
 import json
