@@ -1,0 +1,80 @@
+"""Runs the code of docs/own-system-recipes.md as it is printed, apart from the server's port."""
+
+import json
+import os
+import re
+import runpy
+import shlex
+
+import pytest
+
+from deploy.state import PROJECT
+from tests.loadtest.own_system.recipe_server import PAGE_SIZE, TOKEN, Api, serving
+from tests.loadtest.own_system.wallet import count_wrong
+
+pytestmark = pytest.mark.soak(ci=True)
+
+ADDRESS = "127.0.0.1:8080"
+SYSTEM_FILES = ("api.py", "wallet.py", "shop.py", "webhook.py")
+
+
+@pytest.fixture
+def api(shop, monkeypatch):
+    """Serve the API, and save every recipe and a short copy of `retries` in the current folder."""
+    page = (PROJECT / "docs" / "own-system-recipes.md").read_text()
+    recipes = dict(re.findall(r"(?s)Save [\w ]+ as `(\w+\.py)`.*?```python\n(.*?)```", page))
+    assert list(recipes) == [*SYSTEM_FILES, "test_payments.py"]
+    assert all(ADDRESS in recipes[name] for name in SYSTEM_FILES)
+    drill = shop.run("drill", "show", "retries").stdout
+    drill = drill.replace("for_s = 25", "for_s = 2").replace("rate = 30", "rate = 75")
+    (shop.folder / "gate.toml").write_text(drill.replace("# skip =", "skip ="))
+    shop.shorten_quiet_period()
+    monkeypatch.chdir(shop.folder)
+    monkeypatch.setenv("API_TOKEN", TOKEN)
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    api = Api()
+    with serving(api) as address:
+        for name, source in recipes.items():
+            (shop.folder / name).write_text(source.replace(ADDRESS, address))
+        yield api
+
+
+def run_drill(shop, name):
+    return shop.run("drill", "run", "gate.toml", "--system", name, "--json")
+
+
+@pytest.mark.parametrize("name", ["wallet.py", "shop.py", "webhook.py"])
+def test_recipe_passes_on_a_sound_server(shop, api, name):
+    done = run_drill(shop, name)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "bug", "checker"),
+    [
+        ("api.py", "charges again", "extra_charge"),
+        ("wallet.py", "overspends", "overdraft"),
+        ("shop.py", "charges again", "extra_charge"),
+        ("webhook.py", "credits again", "wrong_total"),
+    ],
+)
+def test_recipe_finds_the_bug_that_it_is_for(shop, api, name, bug, checker):
+    api.bug = bug
+    done = run_drill(shop, name)
+    assert done.returncode == 1, done.stdout + done.stderr
+    (verdict,) = json.loads(done.stdout)["runs"]
+    assert list(count_wrong(verdict)) == [checker]
+
+
+def test_ci_recipe_passes_on_a_paged_api_and_stores_no_token(shop, api, monkeypatch):
+    launcher = shop.folder / "bin" / "kessai"
+    launcher.parent.mkdir()
+    launcher.write_text(f'#!/bin/sh\nexec {shlex.join(shop.command())} "$@"\n')
+    launcher.chmod(0o755)
+    monkeypatch.setenv("PATH", str(launcher.parent), prepend=os.pathsep)
+    runpy.run_path("test_payments.py")["test_no_payment_is_charged_twice"]()
+    assert len(api.bookings) > PAGE_SIZE + 1  # the trial is not in the run's list
+    assert "<testcase" in (shop.folder / "gate.xml").read_text()
+    evidence = [path for path in (shop.state / "evidence").rglob("*") if path.is_file()]
+    assert evidence
+    assert [path for path in evidence if TOKEN.encode() in path.read_bytes()] == []
