@@ -426,8 +426,12 @@ class ReplicatedLedger:
 
         This happens before later requests are checked.
         """
-        self.registry = self.registry.refreshed()
-        before, self.windows = self.windows, self._store.windows()
+        try:
+            self.registry = self.registry.refreshed()
+            before, self.windows = self.windows, self._store.windows()
+        except StoreClosed:  # a store reports its last entries while it closes
+            self._serving = False
+            return
         self._window_keeper.record_events(self.windows, key, changed=self.windows != before)
 
     def add_ledger_time(self, append: Append) -> Append:
@@ -487,8 +491,8 @@ class ReplicatedLedger:
                 self.windows = self._store.windows()
                 self._window_keeper.forget_boundary()
                 self.registry = RegistryView(self._store.read_rows)
-            except StoreFailed:
-                self._serving = False  # the store is about to halt the replica
+            except (StoreFailed, StoreClosed):
+                self._serving = False  # the replica is about to halt, or the node to exit
                 return
             if self._needs_padding():
                 self.batcher.pad_log()

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from node.embedded.replicated_ledger import ReplicatedLedger
-from node.engine import OutcomeUnknown, Overloaded
+from node.engine import OutcomeUnknown, Overloaded, StorageDown
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt, Service, Type
@@ -312,3 +312,24 @@ async def test_exception_while_delivering_receipts_halts_the_replica_with_its_ca
             await engine.submit(make_command(1))
         assert "ValueError at Applied: bad receipt" in engine.driver.replica.role.reason
         assert resigned
+
+
+async def test_leader_whose_store_closes_during_its_takeover_does_not_serve(tmp_path):
+    async with leading(tmp_path) as engine:
+        await asyncio.to_thread(engine._store.close)
+        engine._serving = False  # as before the report that its first entry is applied
+        engine.on_step()
+        assert not engine._serving
+
+
+async def test_window_that_is_applied_as_the_store_closes_ends_service(tmp_path):
+    async with leading(tmp_path, lambda: START - 1000) as engine:
+        applied = asyncio.Queue()
+        engine.driver.on_receipts = applied.put_nowait
+        change = asyncio.create_task(put(engine, RENEWAL))
+        receipts = await applied.get()
+        await asyncio.to_thread(engine._store.close)
+        engine.on_receipts(receipts)
+        assert not engine._serving
+        with pytest.raises(StorageDown):  # its reply reads the windows back
+            await change
