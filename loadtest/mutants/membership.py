@@ -46,8 +46,8 @@ def change_not_covered(
         change._send(now)
 
 
-# An old leader's request must reach etcd after a new election, but before the next set change.
-@mutant("E4", "build_transaction", transactions, profiles=("handovers", "etcd"))
+# An old leader's request must reach etcd after it has lost the key, but before the next set change.
+@mutant("E4", "build_transaction", transactions, profiles=("churn",))
 def change_not_guarded(keys: Keys, request: Request) -> Transaction:
     """Mutant: an eviction or admission compares only the revision, not the leader's epoch."""
     guards, then, otherwise = _transaction(keys, request)

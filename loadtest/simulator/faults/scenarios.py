@@ -123,6 +123,12 @@ def unconfirmed_change(rng: random.Random, timings: Timings, from_ms: float) -> 
     return [*member_gone(rng, timings, from_ms), unheard]
 
 
+def stale_change(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
+    """Return faults that end the leader's lease while its eviction is on the way to etcd (E4)."""
+    sent = Trigger(ProtocolPoint.SENT, since_ms=from_ms)
+    return [*member_gone(rng, timings, from_ms), Fault(sent, FaultKind.LEASE_ENDS, Target.CUED)]
+
+
 def handover(rng: random.Random, timings: Timings, from_ms: float) -> list[Fault]:
     """Return faults that request a handover (H1), which a slow follower disk may prolong."""
     magnitude = rng.choice((0.0, 40.0, 90.0, 250.0))
@@ -217,7 +223,9 @@ def scenarios(point: ProtocolPoint) -> tuple[Scenario, ...]:
             return (overtaken,)
         case ProtocolPoint.COVERING:
             return (slow_admission,)
-        case ProtocolPoint.SENT | ProtocolPoint.CHANGED:
+        case ProtocolPoint.SENT:
+            return member_gone, stale_change
+        case ProtocolPoint.CHANGED:
             return (member_gone,)
         case ProtocolPoint.UNKNOWN:
             return (unconfirmed_change,)

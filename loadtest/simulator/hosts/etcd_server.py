@@ -89,6 +89,7 @@ class SimEtcd:
         self.leader: LeaderRecord | None = None
         self.revision = self.epoch = 0
         self.configured_by = ""
+        self.configured_in_epoch = 0
         self._schedule_compaction()
 
     # -- faults ------------------------------------------------------------------------------------
@@ -216,6 +217,7 @@ class SimEtcd:
         """Record a new configuration, and emit an event if the active site changed."""
         former = self.configuration
         self.configuration, self.revision, self.configured_by = now, revision, who
+        self.configured_in_epoch = self.epoch
         if former is not None and former.active_site != now.active_site:
             lossy = bool(now.given_up - former.given_up)
             what = f"site {now.active_site} instead of {former.active_site}, revision {revision}"

@@ -81,6 +81,7 @@ _FEW = 6
         ("promise-before-fsync", "D3"),
         pytest.param("ack-before-fsync", "D2", marks=pytest.mark.soak),
         pytest.param("read-without-proof", "R1", marks=pytest.mark.soak),
+        pytest.param("change-not-guarded", "E4", marks=pytest.mark.soak),
         pytest.param("standby-not-counted", "write quorum", marks=pytest.mark.soak),
         pytest.param("takeover-quorum-too-small", "T4", marks=pytest.mark.soak),
         pytest.param("served-too-soon", "replica", marks=pytest.mark.soak),
