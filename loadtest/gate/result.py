@@ -340,7 +340,8 @@ def recheck(folder: Path, say: Callable[[str], None] = lambda text: None) -> Ver
         return replace(found, notes=(str(problem),))
     notes = [again.degradation] if again.degradation else []
     if not again.findings:
-        notes.append("no ledger was checked in this load test (--verify)")
+        why = "" if criteria.verify else " (--verify)"
+        notes.append(f"no ledger was checked in this load test{why}")
     return replace(
         found,
         notes=tuple(notes),

@@ -63,28 +63,29 @@ def run_load_test(
     manifest = Manifest("load", command, started, plan.seed, versions())
     cluster = target.attach(criteria)
     history = None
-    is_listing = False
+    listed_system = None
     with running(folder, Started(manifest, criteria)):
         try:
             with reserving_space(folder):
                 criteria = _generate(plan, criteria, cluster, reporter, locust_options)
-                is_listing = criteria.verify and plan.system is not None
+                listed_system = plan.system if criteria.verify else None
                 history = target.collect(plan, criteria, reporter)
         except KeyboardInterrupt:
-            criteria = replace(criteria, interrupted=True, interrupted_listing=is_listing)
-            if is_listing:
+            criteria = replace(criteria, interrupted=True, interrupted_listing=bool(listed_system))
+            if listed_system:
                 (folder / CHARGES).unlink(missing_ok=True)
-                again = f"{COMMAND} verify {folder.name} --system FILE"
+                file = shlex.quote(listed_system.file.path)
+                again = f"{COMMAND} verify {folder.name} --system {file}"
                 reporter.log(f"the load is complete; to check its charges, run: {again}")
         except (ClusterError, GeneratorFailed, OSError) as problem:
             criteria = replace(criteria, unfinished=str(problem))
-        reporter.log("computing the verdict")
         with suppress(OSError):  # sealing reports a full disk
             write_json(folder / CRITERIA, criteria)
         try:
+            reporter.log("computing the verdict")
             return _conclude(folder, Started(manifest, criteria), history, save_plots, reporter.log)
         except KeyboardInterrupt:
-            if not criteria.interrupted or is_listing:
+            if not criteria.interrupted or listed_system:
                 again = f"{COMMAND} verify {folder.name}"
                 reporter.log(f"nothing is lost; to finish the verdict, run: {again}")
             raise

@@ -102,3 +102,12 @@ def test_finishing_computes_the_verdict_once(shop, run, monkeypatch):
     monkeypatch.setattr(result, "run_checkers", lambda evidence: calls.append(1) or check(evidence))
     shop.run("verify", run.name)
     assert len(calls) == 1
+
+
+def test_verdict_can_be_finished_from_the_moment_at_which_it_is_announced(shop):
+    def say(text):
+        if text == "computing the verdict":
+            _terminate()
+
+    _, run = _load(shop, "loadtest.cli.load._printer", lambda as_json: say)
+    assert unfinished.lacks_only_verdict(run)
