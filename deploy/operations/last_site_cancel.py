@@ -51,6 +51,11 @@ def cancel_takeover(cluster: Cluster, work: Path, report: Callable[[str], None])
     last_site_etcd.repeat(cluster, earlier.members, advice)  # until they have a quorum
     # Check while the copy still runs, because it is all that stops the earlier etcd's nodes.
     _check_undecided(cluster, site, earlier.revision())
+    # Said beforehand, because `status` cannot see the takeover while its copy of etcd is stopped.
+    report(
+        f"stopping {member.name}; if this command is interrupted, run `kessai restart "
+        f"{member.name}`, and then this command again"
+    )
     _stop_copy(cluster, member)
     _restart_processes(cluster, report)
 

@@ -57,3 +57,12 @@ def test_X7_copy_is_started_again_if_the_takeover_was_decided_meanwhile(cluster,
     with pytest.raises(ClusterError, match="--last-site"):
         last_site_cancel.cancel_takeover(cluster, tmp_path, print)
     assert cluster.method_calls[-3:] == [call.stop(["e2"]), call.statuses(), call.start(["e2"])]
+
+
+def test_interrupted_cancellation_has_said_how_to_go_on(cluster, tmp_path):
+    cluster.statuses.return_value = NODES
+    cluster.stop.side_effect = KeyboardInterrupt
+    said = []
+    with pytest.raises(KeyboardInterrupt):
+        last_site_cancel.cancel_takeover(cluster, tmp_path, said.append)
+    assert "`kessai restart e2`" in said[-1]
