@@ -143,7 +143,7 @@ def _check_configuration(sim: SimContext) -> None:
     held = sim.etcd.epoch
     if 0 < held < revision:
         invariants.check_change_author(held, revision, configuration)
-    if sim.etcd.configured_by in sim.nodes and not sim.etcd.configured_in_epoch:
+    if sim.etcd.configured_by in sim.disks and not sim.etcd.configured_in_epoch:
         raise Violation("E4", f"a node changed the sets at {revision}, while nobody held the key")
     if not _any_disk_ignored_fsync(sim):
         invariants.check_configuration(configuration, _all_logs(sim))
