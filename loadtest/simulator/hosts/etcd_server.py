@@ -208,6 +208,7 @@ class SimEtcd:
         for change in changes:
             match input_from_change(self.keys, change):
                 case ConfigurationSeen(configuration, revision):
+                    self.configured_in_epoch = self.epoch
                     self._on_configuration(who, configuration, revision)
                 case LeaderChanged(_, epoch, leader):
                     self.leader, self.epoch = leader, epoch
@@ -217,7 +218,6 @@ class SimEtcd:
         """Record a new configuration, and emit an event if the active site changed."""
         former = self.configuration
         self.configuration, self.revision, self.configured_by = now, revision, who
-        self.configured_in_epoch = self.epoch
         if former is not None and former.active_site != now.active_site:
             lossy = bool(now.given_up - former.given_up)
             what = f"site {now.active_site} instead of {former.active_site}, revision {revision}"
