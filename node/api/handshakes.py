@@ -187,7 +187,7 @@ class HandshakeQueue:
     def _start_handshakes(self) -> None:
         """Give gRPC as many waiting connections as it has room for."""
         # The timer comes first, so that an unforeseen error loses only one connection.
-        if self._check_timer is None and (self._waiting or self._window.has_unanswered):
+        if self._check_timer is None and (self._waiting or self._window.needs_update):
             due_s = self._loop.time() + CHECK_S
             self._check_timer = self._loop.call_at(due_s, self._check, due_s)
         for _ in range(min(len(self._waiting), self._window.room)):

@@ -70,14 +70,14 @@ def _peek(connection: socket.socket, size: int) -> bytes:
     return data if len(data) == size else b""
 
 
-def is_unanswered(connection: socket.socket) -> bool:
-    """Whether an open connection has received data, and sent none.
+def count_segments(connection: socket.socket) -> tuple[int, int]:
+    """Return how many segments with data a connection has received and sent.
 
-    It is false if the kernel does not tell, as in some sandboxes.
+    Both are 0 once either side has closed it, or if the kernel does not tell, as in some sandboxes.
     """
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         state, received, sent = _TCP_INFO.unpack(info)
     except (OSError, struct.error):
-        return False
-    return bool(state == _ESTABLISHED and received and not sent)
+        return 0, 0
+    return (received, sent) if state == _ESTABLISHED else (0, 0)

@@ -96,6 +96,32 @@ async def test_clients_that_never_reply_to_the_answer_hold_no_place(port):
             connection.send(b"answer")
 
 
+@pytest.mark.parametrize("end", ["reply", "departure", "timeout", "end of the backlog"])
+async def test_replies_are_awaited_briefly_during_a_lasting_backlog(port, monkeypatch, end):
+    monkeypatch.setattr(handshake_window, "MAX_AWAITED", 1)
+    (client,) = port.dial(1)
+    await until_async(lambda: port.started)
+    now_s = handshake_window.BURST_S
+    with closing(HandshakeWindow()) as window:
+
+        def has_room(after_s=0, has_backlog=True):
+            window.update(now_s + after_s, lag_s=0, has_backlog=has_backlog)
+            return window.room
+
+        assert has_room(-now_s)
+        window.add(port.started[0], now_s)
+        port.started[0].send(b"answer")
+        client.recv(100)
+        assert not has_room()
+        if end == "reply":
+            client.send(b"reply")
+        elif end == "departure":
+            client.close()
+        after_s = handshake_window.REPLY_S if end == "timeout" else 0
+        await until_async(lambda: has_room(after_s, end != "end of the backlog"))
+        assert not window.needs_update
+
+
 async def test_clients_that_have_left_never_reach_the_server(port):
     await port.fill()
     clients = port.dial(4)
