@@ -81,12 +81,7 @@ def describe_remedy(outlook: Outlook) -> BilingualText:
             f"run `{outlook.command}` again", f"`{outlook.command}` を再実行します"
         )
     if Obstacle.SITE_WAITS in outlook.obstacles:
-        return BilingualText(
-            "bring back the other site, or the link to it; if you are sure that it has "
-            f"not taken over, run `{outlook.command}`",
-            "他方のサイトか回線を復旧します。単独で再開していないことが確実なら、"
-            f"`{outlook.command}` を実行します",
-        )
+        return _describe_end_of_wait(outlook)
     if outlook.is_lossless_failover:
         return BilingualText(
             f"site {situation.standby_site} is in sync: `{outlook.command}` restores payments, "
@@ -117,6 +112,21 @@ def describe_remedy(outlook: Outlook) -> BilingualText:
         f"`{outlook.command}` restores payments, but may lose recent ones",
         f"{parts.ja} を復旧すれば取引は失われません{shortcut.ja}。できない場合は "
         f"`{outlook.command}` で再開できますが、直近の取引を失うおそれがあります",
+    )
+
+
+def _describe_end_of_wait(outlook: Outlook) -> BilingualText:
+    """Say how a restarted site can learn that the other has not taken over."""
+    situation = outlook.situation
+    site = situation.standby_site
+    members = situation.etcd_members.intersection(situation.topology.at(site))
+    en, ja = "bring back the other site, or the link to it", "他方のサイトか回線を復旧します"
+    if (stopped := " ".join(sorted(members & situation.down))) and situation.running(site):
+        en = f"run `kessai restart {stopped}`, because a stopped etcd member can hide a takeover"
+        ja = f"`kessai restart {stopped}` を実行し、単独での再開が途中でないか確認します"
+    return BilingualText(
+        f"{en}; if you are sure that the other site has not taken over, run `{outlook.command}`",
+        f"{ja}。他方が単独で再開していないことが確実なら、`{outlook.command}` を実行します",
     )
 
 

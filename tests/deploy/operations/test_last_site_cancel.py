@@ -12,6 +12,9 @@ from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health
 from deploy.operations import last_site_cancel
 from deploy.operations.alarms import alarms
+from deploy.operations.outlook.rules import Obstacle, Outlook, Recovery
+from deploy.operations.outlook.situation import observe
+from deploy.operations.outlook.text import describe_remedy
 from deploy.topology import find
 from tests.deploy.small import status
 
@@ -66,3 +69,14 @@ def test_interrupted_cancellation_has_said_how_to_go_on(cluster, tmp_path):
     with pytest.raises(KeyboardInterrupt):
         last_site_cancel.cancel_takeover(cluster, tmp_path, said.append)
     assert "`kessai restart e2`" in said[-1]
+
+
+@pytest.mark.parametrize(
+    ("down", "is_named"), [({"e2"}, True), ({"e2", "b1", "b2"}, False), ({"e3"}, False)]
+)
+def test_waiting_site_is_told_to_start_the_member_that_may_hide_a_takeover(down, is_named):
+    situation = replace(
+        observe(interrupted()), down=frozenset(down), taking_over="", can_cancel_takeover=False
+    )
+    remedy = describe_remedy(Outlook(situation, Recovery.LAST_SITE, (Obstacle.SITE_WAITS,))).en
+    assert ("`kessai restart e2`" in remedy, "`kessai site resume`" in remedy) == (is_named, True)
