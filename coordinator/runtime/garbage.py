@@ -7,6 +7,7 @@ connections that stay to the end. Measured on a 2.0 GHz core, with Python 3.11:
     a node at 400 requests/s                              34 ms     5 ms
     the terminals at 3,000 requests/s                    159 ms    13 ms
 
+A load test's verdict also uses it, because that holds thousands of rows at a time, and saves 6%.
 Elsewhere, tuning saves too little: 0.1 to 0.2 s at a process's start, and 2% of a simulation.
 """
 

@@ -162,7 +162,10 @@ class History:
         return IN_MEMORY
 
     def groups(self) -> Iterator[CallGroup]:
-        """Yield the calls in groups that fit into memory. Order is kept only within a group."""
+        """Yield the calls in groups that fit into memory. Order is kept only within a group.
+
+        A terminal's automatic reversal is in the same group as the call that it reverses.
+        """
         partitions, reversed_ms = _index_results(self)
         for intents, results in zip(_partition_intents(self), partitions, strict=True):
             heard = tuple(results)
@@ -198,23 +201,18 @@ class History:
             return ()
         unknown = [intent for intent in self.intents if intent.ask in asks]
         keys = {intent.key for intent in unknown}
-        keys.difference_update(intent.request.original_key for intent in self._reversals())
+        keys.difference_update(key for _, key in _list_reversals(self))
         return tuple(intent for intent in unknown if intent.key in keys)
 
     def customers(self) -> tuple[Intent, ...]:
         """Return the requests made for customers, leaving out terminals' automatic reversals."""
         return tuple(intent for intent in self.intents if not intent.instead_of)
 
-    def _reversals(self) -> Iterator[Intent]:
-        """Yield the recorded requests that reverse an earlier payment."""
-        return (intent for intent in self.intents if intent.request.type == Type.REVERSAL)
-
     def _reversal_times(self, timed_out: set[str]) -> dict[str, float]:
         """Return when the reversal of each request that timed out was approved, by its key."""
         if not timed_out:
             return {}
-        pairs = ((each.ask, each.request.original_key) for each in self._reversals())
-        reversals = [(ask, key) for ask, key in pairs if key in timed_out]
+        reversals = [(ask, key) for ask, key in _list_reversals(self) if key in timed_out]
         if not reversals:
             return {}
         asks = {ask for ask, _ in reversals}
@@ -256,9 +254,21 @@ def once_per_history(compute: Callable[[History], _T]) -> Callable[[History], _T
     return look_up
 
 
+def _to_group_key(line: Intent | ResultRecord) -> str:
+    return line.ask.removesuffix("/reversal")
+
+
+@once_per_history
+def _list_reversals(history: History) -> Sequence[tuple[str, str]]:
+    """List the call of each reversal, with the key of the request that it reverses."""
+    reversals = (intent for intent in history.intents if intent.request.type == Type.REVERSAL)
+    pairs = ((each.ask, each.request.original_key) for each in reversals)
+    return history.scratch.store(pairs, tuple[str, str])
+
+
 @once_per_history
 def _partition_intents(history: History) -> Sequence[Sequence[Intent]]:
-    return history.scratch.partition(history.intents, Intent, attrgetter("ask"))
+    return history.scratch.partition(history.intents, Intent, _to_group_key)
 
 
 @once_per_history
@@ -272,7 +282,7 @@ def _index_results(history: History) -> tuple[Sequence[Sequence[ResultRecord]], 
                 timed_out.add(line.key)
             yield line
 
-    partitions = history.scratch.partition(read_results(), ResultRecord, attrgetter("ask"))
+    partitions = history.scratch.partition(read_results(), ResultRecord, _to_group_key)
     return partitions, history._reversal_times(timed_out)
 
 
@@ -280,7 +290,7 @@ def with_results(history: History, heard: Sequence[ResultRecord], **changes: Any
     """Return a history with the same requests, which are not partitioned again."""
     changed = replace(history, heard=heard, **changes)
     if isinstance(changed, StoredHistory):
-        changed.kept[_partition_intents] = _partition_intents(history)
+        changed.kept.update({each: each(history) for each in (_partition_intents, _list_reversals)})
     return changed
 
 

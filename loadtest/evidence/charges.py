@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import chain, filterfalse
 from operator import attrgetter, itemgetter
 from typing import Final, Literal, NamedTuple
 
@@ -21,7 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kessai_client.records import Exchange
-from loadtest.client.history import History, Result, once_per_history
+from loadtest.client.history import CallGroup, History, Result, once_per_history
 from loadtest.client.request import Request, Type
 from loadtest.evidence.accounts import NO_ACCOUNT, Opening, Reading
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
@@ -427,19 +428,20 @@ def _book(
 
 @once_per_history
 def _partition_calls(history: History) -> Sequence[Sequence[Balance]]:
-    return history.scratch.partition(_list_calls(history), Balance, attrgetter("id"))
+    calls = chain.from_iterable(map(_list_calls, history.groups()))
+    return history.scratch.partition(calls, Balance, attrgetter("id"))
 
 
-def _list_calls(history: History) -> Iterator[Balance]:
+def _list_calls(group: CallGroup) -> Iterator[Balance]:
     """Yield what each call told its customer, as a balance without bookings."""
     # A terminal that reverses has told its customer "not approved", whatever the system replies.
     with_declined_reversal = {
         line.ask.removesuffix("/reversal")
-        for line in history.heard
+        for line in group.heard
         if line.ask.endswith("/reversal") and line.result is Result.REFUSED
     }
-    for intent, last in history.customer_calls():
-        request = intent.request
+    for intent in filterfalse(attrgetter("instead_of"), group.intents):
+        request, last = intent.request, group.final.get(intent.ask)
         told = _TOLD.get(last.result, "not approved") if last else "unknown"
         if intent.ask in with_declined_reversal:
             told = "not approved"

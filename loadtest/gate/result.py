@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from coordinator.runtime.garbage import tune_garbage_collector
 from loadtest.checkers import Finding, Verdict, combine_verdicts, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
@@ -130,6 +131,7 @@ def evaluate(
     Raises `EvidenceError` if the directory has no measurable history.
     """
     rules = rules_of(evidence_format)
+    undo_tuning = tune_garbage_collector()
     try:
         with counting_down(estimate_steps(folder, is_read=bool(history)), say) as begin:
             if not rules.is_read_from_disk:
@@ -142,6 +144,8 @@ def evaluate(
                 save_plots(folder, history, result.figures)
     except (NothingMeasured, history_file.HistoryError, OSError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
+    finally:
+        undo_tuning()
     return replace(result, latency_breakdown=breakdown)
 
 
