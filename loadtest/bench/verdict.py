@@ -1,7 +1,8 @@
 """Measures the time and memory of a load test's verdict and report, on generated evidence.
 
-Each step runs in a process of its own, so that its peak memory is its own. The run misses its limit
-on downtime, so the verdict also measures it again without the machine's delay.
+The collection and the verdict share a process, as they do in `kessai load`, and the report has its
+own. The run misses its limit on downtime, so the verdict also measures it without the machine's
+delay.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ from loadtest.bench import generated_run
 from loadtest.bench.generated_run import DUPLICATED, LOST, NODES, PAUSE_MS, RATE, TERMINALS
 from loadtest.checkers import Harm, Verdict, harm_of
 from loadtest.client import history_file
+from loadtest.client.history import History
 from loadtest.evidence import bundle
 from loadtest.evidence.charges import SYSTEM, payment_id
 from loadtest.evidence.events import EventLog
@@ -78,15 +80,15 @@ def measure(
     generated_run.write_history(folder, requests)
     if own_system:
         (folder / _SYSTEM_FILE).write_text(_SYSTEM_SOURCE.format(requests), encoding="utf-8")
-    for step in _STEPS:
-        if step == "collection" and not verify:
-            continue
-        command = [sys.executable, "-m", __name__, step, str(folder), str(requests)]
+    for steps in (["collection", "verdict"] if verify else ["verdict"], ["report"]):
+        command = [sys.executable, "-m", __name__, str(folder), str(requests), *steps]
         child = subprocess.run(command, capture_output=True, text=True, check=False)
+        costs = msgspec.json.Decoder(StepCost).decode_lines(child.stdout)
+        yield from costs
         if child.returncode:
+            step = steps[min(len(costs), len(steps) - 1)]
             detail = child.stderr.strip().rpartition("\n")[2]
             raise BenchmarkFailed(f"the {step} exited with status {child.returncode}: {detail}")
-        yield msgspec.json.decode(child.stdout, type=StepCost)
     _check_result(bundle.read_json(folder / VERDICT, LoadResult), requests, verify=verify)
 
 
@@ -106,10 +108,10 @@ def _check_result(result: LoadResult, requests: int, *, verify: bool) -> None:
         raise BenchmarkFailed(f"{', '.join(found)} did not pass, although nothing was planted")
 
 
-def _collect(folder: Path, requests: int) -> None:
+def _collect(folder: Path, requests: int) -> History | None:
     """Look for unknown outcomes, and reduce a generated export to the run, as `--verify` does.
 
-    For a user's own system, list its charges instead.
+    For a user's own system, list its charges instead, and return the history that this has read.
     """
     if (folder / _SYSTEM_FILE).exists():
         system = OwnSystem.load(folder / _SYSTEM_FILE)
@@ -124,17 +126,17 @@ def _collect(folder: Path, requests: int) -> None:
             tag=generated_run.TAG,
             business_date=0,
         )
-        save_charges(system, plan, EventLog(folder / EVENTS))
-        return
+        return save_charges(system, plan, EventLog(folder / EVENTS))
     history = history_file.scan(folder)
     history.unresolved()
     scope = RunScope.of(history, 0, requests)
     generated_run.write_ledgers(
         folder, scope.filter(generated_run.export_lines(NODES[0], requests))
     )
+    return None
 
 
-def _judge(folder: Path, requests: int) -> None:
+def _judge(folder: Path, requests: int, history: History | None = None) -> None:
     """Compute and seal the verdict, with the ledgers if there are any."""
     profile = Profile("steady", "generated", RATE, requests / RATE, TERMINALS)
     criteria = Criteria(
@@ -145,34 +147,30 @@ def _judge(folder: Path, requests: int) -> None:
         verify=(folder / EVENTS).exists(),
     )
     manifest = bundle.Manifest("load", "kessai bench verdict", started_at="", seed=1, versions={})
-    seal(folder, criteria, evaluate(folder, criteria, save_plots=save_plots), manifest)
+    result = evaluate(folder, criteria, history=history, save_plots=save_plots)
+    seal(folder, criteria, result, manifest)
 
 
-def _report(folder: Path, _requests: int) -> None:
-    """Write the report."""
-    load_test.write(load_test.read(folder), folder / "report.html")
-
-
-_STEPS: Final[dict[str, Callable[[Path, int], None]]] = {
-    "collection": _collect,
-    "verdict": _judge,
-    "report": _report,
-}
-
-
-def _run_step(step: str, folder: Path, requests: int) -> StepCost:
-    """Run a step in this process, and return its cost."""
-    began_s = time.monotonic()
-    used_s = time.process_time()
-    _STEPS[step](folder, requests)
-    return StepCost(
-        requests,
-        step,
-        elapsed_s=time.monotonic() - began_s,
-        cpu_s=time.process_time() - used_s,
-        peak_mib=peak_memory_mib([os.getpid()]) or 0.0,
-    )
+def _run_steps(folder: Path, requests: int, steps: Sequence[str]) -> None:
+    """Run steps in this process, and print the cost of each."""
+    history = None
+    for step in steps:
+        began_s, used_s = time.monotonic(), time.process_time()
+        if step == "collection":
+            history = _collect(folder, requests)
+        elif step == "verdict":
+            _judge(folder, requests, history)
+        else:
+            load_test.write(load_test.read(folder), folder / "report.html")
+        cost = StepCost(
+            requests,
+            step,
+            elapsed_s=time.monotonic() - began_s,
+            cpu_s=time.process_time() - used_s,
+            peak_mib=peak_memory_mib([os.getpid()]) or 0.0,
+        )
+        print(msgspec.json.encode(cost).decode(), flush=True)
 
 
 if __name__ == "__main__":
-    print(msgspec.json.encode(_run_step(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))).decode())
+    _run_steps(Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3:])

@@ -47,8 +47,7 @@ def test_report_has_the_drift_in_its_page_and_its_json(tmp_path, monkeypatch):
     for module in (generated_run, verdict):
         monkeypatch.setattr(module, "RATE", 40)  # two intervals of 10 s need only 800 requests
     generated_run.write_history(tmp_path, 800)
-    verdict._judge(tmp_path, 800)
-    verdict._report(tmp_path, 800)
+    verdict._run_steps(tmp_path, 800, ["verdict", "report"])
     drift = json.loads((tmp_path / "report.json").read_text())["report"]["drift"]
     (_, before_ms), (_, paused_ms) = drift["p99_ms"]
     assert before_ms < 50 < 1_000 < paused_ms
