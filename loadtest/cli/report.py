@@ -42,7 +42,7 @@ from loadtest.reports.load_plots import save_plots
 from loadtest.reports.model import DrillReport, ListingRow
 from loadtest.reports.rehearsal import ROLLBACK, summarise_rehearsal
 from loadtest.runs.own_system import later_listing
-from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult
+from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult, check_seal
 
 _SHOWN: Final = 20
 _say: Final = partial(click.echo, err=True)
@@ -93,7 +93,7 @@ def verify(
             verified = later_listing.recheck(path)
         else:
             verified = recheck(path, _say) if is_load_test(path) else verify_evidence(path)
-    except EvidenceError as problem:
+    except (EvidenceError, OSError) as problem:
         raise CannotRunError(f"cannot be read: {problem}") from problem
     if as_json:
         click.echo(msgspec.json.encode({**asdict(verified), "holds": verified.holds}))
@@ -107,7 +107,10 @@ def _finish_load_test(folder: Path, *, as_json: bool) -> int:
     result = finish(folder, save_plots, _say)
     click.echo("\n".join(load_verdict_lines(result)), err=as_json)
     if as_json:
-        click.echo(msgspec.json.encode(result))
+        verified = replace(
+            check_seal(folder), sealed=result.ruling, now=result.ruling, findings=result.findings
+        )
+        click.echo(msgspec.json.encode({**asdict(verified), "holds": verified.holds}))
     return EXIT_CODES[result.ruling]
 
 

@@ -21,7 +21,7 @@ from loadtest.evidence.bundle import EvidenceError, Manifest, read_json
 from loadtest.evidence.charges import CHARGES
 from loadtest.gate.ramp import SaturationDetector
 from loadtest.gate.result import Criteria, LoadResult, SavePlots, evaluate, seal
-from loadtest.gate.unfinished import CRITERIA, STARTED, Started, reserving_space, running
+from loadtest.gate.unfinished import CRITERIA, STARTED, Started, locked, reserving_space, running
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.runs.machine import sampling_machine
@@ -95,7 +95,8 @@ def finish(folder: Path, save_plots: SavePlots, say: Callable[[str], None]) -> L
     """Compute and seal the verdict of a run that `lacks_only_verdict`. Raises `EvidenceError`."""
     started = read_json(folder / STARTED, Started)
     criteria = read_json(folder / CRITERIA, Criteria)
-    return _conclude(folder, replace(started, criteria=criteria), None, save_plots, say)
+    with locked(folder):
+        return _conclude(folder, replace(started, criteria=criteria), None, save_plots, say)
 
 
 def _conclude(

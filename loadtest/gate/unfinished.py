@@ -38,6 +38,13 @@ def running(folder: Path, started: Started) -> Iterator[None]:
     """Record the start of a run, and hold a lock that shows it as running. Raises `OSError`."""
     folder.mkdir(parents=True, exist_ok=True)
     write_atomically(folder / STARTED, msgspec.json.format(msgspec.json.encode(started)))
+    with locked(folder):
+        yield
+
+
+@contextmanager
+def locked(folder: Path) -> Iterator[None]:
+    """Show a run as running, so that no other command starts to finish it."""
     with (folder / STARTED).open("r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from coordinator.runtime.atomic_files import write_atomically
 from loadtest.checkers import Finding
 from loadtest.evidence import bundle
 from loadtest.evidence.ruling import Ruling
@@ -65,7 +66,7 @@ def check_seal(folder: Path) -> VerificationResult:
 
 def write_json(path: Path, content: object) -> None:
     """Write an evidence file as indented JSON."""
-    path.write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=2))
+    write_atomically(path, msgspec.json.format(msgspec.json.encode(content), indent=2))
 
 
 def versions() -> dict[str, str]:

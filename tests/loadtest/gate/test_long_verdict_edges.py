@@ -111,3 +111,20 @@ def test_verdict_can_be_finished_from_the_moment_at_which_it_is_announced(shop):
 
     _, run = _load(shop, "loadtest.cli.load._printer", lambda as_json: say)
     assert unfinished.lacks_only_verdict(run)
+
+
+def test_finishing_prints_the_same_json_as_any_verification(shop, run):
+    first, second = (json.loads(shop.run("verify", run.name, "--json").stdout) for _ in range(2))
+    assert (first, first["sealed"]) == (second, "fail")
+
+
+def test_run_counts_as_running_while_it_is_being_finished(shop, run, monkeypatch):
+    check, seen = result.run_checkers, []
+
+    def look(evidence):
+        seen.append(unfinished.lacks_only_verdict(run))
+        return check(evidence)
+
+    monkeypatch.setattr(result, "run_checkers", look)
+    shop.run("verify", run.name)
+    assert seen == [False]
