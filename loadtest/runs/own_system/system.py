@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tempfile
 import time
 from collections import Counter
@@ -29,6 +30,8 @@ from loadtest.runs.seal import write_json
 _START_S: Final = 60.0
 _LIST_S: Final = 120.0
 _LIST_S_PER_REQUEST: Final = 0.001
+# Digits alone are more likely a reference number, which also has twelve.
+_PAYMENT_ID: Final = re.compile(r"(?!\d+$)[0-9A-Z]{12}")
 _MAX_BOOKINGS_PER_REQUEST: Final = 100
 _MIN_INTERVAL_S: Final = 0.5
 _QUIET_PERIOD_S: Final = 10.0
@@ -153,11 +156,15 @@ class OwnSystem:
         return self._latest_list.ignored if self._latest_list else 0
 
     def count_new_strangers(self, amounts: Container[int]) -> int:
-        """Count the latest list's strangers that have such an amount, and came after the trial."""
+        """Count the latest list's strangers that have such an amount, and came after the trial.
+
+        In a list of payment ids, an id with another prefix belongs to another run.
+        """
         strangers = self._latest_list.strangers if self._latest_list else {}
         return sum(
             amount in amounts and name not in self.earlier_names
             for name, amount in strangers.items()
+            if self.lists_references or not _PAYMENT_ID.fullmatch(name)
         )
 
     def has_lost_trial(self) -> bool:

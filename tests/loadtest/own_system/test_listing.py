@@ -201,8 +201,14 @@ def test_loss_is_counted_if_one_id_cannot_be_asked_for(scripted):
 
 @pytest.mark.parametrize(
     ("later", "unknown"),
-    [([], 0), ([("ch_2", 777)], 0), ([("ch_2", 100), ("ch_3", 100)], 2)],
-    ids=["from before the run", "another amount", "the run's amount"],
+    [
+        ([], 0),
+        ([("ch_2", 777)], 0),
+        ([("ch_2", 100), ("ch_3", 100)], 2),
+        ([("OTHER0010008", 100)], 0),
+        ([("700100000042", 100)], 1),
+    ],
+    ids=["from before the run", "another amount", "the run's amount", "another run", "an RRN"],
 )
 def test_new_row_with_an_amount_of_the_run_is_an_unknown_charge(scripted, later, unknown):
     scripted.try_out(lambda *_: [("ch_1", 100), *scripted.trials])
