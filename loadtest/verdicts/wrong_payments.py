@@ -80,7 +80,15 @@ def _list_exceeded(history: History, charges: Charges, harm: Harm) -> Iterator[_
     original = Kind.SALE if kind is Kind.REFUND else Kind.AUTHORISATION
     for id_, amount, parts in list_followed_up(history, charges, kind):
         if (used := sum(each.followed_up for each in parts)) > amount:
-            cells = {"kind": original, "amount": amount, "difference": used - amount}
+            cells = {
+                "kind": original,
+                "amount": amount,
+                "due": amount,
+                "booked": used,
+                "difference": used - amount,
+                "bookings": sum(len(each.booked) for each in parts),
+                "attempts": sum(each.attempts for each in parts),
+            }
             story = tell_excess(kind, used, amount)
             yield _Wrong(
                 id_, PROBLEMS[harm][0], story, cells, payments=sorted(parts, key=lambda e: e.id)

@@ -53,6 +53,8 @@ def test_sale_that_is_refunded_too_much_has_a_row_and_an_example(tmp_path):
     with (tmp_path / losses.WRONG_PAYMENTS).open(encoding="utf-8-sig") as file:
         (row,) = csv.DictReader(file)
     assert (row["id"], row["problem"], row["difference"]) == (id_of(0), "refunded too much", "100")
+    assert int(row["booked"]) - int(row["due"]) == 100
+    assert int(row["bookings"]) == int(row["attempts"]) == 2
     (example,) = list_examples(history, charges, findings)
     assert example.story.en == row["story"] == "200 was refunded of a sale of 100."
     assert [id_ for id_, _ in example.calls] == [id_of(1), id_of(2)]
