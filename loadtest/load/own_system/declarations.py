@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from deploy.inputs.values import InputError, did_you_mean
-from loadtest.client.system import Commands, System, WithAccounts, WithPreparation, WithTotals
+from kessai_client.system import Commands, System, WithAccounts, WithPreparation, WithTotals
 from loadtest.evidence.charges import SystemFile
 
 MIXED: Final = "is asynchronous in a blocking class; remove `async`, or make pay an `async def`"

@@ -22,7 +22,7 @@ from uuid import UUID
 from coordinator.runtime.installation import install_command
 from deploy.inputs.files import naming, read_text
 from deploy.inputs.values import InputError
-from loadtest.client.system import Outcome, Reply, System, WithAccounts, WithPreparation, WithTotals
+from kessai_client.system import Outcome, Reply, System, WithAccounts, WithPreparation, WithTotals
 from loadtest.evidence.charges import SystemFile
 from loadtest.load.own_system.declarations import MIXED, read_declarations
 
