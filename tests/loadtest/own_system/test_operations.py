@@ -100,7 +100,7 @@ def test_cutover_after_which_nobody_can_pay_fails_although_a_rollback_would_end_
     shop.write(TWO_BOOKS % ("touch moved down", "rm moved down"))
     shop.drill.write_text(DRILL.replace("60000", "5000"))
     done = shop.run(*shop.drill_arguments)
-    assert (done.returncode, "Not started: rollback." in done.stderr + done.stdout) == (1, True)
+    assert (done.returncode, "Not started: rollback" in done.stderr + done.stdout) == (1, True)
 
 
 @pytest.mark.soak(ci=True)
