@@ -19,7 +19,9 @@ from tests.waiting import until
 
 pytestmark = [
     pytest.mark.soak,
-    pytest.mark.parametrize("commit", ["a154f67", "87e0d9d"], ids=["0.4.0", "0.5.0"]),
+    pytest.mark.parametrize(
+        "commit", ["a154f67", "87e0d9d", "8581e6d"], ids=["0.4.0", "0.5.0", "0.6.0"]
+    ),
 ]
 
 TERMINALS = ("T1", "T2", "T3")
