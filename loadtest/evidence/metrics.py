@@ -156,9 +156,13 @@ def longest_wait(history: History, from_ms: float, to_ms: float) -> float:
 
     A payment whose outcome is unknown has waited until its terminal gave up. Refusals are left out.
     """
+    return _find_longest_wait(tally(history).payments, from_ms, to_ms)
+
+
+def _find_longest_wait(payments: Iterable[PaymentRow], from_ms: float, to_ms: float) -> float:
     waits_ms = (
         each.last_ms - each.due_ms
-        for each in tally(history).payments
+        for each in payments
         if from_ms <= each.due_ms <= to_ms
         if each.completed or (each.last_ms < math.inf and each.result is not Result.REFUSED)
     )
@@ -234,26 +238,17 @@ def tally(history: History) -> Tally:
     return counts
 
 
-def _sort_latencies(
-    history: History, from_ms: float, to_ms: float
-) -> tuple[Counter[Result], int, Sequence[float]]:
-    """Count the completed payments that were due from `from_ms`, and those ended in the interval.
-
-    Also return the ascending latencies from then on, if any payment completed.
-    """
+def _count_completed(
+    payments: Iterable[PaymentRow], from_ms: float, to_ms: float
+) -> tuple[Counter[Result], int]:
+    """Count the completed payments: those due from `from_ms`, and those ended in the interval."""
     due: Counter[Result] = Counter()
     ended = 0
-
-    def read_latencies() -> Iterator[float]:
-        nonlocal ended
-        for each in tally(history).payments:
-            ended += each.completed and from_ms <= each.ended_ms <= to_ms
-            if each.has_waited and each.due_ms >= from_ms:
-                due[each.result] += each.completed
-                yield each.ended_ms - each.due_ms
-
-    ascending_ms = history.scratch.sort(read_latencies(), float)
-    return due, ended, ascending_ms if due.total() else ()
+    for each in payments:
+        if each.completed:
+            due[each.result] += each.due_ms >= from_ms
+            ended += from_ms <= each.ended_ms <= to_ms
+    return due, ended
 
 
 def measure(
@@ -275,13 +270,19 @@ def measure(
     first_ms, last_ms = disturbed
     counts = tally(history)
     payments = counts.payments
-    completed, in_time, ascending_ms = _sort_latencies(history, from_ms, stopped_ms)
+    completed, in_time = _count_completed(payments, from_ms, stopped_ms)
+    latencies = (
+        each.ended_ms - each.due_ms
+        for each in payments
+        if each.has_waited and each.due_ms >= from_ms
+    )
+    ascending_ms = history.scratch.sort(latencies, float) if completed.total() else ()
     results = counts.results
     unsent = sum(line.slots for line in history.unsent)
     unknown = results[Result.UNKNOWN]
     is_outage, ended_ms = examine_end(payments, stopped_ms)
     horizon_ms = find_horizon(history, stopped_ms, is_outage, ended_ms)
-    wait_ms = longest_wait(history, max(from_ms, first_ms), last_ms)
+    wait_ms = _find_longest_wait(payments, max(from_ms, first_ms), last_ms)
     if not counts_pause:
         horizon_ms = skip_pause_after_load(history, horizon_ms)
     gap_ms, gap_at_ms = longest_downtime(payments, from_ms, horizon_ms, history.scratch)
