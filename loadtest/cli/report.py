@@ -93,7 +93,7 @@ def verify(
             verified = later_listing.recheck(path)
         else:
             verified = recheck(path, _say) if is_load_test(path) else verify_evidence(path)
-    except (EvidenceError, OSError) as problem:
+    except EvidenceError as problem:
         raise CannotRunError(f"cannot be read: {problem}") from problem
     if as_json:
         click.echo(msgspec.json.encode({**asdict(verified), "holds": verified.holds}))

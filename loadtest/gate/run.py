@@ -95,8 +95,11 @@ def finish(folder: Path, save_plots: SavePlots, say: Callable[[str], None]) -> L
     """Compute and seal the verdict of a run that `lacks_only_verdict`. Raises `EvidenceError`."""
     started = read_json(folder / STARTED, Started)
     criteria = read_json(folder / CRITERIA, Criteria)
-    with locked(folder):
-        return _conclude(folder, replace(started, criteria=criteria), None, save_plots, say)
+    try:
+        with locked(folder):
+            return _conclude(folder, replace(started, criteria=criteria), None, save_plots, say)
+    except OSError as problem:
+        raise EvidenceError(f"{folder}: its verdict cannot be written: {problem}") from problem
 
 
 def _conclude(

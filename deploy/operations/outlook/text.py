@@ -119,7 +119,7 @@ def _describe_end_of_wait(outlook: Outlook) -> BilingualText:
     """Say how a restarted site can learn that the other has not taken over."""
     situation = outlook.situation
     site = situation.standby_site
-    members = situation.etcd_members.intersection(situation.topology.at(site))
+    members = {member.name for member in situation.topology.etcd if member.place == site}
     en, ja = "bring back the other site, or the link to it", "他方のサイトか回線を復旧します"
     if (stopped := " ".join(sorted(members & situation.down))) and situation.running(site):
         en = f"run `kessai restart {stopped}`, because a stopped etcd member can hide a takeover"
