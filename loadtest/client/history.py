@@ -5,6 +5,7 @@ Times are on the machine's monotonic clock. `history_file` reads and writes the 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, wraps
@@ -35,7 +36,7 @@ __all__ = [
     "gathered",
 ]
 
-_T = TypeVar("_T")
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class Header(msgspec.Struct, frozen=True, tag="header", tag_field="kind"):
@@ -140,7 +141,7 @@ class CallGroup(NamedTuple):
     final: dict[str, ResultRecord]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class History:
     """The records of one or more history files, by type.
 
@@ -156,18 +157,17 @@ class History:
     generator: tuple[GeneratorSample, ...] = ()
     machine: Sequence[MachineSample] = ()
 
-    @property
-    def scratch(self) -> Scratch:
-        """The working storage for anything that grows with the number of calls."""
-        return IN_MEMORY
+    scratch = IN_MEMORY
+    """The working storage for anything that grows with the number of calls."""
 
     def groups(self) -> Iterator[CallGroup]:
         """Yield the calls in groups that fit into memory. Order is kept only within a group.
 
         A terminal's automatic reversal is in the same group as the call that it reverses.
         """
-        partitions, reversed_ms = _index_results(self)
-        for intents, results in zip(_partition_intents(self), partitions, strict=True):
+        reversed_ms = _find_reversed(self)
+        partitions = zip(_partition_intents(self), _partition_results(self), strict=True)
+        for intents, results in partitions:
             heard = tuple(results)
             final = {line.ask: line for line in heard}
             for ask, line in final.items():
@@ -208,50 +208,33 @@ class History:
         """Return the requests made for customers, leaving out terminals' automatic reversals."""
         return tuple(intent for intent in self.intents if not intent.instead_of)
 
-    def _reversal_times(self, timed_out: set[str]) -> dict[str, float]:
-        """Return when the reversal of each request that timed out was approved, by its key."""
-        if not timed_out:
-            return {}
-        reversals = [(ask, key) for ask, key in _list_reversals(self) if key in timed_out]
-        if not reversals:
-            return {}
-        asks = {ask for ask, _ in reversals}
-        last = {line.ask: line for line in self.heard if line.ask in asks}
-        return {
-            key: last[ask].heard_ms
-            for ask, key in reversals
-            if ask in last and last[ask].result is Result.OK
-        }
+    @cached_property
+    def _kept(self) -> dict[Callable[..., Any], tuple[object, Any]]:
+        """The latest arguments and result of each function that is marked `once_per_history`."""
+        return {}
 
 
 @dataclass(frozen=True)
 class StoredHistory(History):
-    """A history whose requests and results are in `storage`."""
+    """A history whose requests and results are in its `scratch`."""
 
-    storage: Scratch = field(default=IN_MEMORY, compare=False)
-
-    @property
-    def scratch(self) -> Scratch:
-        """The storage that holds the records."""
-        return self.storage
-
-    @cached_property
-    def kept(self) -> dict[Callable[..., Any], Any]:
-        """The results of the functions that are marked `once_per_history`."""
-        return {}
+    scratch: Scratch = field(default=IN_MEMORY, compare=False)
 
 
-def once_per_history(compute: Callable[[History], _T]) -> Callable[[History], _T]:
-    """Keep a function's result with a stored history. What grows with it must be in its scratch."""
+def once_per_history(compute: _Function) -> _Function:
+    """Keep a function's latest result with the history. What grows with it must be in its scratch.
+
+    Nothing is kept for a history that was built from lists, because their owner can add to them.
+    """
 
     @wraps(compute)
-    def look_up(history: History) -> _T:
-        kept = history.kept if isinstance(history, StoredHistory) else {}
-        if look_up not in kept:
-            kept[look_up] = compute(history)
-        return cast(_T, kept[look_up])
+    def look_up(history: History, *arguments: object) -> object:
+        kept = {} if list in (type(history.intents), type(history.heard)) else history._kept
+        if look_up not in kept or kept[look_up][0] != arguments:
+            kept[look_up] = arguments, compute(history, *arguments)
+        return kept[look_up][1]
 
-    return look_up
+    return cast(_Function, look_up)
 
 
 def _to_group_key(line: Intent | ResultRecord) -> str:
@@ -272,25 +255,30 @@ def _partition_intents(history: History) -> Sequence[Sequence[Intent]]:
 
 
 @once_per_history
-def _index_results(history: History) -> tuple[Sequence[Sequence[ResultRecord]], dict[str, float]]:
-    """Partition the results by call, and find when each request that timed out was reversed."""
-    timed_out: set[str] = set()
+def _partition_results(history: History) -> Sequence[Sequence[ResultRecord]]:
+    return history.scratch.partition(history.heard, ResultRecord, _to_group_key)
 
-    def read_results() -> Iterator[ResultRecord]:
-        for line in history.heard:
-            if line.result is Result.UNKNOWN:
-                timed_out.add(line.key)
-            yield line
 
-    partitions = history.scratch.partition(read_results(), ResultRecord, _to_group_key)
-    return partitions, history._reversal_times(timed_out)
+@once_per_history
+def _find_reversed(history: History) -> dict[str, float]:
+    """Return when the reversal of each request that timed out was approved, by its key."""
+    if not (reversals := _list_reversals(history)):
+        return {}
+    timed_out = {line.key for line in history.heard if line.result is Result.UNKNOWN}
+    keys = {ask: key for ask, key in reversals if key in timed_out}
+    last = {line.ask: line for line in history.heard if line.ask in keys} if keys else {}
+    return {
+        key: last[ask].heard_ms
+        for ask, key in keys.items()
+        if ask in last and last[ask].result is Result.OK
+    }
 
 
 def with_results(history: History, heard: Sequence[ResultRecord], **changes: Any) -> History:
     """Return a history with the same requests, which are not partitioned again."""
     changed = replace(history, heard=heard, **changes)
-    if isinstance(changed, StoredHistory):
-        changed.kept.update({each: each(history) for each in (_partition_intents, _list_reversals)})
+    for of_requests in history._kept.keys() & {_partition_intents, _list_reversals}:
+        changed._kept[of_requests] = history._kept[of_requests]
     return changed
 
 
@@ -299,25 +287,18 @@ def gathered(lines: Sequence[Line]) -> History:
 
     The sort is needed because a call can span files.
     """
-    intents = []
-    heard = []
-    others: list[Line] = []
+    by_tag: defaultdict[object, list[Any]] = defaultdict(list)
     for line in lines:
-        if isinstance(line, ResultRecord):
-            heard.append(line)
-        elif isinstance(line, Intent):
-            intents.append(line)
-        else:
-            others.append(line)
+        by_tag[line.__struct_config__.tag].append(line)
     return History(
-        headers=tuple(each for each in others if isinstance(each, Header)),
-        intents=tuple(intents),
-        heard=tuple(sorted(heard, key=attrgetter("heard_ms"))),
-        unsent=tuple(each for each in others if isinstance(each, Unsent)),
-        marks=tuple(each for each in others if isinstance(each, Mark)),
-        stalls=tuple(each for each in others if isinstance(each, Stall)),
-        generator=tuple(each for each in others if isinstance(each, GeneratorSample)),
-        machine=tuple(each for each in others if isinstance(each, MachineSample)),
+        headers=tuple(by_tag["header"]),
+        intents=tuple(by_tag["intent"]),
+        heard=tuple(sorted(by_tag["heard"], key=attrgetter("heard_ms"))),
+        unsent=tuple(by_tag["unsent"]),
+        marks=tuple(by_tag["mark"]),
+        stalls=tuple(by_tag["stall"]),
+        generator=tuple(by_tag["generator"]),
+        machine=tuple(by_tag["machine"]),
     )
 
 

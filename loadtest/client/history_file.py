@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 from operator import attrgetter
 from pathlib import Path
 from types import TracebackType
@@ -112,11 +112,8 @@ def scan(folder: Path, scratch: DiskScratch | None = None) -> History:
                     others.append(line)
 
     heard = scratch.sort(results(), ResultRecord, attrgetter("heard_ms"))
-    history = replace(
-        gathered(others), intents=intents.finish(), heard=heard, machine=machine.finish()
-    )
-    records = {each.name: getattr(history, each.name) for each in fields(history)}
-    return StoredHistory(**records, storage=scratch)
+    history = StoredHistory(**vars(gathered(others)), scratch=scratch)
+    return replace(history, intents=intents.finish(), heard=heard, machine=machine.finish())
 
 
 def _lines(path: Path) -> Iterator[Line]:

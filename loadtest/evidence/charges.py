@@ -222,13 +222,10 @@ class Charges:
     readings: Sequence[Reading] = ()
     """The balances and totals at each checkpoint, and then at the last list."""
 
-    _compared: list[tuple[History, Compared]] = field(default_factory=list, compare=False)
-
     def compare(self, history: History) -> Compared:
-        """Apply the first rule to every payment. Several checkers ask, so the result is kept."""
-        if not (self._compared and self._compared[0][0] is history):
-            self._compared[:] = [(history, _compare(history, self))]
-        return self._compared[0][1]
+        """Apply the first rule to every payment. The listing and the checkers share the result."""
+        repeated, checkpoints = dict(self.listing.repeated), self.listing.checkpoints
+        return _compare(history, (self.bookings, *self.earlier), repeated, checkpoints)
 
 
 class Balance(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -358,29 +355,43 @@ def terminal_number(terminal: str) -> int:
     return int(terminal[-4:])
 
 
-def list_balances(history: History, charges: Charges) -> Iterator[Balance]:
-    """Yield a balance for every id that a terminal sent or the system listed."""
-    listing = charges.listing
-    lists = (
-        history.scratch.partition(each, Booking, itemgetter(0))
-        for each in (charges.bookings, *charges.earlier)
-    )
-    for partition, *listed in zip(_partition_calls(history), *lists, strict=True):
-        amounts, *earlier = map(_group_amounts, listed)
-        calls = list(partition)
-        later: defaultdict[str, list[str]] = defaultdict(list)
-        for call in calls:
-            if call.told == _REPEAT:
-                later[call.id] += call.references
-        for call in calls:
-            if call.told != _REPEAT:
-                booked = amounts.pop(call.id, [])
-                last = _book(call, booked, listing.repeated, later.get(call.id, ()))
-                yield (
-                    _add_checkpoints(last, call, listing.checkpoints, earlier) if earlier else last
-                )
-        for id_, booked in amounts.items():
-            yield Balance(id_, "never sent", 0, booked)
+@once_per_history
+def _compare(
+    history: History,
+    lists: Sequence[Sequence[Booking]],
+    repeated: Mapping[str, str],
+    checkpoints: Sequence[Checkpoint],
+) -> Compared:
+    scratch = history.scratch
+    payments = dict.fromkeys(Kind, 0)
+    due = dict.fromkeys(Kind, 0)
+
+    def list_balances() -> Iterator[Balance]:
+        """Yield a balance for every id that a terminal sent or the system listed."""
+        partitioned = (scratch.partition(each, Booking, itemgetter(0)) for each in lists)
+        for partition, *listed in zip(_partition_calls(history), *partitioned, strict=True):
+            amounts, *earlier = map(_group_amounts, listed)
+            calls = list(partition)
+            later: defaultdict[str, list[str]] = defaultdict(list)
+            for call in calls:
+                if call.told == _REPEAT:
+                    later[call.id] += call.references
+            for call in calls:
+                if call.told != _REPEAT:
+                    last = _book(call, amounts.pop(call.id, []), repeated, later.get(call.id, ()))
+                    yield _add_checkpoints(last, call, checkpoints, earlier) if earlier else last
+            for id_, booked in amounts.items():
+                yield Balance(id_, "never sent", 0, booked)
+
+    def list_faults(balances: Iterable[Balance]) -> Iterator[Balance]:
+        for balance in balances:
+            payments[balance.kind] += 1
+            due[balance.kind] += balance.due != 0
+            if balance.excess or balance.earlier:
+                yield from balance.faults
+
+    balances = scratch.store(list_balances(), Balance)
+    return Compared(payments, due, scratch.store(list_faults(balances), Balance), balances)
 
 
 def _group_amounts(bookings: Iterable[Booking]) -> dict[str, list[int]]:
@@ -400,11 +411,7 @@ def _add_checkpoints(
     for place, (checkpoint, amounts) in enumerate(zip(checkpoints, lists, strict=True)):
         then = _book(call, amounts.get(call.id, []), checkpoint.repeated)
         if checkpoint.judges(then) and then.excess and not last.earlier:
-            then = replace(
-                then,
-                checkpoint=place,
-                right_through=last.right_through,
-            )
+            then = replace(then, checkpoint=place, right_through=last.right_through)
             last = replace(last, earlier=then, right_through=place + 1)
         elif not then.excess and (then.booked or checkpoint.judges(then)):
             last = replace(last, right_through=place + 1)
@@ -464,18 +471,3 @@ def _list_calls(group: CallGroup) -> Iterator[Balance]:
             is_declined=last is not None and last.code == DECLINED_BY_SYSTEM,
             key=intent.key,
         )
-
-
-def _compare(history: History, charges: Charges) -> Compared:
-    balances = history.scratch.store(list_balances(history, charges), Balance)
-    payments = dict.fromkeys(Kind, 0)
-    due = dict.fromkeys(Kind, 0)
-
-    def list_faults() -> Iterator[Balance]:
-        for balance in balances:
-            payments[balance.kind] += 1
-            due[balance.kind] += balance.due != 0
-            if balance.excess or balance.earlier:
-                yield from balance.faults
-
-    return Compared(payments, due, history.scratch.store(list_faults(), Balance), balances)

@@ -60,17 +60,17 @@ class _Timeline:
 
     def between(self, from_ms: float, to_ms: float) -> float:
         """Return the waits in a period, with their share of an interval that it covers in part."""
-        first = bisect_right(self._ends_ms, from_ms)
-        last = bisect_left(self._starts_ms, to_ms) - 1
-        if first > last or to_ms <= from_ms:
+        if to_ms <= from_ms:
             return 0.0
-        total_ms = self._sums_ms[last + 1] - self._sums_ms[first]
-        for edge in {first, last}:
-            start_ms, end_ms = self._starts_ms[edge], self._ends_ms[edge]
-            overlap_ms = min(to_ms, end_ms) - max(from_ms, start_ms)
-            outside = 1 - overlap_ms / max(1.0, end_ms - start_ms)
-            total_ms -= outside * (self._sums_ms[edge + 1] - self._sums_ms[edge])
-        return min(total_ms, to_ms - from_ms)
+        return min(self._sum_until(to_ms) - self._sum_until(from_ms), to_ms - from_ms)
+
+    def _sum_until(self, at_ms: float) -> float:
+        place = bisect_right(self._ends_ms, at_ms)
+        sum_ms = self._sums_ms[place]
+        if place < len(self._ends_ms) and (start_ms := self._starts_ms[place]) < at_ms:
+            share = (at_ms - start_ms) / (self._ends_ms[place] - start_ms)
+            sum_ms += share * (self._sums_ms[place + 1] - sum_ms)
+        return sum_ms
 
 
 class MeasuredDelay:

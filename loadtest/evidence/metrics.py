@@ -156,13 +156,9 @@ def longest_wait(history: History, from_ms: float, to_ms: float) -> float:
 
     A payment whose outcome is unknown has waited until its terminal gave up. Refusals are left out.
     """
-    return _find_longest_wait(tally(history).payments, from_ms, to_ms)
-
-
-def _find_longest_wait(payments: Iterable[PaymentRow], from_ms: float, to_ms: float) -> float:
     waits_ms = (
         each.last_ms - each.due_ms
-        for each in payments
+        for each in tally(history).payments
         if from_ms <= each.due_ms <= to_ms
         if each.completed or (each.last_ms < math.inf and each.result is not Result.REFUSED)
     )
@@ -282,7 +278,7 @@ def measure(
     unknown = results[Result.UNKNOWN]
     is_outage, ended_ms = examine_end(payments, stopped_ms)
     horizon_ms = find_horizon(history, stopped_ms, is_outage, ended_ms)
-    wait_ms = _find_longest_wait(payments, max(from_ms, first_ms), last_ms)
+    wait_ms = longest_wait(history, max(from_ms, first_ms), last_ms)
     if not counts_pause:
         horizon_ms = skip_pause_after_load(history, horizon_ms)
     gap_ms, gap_at_ms = longest_downtime(payments, from_ms, horizon_ms, history.scratch)
@@ -347,7 +343,7 @@ def resumed(history: History, healed_ms: float | None) -> float | None:
     """Milliseconds from the first repair to the next completed payment; None if there was none."""
     if healed_ms is None:
         return None
-    ended = (each.ended_ms for each in payments_of(history) if each.completed)
+    ended = (each.ended_ms for each in tally(history).payments if each.completed)
     return min((at_ms - healed_ms for at_ms in ended if at_ms >= healed_ms), default=None)
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from loadtest.client.history import History
 from loadtest.evidence.accounts import WORKERS_TRIAL, Opening, Reading
-from loadtest.evidence.charges import Balance, Charges, Kind, Listing, list_balances
+from loadtest.evidence.charges import Balance, Charges, Kind, Listing
 from loadtest.evidence.ledger import ChargesNotListed
 from loadtest.evidence.wrong_charges import Found
 
@@ -142,9 +142,9 @@ def _list_readings(history: History, charges: Charges) -> Iterator[tuple[str, Sp
     lists = zip(charges.listing.checkpoints, charges.earlier, earlier, strict=True)
     for checkpoint, bookings, reading in lists:
         if not reading.problem:
-            then = list_balances(history, Charges(Listing(repeated=checkpoint.repeated), bookings))
+            then = Charges(Listing(repeated=checkpoint.repeated), bookings).compare(history)
             when = f"after command {checkpoint.commands}, "
-            yield when, add_up(history, then, checkpoint.until_ms), reading
+            yield when, add_up(history, then.balances, checkpoint.until_ms), reading
     if not last.problem:
         yield "", add_up(history, charges.compare(history).balances), last
 

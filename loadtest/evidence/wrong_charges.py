@@ -26,15 +26,13 @@ def find_wrong(
     history: History, charges: Charges, kinds: Collection[Kind], *, is_short: bool
 ) -> Found:
     """Find the payments of some kinds for which too little was booked, or else too much."""
-    problems = _FirstProblems()
     compared = charges.compare(history)
-    for fault in compared.faults:
-        if fault.kind in kinds and (fault.excess < 0) == is_short:
-            problems.add(str(fault))
+    wrong = (e for e in compared.faults if e.kind in kinds and (e.excess < 0) == is_short)
+    problems = history.scratch.sort(map(str, wrong), str)
     looked_at = sum((compared.due if is_short else compared.payments)[kind] for kind in kinds)
-    if not (is_short or problems.count):
+    if not (is_short or problems):
         _require_known_rows(charges.listing, is_about_sales=Kind.SALE in kinds)
-    return Found(looked_at, problems.first, problems.count)
+    return Found(looked_at, tuple(problems[:_SHOWN_PAYMENTS]), len(problems))
 
 
 def list_followed_up(
@@ -61,17 +59,17 @@ def list_followed_up(
 
 def find_exceeded(history: History, charges: Charges, kind: Kind) -> Found:
     """Find the originals whose refunds, or captures, add up to more than their amount."""
-    problems = _FirstProblems()
-    looked_at = 0
-    for id_, amount, follow_ups in list_followed_up(history, charges, kind):
-        looked_at += 1
-        parts = sorted(each.followed_up for each in follow_ups)
-        if sum(parts) > amount:
-            listed = " + ".join(map(str, parts))
-            problems.add(f"{id_}: {kind}s of {listed} exceed its {amount}")
-    if not problems.count:
+    followed_up = list_followed_up(history, charges, kind)
+    rows = ((id_, amount, [e.followed_up for e in parts]) for id_, amount, parts in followed_up)
+    originals = history.scratch.store(rows, tuple[str, int, list[int]])
+    exceeded = (
+        f"{id_}: {kind}s of {' + '.join(map(str, sorted(parts)))} exceed its {amount}"
+        for id_, amount, parts in originals
+        if sum(parts) > amount
+    )
+    if not (problems := history.scratch.sort(exceeded, str)):
         _require_known_rows(charges.listing, is_about_sales=False)
-    return Found(looked_at, problems.first, problems.count)
+    return Found(len(originals), tuple(problems[:_SHOWN_PAYMENTS]), len(problems))
 
 
 def _require_known_rows(listing: Listing, *, is_about_sales: bool) -> None:
@@ -96,21 +94,3 @@ def advise_on_declines(kind: Kind) -> str:
         f"no {kind} was booked. If your system takes one only after settlement, raise settle_s, "
         f"which delays it by up to 10 s, or remove the method {kind} to test the rest"
     )
-
-
-class _FirstProblems:
-    """Counts problems, and keeps the first by id, so that memory stays bounded."""
-
-    def __init__(self) -> None:
-        self.count = 0
-        self._first: list[str] = []
-
-    def add(self, problem: str) -> None:
-        self.count += 1
-        self._first.append(problem)
-        if len(self._first) >= 2 * _SHOWN_PAYMENTS:
-            self._first = list(self.first)
-
-    @property
-    def first(self) -> tuple[str, ...]:
-        return tuple(sorted(self._first)[:_SHOWN_PAYMENTS])

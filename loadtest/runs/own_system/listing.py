@@ -43,8 +43,8 @@ from loadtest.evidence.charges import (
     Booking,
     Charges,
     Checkpoint,
+    Compared,
     Listing,
-    list_balances,
     payment_id,
     terminal_of,
     to_id,
@@ -98,7 +98,7 @@ def save_charges(
             reader.repeated |= checkpoints[-1].repeated
         reader.read_until_settled()
         if workers and reader.is_wrong:
-            _require_every_worker(reader.list_balances(), workers)
+            _require_every_worker(reader.compare().balances, workers)
         if repeats:
             reader.repeat_payments(plan, list_command_times(log, checkpoints), log.note)
     except (InputError, history_file.HistoryError) as problem:
@@ -156,11 +156,11 @@ def list_again(
     reader.read_until_settled()
     # If the run has a list of its own, that has shown every worker's account to be right.
     if workers and reader.is_wrong and earlier.problem:
-        _require_every_worker(reader.list_balances(), workers)
+        _require_every_worker(reader.compare().balances, workers)
     strangers = system.strangers
     if resend:
         if system.file.has_totals:
-            system.bookkeeper.reopen_totals(add_up(history, reader.list_balances()).total.least)
+            system.bookkeeper.reopen_totals(add_up(history, reader.compare().balances).total.least)
             system.save_opening(folder)
         reader.repeat_payments(resend, [history.intents[0].written_ms], say)
         if not (reader.describe().confirmed or reader.is_wrong):
@@ -254,7 +254,7 @@ class ChargeReader:
         self, plan: LoadPlan, commands_ms: Sequence[float], say: Callable[[str], None]
     ) -> None:
         """Do step 4 for the commands that began at these times."""
-        wrong = {balance.id for balance in self.list_balances() if balance.excess}
+        wrong = {balance.id for balance in self.compare().faults}
         chosen, repeatable = choose_repeats(self._history, self._system.file, wrong, commands_ms)
         if not chosen:
             return
@@ -299,9 +299,7 @@ class ChargeReader:
         if opening == Opening():
             return
         say("reading the balances and totals until they agree twice")
-        bookings = self._history.scratch.store(read_bookings(self._out), Booking)
-        balances = list_balances(self._history, Charges(Listing(repeated=self.repeated), bookings))
-        spending = add_up(self._history, balances, until_ms)
+        spending = add_up(self._history, self.compare(self.repeated).balances, until_ms)
 
         def is_right(reading: Reading) -> bool:
             wrong = spending.list_wrong_balances(opening, reading)
@@ -340,10 +338,10 @@ class ChargeReader:
                     id_ = to_id(intent.request)
                     yield from ((reference, id_) for reference in last.exchange.references)
 
-    def list_balances(self) -> Iterator[Balance]:
-        """Compare the latest list with the history."""
+    def compare(self, repeated: dict[str, str] | None = None) -> Compared:
+        """Compare the latest list with the history, and with the references of any repeats."""
         bookings = self._history.scratch.store(read_bookings(self._out), Booking)
-        return list_balances(self._history, Charges(Listing(), bookings))
+        return Charges(Listing(repeated=repeated or {}), bookings).compare(self._history)
 
     def _confirm_list(self) -> bool:
         """Wait out the quiet period if the list is in doubt. Return False if it then changes."""
@@ -352,15 +350,11 @@ class ChargeReader:
                 f"{self._system.file.path}: charges lists references, but {self._shared.describe()}"
                 ". Their rows cannot be told apart, so list payment.id instead"
             )
-        self.is_wrong = False
-        missing: dict[str, int] = {}
-        for balance in self.list_balances():
-            excess = balance.excess
-            self.is_wrong |= excess != 0
-            if excess < 0:
-                missing[balance.id] = sum(balance.booked)
-                if len(missing) > 2:  # a page is cut at one end or the other
-                    del missing[sorted(missing)[1]]
+        faults = self.compare().faults
+        self.is_wrong = bool(faults)
+        short = ((each.id, sum(each.booked)) for each in faults if each.excess < 0)
+        by_id = self._history.scratch.sort(short, Booking)
+        missing = dict([*by_id[:1], *by_id[-1:]])  # a page is cut at one end or the other
         is_doubtful = self.is_wrong or self._is_repeat_unanswered
         if not (is_doubtful or any(map(_had_unanswered_attempt, self._history.heard))):
             return True
