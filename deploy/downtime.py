@@ -39,8 +39,9 @@ def longest_stall_of_sorted(
     # Going backwards, `waiting_since_ms` is the earliest start of all payments that end later.
     for ended_ms, completed, due_ms in chain(relevant, [first_bound]):
         if completed and ended_ms < end_ms:
-            start_ms = max(ended_ms, waiting_since_ms)
-            longest = max(longest, (end_ms - start_ms, start_ms))
+            if end_ms - ended_ms >= longest[0]:
+                start_ms = max(ended_ms, waiting_since_ms)
+                longest = max(longest, (end_ms - start_ms, start_ms))
             end_ms = ended_ms
         waiting_since_ms = min(waiting_since_ms, due_ms)
     return longest

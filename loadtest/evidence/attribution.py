@@ -28,6 +28,7 @@ from __future__ import annotations
 import bisect
 import enum
 import math
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
@@ -98,7 +99,7 @@ they end at its successor."""
 SLOW_DESPITE_CROWDING_MS: Final = 80.0
 """On a crowded machine, a disk or a link is named only if a batch waited this long for it."""
 
-_UNANSWERED: Final = (Result.UNKNOWN, Result.REVERSED)
+_UNANSWERED: Final = (Result.UNKNOWN, Result.REVERSED)  # without a response of its own
 _CAUSE_OF: Final[dict[str, Cause]] = {cause: cause for cause in Cause}  # by a stage of its name
 _STARVED_SHARE: Final = 0.9
 _SAMPLE_SPAN_MS: Final = 2_000.0
@@ -121,22 +122,17 @@ def split_response_time(record: ResultRecord) -> ResponseTime:
     up to `LOOP_TURNS` times its longest lag, or all of that time if it lagged by `STARVED_MS`.
     """
     total_ms = max(0.0, record.heard_ms - (record.sent_ms or record.intended_ms))
-    retry_ms = total_ms if _is_unanswered(record) else min(record.retry_ms, total_ms)
+    retry_ms = total_ms if record.result in _UNANSWERED else min(record.retry_ms, total_ms)
     last_ms, node = total_ms - retry_ms, record.stages
     in_node_ms = node.queue_ms + node.commit_ms + node.apply_ms if node else 0.0
     lagged_ms = LOOP_TURNS * record.lag_ms
-    unreported_ms = max(0.0, last_ms - in_node_ms)
+    unreported_ms = last_ms - in_node_ms if last_ms > in_node_ms else 0.0
     is_starved = node is not None and record.lag_ms >= STARVED_MS  # it may have lagged many times
-    of_last_ms = unreported_ms if is_starved else min(lagged_ms, unreported_ms)
+    of_last_ms = unreported_ms if is_starved or lagged_ms > unreported_ms else lagged_ms
     if record.exchange:  # the wait for a thread of the client's own
         of_last_ms = min(max(of_last_ms, record.exchange.queued_ms), unreported_ms)
-    of_retry_ms = min(max(0.0, lagged_ms - of_last_ms), retry_ms)
+    of_retry_ms = min(lagged_ms - of_last_ms, retry_ms) if lagged_ms > of_last_ms else 0.0
     return ResponseTime(of_last_ms + of_retry_ms, retry_ms - of_retry_ms, last_ms - of_last_ms)
-
-
-def _is_unanswered(record: ResultRecord) -> bool:
-    """Whether a request ended without a response of its own."""
-    return record.result in _UNANSWERED
 
 
 @dataclass(slots=True)
@@ -169,9 +165,9 @@ class _Terminal:
         A backlog keeps the causes that built it. Only its growth is charged to the last request.
         """
         wait_ms = max(0.0, record.sent_ms - record.intended_ms)
-        blocked_ms = min(wait_ms, self.free_at_ms - record.intended_ms)
-        if blocked_ms <= 0:
+        if not wait_ms or self.free_at_ms <= record.intended_ms:
             return {late_start: wait_ms}
+        blocked_ms = min(wait_ms, self.free_at_ms - record.intended_ms)
         causes: Causes = {}
         if wait_ms - blocked_ms > TURNAROUND_MS:
             causes[late_start] = wait_ms - blocked_ms
@@ -217,7 +213,7 @@ class _Attributor:
         measured, self.delays = measure_delays(history)
         self._delay = measured if has_waits else None
         self._crowding = _Crowding(() if has_waits else history.machine)
-        self._terminals: dict[str, _Terminal] = {}
+        self._terminals: defaultdict[str, _Terminal] = defaultdict(_Terminal)
         self._last_slow: dict[str, tuple[float, Cause]] = {}  # by node
         self._starved_since_ms: dict[str, float] = {}  # by node
         self._starvation_ends_ms = -math.inf
@@ -229,18 +225,16 @@ class _Attributor:
 
         This result frees the terminal. Also returns the causes of the request's late start.
         """
-        terminal = self._terminal_state(record)
+        terminal = self._terminals[record.ask.partition("/")[0]]
         crowding, share = None, 0.0
         if not self._delay:
             crowding, share = self._crowding.during(record.sent_ms, record.heard_ms)
         wait = terminal.attribute_wait(record, crowding or self._explain_late_start(record))
         stages, service, is_slow = self._split_service(record, terminal.node, is_acquired)
         if self._delay:
-            service = _split_off_delay(self._delay, record, delay, service)
-            is_slow |= service[Cause.MACHINE] >= STARVED_MS
+            is_slow |= _split_off_delay(self._delay, record, delay, service) >= STARVED_MS
         elif crowding and _may_be_crowding(record, service):
-            service = _charge_to(crowding, share, service)
-            is_slow |= service[crowding] >= STARVED_MS
+            is_slow |= _charge_to(crowding, share, service) >= STARVED_MS
         terminal.free_at_ms, terminal.wait = record.heard_ms, wait
         terminal.service = service if is_slow else _HEALTHY_SERVICE
         if record.stages:
@@ -262,11 +256,6 @@ class _Attributor:
         stages, service, _ = self._split_service(record, "", is_acquired)
         return _attributed_request(record, wait, stages, service)
 
-    def _terminal_state(self, record: ResultRecord) -> _Terminal:
-        """Return the latency bookkeeping for the terminal that sent a request."""
-        name = record.ask.partition("/")[0]
-        return self._terminals.get(name) or self._terminals.setdefault(name, _Terminal())
-
     def _track_starvation(self, node: NodeStages, at_ms: float) -> None:
         """Note for how long every response of a node has shown it to be short of CPU."""
         if node.lag_ms < STARVED_MS:
@@ -284,7 +273,7 @@ class _Attributor:
         own_ms, retry_ms, last_ms = split_response_time(record)
         is_slow = own_ms + retry_ms + last_ms >= SLOW_RESPONSE_MS
         stages, node = {Stage.GENERATOR: own_ms, Stage.RETRIES: retry_ms}, record.stages
-        if node is None or _is_unanswered(record):
+        if node is None or record.result in _UNANSWERED:
             connect_ms = min(last_ms, record.exchange.connect_ms) if record.exchange else 0.0
             if connect_ms:
                 stages[Stage.CONNECTING] = connect_ms
@@ -292,13 +281,11 @@ class _Attributor:
             return stages, {_CAUSE_OF[stage]: ms for stage, ms in stages.items()}, is_slow
         outside_ms = max(0.0, last_ms - node.queue_ms - node.commit_ms - node.apply_ms)
         unread_ms = min(outside_ms, LOOP_TURNS * node.lag_ms)  # in the node, before it could tell
-        stages[Stage.NETWORK], stages[Stage.QUEUE] = (
-            outside_ms - unread_ms,
-            node.queue_ms + unread_ms,
-        )
+        network_ms, queue_ms = outside_ms - unread_ms, node.queue_ms + unread_ms
+        stages[Stage.NETWORK], stages[Stage.QUEUE] = network_ms, queue_ms
         stages[Stage.COMMIT], stages[Stage.APPLY] = node.commit_ms, node.apply_ms
-        causes, bottleneck = _node_causes(node, stages[Stage.QUEUE], is_acquired=is_acquired)
-        causes[Cause.GENERATOR], causes[Cause.NETWORK] = own_ms, stages[Stage.NETWORK]
+        causes, bottleneck = _node_causes(node, queue_ms, is_acquired=is_acquired)
+        causes[Cause.GENERATOR], causes[Cause.NETWORK] = own_ms, network_ms
         if bottleneck:
             self._last_slow[node.node] = record.heard_ms, bottleneck
         self._track_starvation(node, record.heard_ms)
@@ -385,10 +372,10 @@ def _node_causes(
 
 def _split_off_delay(
     measured: MeasuredDelay, record: ResultRecord, delay: tuple[float, float], causes: Causes
-) -> Causes:
-    """Charge the generator and the machine with no more of a response time than was measured."""
-    machine_ms, _ = delay
-    if (excess_ms := causes[Cause.GENERATOR] - sum(delay)) > 0:
+) -> float:
+    """Charge the generator and the machine with no more than was measured. Return the machine's."""
+    machine_ms, generator_ms = delay
+    if (excess_ms := causes[Cause.GENERATOR] - (machine_ms + generator_ms)) > 0:
         causes[Cause.GENERATOR] -= excess_ms
         cause = Cause.RETRIES if record.attempts > 1 else Cause.NETWORK
         causes[cause] = causes.get(cause, 0.0) + excess_ms
@@ -402,20 +389,22 @@ def _split_off_delay(
 
 def _may_be_crowding(record: ResultRecord, service: Causes) -> bool:
     """Whether a crowded machine can explain a response time, unlike an outage or a slow disk."""
-    if _is_unanswered(record):
+    if record.result in _UNANSWERED:
         return False
     batch = _batch_causes(record.stages) if record.stages else {}
     waits_ms = (min(batch.get(each, 0.0), service.get(each, 0.0)) for each in SLOW_RESOURCE_MS)
     return max(waits_ms) < SLOW_DESPITE_CROWDING_MS
 
 
-def _charge_to(cause: Cause, share: float, service: Causes) -> Causes:
-    """Charge a share of a response time to one cause, except for the wait for an acquirer."""
-    charged = {each: ms - share * ms for each, ms in service.items()}
-    if acquirer_ms := service.get(Cause.ACQUIRER, 0.0):
-        charged[Cause.ACQUIRER] = acquirer_ms
-    charged[cause] = charged.get(cause, 0.0) + share * (sum(service.values()) - acquirer_ms)
-    return charged
+def _charge_to(cause: Cause, share: float, service: Causes) -> float:
+    """Move a share of all but the wait for an acquirer to one cause, and return its new total."""
+    moved_ms, exempt = 0.0, Cause.ACQUIRER
+    for each, ms in service.items():
+        if each is not exempt:
+            service[each] = ms - share * ms
+            moved_ms += share * ms
+    service[cause] = service.get(cause, 0.0) + moved_ms
+    return service[cause]
 
 
 def _batch_causes(node: NodeStages) -> Causes:

@@ -118,7 +118,8 @@ class MeasuredDelay:
         `lag_ms` is what the generator's event loop can have added outside silences.
         """
         machine_ms = paused_ms = unexplained_ms = 0.0
-        for start_ms, end_ms in (*self._list_silences(from_ms, to_ms), (to_ms, to_ms)):
+        silences = self._list_silences(from_ms, to_ms) if to_ms - from_ms >= _SILENCE_MS else ()
+        for start_ms, end_ms in (*silences, (to_ms, to_ms)):
             waited_ms = self._total.between(from_ms, start_ms)
             machine_ms += waited_ms
             unexplained_ms += start_ms - from_ms - waited_ms
@@ -157,8 +158,6 @@ class MeasuredDelay:
 
     def _list_silences(self, from_ms: float, to_ms: float) -> Iterator[tuple[float, float]]:
         """Yield the parts of a period in which nothing completed for `_SILENCE_MS` or more."""
-        if to_ms - from_ms < _SILENCE_MS:
-            return
         first = max(0, bisect_left(self._silences, (from_ms,)) - 1)
         for start_ms, end_ms in self._silences[first : bisect_left(self._silences, (to_ms,))]:
             if min(to_ms, end_ms) - max(from_ms, start_ms) >= _SILENCE_MS:

@@ -46,9 +46,8 @@ class UndelayedRun:
         self._machine_ms = self._generator_ms = 0.0
         self._was_only_delayed: dict[str, bool] = {}  # by terminal, at its latest request
         self._is_behind: dict[str, bool] = {}  # likewise, and without the delay
-        heard = recorded.scratch.sort(
-            self._move_results(recorded), ResultRecord, attrgetter("heard_ms")
-        )
+        self._free_at_ms: dict[str, tuple[float, float]] = {}  # likewise: recorded, and moved
+        heard = recorded.scratch.sort(self._move_results(), ResultRecord, attrgetter("heard_ms"))
         unsent = tuple(e for e in recorded.unsent if not self._was_only_delayed.get(e.terminal))
         if excuses_free_terminals:
             unsent = tuple(each for each in unsent if self._is_behind.get(each.terminal))
@@ -75,12 +74,11 @@ class UndelayedRun:
         delay = self.delay.of_period(from_ms, to_ms, recorded.generator_stall_ms)
         return to_ms - from_ms - sum(delay)
 
-    def _move_results(self, recorded: History) -> Iterator[ResultRecord]:
+    def _move_results(self) -> Iterator[ResultRecord]:
         """Yield each result at the time at which it would have arrived."""
-        free_at_ms: dict[str, tuple[float, float]] = {}  # by terminal: as recorded, and as moved
         gained_ms: dict[str, float] = {}  # by call that timed out, and still does
         served: set[str] = set()  # the calls that timed out, and no longer do
-        for record, delay in zip(recorded.heard, self._delays, strict=True):
+        for record, delay in zip(self._recorded.heard, self._delays, strict=True):
             if record.ask in gained_ms:
                 heard_ms = record.heard_ms - gained_ms[record.ask]
                 yield msgspec.structs.replace(record, heard_ms=heard_ms)
@@ -90,31 +88,26 @@ class UndelayedRun:
                 if record.result is Result.REFUSED:
                     yield record
             else:
-                moved = self._move_first_result(record, delay, free_at_ms)
-                if moved.result is Result.UNKNOWN:
-                    gained_ms[record.ask] = record.heard_ms - moved.heard_ms
-                elif record.result is Result.UNKNOWN:
+                moved = self._move_first_result(record, delay)
+                if moved.result is not record.result:
                     served.add(record.ask)
+                elif moved.result is Result.UNKNOWN:
+                    gained_ms[record.ask] = record.heard_ms - moved.heard_ms
                 yield moved
 
-    def _move_first_result(
-        self,
-        record: ResultRecord,
-        delay: tuple[float, float],
-        free_at_ms: dict[str, tuple[float, float]],
-    ) -> ResultRecord:
+    def _move_first_result(self, record: ResultRecord, delay: tuple[float, float]) -> ResultRecord:
         """Move the result that frees a terminal for its next request."""
         terminal = record.ask.partition("/")[0]
         due_ms = record.intended_ms
-        was_free_ms, is_free_ms = free_at_ms.get(terminal, (-math.inf, -math.inf))
+        was_free_ms, is_free_ms = self._free_at_ms.get(terminal, (-math.inf, -math.inf))
         machine_ms, generator_ms = delay
         self._machine_ms += machine_ms
         self._generator_ms += generator_ms + max(0, record.sent_ms - max(due_ms, was_free_ms))
         took_ms = record.heard_ms - record.sent_ms
         sent_ms = min(record.sent_ms, max(due_ms, is_free_ms))
-        heard_ms = sent_ms + max(_LEAST_MS, took_ms - sum(delay))
+        heard_ms = sent_ms + max(_LEAST_MS, took_ms - (machine_ms + generator_ms))
         is_spared = self._spare_terminals and took_ms < _QUICK_MS
-        free_at_ms[terminal] = record.heard_ms, sent_ms if is_spared else heard_ms
+        self._free_at_ms[terminal] = record.heard_ms, sent_ms if is_spared else heard_ms
         was_only_delayed = heard_ms <= due_ms + SLOW_MS < record.heard_ms
         self._was_only_delayed[terminal] = was_only_delayed
         self._is_behind[terminal] = heard_ms > due_ms + SLOW_MS
