@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, starmap
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -62,7 +62,7 @@ _Place = tuple[str, int, int]
 _Linked = tuple[Record, Record | None]
 """A record, and its original if the ledger has one."""
 
-_T = TypeVar("_T")
+_TotalsRow = Closing | Total | Forward
 
 
 class _Booking(msgspec.Struct, frozen=True, array_like=True):
@@ -112,15 +112,15 @@ def _check_ledger(ledger: Ledger, scratch: Scratch) -> list[str]:
         _Linked,
         lambda each: each[0].original_key or each[0].key,
     )
-    rows: Iterable[Closing | Total] = chain(ledger.closings, ledger.totals)
-    totals = _by_place(((_place(row), _line(row)) for row in rows), tuple[_Place, _Line], scratch)
-    periods = ((_place(row), _line(row)) for row in ledger.forward if row.of == "period")
+    periods = (row for row in ledger.forward if row.of == "period")
+    rows: Iterable[_TotalsRow] = chain(periods, ledger.closings, ledger.totals)
+    totals = scratch.partition(rows, _TotalsRow, lambda row: str(_place(row)))
     accounts = _by_account(ledger, linked(), scratch)
     # Times do not always rise along the log, because an operator can set the ledger's time back.
     early = (e.index for e in ledger.records if ledger.horizon.precedes_deletions(e.settled_at_ms))
     complete_after = max(early, default=-1) if ledger.horizon.removed else -1
     checks = chain(
-        map(_check_totals, bookings, _by_place(periods, tuple[_Place, _Line], scratch), totals),
+        map(_check_totals, bookings, totals),
         (_check_refunds(each, ledger.horizon) for each in by_original),
         map(_check_cross_merchant, by_original),
         map(_check_close_merchants, bookings, _closing_merchants(ledger, scratch)),
@@ -132,13 +132,6 @@ def _check_ledger(ledger: Ledger, scratch: Scratch) -> list[str]:
     return list(chain.from_iterable(checks))
 
 
-def _by_place(
-    rows: Iterable[tuple[_Place, _T]], kind: object, scratch: Scratch
-) -> Sequence[Sequence[tuple[_Place, _T]]]:
-    """Partition values by the row of totals to which they belong."""
-    return scratch.partition(rows, kind, lambda each: str(each[0]))
-
-
 def _closing_merchants(
     ledger: Ledger, scratch: Scratch
 ) -> Sequence[Sequence[tuple[_Place, str | None]]]:
@@ -146,7 +139,7 @@ def _closing_merchants(
     by_key = ((each.key, each.merchant) for each in ledger.records)
     merchants = scratch.look_up((row.close_key for row in ledger.closings), by_key, str)
     rows = zip(map(_place, ledger.closings), merchants, strict=True)
-    return _by_place(rows, tuple[_Place, str | None], scratch)
+    return scratch.partition(rows, tuple[_Place, str | None], lambda each: str(each[0]))
 
 
 def _by_account(
@@ -182,12 +175,12 @@ def _check_archive(ledger: Ledger, restored: Ledger) -> Iterator[str]:
             yield f"{place}: deleted closings add up to {sums[place]}, not {held.get(place)}"
 
 
-def _place(row: Closing | Total | Forward) -> _Place:
+def _place(row: _TotalsRow) -> _Place:
     """Return what identifies a row of totals."""
     return row.terminal, row.service, row.close_number
 
 
-def _line(row: Closing | Total | Forward) -> _Line:
+def _line(row: _TotalsRow) -> _Line:
     """Return the sums of a row."""
     return row.count, row.captured_minor, row.voided_minor, row.refunded_minor
 
@@ -223,15 +216,13 @@ def _to_booking(record: Record, original: Record | None) -> _Booking:
     return _Booking(place, record.key, booked.merchant, _totals_delta(record, original))
 
 
-def _check_totals(
-    bookings: Iterable[_Booking],
-    forward: Iterable[tuple[_Place, _Line]],
-    totals: Iterable[tuple[_Place, _Line]],
-) -> Iterator[str]:
+def _check_totals(bookings: Iterable[_Booking], rows: Sequence[_TotalsRow]) -> Iterator[str]:
     """Yield a message for each terminal's stored total that differs from its records' sum.
 
     Closed and open totals together must count each transaction exactly once.
     """
+    forward = {_place(row): _line(row) for row in rows if isinstance(row, Forward)}
+    totals = ((_place(row), _line(row)) for row in rows if not isinstance(row, Forward))
     sums: dict[_Place, _Line] = defaultdict(lambda: (0, 0, 0, 0), forward)
     for each in bookings:
         _, _, number = each.place
