@@ -256,8 +256,7 @@ def _check_refunds(records: Sequence[_Linked], horizon: Horizon) -> Iterator[str
         if record.outcome != APPROVED or not record.original_key or record.type == Type.EARN:
             continue
         # A reversal that found nothing to undo may outlive its original.
-        may_be_deleted = horizon.may_have_removed(record.original_key, 0)
-        is_left_behind = may_be_deleted and record.original_key not in by_key
+        is_left_behind = original is None and horizon.may_have_removed(record.original_key, 0)
         if record.type == Type.REVERSAL and (record.amount_minor or not is_left_behind):
             reversals.add(record.original_key)
         if record.type == Type.REFUND:
@@ -325,14 +324,13 @@ def _check_points_per_receipt(records: Iterable[_Linked]) -> Iterator[str]:
                 yield f"points for receipt {receipt} were awarded by {first} and by {record.key}"
 
 
-def _check_dcc_amounts(records: Sequence[_Linked]) -> Iterator[str]:
+def _check_dcc_amounts(records: Iterable[_Linked]) -> Iterator[str]:
     """Yield a message for each foreign-currency refund or the like that breaks the agreed terms.
 
     A follow-up must use the original payment's currency and rate, and those of one type must not
     add up to more than its amount.
     """
-    sums: dict[tuple[str, int], int] = defaultdict(int)
-    by_key = {original.key: original for _, original in records if original}
+    sums: dict[tuple[Record, int], int] = defaultdict(int)
     for record, original in records:
         if record.outcome != APPROVED or original is None or not original.card_rate:
             continue
@@ -341,9 +339,9 @@ def _check_dcc_amounts(records: Sequence[_Linked]) -> Iterator[str]:
         offer = original.card_currency, original.card_rate
         if (record.card_currency, record.card_rate) != offer:
             yield f"{record.key} is in {record.card_currency} at {record.card_rate}, not as offered"
-        sums[original.key, record.type] += record.card_amount_minor
-    for (key, kind), made in sums.items():
-        agreed = by_key[key].card_amount_minor
+        sums[original, record.type] += record.card_amount_minor
+    for (original, kind), made in sums.items():
+        key, agreed = original.key, original.card_amount_minor
         if made > agreed:
             yield f"{key}: {Type(kind).name} totals {made} in the card currency, above {agreed}"
 
@@ -383,23 +381,19 @@ def _check_balances(
         if row.service in _STORED
     }
     for account in sorted(running.keys() | held.keys()):
-        if running.get(account, 0) != held.get(account, 0):
-            yield (
-                f"account {account[1]}: the records add up to {running.get(account, 0)}, "
-                f"the ledger holds {held.get(account, 0)}"
-            )
+        made, kept = running.get(account, 0), held.get(account, 0)
+        if made != kept:
+            yield f"account {account[1]}: the records add up to {made}, the ledger holds {kept}"
 
 
 def _balance_change(record: Record, original: Record | None) -> int:
     """Return how much a record changed its account's balance; positive is a credit."""
     if _totals_delta(record, original) is None:
         return 0
-    if record.type in _ADDS:
+    if record.type in _ADDS or record.type == Type.REFUND:
         return record.amount_minor
     if record.type in _TAKES:
         return -record.amount_minor
-    if record.type == Type.REFUND:
-        return record.amount_minor
     if original is None:
         raise KeyError(record.original_key)
     return record.amount_minor * (-1 if original.type in _ADDS else 1)
@@ -426,11 +420,9 @@ def _check_coupons(
             users[each.card_token] = each.used_by
     held = {row.card_token: row.used_by for row in balances if row.service == Service.COUPON}
     for token in sorted(users.keys() | held.keys()):
-        if users.get(token, "") != held.get(token, ""):
-            yield (
-                f"coupon {token}: used by {users.get(token, '')!r} says the log, by "
-                f"{held.get(token, '')!r} says the ledger"
-            )
+        logged, kept = users.get(token, ""), held.get(token, "")
+        if logged != kept:
+            yield f"coupon {token}: used by {logged!r} says the log, by {kept!r} says the ledger"
 
 
 def _add_totals(one: _Line, other: _Line) -> _Line:
