@@ -71,7 +71,7 @@ def check(evidence: Evidence) -> CheckResult:
             if not record and ledger.horizon.may_have_removed(line.key, line.reply.settled_at_ms):
                 unverified.add(line.key)
                 continue
-            found = _mismatches(record, line, line.reply, request)
+            found = list(_mismatches(record, line, line.reply, request))
             held_ms = ended_ms - line.sent_ms
             if record is not None and record.state == EXPIRED and held_ms < _LIFE_MS:
                 found.append(f"expired within {held_ms / 1000:.0f} s")
@@ -106,27 +106,19 @@ def _with_records(
 
 def _mismatches(
     record: Record | None, line: ResultRecord, reply: Reply, request: Request
-) -> list[str]:
+) -> Iterator[str]:
     """Describe how a ledger record differs from the request and its acknowledged response."""
     if record is None:
-        return [f"{line.result} at {reply.index} is missing"]
-    return [*_compare_with_response(record, line, reply), *_compare_with_request(record, request)]
-
-
-def _compare_with_response(record: Record, line: ResultRecord, reply: Reply) -> list[str]:
-    """Describe how a ledger record differs from the response that the terminal received."""
-    found = []
+        yield f"{line.result} at {reply.index} is missing"
+        return
     if record.outcome != _OUTCOMES[line.result]:
-        found.append(f"acknowledged {line.result}, the ledger holds outcome {record.outcome}")
+        yield f"acknowledged {line.result}, the ledger holds outcome {record.outcome}"
     if record.index != reply.index:
-        found.append(f"acknowledged index {reply.index}, the ledger holds {record.index}")
+        yield f"acknowledged index {reply.index}, the ledger holds {record.index}"
     if record.rrn != reply.rrn:
-        found.append(f"acknowledged reference {reply.rrn}, the ledger holds {record.rrn}")
-    return found
-
-
-def _compare_with_request(record: Record, request: Request) -> list[str]:
-    """Describe how a ledger record differs from the request that the terminal sent."""
+        yield f"acknowledged reference {reply.rrn}, the ledger holds {record.rrn}"
+    if record.type == 0:
+        return  # a tombstone: its reversal came first, so nothing of the request was kept
     asked_type = CLOSE_TYPE if request.call is Call.CLOSE else request.type
     pairs: list[tuple[str, object, object]] = [
         ("terminal", request.terminal, record.terminal),
@@ -134,14 +126,10 @@ def _compare_with_request(record: Record, request: Request) -> list[str]:
         ("type", asked_type, record.type),
         ("original_key", request.original_key, record.original_key),
     ]
-    if record.type == 0:
-        return []  # a tombstone: its reversal came first, so nothing of the request was kept
     # A reversal of what charges nothing has nothing to take back.
     moved = record.amount_minor or record.type != Type.REVERSAL
     if record.outcome == APPROVED and request.amount_minor and moved:
         pairs.append(("amount_minor", request.amount_minor, record.amount_minor))
-    return [
-        f"{name} was sent as {asked!r}, the ledger holds {held!r}"
-        for name, asked, held in pairs
-        if asked != held
-    ]
+    for name, asked, held in pairs:
+        if asked != held:
+            yield f"{name} was sent as {asked!r}, the ledger holds {held!r}"
