@@ -74,11 +74,16 @@ def _compare_keys(
         answers.setdefault(reply.key, []).append(reply)
     for key, replies in answers.items():
         first = replies[0]
-        found = [words for other in replies[1:] for words in _compare_responses(key, first, other)]
+        found = [
+            f"{key}: {field} was {told!r}, then {retold!r}"
+            for other in replies[1:]
+            for field, told, retold in _differences(first, other, _WORDS)
+        ]
         if as_new.get(key, 0) > 1:
             found.append(f"{key}: answered as new {as_new[key]} times")
         if key in records:
-            found += _compare_with_record(key, first, records[key])
+            for field, told, held in _differences(first, records[key], _HELD):
+                found.append(f"{key}: {field} was received as {told!r}, the ledger holds {held!r}")
         yield found
 
 
@@ -96,20 +101,10 @@ def _find_refused_retries(results: Iterable[ResultRecord]) -> list[str]:
     return list(problems.values())
 
 
-def _compare_responses(key: str, first: Reply, other: Reply) -> list[str]:
-    """Describe the fields in which two responses for one key differ."""
-    return [
-        f"{key}: {word} was {getattr(first, word)!r}, then {getattr(other, word)!r}"
-        for word in _WORDS
-        if getattr(first, word) != getattr(other, word)
-    ]
-
-
-def _compare_with_record(key: str, reply: Reply, record: Record) -> list[str]:
-    """Describe the fields in which a response differs from the ledger's record."""
-    return [
-        f"{key}: {word} was received as {getattr(reply, word)!r}, "
-        f"the ledger holds {getattr(record, word)!r}"
-        for word in _HELD
-        if getattr(reply, word) != getattr(record, word)
-    ]
+def _differences(
+    reply: Reply, other: Reply | Record, fields: Iterable[str]
+) -> Iterator[tuple[str, object, object]]:
+    """Yield each field in which a response differs from `other`, with both values."""
+    for field in fields:
+        if getattr(reply, field) != getattr(other, field):
+            yield field, getattr(reply, field), getattr(other, field)
