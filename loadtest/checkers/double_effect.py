@@ -17,7 +17,7 @@ import enum
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from loadtest.checkers import CheckResult, Harm
 from loadtest.client.history import History, Result
@@ -51,7 +51,6 @@ _ONCE: Final = frozenset({Type.CAPTURE, Type.VOID, Type.REVERSAL, Type.CANCEL})
 _TOMBSTONE: Final = 0
 _REVERSED: Final = 5
 
-_T = TypeVar("_T")
 _Logged = tuple[int, Command]
 """A command, after the index of its entry."""
 
@@ -182,24 +181,20 @@ def _pruned_entries_note(evidence: Evidence) -> tuple[str, ...]:
 
 def _find_duplicates(ledger: Ledger, scratch: Scratch) -> Iterator[str]:
     """Describe the keys, reference numbers and follow-ups that occur twice in a ledger."""
-    for key, count in _repeated((record.key for record in ledger.records), str, scratch):
-        yield f"{key} has {count} records"
+    keys = (record.key for record in ledger.records)
     references = (record.rrn for record in ledger.records if record.type != _TOMBSTONE)
-    for rrn, count in _repeated(references, str, scratch):
-        yield f"reference {rrn} occurs {count} times"
-    done = (
-        (record.type, record.original_key)
+    follow_ups = (
+        f"{Type(record.type).name} of {record.original_key}"
         for record in ledger.records
         if record.outcome == APPROVED and record.type in _ONCE and record.amount_minor
     )
-    for (type_, original), count in _repeated(done, tuple[int, str], scratch):
-        yield f"{Type(type_).name} of {original} took effect {count} times"
-
-
-def _repeated(values: Iterable[_T], kind: object, scratch: Scratch) -> Iterator[tuple[_T, int]]:
-    """Yield each value that occurs more than once, with its count."""
-    for partition in scratch.partition(values, kind, str):
-        yield from ((value, count) for value, count in Counter(partition).items() if count > 1)
+    for values, message in (
+        (keys, "{} has {} records"),
+        (references, "reference {} occurs {} times"),
+        (follow_ups, "{} took effect {} times"),
+    ):
+        for counts in map(Counter, scratch.partition(values, str, str)):
+            yield from (message.format(value, n) for value, n in counts.items() if n > 1)
 
 
 def _compare_with_log(
