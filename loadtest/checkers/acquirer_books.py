@@ -226,38 +226,24 @@ def compare_books(
     found: list[Discrepancy] = []
     for number, (payments, responses, outbox) in enumerate(partitions):
         accounts = {name: _post_entries(entries[number]) for name, entries in books.items()}
-        found += _compare_partition(
-            acquirers, accounts, payments, responses, outbox, ledger.horizon
-        )
-    return found
+        keys = {reply.rrn: reply.key for (_, _, reply), _ in responses}
+        keys |= {each.rrn: each.key for each in outbox if not each.original_rrn}
+        keys |= {each.rrn: each.key for each, _ in payments}
+        for name, rrn, (kind, amount, detail) in chain(
+            _compare_with_ledger(acquirers, accounts, payments, ledger.horizon),
+            _compare_with_responses(acquirers, accounts, responses),
+            _list_undelivered(outbox),
+        ):
+            found.append(Discrepancy(kind, name, rrn, keys.get(rrn, ""), amount, detail))
+    return list(dict.fromkeys(found))
 
 
-def _compare_partition(
-    acquirers: Sequence[AcquirerBooks],
-    accounts: dict[str, dict[str, _Account]],
-    payments: Sequence[_Payment],
-    responses: Sequence[_Told],
-    outbox: Sequence[OutboxMessage],
-    horizon: Horizon,
-) -> list[Discrepancy]:
-    """Compare all that the books, a ledger and the terminals have for some reference numbers."""
-    keys = {reply.rrn: reply.key for (_, _, reply), _ in responses}
-    keys |= {each.rrn: each.key for each in outbox if not each.original_rrn}
-    keys |= {each.rrn: each.key for each, _ in payments}
-    problems = [
-        *_compare_with_ledger(acquirers, accounts, payments, horizon),
-        *_compare_with_responses(acquirers, accounts, responses),
-    ]
+def _list_undelivered(outbox: Iterable[OutboxMessage]) -> Iterator[tuple[str, str, _Problem]]:
+    """Yield the acquirer, RRN and problem of each message that still awaits its acquirer."""
     for each in outbox:
         held = f", held with code {each.held_code}" if each.held_code else ""
         problem = Kind.UNDELIVERED, each.amount_minor, f"{Type(each.type).name} {each.rrn}{held}"
-        problems.append((each.acquirer, each.original_rrn or each.rrn, problem))
-    return list(
-        dict.fromkeys(
-            Discrepancy(kind, name, rrn, keys.get(rrn, ""), amount, detail)
-            for name, rrn, (kind, amount, detail) in problems
-        )
-    )
+        yield each.acquirer, each.original_rrn or each.rrn, problem
 
 
 def _by_payment(books: AcquirerBooks, scratch: Scratch) -> Sequence[Sequence[BookEntry]]:
@@ -299,21 +285,19 @@ def _compare_with_ledger(
     horizon: Horizon,
 ) -> Iterator[tuple[str, str, _Problem]]:
     """Yield the acquirer, RRN and problem of each payment that the two sides record differently."""
-    sales: dict[str, dict[str, Record]] = defaultdict(dict)
-    advices: dict[str, list[_Advice] | None] = {}
-    for record, own_advices in payments:
+    sales: dict[str, dict[str, _Payment]] = defaultdict(dict)
+    for record, advices in payments:
         if record.outcome == APPROVED:
             # A record that names no acquirer may have been approved in the place of one.
             due = responsible_acquirer(acquirers, record.service, record.type, record.brand)
-            sales[record.acquirer or due][record.rrn] = record
-            advices[record.key] = own_advices
+            sales[record.acquirer or due][record.rrn] = record, advices
     for name, by_rrn in accounts.items():
         for rrn in sorted(by_rrn.keys() | sales[name].keys()):
-            account, sale = by_rrn.get(rrn, _Account()), sales[name].get(rrn)
+            account = by_rrn.get(rrn, _Account())
+            sale, advices = sales[name].get(rrn, (None, None))
             if sale is None and horizon.precedes_deletions(account.began_ms):
                 continue
-            recorded = Counter(advices[sale.key] or ()) if sale else Counter()
-            if (problem := _compare_payment(account, sale, recorded)) is not None:
+            if problem := _compare_payment(account, sale, Counter(advices)):
                 yield name, rrn, problem
 
 
@@ -336,11 +320,8 @@ def _compare_payment(
     sides = f"the acquirer has {theirs}, the ledger {ours}"
     if theirs.owed > 0 and not any(ours):
         is_late = account.was_told_to_undo and account.charges
-        return (
-            Kind.CHARGED_AFTER_REVERSAL if is_late else Kind.CHARGED_WITHOUT_SALE,
-            theirs.owed,
-            "",
-        )
+        kind = Kind.CHARGED_AFTER_REVERSAL if is_late else Kind.CHARGED_WITHOUT_SALE
+        return kind, theirs.owed, ""
     if len(account.charges) > 1:
         return Kind.CHARGED_TWICE, sum(each.amount for each in account.charges[1:]), sides
     if sale is not None and any(ours) and not account.charges:
