@@ -208,21 +208,15 @@ def _read_books(path: Path, scratch: Scratch) -> Sequence[BookEntry] | None:
     """Parse a daily file; None if there is none. Raises `EvidenceError`."""
     try:
         with path.open(encoding="utf-8", newline="") as file:
-            return scratch.store(_parse_books(file, path), BookEntry)
+            rows = csv.DictReader(file)
+            entries = (msgspec.convert(row, BookEntry, strict=False) for row in rows)
+            return scratch.store(entries, BookEntry)
     except FileNotFoundError:
         return None
+    except msgspec.MsgspecError as problem:
+        raise EvidenceError(f"{path}:{rows.line_num}: {problem}") from problem
     except (OSError, UnicodeError, csv.Error) as problem:
         raise EvidenceError(f"{path}: {problem}") from problem
-
-
-def _parse_books(lines: Iterable[str], path: Path) -> Iterator[BookEntry]:
-    """Yield the entries of a daily file. Raises `EvidenceError` and `csv.Error`."""
-    rows = csv.DictReader(lines)
-    for row in rows:
-        try:
-            yield msgspec.convert(row, BookEntry, strict=False)
-        except msgspec.MsgspecError as problem:
-            raise EvidenceError(f"{path}:{rows.line_num}: {problem}") from problem
 
 
 def _read_replicas(path: Path) -> Replicas:
