@@ -13,6 +13,7 @@ from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict import delays, format5
 from loadtest.drills.verdict import old_evidence as old_layout
 from loadtest.drills.verdict import result as verdict
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.halts import Halts, find_halts
 from loadtest.drills.verdict.measurement import RecordedDrill
 from loadtest.drills.verdict.record import (
@@ -85,12 +86,13 @@ def _evaluate_incomplete(
 ) -> DrillVerdict:
     """Judge a drill without ledgers or load. It fails if a halt or an outage is the reason."""
     rules = rules_of(evidence_format)
-    judged = unmeasured = verdict.compute_verdict(thresholds, None, summary, (), evidence_format)
+    known = Measurements(figures=None, summary=summary, findings=())
+    judged = unmeasured = verdict.compute_verdict(thresholds, known, evidence_format)
     with suppress(EvidenceError, NothingMeasured):
         if rules.checks_halts and (history := read_history(folder)).headers:
             halts = find_halts(logged, read_process_logs(folder, history))
             judged = verdict.compute_verdict(
-                thresholds, None, summary, (), evidence_format, halts=halts
+                thresholds, replace(known, halts=halts), evidence_format
             )
             if rules.is_unified and judged.ruling is not Ruling.FAIL:
                 evidence = Evidence(history, (), (), acquirers=bundle.list_acquirers(folder))
@@ -127,17 +129,8 @@ def evaluate_evidence(
     from_ms = figures.began_ms if summary.steady_ms is None else summary.steady_ms
     judged = verdict.compute_verdict(
         thresholds,
-        figures,
-        measured.summary,
-        measured.findings,
+        replace(measured, halts=halts),
         evidence_format,
-        measured.acquirers,
-        halts=halts,
-        target=target,
-        impact=measured.impact,
-        situations=measured.situations,
-        losses=measured.losses,
-        operations=measured.operations,
         estimates=estimates,
         usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
     )

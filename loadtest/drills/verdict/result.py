@@ -27,7 +27,7 @@ from loadtest.evidence.metrics import Figures
 from loadtest.evidence.operations import OperationResult
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
-from loadtest.evidence.target import CLUSTER, RunTarget
+from loadtest.evidence.target import RunTarget
 from loadtest.evidence.usage import Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.claims import Claim, Scope, list_claims
@@ -91,54 +91,34 @@ class DrillVerdict:
 
 def compute_verdict(
     thresholds: Thresholds,
-    figures: Figures | None,
-    summary: RunSummary,
-    findings: tuple[Finding, ...],
+    measured: Measurements,
     evidence_format: int = FORMAT,
-    acquirers: AcquirerMetrics | None = None,
     *,
-    halts: Halts | None = None,
-    target: RunTarget = CLUSTER,
-    impact: Impact | None = None,
-    situations: tuple[SituationResult, ...] = (),
-    losses: tuple[Loss, ...] = (),
-    operations: tuple[OperationResult, ...] = (),
     estimates: Iterable[WithoutDelay] = (),
     usage: Usage | None = None,
 ) -> DrillVerdict:
     """Decide a drill's checks, allowing for the delay in `estimates`, and lay out the result."""
     rules = rules_of(evidence_format)
-    measured = Measurements(
-        figures,
-        summary,
-        findings,
-        acquirers,
-        halts,
-        target=target,
-        impact=impact,
-        situations=situations,
-        losses=losses,
-        operations=operations,
-    )
+    summary, target = measured.summary, measured.target
     checks = list_checks(thresholds, measured, rules)
     checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
     hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
     maker = RowMaker(checks, shows_void=not hides_void)
-    ordinary = next((e for e in situations if e.situation is Situation.ORDINARY), None)
+    ordinary = next((e for e in measured.situations if e.situation is Situation.ORDINARY), None)
     verdict = DrillVerdict(
         ruling=rule(checks),
         rows=tuple(list_rows(maker, thresholds, measured, rules)),
-        findings=findings,
-        figures=figures,
-        course=_with_halts(summary, halts) if halts else summary,
-        acquirers=acquirers,
+        findings=measured.findings,
+        figures=measured.figures,
+        course=_with_halts(summary, measured.halts) if measured.halts else summary,
+        acquirers=measured.acquirers,
         usage=usage,
         listing=target.listing,
-        impact=impact,
-        situations=tuple(each for each in situations if each is not ordinary),
+        impact=measured.impact,
+        situations=tuple(each for each in measured.situations if each is not ordinary),
         ordinary=ordinary,
-        losses=losses,
-        operations=operations,
+        losses=measured.losses,
+        operations=measured.operations,
         measured_checks=tuple(checks),
         warnings=target.warnings,
     )

@@ -31,6 +31,7 @@ from loadtest.drills.faults.process import Kill
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import DrillVerdict, Row, RunSummary, compute_verdict
 from loadtest.evidence.events import CutoverStepDone, EventLog, LoadFitted
 from loadtest.evidence.ruling import Ruling
@@ -363,7 +364,8 @@ def test_json_junit_and_batch_summary_state_a_reduced_rate(
     evidence = record.read(write_sample_drill(tmp_path / "evidence"))
     sample = evidence.verdict
     summary = dataclasses.replace(sample.course, fit=LoadFitted(30, played, 60))
-    verdict = compute_verdict(evidence.drill.thresholds, sample.figures, summary, sample.findings)
+    measured = Measurements(sample.figures, summary, sample.findings)
+    verdict = compute_verdict(evidence.drill.thresholds, measured)
     document = json.loads(
         execution.runs_as_json(evidence.drill, [DrillResult(verdict, tmp_path)], verdict.ruling)
     )

@@ -11,6 +11,7 @@ from loadtest.client.history import Header, History, Intent, Mark, Result, Resul
 from loadtest.client.request import Request
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import measure_acquirers
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.evaluation import evaluate_evidence
 from loadtest.drills.verdict.result import RunSummary, compute_verdict
 from loadtest.evidence.books import AcquirerBooks, BookEntry
@@ -47,7 +48,8 @@ def missed(evidence, events, **thresholds):
     """Return the names of the rows that miss their threshold."""
     metrics = measure_acquirers(evidence, events, 0.0)
     limits = Thresholds(**thresholds)
-    rows = compute_verdict(limits, figures(), RunSummary(), PASSED, acquirers=metrics).rows
+    measured = Measurements(figures(), RunSummary(), PASSED, acquirers=metrics)
+    rows = compute_verdict(limits, measured).rows
     return [each.what for each in rows if each.good is False]
 
 

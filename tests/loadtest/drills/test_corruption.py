@@ -12,6 +12,7 @@ from loadtest.drills.definition import drill
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.faults.corruption import CorruptDisk
 from loadtest.drills.steps.repair import Heal
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import compute_verdict
 from loadtest.evidence.events import Noted
 from loadtest.evidence.ruling import Ruling
@@ -34,7 +35,8 @@ def run(steps, states, *looks):
     harness, states = StepHarness(*looks), list(states)
     harness.cluster.corrupt_disk = lambda node, rng: f"bit {rng.randrange(10**9)}"
     harness.cluster.corruption = lambda node: states.pop(0) if len(states) > 1 else states[0]
-    return harness, compute_verdict(Thresholds(), figures(), harness.run(*steps), PASSED)
+    measured = Measurements(figures(), harness.run(*steps), PASSED)
+    return harness, compute_verdict(Thresholds(), measured)
 
 
 def flips(harness):

@@ -12,6 +12,7 @@ from loadtest.drills.faults.process import Kill, LoseDisk, Pause, Stop
 from loadtest.drills.steps.repair import Heal
 from loadtest.drills.steps.replication import Await, AwaitInSync
 from loadtest.drills.steps.resources import StarveCpu
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import compute_verdict
 from loadtest.evidence.ruling import Ruling
 from node.storage.faults import DiskFaults
@@ -22,7 +23,7 @@ from tests.loadtest.drills.test_verdict import PASSED, figures
 def run(*steps, **cluster_methods):
     harness = StepHarness()
     vars(harness.cluster).update(cluster_methods)
-    return compute_verdict(Thresholds(), figures(), harness.run(*steps), PASSED)
+    return compute_verdict(Thresholds(), Measurements(figures(), harness.run(*steps), PASSED))
 
 
 @pytest.mark.parametrize(

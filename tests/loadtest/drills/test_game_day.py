@@ -28,6 +28,7 @@ from loadtest.drills.steps.base import StepContext
 from loadtest.drills.steps.load import Hold, Steady
 from loadtest.drills.steps.repair import AwaitRecovery, Heal
 from loadtest.drills.steps.replication import AwaitInSync
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import compute_verdict, summarise_events
 from loadtest.evidence.events import EventLog
 from loadtest.evidence.ruling import Ruling
@@ -274,5 +275,5 @@ def test_game_day_without_data_never_passes_and_fails_if_a_process_stays_down(
     context = StepContext(cluster, observer, nemesis, Mock(), Mock(), log, Mock())
     run_steps([Kill("a2"), Heal(), AwaitRecovery()], context, 600, lambda step: None)
     summary = summarise_events(log.events)
-    assert compute_verdict(Thresholds(), None, summary, ()).ruling is ruling
+    assert compute_verdict(Thresholds(), Measurements(None, summary, ())).ruling is ruling
     assert summary.broken.rpartition(": ")[2] == missing

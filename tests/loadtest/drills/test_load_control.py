@@ -15,6 +15,7 @@ from loadtest.drills.control.load_control import (
 )
 from loadtest.drills.control.survey import has_limited_site
 from loadtest.drills.definition import drill
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import compute_verdict, summarise_events
 from loadtest.evidence.events import CapacityMeasured, EventLog, LoadFitted, sentence
 from loadtest.evidence.ruling import Ruling
@@ -173,7 +174,8 @@ def measure_constant_latency_cluster(peak, terminals, latency_s):
 def test_capacity_is_a_lower_bound_if_the_ramp_runs_out_of_terminals(terminals, ruling, latency_s):
     """If the load generator is the bottleneck, capacity is reported as "at least" its result."""
     measured = measure_constant_latency_cluster(500, terminals, latency_s)
-    verdict = compute_verdict(drill.Thresholds(), figures(), summarise_events([measured]), PASSED)
+    measurements = Measurements(figures(), summarise_events([measured]), PASSED)
+    verdict = compute_verdict(drill.Thresholds(), measurements)
     assert verdict.ruling is ruling
     (row,) = (each for each in verdict.rows if each.label.startswith("capacity"))
     assert row.value.startswith("at least")

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from loadtest.drills.definition.drill import Thresholds, find, from_plain
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import compute_verdict, summarise_events
 from loadtest.evidence.events import AnyEvent, Overloaded
 from loadtest.evidence.overload import OverloadResult
@@ -52,16 +53,14 @@ def test_overload_drill_passes_only_if_the_overload_result_is_within_its_thresho
     thresholds = msgspec.structs.replace(find(drill).thresholds, new_leader=None, services=None)
     line = msgspec.json.encode(Overloaded(replace(COPED, **changes)))
     course = summarise_events([msgspec.json.decode(line, type=AnyEvent)])
-    assert compute_verdict(thresholds, figures(), course, PASSED).ruling is ruling
+    assert compute_verdict(thresholds, Measurements(figures(), course, PASSED)).ruling is ruling
 
 
 @pytest.mark.parametrize("name", ["goodput_percent", "recovery_ms", "leader_changes"])
 def test_overload_threshold_fails_if_the_drill_ran_no_overload_step(name):
     """A drill that sets an overload limit fails if it never overloaded the cluster."""
-    assert (
-        compute_verdict(Thresholds(**{name: 0}), figures(), summarise_events([]), PASSED).ruling
-        is Ruling.FAIL
-    )
+    measured = Measurements(figures(), summarise_events([]), PASSED)
+    assert compute_verdict(Thresholds(**{name: 0}), measured).ruling is Ruling.FAIL
 
 
 def test_leader_kill_scheduled_after_the_overload_ends_is_rejected():

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from loadtest.drills.definition.drill import Overrides, Thresholds, find
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import Ruling, RunSummary, compute_verdict
 from tests.loadtest.drills.test_verdict import PASSED, figures
 from tests.loadtest.simulator.drill import play_drill
@@ -26,7 +27,8 @@ def test_p50_ratio_threshold_fails_if_a_median_is_missing_or_the_ratio_is_too_hi
 ):
     """A drill fails if median latency during the fault is too far above normal, or unknown."""
     course = RunSummary(steady_p50_ms=steady_ms, fault_p50_ms=fault_ms)
-    assert compute_verdict(Thresholds(p50_ratio=2), figures(), course, PASSED).ruling is ruling
+    measured = Measurements(figures(), course, PASSED)
+    assert compute_verdict(Thresholds(p50_ratio=2), measured).ruling is ruling
 
 
 @pytest.mark.parametrize(
@@ -34,7 +36,8 @@ def test_p50_ratio_threshold_fails_if_a_median_is_missing_or_the_ratio_is_too_hi
 )
 def test_steady_p50_threshold_fails_if_the_median_is_missing_or_too_high(steady_ms, ruling):
     course = RunSummary(steady_p50_ms=steady_ms)
-    assert compute_verdict(Thresholds(steady_p50_ms=75), figures(), course, PASSED).ruling is ruling
+    measured = Measurements(figures(), course, PASSED)
+    assert compute_verdict(Thresholds(steady_p50_ms=75), measured).ruling is ruling
 
 
 @pytest.mark.soak

@@ -22,6 +22,7 @@ from loadtest.client.history import (
 )
 from loadtest.client.request import Request, Type
 from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.request_rows import describe_responses
 from loadtest.drills.verdict.result import (
     DrillVerdict,
@@ -157,7 +158,8 @@ def ruling(
     findings: tuple[Finding, ...] = PASSED,
     **summary: Any,
 ) -> DrillVerdict:
-    return compute_verdict(limits, measured or figures(), replace(SUMMARY, **summary), findings)
+    measurements = Measurements(measured or figures(), replace(SUMMARY, **summary), findings)
+    return compute_verdict(limits, measurements)
 
 
 def bad_rows(verdict: DrillVerdict) -> list[str]:
@@ -205,7 +207,8 @@ def test_drill_does_not_pass_unless_it_completed_and_all_checkers_passed(
     findings: tuple[Finding, ...], summary: dict[str, Any], expected: Ruling
 ) -> None:
     assert ruling(GENEROUS, findings=findings, **summary).ruling is expected
-    assert compute_verdict(GENEROUS, None, SUMMARY, PASSED).ruling is Ruling.INCONCLUSIVE
+    measured = Measurements(None, SUMMARY, PASSED)
+    assert compute_verdict(GENEROUS, measured).ruling is Ruling.INCONCLUSIVE
 
 
 def test_approval_lost_on_several_replicas_is_counted_once() -> None:
@@ -256,7 +259,7 @@ def test_drill_summary_ends_the_fault_interval_at_the_last_steady_state(
 @pytest.mark.parametrize(("rate", "ruling"), [(150.0, Ruling.PASS), (149.0, Ruling.FAIL)])
 def test_drill_fails_if_capacity_is_below_the_planned_peak(rate: float, ruling: Ruling) -> None:
     summary = summarise_events([CapacityMeasured("a site is away", "", rate, 150.0)])
-    found = compute_verdict(Thresholds(), figures(), summary, PASSED)
+    found = compute_verdict(Thresholds(), Measurements(figures(), summary, PASSED))
     (row,) = [row for row in found.rows if row.what == "carries, a site is away"]
     assert (row.limit, row.good) == (">= 150", ruling is Ruling.PASS)
     assert found.ruling is ruling

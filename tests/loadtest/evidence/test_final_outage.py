@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from loadtest.client.history import Mark, Result, gathered
 from loadtest.client.history_file import Recorder
 from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import RunSummary, compute_verdict
 from loadtest.evidence import format2
 from loadtest.evidence.events import Healed, Injected
@@ -46,10 +47,8 @@ def test_outage_without_recovery_fails_any_downtime_threshold(result):
     assert (figures.downtime_ongoing, figures.longest_gap_ms) == (True, 300)
     (check,) = check_thresholds(figures, LoadThresholds(max_gap_ms=1e9), defaults=False)
     assert check.ruling is Ruling.FAIL
-    assert (
-        compute_verdict(Thresholds(longest_gap_ms=1e9), figures, RunSummary(), ()).rows[0].good
-        is False
-    )
+    measured = Measurements(figures, RunSummary(), ())
+    assert compute_verdict(Thresholds(longest_gap_ms=1e9), measured).rows[0].good is False
     assert gap_ended(figures, [Injected(0, "kill", ("a1",), at_ms=9_790)]) is DowntimeEnd.NEVER
 
 

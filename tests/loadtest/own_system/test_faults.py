@@ -19,6 +19,7 @@ from loadtest.drills.own_system.nemesis import CommandNemesis
 from loadtest.drills.own_system.shell import Shell
 from loadtest.drills.own_system.time_limits import fit_limits
 from loadtest.drills.steps.base import describe_step
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import compute_verdict
 from loadtest.drills.verdict.summary import RunSummary, summarise_events
 from loadtest.evidence.charges import Listing
@@ -375,13 +376,8 @@ def test_command_fault_is_refused_on_a_cluster(shop):
 def test_system_is_not_blamed_for_downtime_if_the_repair_command_failed(failed, ruling):
     summary = RunSummary(steady_ms=0.0, unplayed="aborted")
     listing = Listing(problem="not listed", repair_failed=failed)
-    verdict = compute_verdict(
-        Thresholds(longest_gap_ms=1),
-        figures(),
-        summary,
-        (),
-        target=RunTarget.of_system(None, listing),
-    )
+    measured = Measurements(figures(), summary, (), target=RunTarget.of_system(None, listing))
+    verdict = compute_verdict(Thresholds(longest_gap_ms=1), measured)
     assert verdict.ruling is ruling
 
 

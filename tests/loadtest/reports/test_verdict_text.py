@@ -14,6 +14,7 @@ from loadtest.checkers import Verdict
 from loadtest.client.history import GeneratorSample
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import compute_verdict
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.events import CapacityMeasured, LoadFitted
@@ -140,7 +141,7 @@ def test_junit_gives_the_reason_of_an_inconclusive_drill_and_no_missed_threshold
 def test_pass_without_a_threshold_does_not_hide_that_payments_never_resumed(evidence, is_ongoing):
     sample = evidence.verdict
     figures = replace(sample.figures, downtime_ongoing=is_ongoing)
-    verdict = compute_verdict(Thresholds(), figures, sample.course, sample.findings)
+    verdict = compute_verdict(Thresholds(), Measurements(figures, sample.course, sample.findings))
     sentence = build(replace(evidence, verdict=verdict)).sentence
     assert verdict.ruling is Ruling.PASS
     assert ("at least 1.20 s and did not resume" in sentence.en) is is_ongoing

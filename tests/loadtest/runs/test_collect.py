@@ -7,6 +7,7 @@ from kessai_client.endpoints import Directory
 from loadtest.client.history import Result
 from loadtest.client.history_file import Recorder
 from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import compute_verdict, summarise_events
 from loadtest.evidence.events import EventLog
 from loadtest.evidence.ruling import Ruling
@@ -22,10 +23,8 @@ def test_missing_replica_audit_is_retried_and_then_makes_the_drill_inconclusive(
     monkeypatch.setattr(collect, "audit_cluster", lambda _: ClusterAudit(1, (), (), next(silent)))
     log = EventLog()
     collect.audit_all({}, log)
-    assert (
-        compute_verdict(Thresholds(), figures(), summarise_events(log.events), PASSED).ruling
-        is ruling
-    )
+    measured = Measurements(figures(), summarise_events(log.events), PASSED)
+    assert compute_verdict(Thresholds(), measured).ruling is ruling
 
 
 @pytest.mark.parametrize(("result", "expected"), [(Result.OK, 100), (Result.UNKNOWN, 32)])

@@ -12,6 +12,7 @@ from loadtest.client.services import Service
 from loadtest.drills.control.capacity import CapacitySearch
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import count_expected_undecided
+from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import RunSummary, compute_verdict
 from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.events import Healed, Injected
@@ -33,7 +34,8 @@ def rulings(changes, findings=PASSED, p99_ms=None):
     limits = LoadThresholds(max_p99_ms=p99_ms)
     checks = list_checks(measured, limits, None, rules_of(FORMAT))
     checks += [*list_undecided_checks(measured, limits), *map(check_finding, findings)]
-    drill = compute_verdict(Thresholds(p99_ms=p99_ms), measured, RunSummary(), findings)
+    measurements = Measurements(measured, RunSummary(), findings)
+    drill = compute_verdict(Thresholds(p99_ms=p99_ms), measurements)
     return {drill.ruling, rule(checks)}
 
 
