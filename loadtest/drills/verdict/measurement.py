@@ -61,15 +61,12 @@ class RecordedDrill:
         """Measure the recorded history, and run the checkers. Raises `NothingMeasured`."""
         history = self.evidence.history
         figures = self.measure_figures(history)
-        summary = replace(
-            self.with_medians(self.summary, history, figures),
-            resumed_ms=self.rules.measure_resumption(history, self.summary.healed_ms),
-        )
         payments = payments_of(history)
         until_ms = downtime_horizon(history, payments, figures.stopped_ms)
         impact = self.measure_impact(history)
         summary = replace(
-            summary,
+            self.with_medians(self.summary, history, figures),
+            resumed_ms=self.rules.measure_resumption(history, self.summary.healed_ms),
             downtime_parts=split_downtime(payments, self.events, until_ms),
             needed_repair=self.needed_repair(figures, impact),
         )
@@ -119,11 +116,8 @@ class RecordedDrill:
     def measure_figures(self, history: History) -> Figures:
         """Compute the figures from the first steady state. Raises `NothingMeasured`."""
         disturbed = self.summary.disturbed
-        if self.summary.disturbed_from_ms is None and self.rules.needs_payments:
-            disturbed = (
-                -math.inf,
-                math.inf,
-            )  # without a fault, the longest wait is that of the run
+        if not self._has_faults and self.rules.needs_payments:
+            disturbed = -math.inf, math.inf  # the longest wait is then that of the run
         return self.rules.measure(history, self.summary.steady_ms, disturbed)
 
     def measure_impact(self, history: History) -> Impact | None:
