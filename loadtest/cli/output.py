@@ -34,9 +34,7 @@ from loadtest.verdicts.checks import Metric, Status
 from loadtest.verdicts.claims import Claim, describe_claims
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
-from loadtest.verdicts.text import (
-    OTHER_HARMS,
-)
+from loadtest.verdicts.text import OTHER_HARMS
 
 if TYPE_CHECKING:
     from loadtest.drills.runner import DrillResult

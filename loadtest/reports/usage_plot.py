@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -62,10 +62,6 @@ def plot_usage(history: History, began_ms: float, stopped_ms: float) -> UsagePlo
                 highest[number] = round(at_s, 1), round(value, 3)
         return tuple(sorted(highest.values()))
 
-    def machine_peaks(read: Callable[[MachineSample], float | None]) -> Series:
-        """Keep the peaks of one figure of the machine's samples."""
-        return peaks((each.at_ms, read(each)) for each in machine)
-
     totals: Counter[str] = Counter()
     for each in machine:
         totals.update(each.cluster_cores)
@@ -80,12 +76,12 @@ def plot_usage(history: History, began_ms: float, stopped_ms: float) -> UsagePlo
             name: peaks((each.at_ms, each.cluster_cores.get(name, 0.0)) for each in machine)
             for name in named
         },
-        rest_cores=machine_peaks(
-            lambda each: (
-                each.runner_cores
-                + sum(cores for name, cores in each.cluster_cores.items() if name not in named)
-            )
-        ),
-        pressure=machine_peaks(lambda each: each.pressure),
-        others_share=machine_peaks(lambda each: each.others_share),
+        rest_cores=peaks((each.at_ms, _sum_other_cores(each, named)) for each in machine),
+        pressure=peaks((each.at_ms, each.pressure) for each in machine),
+        others_share=peaks((each.at_ms, each.others_share) for each in machine),
     )
+
+
+def _sum_other_cores(sample: MachineSample, named: Collection[str]) -> float:
+    others = (cores for name, cores in sample.cluster_cores.items() if name not in named)
+    return sample.runner_cores + sum(others)

@@ -202,7 +202,7 @@ def judge_situations(
             if last and lacks_answer(intent.request, last, system)
         )
         case.balances = [balances[id_] for id_ in case.ids]
-        case.is_wrong = _is_wrong(case, case.balances, has_faults=has_faults)
+        case.is_wrong = _is_wrong(case, has_faults=has_faults)
         if system and not has_faults and (ordinary := _find_ordinary(case)):
             by_situation[Situation.ORDINARY].append(ordinary)
         has_timed_out = any(call.answer == "timeout" for call in case.list_sent(case.ids[-1])[:1])
@@ -298,11 +298,11 @@ def _judge(situation: Situation, cases: Iterable[_Case]) -> SituationResult:
     )
 
 
-def _is_wrong(case: _Case, balances: Sequence[Balance], *, has_faults: bool) -> bool:
+def _is_wrong(case: _Case, *, has_faults: bool) -> bool:
     """Whether the situation did harm. A fault may lose any payment, which the checkers count."""
-    original, *later = balances
+    original, *later = case.balances
     if case.situation in ABOUT_ACCOUNTS:
-        return sum(min(each.due, sum(each.booked)) for each in balances) > SMALL_BALANCE
+        return sum(min(each.due, sum(each.booked)) for each in case.balances) > SMALL_BALANCE
     if sum(balance.followed_up for balance in later) > original.amount:
         return True
     if case.situation is Situation.SAME_AMOUNT:
@@ -312,7 +312,7 @@ def _is_wrong(case: _Case, balances: Sequence[Balance], *, has_faults: bool) -> 
     if case.is_late_retry_declined:  # that is all that its terminal would have heard
         return bool(original.booked)
     # What happens to the original of a follow-up is no part of the situation.
-    provoked = later or balances
+    provoked = later or case.balances
     was_sent_twice = case.has_run or any(exchange.resent for exchange in case.exchanges)
     return any(
         balance.excess and (balance.booked or not has_faults) and (later or was_sent_twice)

@@ -12,7 +12,6 @@ from loadtest.drills.verdict.checks import Measurements, list_checks
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.rows import Row as Row
 from loadtest.drills.verdict.rows import RowMaker
-from loadtest.drills.verdict.rows import row_label as row_label
 from loadtest.drills.verdict.summary import RunSummary as RunSummary
 from loadtest.drills.verdict.summary import summarise_events as summarise_events
 from loadtest.drills.verdict.table import list_rows

@@ -45,13 +45,8 @@ class Row:
     @property
     def label(self) -> str:
         """The verdict row's English name for display."""
-        return row_label(self.what)
-
-
-def row_label(what: str) -> str:
-    """Return the English display name for a verdict row's identifier."""
-    metric, comma, state = what.partition(", ")
-    return _LABELS.get(metric, metric) + comma + state
+        metric, comma, state = self.what.partition(", ")
+        return _LABELS.get(metric, metric) + comma + state
 
 
 def name_harms(
