@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
-from typing import Final
+from typing import Final, TypeVar
 
 from deploy.bilingual import BilingualText, same
 from deploy.clusters.interface import SITE
@@ -55,6 +55,8 @@ from loadtest.reports.usage_plot import plot_usage
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.reports.words import filled
 from loadtest.verdicts.text import FOLLOW_UP_HARMS, count_other_harms
+
+_Interval = TypeVar("_Interval", Span, LeaderTerm)
 
 TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 """Faults that terminate a node."""
@@ -169,13 +171,16 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     """Build the report of one drill from its evidence, noting any `altered` files."""
     verdict, drill = evidence.verdict, evidence.drill
     figures, summary = verdict.figures, verdict.course
-    log_entries = _before_shutdown(evidence.process_logs, figures)
-    done = faults(evidence.events)
-    found = recoveries(done, log_entries, evidence.history)
-    outcome = _build_outcome(evidence)
-    breakdown = plot = usage = None
-    timeline = None
+    timeline = breakdown = plot = usage = None
+    failovers: tuple[Recovery, ...] = ()
     if figures:  # from the history, because earlier verdicts have no breakdown or losses
+        # Later entries are from the cluster's shutdown.
+        log_entries = [each for each in evidence.process_logs if each.at_ms <= figures.stopped_ms]
+        done = faults(evidence.events)
+        failovers = tuple(
+            replace(each, at_s=_seconds_since_load_start(each.at_s, figures))
+            for each in recoveries(done, log_entries, evidence.history)
+        )
         timeline = _mark(_build_timeline(evidence, figures, log_entries, done), evidence, figures)
         losses = explain(evidence.wrong, list_commands(evidence.events), figures.began_ms)
         verdict = replace(verdict, losses=losses)
@@ -191,15 +196,11 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         ruling=verdict.ruling,
         sentence=describe_verdict(verdict, is_sampled=bool(evidence.history.generator)),
         reason=verdict.reason or "; ".join(filter(None, (summary.broken, summary.unplayed))),
-        outcome=outcome,
+        outcome=_build_outcome(evidence),
         gap_limit_ms=drill.thresholds.longest_gap_ms,
         rows=tuple(_shown_rows(verdict)),
         timeline=timeline,
-        recoveries=tuple(
-            replace(each, at_s=_seconds_since_load_start(each.at_s, figures))
-            for each in found
-            if figures
-        ),
+        recoveries=failovers,
         figures=figures,
         findings=verdict.findings,
         system=drill.topology,
@@ -253,12 +254,6 @@ def _actual_rate(evidence: DrillEvidence) -> float:
     return fit.played if fit else sum(header.rate for header in evidence.history.headers)
 
 
-def _before_shutdown(log_entries: Sequence[Entry], figures: Figures | None) -> tuple[Entry, ...]:
-    """Drop the log entries written during cluster shutdown."""
-    end_ms = figures.stopped_ms if figures else math.inf
-    return tuple(entry for entry in log_entries if entry.at_ms <= end_ms)
-
-
 # Summary
 
 
@@ -287,9 +282,9 @@ def _build_outcome(evidence: DrillEvidence) -> Outcome:
 # Timeline
 
 
-def _seconds_since_load_start(at_ms: float, figures: Figures | None) -> float:
-    """Convert a timestamp to seconds since the load began; 0.0 without metrics."""
-    return (at_ms - figures.began_ms) / 1000.0 if figures else 0.0
+def _seconds_since_load_start(at_ms: float, figures: Figures) -> float:
+    """Convert a timestamp to seconds since the load began."""
+    return (at_ms - figures.began_ms) / 1000.0
 
 
 def _build_timeline(
@@ -298,17 +293,14 @@ def _build_timeline(
     """Build a drill's timeline of metrics, faults and leaders, clipped to the load."""
     length_s = _seconds_since_load_start(figures.stopped_ms, figures)
 
-    def clamp_to_load(at_ms: float | None) -> float | None:
+    def clamp_to_load(at_ms: float) -> float:
         """Convert a timestamp to seconds since the load began, clamped to the load period."""
-        if at_ms is None:
-            return None
         return min(max(0.0, _seconds_since_load_start(at_ms, figures)), length_s)
 
-    def clamp_span(span: Span) -> Span:
-        """Return a fault's span in seconds since the load began, clamped to the load period."""
-        return replace(
-            span, from_s=clamp_to_load(span.from_s) or 0.0, until_s=clamp_to_load(span.until_s)
-        )
+    def clamp_span(span: _Interval) -> _Interval:
+        """Return a span in seconds since the load began, clamped to the load period."""
+        until_s = None if span.until_s is None else clamp_to_load(span.until_s)
+        return replace(span, from_s=clamp_to_load(span.from_s), until_s=until_s)
 
     def overlaps_load(span: Span | LeaderTerm) -> bool:
         """Whether a time span overlaps the period in which the load ran."""
@@ -318,17 +310,12 @@ def _build_timeline(
     reigns, modes = [], []
     if topology := evidence.cluster:
         events = evidence.events if evidence.target.has_node_logs else ()
-        reigns = [
-            replace(
-                term, from_s=clamp_to_load(term.from_s) or 0.0, until_s=clamp_to_load(term.until_s)
-            )
-            for term in leader_terms(log_entries, done, topology, events)
-        ]
+        reigns = [clamp_span(term) for term in leader_terms(log_entries, done, topology, events)]
         modes = [clamp_span(span) for span in modes_in(log_entries, topology)]
     fit = evidence.verdict.course.fit if evidence.target.is_calibrated else None
     return Timeline(
         knows_leaders=evidence.target.has_node_logs,
-        calibrated_s=clamp_to_load(fit.at_ms if fit else None) or 0.0,
+        calibrated_s=clamp_to_load(fit.at_ms) if fit else 0.0,
         length_s=length_s,
         meant=_actual_rate(evidence),
         seconds=by_second(evidence.history, figures),
@@ -409,16 +396,12 @@ def recoveries(
     moments = sorted({span.from_s for span in done})
     for at_ms, until_ms in pairwise([*moments, math.inf]):
         spans = [span for span in done if span.from_s == at_ms]
-        phases = _failover_phases(at_ms, _entries_between(log_entries, at_ms, until_ms), history)
+        entries = [each for each in log_entries if at_ms - _CLOCK_MS <= each.at_ms < until_ms]
+        phases = _failover_phases(at_ms, entries, history)
         if phases:
             names = ", ".join(span.who for span in spans)
             found.append(Recovery(at_ms, spans[0].kind, names, phases))
     return tuple(found)
-
-
-def _entries_between(log_entries: Sequence[Entry], from_ms: float, until_ms: float) -> list[Entry]:
-    """Return the process log entries in a time interval, with a small tolerance at its start."""
-    return [entry for entry in log_entries if from_ms - _CLOCK_MS <= entry.at_ms < until_ms]
 
 
 def _failover_phases(
