@@ -12,7 +12,7 @@ from deploy.bilingual import BilingualText, same
 from loadtest.evidence.events import OPERATION
 from loadtest.evidence.plots import Plot, PlotLine
 from loadtest.reports.model import SecondMetrics, Span, Timeline
-from loadtest.reports.words import fault_label, word
+from loadtest.reports.words import fault_label, filled, word
 
 LEFT: Final = 132.0
 """Left edge of the plot area, after the labels. All coordinates are in SVG units."""
@@ -150,24 +150,12 @@ def label_width(label: BilingualText) -> int:
 
 def lanes_of(timeline: Timeline) -> Iterator[Lane]:
     """Yield the rows of bars in the timeline chart: leaders, warm-up, replication mode, faults."""
-    epoch = word("epoch")
-    leaders = Lane(
-        word("lane_leader"),
-        tuple(
-            Bar(
-                each.from_s,
-                each.until_s,
-                "reign",
-                BilingualText(
-                    f"{each.node}, {epoch.en} {each.epoch}",
-                    f"{each.node}（{epoch.ja} {each.epoch}）",
-                ),
-            )
-            for each in timeline.reigns
-        ),
-    )
     if timeline.knows_leaders:
-        yield leaders
+        terms = (
+            Bar(each.from_s, each.until_s, "reign", filled("leader_term", each.node, each.epoch))
+            for each in timeline.reigns
+        )
+        yield Lane(word("lane_leader"), tuple(terms))
     if timeline.calibrated_s:
         ramp = Bar(0.0, timeline.calibrated_s, "reign", word("calibration"))
         yield Lane(word("lane_load"), (ramp,))

@@ -35,12 +35,8 @@ def gap_ended(cell: ComparisonCell) -> BilingualText | None:
 
 def verdict(cell: ComparisonCell) -> BilingualText:
     """Format a drill's verdict on one topology, with the pass count if it was repeated."""
-    ruling, passed, of = word(cell.ruling.value), cell.passed, len(cell.reports)
-    if of == 1:
-        return ruling
-    return BilingualText(
-        f"{ruling.en} {passed} of {of}", f"{ruling.ja}（{of} 回中 {passed} 回合格）"
-    )
+    ruling, runs = word(cell.ruling.value), len(cell.reports)
+    return ruling if runs == 1 else filled("repeated_verdict", ruling, cell.passed, runs)
 
 
 def gap(cell: ComparisonCell) -> str:
@@ -210,9 +206,7 @@ def _describe_regressions(line: ComparisonRow) -> BilingualText | None:
         return None
     en = ", ".join(f"{_in_sentence(name)} {old.en} → {new.en}" for name, old, new in found)
     ja = "、".join(f"{word(name).ja} {old.ja} → {new.ja}" for name, old, new in found)
-    return BilingualText(
-        f"{line.title.en} ({line.name}): {en}", f"{line.title.ja} ({line.name})：{ja}"
-    )
+    return filled("regressions", line.title, line.name, BilingualText(en, ja))
 
 
 def _in_sentence(name: str) -> str:
@@ -231,9 +225,7 @@ def _summary_sentence(
     new, old = _summarise_column(after), _summarise_column(before)
     if any(report.operations for cell in (*before, *after) for report in cell.reports):
         return filled("two_procedures_result", new, old)
-    return BilingualText(
-        f"After the upgrade: {new.en}. Before: {old.en}.", f"更改後は{new.ja}。更改前は{old.ja}。"
-    )
+    return filled("upgrade_result", new, old)
 
 
 def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:

@@ -28,20 +28,15 @@ def findings(breakdown: LatencyBreakdown) -> Iterator[BilingualText]:
     if breakdown.cause is None and breakdown.slow.latency_ms < UNREMARKABLE_MS:
         yield filled("not_diagnosed", f"{UNREMARKABLE_MS:g}")
         return
-    template, (en, ja) = word("likely_cause"), breakdown.explanations
+    explanation = BilingualText(*breakdown.explanations)
     if breakdown.cause is None:
-        template = word("no_cause")
-    yield BilingualText(template.en.format(en), template.ja.format(ja))
-    if breakdown.cause is None:
+        yield filled("no_cause", explanation)
         return
+    yield filled("likely_cause", explanation)
     yield filled("cause_share", f"{breakdown.cause_share:.0%}", f"{breakdown.slow.requests:,}")
     if breakdown.cause is Cause.MACHINE:  # it slows every stage
         return
-    stage, template = (
-        word(_name("stage", breakdown.dominant_stage, breakdown)),
-        word("dominant_stage"),
-    )
-    yield BilingualText(template.en.format(stage.en), template.ja.format(stage.ja))
+    yield filled("dominant_stage", word(_name("stage", breakdown.dominant_stage, breakdown)))
     if breakdown.is_knock_on:
         yield word("knock_on")
 

@@ -185,9 +185,3 @@ def describe_count(ran: int, wrong: int, late_s: float | None, unconfirmed: int)
         en += f"; in {unconfirmed:,}{' more' if ran else ''}, no retry got an answer"
         ja += f"（{'ほかに' if ran else ''}{unconfirmed:,} 回は再送に応答なし）"
     return BilingualText(en, ja)
-
-
-def describe_knock_on(simpler: Situation) -> BilingualText:
-    """Refer to the simpler situation that went wrong every time."""
-    title = LESSONS[simpler].title
-    return BilingualText(f'Fix "{title.en}" first.', f"先に「{title.ja}」を直してください。")

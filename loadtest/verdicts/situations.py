@@ -37,10 +37,10 @@ from loadtest.verdicts.situation_text import (
     DECLINED_RETRY_REMEDY,
     LESSONS,
     describe_count,
-    describe_knock_on,
     describe_unexercised,
 )
 from loadtest.verdicts.stories import list_sent, tell_excess, tell_payment
+from loadtest.verdicts.words import phrase
 
 _SIMPLER: Final = {
     Situation.OVERLAPPING_RETRY: Situation.LOST_REPLY,
@@ -104,7 +104,7 @@ class SituationResult:
     def remedy(self) -> BilingualText | None:
         """The usual cause of its failure and what to do, if the evidence supports that."""
         if self.follows:
-            return describe_knock_on(self.follows)
+            return phrase("fix_first", LESSONS[self.follows].title)
         if not self.wrong or self.cause == "":
             return None
         if self.cause == DECLINED_RETRY:
