@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -92,17 +92,13 @@ def _to_seconds(
     return sorted((convert(from_ms), convert(to_ms)) for from_ms, to_ms in spans)
 
 
-def _join(
-    kind: str, who: str, spans: Iterable[tuple[float, float]], gap_s: float
-) -> Iterator[Mark]:
+def _join(kind: str, who: str, spans: Iterable[tuple[float, float]], gap_s: float) -> list[Mark]:
     """Join sorted spans that are less than `gap_s` apart, and count them."""
-    mark = None
+    marks: list[Mark] = []
     for from_s, until_s in spans:
-        if mark and from_s - mark.until_s < gap_s:
-            mark = replace(mark, until_s=max(mark.until_s, until_s), payments=mark.payments + 1)
-            continue
-        if mark:
-            yield mark
-        mark = Mark(from_s, until_s, kind, 1, who)
-    if mark:
-        yield mark
+        if marks and from_s - marks[-1].until_s < gap_s:
+            last = marks[-1]
+            marks[-1] = Mark(last.from_s, max(last.until_s, until_s), kind, last.payments + 1, who)
+        else:
+            marks.append(Mark(from_s, until_s, kind, 1, who))
+    return marks
