@@ -2,49 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from deploy.bilingual import BilingualText
 from loadtest.evidence.charges import Problem
-from loadtest.evidence.losses import Cause, Loss
+from loadtest.evidence.losses import Loss
 from loadtest.verdicts.harms import HarmCount
-
-_LAGGED: Final = BilingualText(
-    "A loss from before the fault usually means asynchronous replication: the server "
-    "that took over had not received them yet.",
-    "障害の前に承認された決済です。多くは非同期レプリケーションが原因で、"
-    "引き継いだサーバーに未着だったことを示します。",
-)
-_DISCARDED: Final = BilingualText(
-    "A loss during the fault usually means that a primary went on "
-    "approving without its replicas, and that its writes were discarded when one took over.",
-    "障害中に承認された決済です。多くは、プライマリがレプリカの応答を待たずに承認を続け、"
-    "引き継ぎの後にその書き込みが破棄されたことを示します。",
-)
-_LEFT_BEHIND: Final = BilingualText(
-    "A loss around an operation usually means that the source still took "
-    "payments after its last copy to the target. Stop its writes, wait for the copy, then switch.",
-    "作業の前後に承認された決済です。多くは、最後のコピーの後も移行元が決済を受け付けたことを示します。"
-    "書き込みを止め、コピーの完了を待ってから切り替えてください。",
-)
-_NOT_COPIED: Final = BilingualText(
-    "A loss from well before an operation usually means that the payments were never copied "
-    "to the target.",
-    "作業よりかなり前の決済から失われています。多くは、移行先にコピーされなかったことを示します。",
-)
-_UNKNOWN_ID: Final = BilingualText(
-    "Each of them was sent more than once. That usually means that the server which got the repeat "
-    "did not have the payment's idempotency key.",
-    "いずれも 2 回以上送信された決済です。多くは、再送を受けたサーバーに冪等キーが"
-    "なかったことを示します。",
-)
-_CAUSES: Final = {
-    Cause.LAGGED: _LAGGED,
-    Cause.DISCARDED: _DISCARDED,
-    Cause.LEFT_BEHIND: _LEFT_BEHIND,
-    Cause.NOT_COPIED: _NOT_COPIED,
-    Cause.UNKNOWN_ID: _UNKNOWN_ID,
-}
+from loadtest.verdicts.words import phrase
 
 
 def describe_loss(loss: Loss) -> BilingualText:
@@ -92,4 +54,4 @@ def _describe_window(loss: Loss, from_s: float, to_s: float) -> BilingualText:
 
 def suggest_cause(loss: Loss) -> BilingualText | None:
     """Return what usually causes such a group; None if the evidence points to nothing."""
-    return _CAUSES[loss.cause] if loss.cause else None
+    return phrase(f"cause_{loss.cause}") if loss.cause else None
