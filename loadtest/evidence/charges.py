@@ -433,6 +433,11 @@ def _book(
     return replace(call, booked=booked)
 
 
+def list_told(history: History) -> Iterator[Balance]:
+    """Yield each payment as its terminal saw it, without bookings or deliberate repeats."""
+    return (call for call in chain.from_iterable(_partition_calls(history)) if call.told != _REPEAT)
+
+
 @once_per_history
 def _partition_calls(history: History) -> Sequence[Sequence[Balance]]:
     calls = chain.from_iterable(map(_list_calls, history.groups()))

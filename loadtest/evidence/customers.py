@@ -170,7 +170,7 @@ class _Outage:
 def measure_impact(history: History, conditions: Conditions) -> Impact:
     """Count a run's affected customers, and find its longest outage."""
     sales = _sort_sales(history, conditions.system)
-    affected = _find_affected(history, sales, conditions)
+    affected = list(_list_affected(history, sales, conditions))
     measured = [sale for sale in affected if sales[sale.position].due_ms >= conditions.steady_ms]
     usual_share = _usual_share(affected, sales, conditions)
     outages = list(_list_outages(measured, sales, usual_share))
@@ -217,13 +217,7 @@ def _find_smallest_share(sales: Sequence[_Sale], usual_share: float) -> float:
 def list_waits(history: History, conditions: Conditions) -> list[tuple[float, float]]:
     """Return from when until when each affected customer could not pay."""
     sales = _sort_sales(history, conditions.system)
-    return [(sale.from_ms, sale.to_ms) for sale in _find_affected(history, sales, conditions)]
-
-
-def _find_affected(
-    history: History, sales: Sequence[_Sale], conditions: Conditions
-) -> list[_Affected]:
-    return list(_list_affected(sales, _usual_response_ms(history, sales, conditions), conditions))
+    return [(sale.from_ms, sale.to_ms) for sale in _list_affected(history, sales, conditions)]
 
 
 def _list_periods(
@@ -271,8 +265,9 @@ def _usual_response_ms(history: History, sales: Iterable[_Sale], conditions: Con
 
 
 def _list_affected(
-    sales: Iterable[_Sale], usual_ms: float, conditions: Conditions
+    history: History, sales: Sequence[_Sale], conditions: Conditions
 ) -> Iterator[_Affected]:
+    usual_ms = _usual_response_ms(history, sales, conditions)
     timeout_ms = 1000 * conditions.system.timeout_s
     free_ms: defaultdict[int, float] = defaultdict(lambda: -math.inf)
     turns: defaultdict[int, int] = defaultdict(int)

@@ -11,7 +11,7 @@ import statistics
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Final
 
 from deploy.inputs.tables.summary import count_of
@@ -187,8 +187,8 @@ class Tally:
     reversals: int = 0
     unanswered_repeats: int = 0
 
-    def add(self, group: CallGroup, began_ms: float) -> None:
-        """Count a group of calls of a load that began at `began_ms`."""
+    def add(self, group: CallGroup, began_ms: float) -> Iterator[PaymentRow]:
+        """Count a group of calls of a load that began at `began_ms`, and return its payments."""
         first_results = {line.ask: line for line in reversed(group.heard)}
         self.retried += sum(line.attempts > 1 for line in first_results.values())
         self.undecided += sum(map(is_undecided, group.final.values()))
@@ -217,6 +217,7 @@ class Tally:
                 for name, count, at_ms in line.exchange.errors:
                     attempts, payments, first_ms = self.errors.get(name, (0, 0, at_ms))
                     self.errors[name] = attempts + count, payments + 1, min(first_ms, at_ms)
+        return list_rows(group)
 
 
 @once_per_history
@@ -224,27 +225,9 @@ def tally(history: History) -> Tally:
     """Count a history's requests and list its payments, in one pass for all figures."""
     began_ms = min((e.at_ms for e in history.marks if e.name == "load began"), default=-math.inf)
     counts = Tally()
-
-    def read_payments() -> Iterator[PaymentRow]:
-        for group in history.groups():
-            counts.add(group, began_ms)
-            yield from list_rows(group)
-
-    counts.payments = history.scratch.store(read_payments(), PaymentRow)
+    rows = chain.from_iterable(counts.add(group, began_ms) for group in history.groups())
+    counts.payments = history.scratch.store(rows, PaymentRow)
     return counts
-
-
-def _count_completed(
-    payments: Iterable[PaymentRow], from_ms: float, to_ms: float
-) -> tuple[Counter[Result], int]:
-    """Count the completed payments: those due from `from_ms`, and those ended in the interval."""
-    due: Counter[Result] = Counter()
-    ended = 0
-    for each in payments:
-        if each.completed:
-            due[each.result] += each.due_ms >= from_ms
-            ended += from_ms <= each.ended_ms <= to_ms
-    return due, ended
 
 
 def measure(
@@ -266,7 +249,8 @@ def measure(
     first_ms, last_ms = disturbed
     counts = tally(history)
     payments = counts.payments
-    completed, in_time = _count_completed(payments, from_ms, stopped_ms)
+    completed = Counter(e.result for e in payments if e.completed and e.due_ms >= from_ms)
+    in_time = sum(from_ms <= each.ended_ms <= stopped_ms for each in payments if each.completed)
     latencies = (
         each.ended_ms - each.due_ms
         for each in payments

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from deploy.inputs.tables.summary import count_of
 from loadtest.client.history import History
-from loadtest.client.request import Type
+from loadtest.evidence.charges import Kind, list_told
 
 
 class SharedReferences(NamedTuple):
@@ -31,14 +31,8 @@ class SharedReferences(NamedTuple):
 
 def find_shared_references(history: History, earlier: Container[str]) -> SharedReferences:
     """Compare the sales' references with each other, and with those from `earlier` runs."""
-    if not any(line.exchange and line.exchange.references for line in history.heard):
-        return SharedReferences()
-    rows = (
-        (last.exchange.references[0], last.heard_ms)
-        for intent, last in history.calls()
-        if intent.request.type == Type.SALE and not intent.again
-        if last and last.exchange and last.exchange.references
-    )
+    approved = (each for each in list_told(history) if each.references and each.kind is Kind.SALE)
+    rows = ((each.references[0], each.told_ms or each.sent_ms or 0.0) for each in approved)
     sales, first_ms = 0, math.inf
     for partition in history.scratch.partition(rows, tuple[str, float], itemgetter(0)):
         previous = ""

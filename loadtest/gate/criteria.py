@@ -13,7 +13,7 @@ from loadtest.evidence.outcomes import is_answered, is_served
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT
 from loadtest.gate import ramp
 from loadtest.gate.baseline import Baseline, Workload, check_regressions
-from loadtest.gate.sampling_error import Ranges, estimate_ranges
+from loadtest.gate.sampling_error import Ranges
 from loadtest.load.replay.compiler import Totals, add_to
 from loadtest.load.replay.script import SETUP_PREFIX
 from loadtest.load.schedule import Profile
@@ -68,21 +68,12 @@ class Measurements:
 
 
 def measure_traffic(
-    history: History,
-    figures: Figures,
-    criteria: Criteria,
-    rules: Rules,
-    *,
-    only_sent: bool = False,
-    with_ranges: bool = True,
+    history: History, figures: Figures, criteria: Criteria, rules: Rules, *, only_sent: bool = False
 ) -> Measurements:
     """Measure what the criteria need beyond the figures. `only_sent` is for a ramp's steps."""
     profile, limits = criteria.profile, criteria.thresholds
-    measured = Measurements(
-        figures=figures,
-        totals=None if criteria.totals is None else _approved_totals(history),
-        ranges=estimate_ranges(history) if rules.is_unified and with_ranges else None,
-    )
+    totals = None if criteria.totals is None else _approved_totals(history)
+    measured = Measurements(figures=figures, totals=totals)
     if criteria.is_ramp:
         steps = tuple(ramp.measure_steps(history, figures, profile, limits, only_sent=only_sent))
         # The rate at which a cluster died is not its capacity.

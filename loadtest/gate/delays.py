@@ -20,6 +20,7 @@ from loadtest.gate.criteria import (
     with_impact,
     with_unserved,
 )
+from loadtest.gate.sampling_error import estimate_ranges
 from loadtest.verdicts.checks import (
     ABOUT_RATE,
     ABOUT_TIME,
@@ -49,10 +50,8 @@ def decide_checks(
         is_own = measured.system is not None
         run = UndelayedRun(history, spare_terminals=spare_terminals, excuses_free_terminals=is_own)
         best = _measure_undelayed(run, measured, criteria, rules, missed)
-        checks = check_traffic(best, criteria, rules)
-        return WithoutDelay(
-            run.source, checks, _AFFECTED[spare_terminals]
-        ), best.sustained_rate or 0.0
+        checks, rate = check_traffic(best, criteria, rules), best.sustained_rate or 0.0
+        return WithoutDelay(run.source, checks, _AFFECTED[spare_terminals]), rate
 
     checks = check_traffic(measured, criteria, rules)
     missed = {each.metric for each in checks if each.status is Status.MISSED}
@@ -95,14 +94,9 @@ def _measure_undelayed(
     figures = run.measure(measured.figures, rules.measure)
     only_sent = run.unsent > 0 and not run.history.unsent
     needed = replace(criteria, exact_rate=Metric.SERVED_SHARE in missed)
-    best = measure_traffic(
-        run.history,
-        figures,
-        needed,
-        rules,
-        only_sent=only_sent,
-        with_ranges=bool(criteria.baseline),
-    )
+    best = measure_traffic(run.history, figures, needed, rules, only_sent=only_sent)
+    if criteria.baseline:
+        best = replace(best, ranges=estimate_ranges(run.history))
     if Metric.OUTAGE in missed:
         best = with_impact(best, run.history, criteria, measured.system, rules)
     best = replace(best, totals=with_unserved(best.totals, criteria.totals, run.unsent))

@@ -32,7 +32,7 @@ from loadtest.gate.advice import advise_workers
 from loadtest.gate.baseline import Workload
 from loadtest.gate.criteria import Criteria as Criteria
 from loadtest.gate.criteria import measure_traffic, with_impact
-from loadtest.gate.sampling_error import Ranges
+from loadtest.gate.sampling_error import Ranges, estimate_ranges
 from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import CRITERIA as CRITERIA
 from loadtest.load.replay.compiler import Totals
@@ -172,6 +172,7 @@ def _evaluate_history(
     if rules.judges_customers:
         measured = with_impact(measured, history, criteria, target.system, rules)
     if rules.is_unified:
+        measured = replace(measured, ranges=estimate_ranges(history))
         checks, limit = delays.decide_checks(history, measured, criteria, usage, rules)
     else:
         acquirers = bundle.list_acquirers(folder)

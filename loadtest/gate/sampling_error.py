@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from operator import itemgetter
 from typing import Final
 
 from loadtest.client.history import History
-from loadtest.evidence.metrics import quantile_of_sorted, tally
+from loadtest.evidence.metrics import quantile_rank, tally
 from loadtest.verdicts.checks import Metric
 
 STANDARD_ERRORS: Final = 3.0
@@ -23,27 +24,21 @@ def estimate_ranges(history: History) -> Ranges:
     One hiccup slows many consecutive payments. The standard error of a percentile's rank therefore
     comes from the variation between seconds, unless that of independent payments is larger.
     """
-    waits = (
-        (e.due_ms // 1000, e.ended_ms - e.due_ms) for e in tally(history).payments if e.has_waited
-    )
-    payments = history.scratch.store(waits, tuple[float, float])
-    if not payments:
+    waited = (each for each in tally(history).payments if each.has_waited)
+    rows = ((each.ended_ms - each.due_ms, each.due_ms // 1000) for each in waited)
+    payments = history.scratch.sort(rows, tuple[float, float], itemgetter(0))
+    if not (total := len(payments)):
         return {}
-    latencies_ms = history.scratch.sort((ms for _, ms in payments), float)
-    due = Counter(second for second, _ in payments)
+    due = Counter(map(itemgetter(1), payments))
     ranges: Ranges = {}
     for metric, share in PERCENTILES.items():
-        value_ms = quantile_of_sorted(latencies_ms, share)
-        slower = Counter(second for second, ms in payments if ms > value_ms)
-        usual = slower.total() / len(payments)
-        clustered = math.fsum(
-            (slower[second] - usual * count) ** 2 for second, count in due.items()
-        )
-        variance = max(clustered, len(payments) * share * (1 - share))
-        margin = STANDARD_ERRORS * math.sqrt(variance) / len(payments)
-        low_ms = quantile_of_sorted(latencies_ms, max(0.0, share - margin))
-        ranges[metric] = (
-            round(low_ms, 3),
-            round(quantile_of_sorted(latencies_ms, share + margin), 3),
-        )
+        value_ms, _ = payments[quantile_rank(total, share)]
+        slower = Counter(second for ms, second in payments if ms > value_ms)
+        usual = slower.total() / total
+        clustered = math.fsum((slower[second] - usual * due[second]) ** 2 for second in due)
+        variance = max(clustered, total * share * (1 - share))
+        margin = STANDARD_ERRORS * math.sqrt(variance) / total
+        low_ms, _ = payments[quantile_rank(total, max(0.0, share - margin))]
+        high_ms, _ = payments[quantile_rank(total, share + margin)]
+        ranges[metric] = round(low_ms, 3), round(high_ms, 3)
     return ranges

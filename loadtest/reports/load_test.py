@@ -49,19 +49,14 @@ class LoadTestReport:
 def read(folder: Path, say: Callable[[str], None] = lambda text: None) -> LoadTestReport:
     """Build a load test's report from its evidence folder. Raises `EvidenceError`."""
     try:
-        return _build(folder, *_read_result(folder, say), say)
+        return _build(folder, say)
     except (OSError, history_file.HistoryError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
 
 
-def _build(
-    folder: Path,
-    manifest: Manifest,
-    altered: tuple[str, ...],
-    result: LoadResult,
-    say: Callable[[str], None],
-) -> LoadTestReport:
+def _build(folder: Path, say: Callable[[str], None]) -> LoadTestReport:
     """Compute the report's tables and plots. Raises `EvidenceError` and `OSError`."""
+    manifest, altered, result = _read_result(folder, say)
     target = bundle.read_target(folder)
     system, breakdown = target.system, result.latency_breakdown
     if LOAD_PLOTS in manifest.files and not altered:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
@@ -29,14 +29,13 @@ from msgspec.structs import replace
 from deploy.inputs.values import InputError
 from kessai_client.system import Reply
 from loadtest.client import history_file
-from loadtest.client.history import History, Result, ResultRecord
+from loadtest.client.history import History, Result, ResultRecord, once_per_history
 from loadtest.client.request import Type
 from loadtest.client.system import Outcome
 from loadtest.evidence.accounts import READING, Opening, Reading
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import (
     CHARGES,
-    KINDS,
     LISTING,
     PREFIX_LENGTH,
     Balance,
@@ -45,13 +44,14 @@ from loadtest.evidence.charges import (
     Checkpoint,
     Compared,
     Listing,
+    list_told,
     payment_id,
     terminal_of,
     to_id,
 )
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, now_ms
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
-from loadtest.evidence.references import SharedReferences, find_shared_references
+from loadtest.evidence.references import find_shared_references
 from loadtest.evidence.wrong_balances import add_up
 from loadtest.load.own_system.loader import UserCodeFailed
 from loadtest.load.own_system.provoker import LOST
@@ -227,6 +227,7 @@ class ChargeReader:
         self.repeated = dict(earlier.repeated) if earlier else {}
         self._repeats = Listing()  # only its fields about repeats
         self._waits_left_s = 0.0
+        self._shared = find_shared_references(history, system.earlier_names)
 
     def read_until_settled(self) -> None:
         """Leave the list that the verdict uses in `out`."""
@@ -237,13 +238,12 @@ class ChargeReader:
 
     def describe(self) -> Listing:
         """Return what every listing records about the latest list."""
-        types = {intent.request.type for intent in self._history.intents}
         return replace(
             self._repeats,
             bookings=self.digest[0],
             lists=self.lists,
             repeated=self.repeated,
-            kinds=tuple(sorted(KINDS[each] for each in types if each in KINDS)),
+            kinds=tuple(sorted({each.kind for each in list_told(self._history)})),
             strangers=self._system.strangers,
             ignores_prefix=self._system.ignores_prefix,
             shared_references=self._shared.sales,
@@ -321,22 +321,12 @@ class ChargeReader:
         exchanges = (last.exchange for _, last in self._history.calls() if last and last.exchange)
         return self._is_repeat_unanswered + sum(exchange.unanswered for exchange in exchanges)
 
-    @cached_property
-    def _shared(self) -> SharedReferences:
-        return find_shared_references(self._history, self._system.earlier_names)
-
     def _list_references(self) -> Iterator[tuple[str, str]]:
         """Yield each reference with its payment's id, if the system may list references."""
         if self._may_send and not self._system.lists_references:  # the trial has shown it
             return
         yield from ((reference, id_) for id_, reference in self.repeated.items() if reference)
-        # A later pair wins, and a capture may have its authorisation's reference.
-        for is_authorisation in (True, False):
-            for intent, last in self._history.calls():
-                is_wanted = (intent.request.type == Type.AUTHORISE) == is_authorisation
-                if is_wanted and last and last.exchange:
-                    id_ = to_id(intent.request)
-                    yield from ((reference, id_) for reference in last.exchange.references)
+        yield from ((reference, id_) for _, reference, id_ in _order_references(self._history))
 
     def compare(self, repeated: dict[str, str] | None = None) -> Compared:
         """Compare the latest list with the history, and with the references of any repeats."""
@@ -422,6 +412,18 @@ class ChargeReader:
         if self.digest != previous:
             self._changed_at_ms = self.read_at_ms
         return self.digest == previous
+
+
+@once_per_history
+def _order_references(history: History) -> Sequence[tuple[bool, str, str]]:
+    """Put authorisations first: a later pair wins, and a capture may have the same reference."""
+    rows = (
+        (intent.request.type != Type.AUTHORISE, reference, to_id(intent.request))
+        for intent, last in history.calls()
+        if last and last.exchange
+        for reference in last.exchange.references
+    )
+    return history.scratch.sort(rows, tuple[bool, str, str], itemgetter(0))
 
 
 def _had_unanswered_attempt(record: ResultRecord) -> bool:
