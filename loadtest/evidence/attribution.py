@@ -377,7 +377,8 @@ def _split_off_delay(
     machine_ms, generator_ms = delay
     if (excess_ms := causes[Cause.GENERATOR] - (machine_ms + generator_ms)) > 0:
         causes[Cause.GENERATOR] -= excess_ms
-        cause = Cause.RETRIES if record.attempts > 1 else Cause.NETWORK
+        outside = Cause.NETWORK if record.stages else Cause.UNREPORTED
+        cause = Cause.RETRIES if record.attempts > 1 else outside
         causes[cause] = causes.get(cause, 0.0) + excess_ms
     # The waits of several threads overstate what one request lost, unless they cover most of it.
     total_ms = sum(causes.values()) or 1.0

@@ -13,7 +13,7 @@ from loadtest.evidence.attribution import Cause, Stage, attribute
 from loadtest.evidence.books import AcquirerBooks
 from loadtest.evidence.breakdown import break_down
 from loadtest.reports.latency_text import as_text
-from tests.loadtest.timed_history import HEALTHY, SLOW_DISK, SLOW_LINK, timed_history
+from tests.loadtest.timed_history import HEALTHY, IDLE, SLOW_DISK, SLOW_LINK, sampled, timed_history
 
 
 def explain(*args, **options):
@@ -168,3 +168,10 @@ def test_long_wait_for_an_acquirer_is_not_blamed_on_an_occasional_slow_commit(se
     history = replace(history, intents=intents, heard=heard)
     acquirers = [AcquirerBooks("cards", ("CREDIT",))]
     assert break_down(history, 1000.0, None, acquirers).cause is expected
+
+
+@pytest.mark.parametrize(("stages", "cause"), [(None, Cause.UNREPORTED), (HEALTHY, Cause.NETWORK)])
+def test_network_is_blamed_only_if_a_node_has_reported_its_own_time(stages, cause):
+    slow = {"stages": stages, "network_ms": 600, "lag_ms": 90.0}
+    history = sampled(timed_history(rate=1, change=lambda at: slow), IDLE)
+    assert break_down(history, 1000.0).cause is cause
