@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -32,7 +32,7 @@ from loadtest.evidence.charges import SYSTEM
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import is_load_test, recheck
 from loadtest.gate.run import finish
-from loadtest.gate.unfinished import is_abandoned, lacks_only_verdict
+from loadtest.gate.unfinished import is_abandoned, is_unsealed, lacks_only_verdict
 from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
@@ -96,7 +96,7 @@ def verify(
     except EvidenceError as problem:
         raise CannotRunError(f"cannot be read: {problem}") from problem
     if as_json:
-        click.echo(msgspec.json.encode({**asdict(verified), "holds": verified.holds}))
+        click.echo(verified.to_json())
     else:
         _show(plain_console(), verified)
     sys.exit(0 if verified.holds else 1)
@@ -106,11 +106,11 @@ def _finish_load_test(folder: Path, *, as_json: bool) -> int:
     """Seal a load test that lacks only its verdict, and return the exit status of that verdict."""
     result = finish(folder, save_plots, _say)
     click.echo("\n".join(load_verdict_lines(result)), err=as_json)
+    if is_unsealed(folder):
+        raise CannotRunError(f"{folder}: {result.unfinished}")
     if as_json:
-        verified = replace(
-            check_seal(folder), sealed=result.ruling, now=result.ruling, findings=result.findings
-        )
-        click.echo(msgspec.json.encode({**asdict(verified), "holds": verified.holds}))
+        verified = replace(check_seal(folder), sealed=result.ruling, now=result.ruling)
+        click.echo(replace(verified, findings=result.findings).to_json())
     return EXIT_CODES[result.ruling]
 
 

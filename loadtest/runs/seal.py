@@ -7,7 +7,7 @@ import math
 import platform
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
@@ -55,6 +55,10 @@ class VerificationResult:
         """Whether the evidence is intact and the recomputed results match the stored ones."""
         same = self.sealed is not None and self.sealed is self.now
         return same and not self.altered and not self.differences
+
+    def to_json(self) -> bytes:
+        """Return what `verify --json` prints."""
+        return msgspec.json.encode({**asdict(self), "holds": self.holds})
 
 
 def check_seal(folder: Path) -> VerificationResult:

@@ -23,6 +23,10 @@ def _terminate(*arguments):
     signal.raise_signal(signal.SIGTERM)
 
 
+def _fill_disk(*arguments):
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
 def _load(shop, replaced, replacement=_terminate):
     """Run a load test with one function replaced, and return its process and its folder."""
     shop.shorten_quiet_period()
@@ -71,11 +75,8 @@ def test_a_signal_while_the_files_are_hashed_says_how_to_finish(shop):
 
 
 def test_a_disk_too_full_for_the_wrong_payments_still_gives_the_summary(shop):
-    def fill_disk(*arguments):
-        raise OSError(errno.ENOSPC, "No space left on device")
-
     shop.write(_CHARGES_TWICE)
-    done, _ = _load(shop, "loadtest.gate.result.write_csv", fill_disk)
+    done, _ = _load(shop, "loadtest.gate.result.write_csv", _fill_disk)
     assert "p99" in done.stdout.partition("computing the verdict")[2], done.stderr
 
 
@@ -128,3 +129,11 @@ def test_run_counts_as_running_while_it_is_being_finished(shop, run, monkeypatch
     monkeypatch.setattr(result, "run_checkers", look)
     shop.run("verify", run.name)
     assert seen == [False]
+
+
+def test_finishing_on_a_full_disk_names_the_disk_and_can_be_repeated(shop, run, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(result, "write_csv", _fill_disk)
+        done = shop.run("verify", run.name, "--json")
+    assert (done.returncode, "No space left" in done.stderr.splitlines()[-1]) == (2, True)
+    assert shop.run("verify", run.name).returncode == 1
