@@ -170,7 +170,7 @@ class History:
         for intents, results in partitions:
             heard = tuple(results)
             final = {line.ask: line for line in heard}
-            for ask, line in final.items():
+            for ask, line in final.items() if reversed_ms else ():
                 if line.key in reversed_ms and line.result is Result.UNKNOWN:
                     final[ask] = msgspec.structs.replace(
                         line,
@@ -242,11 +242,15 @@ def _to_group_key(line: Intent | ResultRecord) -> str:
 
 
 @once_per_history
-def _list_reversals(history: History) -> Sequence[tuple[str, str]]:
-    """List the call of each reversal, with the key of the request that it reverses."""
+def list_types(history: History) -> frozenset[int]:
+    """Return the transaction types that were sent."""
+    return frozenset(map(attrgetter("request.type"), history.intents))
+
+
+def _list_reversals(history: History) -> Iterator[tuple[str, str]]:
+    """Yield the call of each reversal, with the key of the request that it reverses."""
     reversals = (intent for intent in history.intents if intent.request.type == Type.REVERSAL)
-    pairs = ((each.ask, each.request.original_key) for each in reversals)
-    return history.scratch.store(pairs, tuple[str, str])
+    return ((each.ask, each.request.original_key) for each in reversals)
 
 
 @once_per_history
@@ -262,11 +266,13 @@ def _partition_results(history: History) -> Sequence[Sequence[ResultRecord]]:
 @once_per_history
 def _find_reversed(history: History) -> dict[str, float]:
     """Return when the reversal of each request that timed out was approved, by its key."""
-    if not (reversals := _list_reversals(history)):
+    if Type.REVERSAL not in list_types(history):
         return {}
     timed_out = {line.key for line in history.heard if line.result is Result.UNKNOWN}
-    keys = {ask: key for ask, key in reversals if key in timed_out}
-    last = {line.ask: line for line in history.heard if line.ask in keys} if keys else {}
+    if not timed_out:
+        return {}
+    keys = {ask: key for ask, key in _list_reversals(history) if key in timed_out}
+    last = {line.ask: line for line in history.heard if line.ask in keys}
     return {
         key: last[ask].heard_ms
         for ask, key in keys.items()
@@ -277,7 +283,7 @@ def _find_reversed(history: History) -> dict[str, float]:
 def with_results(history: History, heard: Sequence[ResultRecord], **changes: Any) -> History:
     """Return a history with the same requests, which are not partitioned again."""
     changed = replace(history, heard=heard, **changes)
-    for of_requests in history._kept.keys() & {_partition_intents, _list_reversals}:
+    for of_requests in history._kept.keys() & {_partition_intents, list_types}:
         changed._kept[of_requests] = history._kept[of_requests]
     return changed
 

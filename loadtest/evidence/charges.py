@@ -77,7 +77,7 @@ CHARGING: Final = frozenset(Kind) - {Kind.REFUND}
 
 _SIGNS: Final = {Kind.SALE: 1, Kind.REFUND: -1, Kind.AUTHORISATION: 0, Kind.CAPTURE: 1}
 _TOLD: Final = {Result.OK: "approved", Result.UNKNOWN: "unknown"}
-_REPEAT: Final = "repeat"  # a deliberate one, which only adds its references
+REPEAT: Final = "repeat"  # a deliberate one, which only adds its references
 
 METHODS: Final[dict[int, str]] = {
     Type.SALE: "pay",
@@ -228,7 +228,7 @@ class Charges:
         return _compare(history, (self.bookings, *self.earlier), repeated, checkpoints)
 
 
-class Balance(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Balance(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """What a terminal told its customer about one payment, and what the system booked."""
 
     id: str
@@ -350,6 +350,7 @@ def terminal_of(id_: str) -> int:
     return int(id_[PREFIX_LENGTH:-4], len(_DIGITS))
 
 
+@lru_cache(maxsize=10_000)
 def terminal_number(terminal: str) -> int:
     """Return the number that ends a generated terminal's id."""
     return int(terminal[-4:])
@@ -369,15 +370,15 @@ def _compare(
     def list_balances() -> Iterator[Balance]:
         """Yield a balance for every id that a terminal sent or the system listed."""
         partitioned = (scratch.partition(each, Booking, itemgetter(0)) for each in lists)
-        for partition, *listed in zip(_partition_calls(history), *partitioned, strict=True):
+        for partition, *listed in zip(partition_calls(history), *partitioned, strict=True):
             amounts, *earlier = map(_group_amounts, listed)
             calls = list(partition)
             later: defaultdict[str, list[str]] = defaultdict(list)
             for call in calls:
-                if call.told == _REPEAT:
+                if call.told == REPEAT:
                     later[call.id] += call.references
             for call in calls:
-                if call.told != _REPEAT:
+                if call.told != REPEAT:
                     last = _book(call, amounts.pop(call.id, []), repeated, later.get(call.id, ()))
                     yield _add_checkpoints(last, call, checkpoints, earlier) if earlier else last
             for id_, booked in amounts.items():
@@ -433,13 +434,9 @@ def _book(
     return replace(call, booked=booked)
 
 
-def list_told(history: History) -> Iterator[Balance]:
-    """Yield each payment as its terminal saw it, without bookings or deliberate repeats."""
-    return (call for call in chain.from_iterable(_partition_calls(history)) if call.told != _REPEAT)
-
-
 @once_per_history
-def _partition_calls(history: History) -> Sequence[Sequence[Balance]]:
+def partition_calls(history: History) -> Sequence[Sequence[Balance]]:
+    """Return what each call told its customer, partitioned by the payment's id."""
     calls = chain.from_iterable(map(_list_calls, history.groups()))
     return history.scratch.partition(calls, Balance, attrgetter("id"))
 
@@ -461,7 +458,7 @@ def _list_calls(group: CallGroup) -> Iterator[Balance]:
         exchange = (last and last.exchange) or _NO_EXCHANGE
         yield Balance(
             payment_id(intent.key),
-            _REPEAT if intent.again else told,
+            REPEAT if intent.again else told,
             0 if told == "not approved" else _SIGNS[kind] * request.amount_minor,
             (),
             kind,

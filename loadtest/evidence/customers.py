@@ -133,7 +133,7 @@ class Conditions:
         return max(ends_ms, default=default)
 
 
-class _Sale(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class _Sale(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
     """`freed_ms` is when its terminal could go on. `told_ms` is infinite without an outcome."""
 
     due_ms: float
@@ -234,7 +234,7 @@ def _list_periods(
 
 
 def _sort_sales(history: History, system: SystemFile) -> Sequence[_Sale]:
-    return history.scratch.sort(_list_sales(history, system), _Sale, msgspec.structs.astuple)
+    return history.scratch.sort(_list_sales(history, system), _Sale)
 
 
 def _list_sales(history: History, system: SystemFile) -> Iterator[_Sale]:
@@ -273,8 +273,8 @@ def _list_affected(
     turns: defaultdict[int, int] = defaultdict(int)
     for position, sale in enumerate(sales):
         # When the terminal would have been free, had only its affected sales taken extra time.
-        start_ms = min(sale.sent_ms, max(sale.due_ms, free_ms[sale.terminal]))
-        if sale.sent_ms - start_ms > _BACKLOG_TIMEOUTS * timeout_ms:
+        start_ms = max(sale.due_ms, free_ms[sale.terminal])
+        if not 0 <= sale.sent_ms - start_ms <= _BACKLOG_TIMEOUTS * timeout_ms:
             start_ms = sale.sent_ms
         took_ms = sale.told_ms - sale.sent_ms
         has_failed = not sale.is_served or took_ms > timeout_ms

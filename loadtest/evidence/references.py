@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container
+from itertools import chain
 from operator import itemgetter
 from typing import NamedTuple
 
 from deploy.inputs.tables.summary import count_of
 from loadtest.client.history import History
-from loadtest.evidence.charges import Kind, list_told
+from loadtest.evidence.charges import REPEAT, Kind, partition_calls
 
 
 class SharedReferences(NamedTuple):
@@ -31,8 +32,11 @@ class SharedReferences(NamedTuple):
 
 def find_shared_references(history: History, earlier: Container[str]) -> SharedReferences:
     """Compare the sales' references with each other, and with those from `earlier` runs."""
-    approved = (each for each in list_told(history) if each.references and each.kind is Kind.SALE)
-    rows = ((each.references[0], each.told_ms or each.sent_ms or 0.0) for each in approved)
+    rows = (
+        (each.references[0], each.told_ms or each.sent_ms or 0.0)
+        for each in chain.from_iterable(partition_calls(history))
+        if each.references and each.kind is Kind.SALE and each.told != REPEAT
+    )
     sales, first_ms = 0, math.inf
     for partition in history.scratch.partition(rows, tuple[str, float], itemgetter(0)):
         previous = ""

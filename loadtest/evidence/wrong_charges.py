@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from loadtest.client.history import History
-from loadtest.evidence.charges import Balance, Charges, Kind, Listing
+from loadtest.evidence.charges import REPEAT, Balance, Charges, Kind, Listing, partition_calls
 from loadtest.evidence.ledger import ChargesNotListed
 
 _SHOWN_PAYMENTS: Final = 100
@@ -42,15 +42,10 @@ def list_followed_up(
     compared = charges.compare(history)
     if not compared.payments[kind]:
         return
-    scratch, balances = history.scratch, compared.balances
-    follow_ups = (each for each in balances if each.kind is kind and each.followed_up)
-    originals = ((each.id, each.amount) for each in balances if each.kind is not kind)
-    for partition, pairs in zip(
-        scratch.partition(follow_ups, Balance, attrgetter("original_id")),
-        scratch.partition(originals, tuple[str, int], itemgetter(0)),
-        strict=True,
-    ):
-        amounts = dict(pairs)
+    follow_ups = (each for each in compared.balances if each.kind is kind and each.followed_up)
+    by_original = history.scratch.partition(follow_ups, Balance, attrgetter("original_id"))
+    for partition, calls in zip(by_original, partition_calls(history), strict=True):
+        amounts = {e.id: e.amount for e in calls if e.kind is not kind and e.told != REPEAT}
         used: defaultdict[str, list[Balance]] = defaultdict(list)
         for each in partition:
             used[each.original_id].append(each)

@@ -97,12 +97,15 @@ def plot_latency(
         return None
     bottom, top = min(decades), max(decades) + 1
     length_ms = max(stopped_ms - began_ms, 1000.0)
+    unclipped = Counter(
+        (int(ROWS * (top - exponent) / (top - bottom)), int(COLUMNS * at_ms / length_ms), failed)
+        for at_ms, exponent, failed in stored
+    )
     counts: Counter[tuple[int, int]] = Counter()
     marks: dict[tuple[int, int], str] = {}
-    for at_ms, exponent, failed in stored:
-        row = min(ROWS - 1, int(ROWS * (top - exponent) / (top - bottom)))
-        cell = row, min(COLUMNS - 1, int(COLUMNS * at_ms / length_ms))
-        counts[cell] += 1
+    for (row, column, failed), count in unclipped.items():
+        cell = min(ROWS - 1, row), min(COLUMNS - 1, column)
+        counts[cell] += count
         if failed:
             marks[cell] = FAILED
     for cell, count in counts.items():

@@ -8,7 +8,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace as changed
 
 from loadtest.client.history import History, Result, ResultRecord, with_results
 from loadtest.evidence.delay import Delay, measure_delays, name_source
@@ -80,8 +80,7 @@ class UndelayedRun:
         served: set[str] = set()  # the calls that timed out, and no longer do
         for record, delay in zip(self._recorded.heard, self._delays, strict=True):
             if record.ask in gained_ms:
-                heard_ms = record.heard_ms - gained_ms[record.ask]
-                yield msgspec.structs.replace(record, heard_ms=heard_ms)
+                yield changed(record, heard_ms=record.heard_ms - gained_ms[record.ask])
             elif record.ask.endswith("/reversal"):
                 yield record
             elif record.ask in served:
@@ -113,4 +112,5 @@ class UndelayedRun:
         self._is_behind[terminal] = heard_ms > due_ms + SLOW_MS
         is_served = was_only_delayed and record.result is Result.UNKNOWN
         result = Result.OK if is_served else record.result
-        return msgspec.structs.replace(record, result=result, sent_ms=sent_ms, heard_ms=heard_ms)
+        # The node's stages include the delay, so they no longer apply.
+        return changed(record, result=result, sent_ms=sent_ms, heard_ms=heard_ms, stages=None)

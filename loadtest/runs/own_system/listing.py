@@ -17,6 +17,7 @@ not lost, or duplicates that are on their way. So:
 
 from __future__ import annotations
 
+import io
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -29,13 +30,14 @@ from msgspec.structs import replace
 from deploy.inputs.values import InputError
 from kessai_client.system import Reply
 from loadtest.client import history_file
-from loadtest.client.history import History, Result, ResultRecord, once_per_history
+from loadtest.client.history import History, Result, ResultRecord, list_types, once_per_history
 from loadtest.client.request import Type
 from loadtest.client.system import Outcome
 from loadtest.evidence.accounts import READING, Opening, Reading
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import (
     CHARGES,
+    KINDS,
     LISTING,
     PREFIX_LENGTH,
     Balance,
@@ -44,7 +46,6 @@ from loadtest.evidence.charges import (
     Checkpoint,
     Compared,
     Listing,
-    list_told,
     payment_id,
     terminal_of,
     to_id,
@@ -243,7 +244,7 @@ class ChargeReader:
             bookings=self.digest[0],
             lists=self.lists,
             repeated=self.repeated,
-            kinds=tuple(sorted({each.kind for each in list_told(self._history)})),
+            kinds=tuple(sorted(KINDS[each] for each in KINDS.keys() & list_types(self._history))),
             strangers=self._system.strangers,
             ignores_prefix=self._system.ignores_prefix,
             shared_references=self._shared.sales,
@@ -437,8 +438,8 @@ def _had_unanswered_attempt(record: ResultRecord) -> bool:
 def _digest(path: Path) -> _Digest:
     """Summarise a list, whatever the order of its rows."""
     rows = total = 0
-    with path.open("rb") as lines:
-        for line in lines:
-            rows += 1
-            total += hash(line)  # keyed, with 64 bits, and compared only within this process
+    with path.open("rb") as file:
+        while lines := file.readlines(io.DEFAULT_BUFFER_SIZE):
+            rows += len(lines)
+            total += sum(map(hash, lines))  # keyed, with 64 bits, and compared only in this process
     return rows, total

@@ -19,6 +19,7 @@ from loadtest.runs.own_system.instance import Instance
 _MAX_ID_LENGTH: Final = 64
 _MAX_AMOUNT: Final = 2**63
 _BATCH_ROWS: Final = 1_000
+_NUMBERS: Final = (int, numbers.Real, Decimal)  # `int` spares most rows the slow abstract check
 
 _MAX_BOOKINGS_OF_ONE_ID: Final = 1_000
 """Far more than a terminal's retries can cause in a drill."""
@@ -78,7 +79,7 @@ class RowReader:
             is_list = isinstance(found, Iterable) and not isinstance(found, str | bytes | dict)
             rows = cast(Iterable[object], found if is_list else [found])
             amounts = list(islice(rows, _MAX_BOOKINGS_OF_ONE_ID + 1))
-        wrong = [each for each in amounts if not isinstance(each, numbers.Real | Decimal)]
+        wrong = [each for each in amounts if not isinstance(each, _NUMBERS)]
         if wrong or not is_list:
             raise InputError(
                 f"{self._path}: look_up gave {describe_type((wrong or amounts)[0])}; return a list "
@@ -94,7 +95,7 @@ class RowReader:
 
 def to_minor_units(amount: object) -> int | None:
     """Return an amount as an `int`; None if it is no whole number."""
-    if isinstance(amount, numbers.Real | Decimal) and not isinstance(amount, bool):
+    if isinstance(amount, _NUMBERS) and not isinstance(amount, bool):
         with suppress(ArithmeticError, TypeError, ValueError):  # infinite, or not a number
             whole = int(math.trunc(amount))  # noqa: RUF046 - numpy returns its own type
             return whole if whole == amount and abs(whole) < _MAX_AMOUNT else None
@@ -129,7 +130,7 @@ def parse_booking(row: object, path: str, prefix: str) -> Booking | None:
         return None
     if len(id_) > _MAX_ID_LENGTH or not id_.isprintable():
         raise InputError(f"{expected}, but an id is too long or has control characters")
-    if isinstance(amount, bool) or not isinstance(amount, numbers.Real | Decimal):
+    if isinstance(amount, bool) or not isinstance(amount, _NUMBERS):
         raise InputError(f"{expected}, but an amount is {describe_type(amount)}; use int()")
     if (whole := to_minor_units(amount)) is None:
         raise InputError(f"{expected}, but the amount of {id_} is no whole number of minor units")
