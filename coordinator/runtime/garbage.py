@@ -14,20 +14,17 @@ Elsewhere, tuning saves too little: 0.1 to 0.2 s at a process's start, and 2% of
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable
+from contextlib import ExitStack
 
 
-def tune_garbage_collector() -> Callable[[], None]:
+def tune_garbage_collector() -> ExitStack:
     """Never scan the objects that exist now, and collect rarely. Call it when set-up is done.
 
-    Return a function that undoes this, for a process that will discard what it has set up.
+    A process that will discard what it has set up calls it in a `with` statement, which undoes it.
     """
-    thresholds = gc.get_threshold()
+    undo = ExitStack()
+    undo.callback(gc.set_threshold, *gc.get_threshold())
+    undo.callback(gc.unfreeze)
     gc.freeze()
     gc.set_threshold(20_000, 20, 50)  # Python 3.11's 700 would collect every few requests
-
-    def undo() -> None:
-        gc.set_threshold(*thresholds)
-        gc.unfreeze()
-
     return undo

@@ -95,8 +95,7 @@ def measure(cluster: Cluster, plan: FleetPlan) -> FleetRound:
             terminal.prepare()
             terminal.dials = terminal.handshakes = 0
         # A full collection of so many terminals would stall all of them.
-        undo_tuning = tune_garbage_collector()
-        stack.callback(undo_tuning)
+        stack.enter_context(tune_garbage_collector())
         killed_at_s = time.monotonic()
         cluster.kill([old.node])
         for terminal in fleet:

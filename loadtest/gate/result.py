@@ -131,9 +131,9 @@ def evaluate(
     Raises `EvidenceError` if the directory has no measurable history.
     """
     rules = rules_of(evidence_format)
-    undo_tuning = tune_garbage_collector()
     try:
-        with counting_down(estimate_steps(folder, is_read=bool(history)), say) as begin:
+        steps = estimate_steps(folder, is_read=bool(history))
+        with tune_garbage_collector(), counting_down(steps, say) as begin:
             if not rules.is_read_from_disk:
                 history = history_file.read(sorted(folder.glob("history-*.ndjson")))
             history = history or history_file.scan(folder)
@@ -144,8 +144,6 @@ def evaluate(
                 save_plots(folder, history, result.figures)
     except (NothingMeasured, history_file.HistoryError, OSError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
-    finally:
-        undo_tuning()
     return replace(result, latency_breakdown=breakdown)
 
 

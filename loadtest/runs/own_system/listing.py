@@ -27,6 +27,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from coordinator.runtime.garbage import tune_garbage_collector
 from deploy.inputs.values import InputError
 from kessai_client.system import Reply
 from loadtest.client import history_file
@@ -234,8 +235,9 @@ class ChargeReader:
         """Leave the list that the verdict uses in `out`."""
         # Each list takes its own time on top, because a large one is slow.
         self._waits_left_s = self._system.file.recover_s + 3 * self._system.quiet_period_s
-        while not (self._read_again() and self._confirm_list()):
-            pass
+        with tune_garbage_collector():
+            while not (self._read_again() and self._confirm_list()):
+                pass
 
     def describe(self) -> Listing:
         """Return what every listing records about the latest list."""

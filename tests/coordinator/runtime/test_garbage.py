@@ -18,7 +18,7 @@ later = weakref.ref(Cycle())
 del kept
 gc.collect()
 assert earlier() and not later() and gc.get_threshold() > thresholds
-undo()
+undo.close()
 gc.collect()
 assert not earlier() and gc.get_threshold() == thresholds
 """
