@@ -28,9 +28,9 @@ def estimate_steps(folder: Path, *, is_read: bool = False) -> dict[str, float]:
     per_million_s = {
         Step.HISTORY: 0 if is_read else 10,
         Step.FIGURES: 10 if is_read else 20,
-        Step.BOOKS: 20 if (folder / CHARGES).exists() else 120 * ledgers,
+        Step.BOOKS: 10 if (folder / CHARGES).exists() else 120 * ledgers,
         Step.LIMITS: 20,
-        Step.LATENCY: 45,
+        Step.LATENCY: 35,
     }
     millions = estimate_requests(folder) / 1e6
     return {step: millions * seconds for step, seconds in per_million_s.items()}

@@ -105,9 +105,7 @@ def list_examples(
     for wrong in _list_all(history, charges, findings, ()):
         key = wrong.problem, wrong.balance is not None and wrong.balance.kind is Kind.REFUND
         chosen[key] = sorted([*chosen[key], wrong], key=lambda each: each.order)[:_EXAMPLES]
-    keys = {each.key for group in chosen.values() for wrong in group for each in wrong.payments} - {
-        ""
-    }
+    keys = {e.key for group in chosen.values() for wrong in group for e in wrong.payments if e.key}
     intents = [e for e in history.intents if e.key in keys or e.request.original_key in keys]
     asks = {intent.ask for intent in intents}
     final = {line.ask: line for line in history.heard if line.ask in asks}
