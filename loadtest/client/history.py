@@ -170,7 +170,7 @@ class History:
         for intents, results in partitions:
             heard = tuple(results)
             final = {line.ask: line for line in heard}
-            for ask, line in final.items() if reversed_ms else ():
+            for ask, line in final.items():
                 if line.key in reversed_ms and line.result is Result.UNKNOWN:
                     final[ask] = msgspec.structs.replace(
                         line,

@@ -12,8 +12,8 @@ from loadtest.client.history import Result, ResultRecord, gathered
 from loadtest.client.request import Type
 from loadtest.evidence import events, losses
 from loadtest.evidence.charges import Charges, Checkpoint, Listing
-from loadtest.verdicts import loss_text
 from loadtest.verdicts.loss_text import describe_loss, suggest_cause
+from loadtest.verdicts.words import phrase
 from loadtest.verdicts.wrong_payments import write_csv
 from tests.loadtest.own_system.shop import approved, history_lines, history_of, id_of
 from tests.loadtest.own_system.simulated import Simulated
@@ -51,9 +51,9 @@ def explain(bookings, logged=(), **more):
 @pytest.mark.parametrize(
     ("lost", "window", "cause"),
     [
-        (range(300, 500), "1.0 to 3.0 s after fault-0 began", loss_text._DISCARDED),
-        (range(100, 190), "1.0 to 0.1 s before fault-0 began", loss_text._LAGGED),
-        (range(150, 300), "from 0.5 s before to 1.0 s after fault-0 began", loss_text._DISCARDED),
+        (range(300, 500), "1.0 to 3.0 s after fault-0 began", "discarded"),
+        (range(100, 190), "1.0 to 0.1 s before fault-0 began", "lagged"),
+        (range(150, 300), "from 0.5 s before to 1.0 s after fault-0 began", "discarded"),
         (range(900, 950), "7.0 to 7.5 s after fault-0 began", None),
         (range(0, SALES, 50), "from 2.0 s before to 7.5 s after fault-0 began", None),
     ],
@@ -64,7 +64,7 @@ def test_sentence_has_the_window_the_sum_and_the_server(lost, window, cause):
         f"{len(lost)} approved payments were lost ({100 * len(lost):,} short in total). They "
         f'were approved by "db-1" {window} (it lasted 4.0 s).'
     )
-    assert suggest_cause(loss) is cause
+    assert suggest_cause(loss) == (cause and phrase(f"cause_{cause}"))
 
 
 @pytest.mark.parametrize(("every", "named"), [(20, "db-1"), (3, "")])
