@@ -5,9 +5,8 @@ Times are on the machine's monotonic clock. `history_file` reads and writes the 
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Iterable, Iterator, MutableSequence, Sequence
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property, wraps
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, cast
@@ -36,6 +35,7 @@ __all__ = [
     "gathered",
 ]
 
+_T = TypeVar("_T")
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
@@ -141,8 +141,16 @@ class CallGroup(NamedTuple):
     final: dict[str, ResultRecord]
 
 
-@dataclass(frozen=True)
-class History:
+class _Keeping:
+    """Holds the results of `once_per_history`, outside the fields that are copied and pickled."""
+
+    @cached_property
+    def _kept(self) -> dict[Callable[..., Any], tuple[object, Any]]:
+        return {}
+
+
+@dataclass(frozen=True, slots=True)
+class History(_Keeping):
     """The records of one or more history files, by type.
 
     `final` and `customers` hold every call in memory. For a long run, use `calls` or `groups`.
@@ -208,11 +216,6 @@ class History:
         """Return the requests made for customers, leaving out terminals' automatic reversals."""
         return tuple(intent for intent in self.intents if not intent.instead_of)
 
-    @cached_property
-    def _kept(self) -> dict[Callable[..., Any], tuple[object, Any]]:
-        """The latest arguments and result of each function that is marked `once_per_history`."""
-        return {}
-
 
 @dataclass(frozen=True)
 class StoredHistory(History):
@@ -229,7 +232,8 @@ def once_per_history(compute: _Function) -> _Function:
 
     @wraps(compute)
     def look_up(history: History, *arguments: object) -> object:
-        kept = {} if list in (type(history.intents), type(history.heard)) else history._kept
+        tables = (getattr(history, each.name) for each in fields(History))
+        kept = {} if any(isinstance(each, MutableSequence) for each in tables) else history._kept
         if look_up not in kept or kept[look_up][0] != arguments:
             kept[look_up] = arguments, compute(history, *arguments)
         return kept[look_up][1]
@@ -288,23 +292,25 @@ def with_results(history: History, heard: Sequence[ResultRecord], **changes: Any
     return changed
 
 
-def gathered(lines: Sequence[Line]) -> History:
+def gathered(lines: Iterable[Line]) -> History:
     """Build a `History` from request history lines, with the results sorted by time.
 
     The sort is needed because a call can span files.
     """
-    by_tag: defaultdict[object, list[Any]] = defaultdict(list)
-    for line in lines:
-        by_tag[line.__struct_config__.tag].append(line)
+    lines = tuple(lines)  # an iterator can be read only once
+
+    def select(kind: type[_T]) -> tuple[_T, ...]:
+        return tuple(line for line in lines if isinstance(line, kind))
+
     return History(
-        headers=tuple(by_tag["header"]),
-        intents=tuple(by_tag["intent"]),
-        heard=tuple(sorted(by_tag["heard"], key=attrgetter("heard_ms"))),
-        unsent=tuple(by_tag["unsent"]),
-        marks=tuple(by_tag["mark"]),
-        stalls=tuple(by_tag["stall"]),
-        generator=tuple(by_tag["generator"]),
-        machine=tuple(by_tag["machine"]),
+        headers=select(Header),
+        intents=select(Intent),
+        heard=tuple(sorted(select(ResultRecord), key=attrgetter("heard_ms"))),
+        unsent=select(Unsent),
+        marks=select(Mark),
+        stalls=select(Stall),
+        generator=select(GeneratorSample),
+        machine=select(MachineSample),
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 from operator import attrgetter
 from pathlib import Path
 from types import TracebackType
@@ -112,7 +112,10 @@ def scan(folder: Path, scratch: DiskScratch | None = None) -> History:
                     others.append(line)
 
     heard = scratch.sort(results(), ResultRecord, attrgetter("heard_ms"))
-    history = StoredHistory(**vars(gathered(others)), scratch=scratch)
+    rest = gathered(others)
+    history = StoredHistory(
+        **{e.name: getattr(rest, e.name) for e in fields(rest)}, scratch=scratch
+    )
     return replace(history, intents=intents.finish(), heard=heard, machine=machine.finish())
 
 

@@ -224,8 +224,8 @@ class Charges:
 
     def compare(self, history: History) -> Compared:
         """Apply the first rule to every payment. The listing and the checkers share the result."""
-        repeated, checkpoints = dict(self.listing.repeated), self.listing.checkpoints
-        return _compare(history, (self.bookings, *self.earlier), repeated, checkpoints)
+        lists = [tuple(e) if isinstance(e, list) else e for e in (self.bookings, *self.earlier)]
+        return _compare(history, lists, dict(self.listing.repeated), self.listing.checkpoints)
 
 
 class Balance(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):

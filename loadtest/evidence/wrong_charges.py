@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from itertools import starmap
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -54,17 +55,16 @@ def list_followed_up(
 
 def find_exceeded(history: History, charges: Charges, kind: Kind) -> Found:
     """Find the originals whose refunds, or captures, add up to more than their amount."""
-    followed_up = list_followed_up(history, charges, kind)
-    rows = ((id_, amount, [e.followed_up for e in parts]) for id_, amount, parts in followed_up)
-    originals = history.scratch.store(rows, tuple[str, int, list[int]])
-    exceeded = (
-        f"{id_}: {kind}s of {' + '.join(map(str, sorted(parts)))} exceed its {amount}"
-        for id_, amount, parts in originals
-        if sum(parts) > amount
-    )
-    if not (problems := history.scratch.sort(exceeded, str)):
+
+    def describe(id_: str, amount: int, follow_ups: list[Balance]) -> str:
+        parts = sorted(each.followed_up for each in follow_ups)
+        listed = " + ".join(map(str, parts))
+        return f"{id_}: {kind}s of {listed} exceed its {amount}" if sum(parts) > amount else ""
+
+    texts = history.scratch.store(starmap(describe, list_followed_up(history, charges, kind)), str)
+    if not (problems := history.scratch.sort(filter(None, texts), str)):
         _require_known_rows(charges.listing, is_about_sales=False)
-    return Found(len(originals), tuple(problems[:_SHOWN_PAYMENTS]), len(problems))
+    return Found(len(texts), tuple(problems[:_SHOWN_PAYMENTS]), len(problems))
 
 
 def _require_known_rows(listing: Listing, *, is_about_sales: bool) -> None:

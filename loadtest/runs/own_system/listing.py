@@ -21,7 +21,7 @@ import io
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Final
 
@@ -345,9 +345,10 @@ class ChargeReader:
             )
         faults = self.compare().faults
         self.is_wrong = bool(faults)
-        short = ((each.id, sum(each.booked)) for each in faults if each.excess < 0)
-        by_id = self._history.scratch.sort(short, Booking)
-        missing = dict([*by_id[:1], *by_id[-1:]])  # a page is cut at one end or the other
+        short = (each for each in faults if each.excess < 0)
+        by_id = self._history.scratch.sort(short, Balance, attrgetter("id"))
+        # A page is cut at one end or the other.
+        missing = {each.id: sum(each.booked) for each in (*by_id[:1], *by_id[-1:])}
         is_doubtful = self.is_wrong or self._is_repeat_unanswered
         if not (is_doubtful or any(map(_had_unanswered_attempt, self._history.heard))):
             return True

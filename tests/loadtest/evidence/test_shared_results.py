@@ -1,5 +1,7 @@
 """What is worked out once for a history is never given for other input."""
 
+import pickle
+from collections import deque
 from dataclasses import replace
 from random import Random
 
@@ -44,13 +46,28 @@ def test_comparison_sees_repeats_that_were_added_to_its_listing(history):
     assert sum(each.was_repeated for each in charges.compare(history).balances) == 1
 
 
-def test_changed_history_gets_its_own_figures(history):
+@pytest.mark.parametrize("kind", [list, deque])
+def test_changed_history_gets_its_own_figures(history, kind):
     assert measure(history).approved == REQUESTS
     assert measure(with_results(history, history.heard[:10])).approved == 10
-    growing = replace(history, heard=[])
+    growing = replace(history, heard=kind())
     assert measure(growing).approved == 0
     growing.heard.extend(history.heard)
     assert measure(growing).approved == REQUESTS
+
+
+def test_comparison_sees_rows_that_were_added_to_its_list(history):
+    charges = Charges(Listing(), [])
+    assert len(charges.compare(history).faults) == REQUESTS
+    charges.bookings.extend(generated_run.list_charges(REQUESTS))
+    assert len(charges.compare(history).faults) == 2
+
+
+def test_kept_results_are_not_pickled(history):
+    in_memory = gathered(iter([*history.marks, *history.intents, *history.heard]))
+    before = pickle.dumps(in_memory)
+    assert measure(in_memory).approved == REQUESTS
+    assert pickle.dumps(in_memory) == before
 
 
 @pytest.mark.parametrize("seed", range(5))
