@@ -142,7 +142,6 @@ class _Sale(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
     freed_ms: float
     told_ms: float
     is_served: bool
-    is_retried: bool
 
 
 class _Affected(NamedTuple):
@@ -169,7 +168,7 @@ class _Outage:
 
 def measure_impact(history: History, conditions: Conditions) -> Impact:
     """Count a run's affected customers, and find its longest outage."""
-    sales = _sort_sales(history, conditions.system)
+    sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
     affected = list(_list_affected(history, sales, conditions))
     measured = [sale for sale in affected if sales[sale.position].due_ms >= conditions.steady_ms]
     usual_share = _usual_share(affected, sales, conditions)
@@ -199,7 +198,7 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
             for outage in outages
             for began_ms, _ in conditions.repairs
         ),
-        retried=sum(sale.is_retried for sale in sales),
+        retried=sum(each.is_retried for each in tally(history).payments),
         reversed=tally(history).reversals,
         periods=tuple(periods),
         smallest_share=_find_smallest_share(sales, usual_share),
@@ -216,7 +215,7 @@ def _find_smallest_share(sales: Sequence[_Sale], usual_share: float) -> float:
 
 def list_waits(history: History, conditions: Conditions) -> list[tuple[float, float]]:
     """Return from when until when each affected customer could not pay."""
-    sales = _sort_sales(history, conditions.system)
+    sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
     return [(sale.from_ms, sale.to_ms) for sale in _list_affected(history, sales, conditions)]
 
 
@@ -231,10 +230,6 @@ def _list_periods(
             is_outage_over=to_ms == math.inf
             or not any(_lasted_until(outage, to_ms, conditions) for outage in outages),
         )
-
-
-def _sort_sales(history: History, system: SystemFile) -> Sequence[_Sale]:
-    return history.scratch.sort(_list_sales(history, system), _Sale)
 
 
 def _list_sales(history: History, system: SystemFile) -> Iterator[_Sale]:
@@ -252,7 +247,6 @@ def _list_sales(history: History, system: SystemFile) -> Iterator[_Sale]:
             each.freed_ms,
             told_ms,
             each.completed,
-            each.is_retried,
         )
 
 

@@ -57,11 +57,7 @@ def downtime_horizon(
 
     If the run ends in an outage, that is its last result.
     """
-    return find_horizon(history, stopped_ms, *examine_end(payments, stopped_ms))
-
-
-def find_horizon(history: History, stopped_ms: float, is_outage: bool, last_ms: float) -> float:
-    """Return the `downtime_horizon`, given the result of `examine_end`."""
+    is_outage, last_ms = examine_end(payments, stopped_ms)
     if is_outage:
         last_ms = max((line.heard_ms for line in history.heard), default=stopped_ms)
     return max(stopped_ms, last_ms)
@@ -81,10 +77,11 @@ def examine_end(payments: Sequence[Payment | PaymentRow], stopped_ms: float) -> 
     """Return whether a run ends in an outage, and when its latest payments completed.
 
     The latest are those scheduled within `SLOW_MS` of the last completed one. An older one that is
-    only resolved after the load shows no outage: later payments overtook it.
+    only resolved after the load shows no outage: later payments overtook it. The time is never
+    before `stopped_ms`.
     """
     last_due_ms = max((each.due_ms for each in payments if each.completed), default=None)
-    ended_ms = -math.inf
+    ended_ms = stopped_ms
     if last_due_ms is None:
         return bool(payments), ended_ms
     completed = failed = refused = 0

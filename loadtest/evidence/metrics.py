@@ -18,7 +18,7 @@ from deploy.inputs.tables.summary import count_of
 from loadtest.client.history import SETTLED, CallGroup, History, Result, once_per_history
 from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage
-from loadtest.evidence.downtime import examine_end, find_horizon, skip_pause_after_load
+from loadtest.evidence.downtime import examine_end, skip_pause_after_load
 from loadtest.evidence.downtime import longest_downtime as longest_downtime
 from loadtest.evidence.outcomes import UNANSWERED_REPEAT, is_undecided
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT as MAX_REFUSED_PERCENT
@@ -261,7 +261,7 @@ def measure(
     unsent = sum(line.slots for line in history.unsent)
     unknown = results[Result.UNKNOWN]
     is_outage, ended_ms = examine_end(payments, stopped_ms)
-    horizon_ms = find_horizon(history, stopped_ms, is_outage, ended_ms)
+    horizon_ms = downtime_horizon(history, payments, stopped_ms) if is_outage else ended_ms
     wait_ms = longest_wait(history, max(from_ms, first_ms), last_ms)
     if not counts_pause:
         horizon_ms = skip_pause_after_load(history, horizon_ms)
