@@ -47,7 +47,7 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
         "deploy.backup.scratch",
         "deploy.inputs.bulk_insert",
         "deploy.merchants.notices.outbox",
-        "loadtest.load.own_system.preparations",
+        "loadtest.own_system.sending.preparations",
         "loadtest.load.replay",
         "loadtest.runs.aged_ledger",
         "node.storage",

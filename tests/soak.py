@@ -28,7 +28,7 @@ _PYTEST: Final = (sys.executable, "-m", "pytest")
 # Many soak tests mostly wait for a drill or a server, so there are more workers than cores.
 _WORKERS: Final = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder")
 _SERIAL: Final = ("-n", "0")
-_SIMULATED: Final = "tests/loadtest/simulator"
+_SIMULATED: Final = "tests/loadtest/verification/simulator"
 _PASSED: Final = re.compile(r"(\d+) passed")
 _NOT_PASSED: Final = re.compile(r"^(?:FAILED|ERROR) \S+\.py\b.*", re.MULTILINE)
 _PROGRESS: Final = ("-p", "tests.soak_progress", "-o", "console_output_style=classic")

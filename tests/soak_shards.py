@@ -27,7 +27,12 @@ CI_SHARD: Final = 1
 _IN_ORDER: Final = (
     Shard(
         "CI's selection",
-        ("compatibility/", "coordinator/", "loadtest/simulator/(?!.*_in_200_seeds)", "node/"),
+        (
+            "compatibility/",
+            "coordinator/",
+            "loadtest/verification/simulator/(?!.*_in_200_seeds)",
+            "node/",
+        ),
         is_parallel=True,
     ),
     Shard(
@@ -38,10 +43,10 @@ _IN_ORDER: Final = (
             r"deploy/operations/test_fault_alarms.py::(?!.*\[real-)",
             "deploy/operations/test_outlook_simulated",
             "deploy/reconciliation/(?!test_reconcile_live)",
-            "loadtest/(availability|checkers|model|reports)/",
+            "loadtest/(availability|checkers|verification/model|reports)/",
             "loadtest/load/test_(plain_rows|traffic_files)",
-            "loadtest/mutants/test_acquirers",
-            "loadtest/simulator/",
+            "loadtest/verification/mutants/test_acquirers",
+            "loadtest/verification/simulator/",
         ),
         is_parallel=True,
     ),
@@ -92,7 +97,8 @@ SHARDS: Final = dict(enumerate(_IN_ORDER, 1))
 
 
 _SLOW_FILES: Final = re.compile(
-    r"tests/(loadtest/(examples|gate|load|own_system|simulator)/|test_docs_website|node/storage/)"
+    r"tests/(loadtest/(examples|gate|load|own_system|verification/simulator)/"
+    r"|test_docs_website|node/storage/)"
 )
 """These start first, so that a parallel run does not end with one worker on a long file."""
 

@@ -13,10 +13,10 @@ MARKERS = Markers(
 GROUPS = {
     "loadtest": {
         "send load": "client load stress",
-        "run a test": "drills gate runs bench examples",
+        "run a test": "drills gate runs own_system bench examples",
         "judge it": "evidence checkers verdicts reports",
         "choose a design": "review availability compare",
-        "verify the protocol": "simulator model mutants",
+        "verify the protocol": "verification",
         "run a command": "cli",
         "keep old scripts working": "compat",
     },

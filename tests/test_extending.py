@@ -33,7 +33,7 @@ import sys
 from pathlib import Path
 from loadtest.drills.definition.drill import find
 from loadtest.evidence.events import sentence
-from tests.loadtest.simulator.drill import play_drill
+from tests.loadtest.verification.simulator.drill import play_drill
 verdict, log = play_drill(find(sys.argv[1]), seed=1, keep=Path())
 print(verdict.ruling, *map(sentence, log.events), sep="\\n")
 """

@@ -123,7 +123,7 @@ def test_each_soak_test_of_a_new_file_is_in_exactly_one_shard(write_tests, tmp_p
         "node/test_a.py",
         "deploy/hosts/test_b.py",
         "new/test_c.py",
-        "loadtest/simulator/test_d.py",
+        "loadtest/verification/simulator/test_d.py",
     ):
         write_tests(name, source)
     found = []
@@ -148,7 +148,7 @@ def test_each_soak_test_of_a_new_file_is_in_exactly_one_shard(write_tests, tmp_p
 
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
-    "folder", ["new", pytest.param("loadtest/model", marks=pytest.mark.soak(ci=True))]
+    "folder", ["new", pytest.param("loadtest/verification/model", marks=pytest.mark.soak(ci=True))]
 )
 def test_shard_reports_a_failure_at_once_goes_on_and_lists_it_last(write_tests, folder, capsys):
     write_tests(f"{folder}/test_a.py", "import missing_module")
@@ -173,7 +173,10 @@ def test_fixed_and_random_soak_runs_simulate_plain_with_acquirers_and_with_reten
     first_round = itertools.islice(random_jobs(minutes=60), 5)
     assert options(first_round) == ["--seeds", "--acquirers", "--retention"]
     assert options(shard_jobs(CI_SHARD)) == ["--seeds", "--acquirers"]
-    assert shard_of("tests/loadtest/simulator/test_retention.py::test_generated_seeds") == CI_SHARD
+    assert (
+        shard_of("tests/loadtest/verification/simulator/test_retention.py::test_generated_seeds")
+        == CI_SHARD
+    )
 
 
 @pytest.mark.parametrize(("step", "status"), [("check", 1), ("test", 1), ("soak", 1), ("", 0)])

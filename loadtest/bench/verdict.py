@@ -32,11 +32,11 @@ from loadtest.gate.result import HISTORY, Criteria, LoadResult, evaluate, seal
 from loadtest.load.plan import NO_NODES, LoadPlan
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds
+from loadtest.own_system.books.listing import save_charges
+from loadtest.own_system.books.system import OwnSystem
 from loadtest.reports import load_test
 from loadtest.reports.load_plots import save_plots
 from loadtest.runs.memory import peak_memory_mib
-from loadtest.runs.own_system.listing import save_charges
-from loadtest.runs.own_system.system import OwnSystem
 from loadtest.runs.seal import EVENTS, VERDICT, write_json
 
 _SYSTEM_FILE: Final = "generated.py"

@@ -23,11 +23,11 @@ from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check, display
+from loadtest.own_system.books.jobs import sharing_start_up
+from loadtest.own_system.books.later_listing import list_later
+from loadtest.own_system.books.system import OwnSystem
 from loadtest.reports.junit import describe_scope, load_junit_xml
 from loadtest.reports.later_listing import describe_listing
-from loadtest.runs.own_system.jobs import sharing_start_up
-from loadtest.runs.own_system.later_listing import list_later
-from loadtest.runs.own_system.system import OwnSystem
 from loadtest.verdicts.checks import check_finding
 from loadtest.verdicts.loss_text import describe_loss
 

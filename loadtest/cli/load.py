@@ -69,10 +69,10 @@ from loadtest.load.generator import (
     web_page,
     worker_command,
 )
-from loadtest.load.own_system.environment import wrap_environment
 from loadtest.load.plan import NO_NODES, LoadPlan, Workers, new_tag
 from loadtest.load.replay.row_index import save_index
 from loadtest.load.schedule import Profile
+from loadtest.load.user_environment import wrap_environment
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import describe_scope, load_junit_xml
 from loadtest.reports.load_plots import save_plots

@@ -42,15 +42,15 @@ from loadtest.gate.health import observe
 from loadtest.gate.ramp import RAMP
 from loadtest.gate.result import Criteria
 from loadtest.gate.run import LoadTarget
-from loadtest.load.own_system.capabilities import check_mix, list_methods
-from loadtest.load.own_system.traffic import SALES
 from loadtest.load.plan import LoadPlan
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import MAX_TERMINALS
+from loadtest.own_system.books.listing import save_charges
+from loadtest.own_system.books.system import OwnSystem, close_log, log_path
+from loadtest.own_system.sending.capabilities import check_mix, list_methods
+from loadtest.own_system.sending.traffic import SALES
 from loadtest.runs import collect
 from loadtest.runs.acquirer_evidence import save_acquirers
-from loadtest.runs.own_system.listing import save_charges
-from loadtest.runs.own_system.system import OwnSystem, close_log, log_path
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.seal import EVENTS, write_json
 

@@ -13,10 +13,10 @@ from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json
 from deploy.local.tools.tool import ToolMissing
 from loadtest.cli.output import show_markdown
-from loadtest.model import spin as spin_binary
-from loadtest.model.instances import INSTANCES, MODEL_MUTANTS, Instance, find
-from loadtest.model.spin import SpinFailed, SpinResult, explore
 from loadtest.reports.markdown import markdown
+from loadtest.verification.model import spin as spin_binary
+from loadtest.verification.model.instances import INSTANCES, MODEL_MUTANTS, Instance, find
+from loadtest.verification.model.spin import SpinFailed, SpinResult, explore
 
 _Results = tuple[list[dict[str, object]], list[str]]
 """The results as JSON objects, and as Markdown lines."""

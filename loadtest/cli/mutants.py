@@ -13,10 +13,10 @@ from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.state import PROJECT, STATE
 from loadtest.cli.output import show_markdown
-from loadtest.mutants import catalogue, seeds, trials
-from loadtest.mutants.mutant import Mutant
 from loadtest.reports.markdown import Markers
 from loadtest.runs.progress import ProgressReporter
+from loadtest.verification.mutants import catalogue, seeds, trials
+from loadtest.verification.mutants.mutant import Mutant
 
 SIMULATOR: Final = PROJECT / "docs" / "simulator.md"
 

@@ -33,6 +33,7 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import is_load_test, recheck
 from loadtest.gate.run import finish
 from loadtest.gate.unfinished import is_abandoned, is_unsealed, lacks_only_verdict
+from loadtest.own_system.books import later_listing
 from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
@@ -41,7 +42,6 @@ from loadtest.reports.later_listing import read_row
 from loadtest.reports.load_plots import save_plots
 from loadtest.reports.model import DrillReport, ListingRow
 from loadtest.reports.rehearsal import ROLLBACK, summarise_rehearsal
-from loadtest.runs.own_system import later_listing
 from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult, check_seal
 
 _SHOWN: Final = 20

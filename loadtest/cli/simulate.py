@@ -17,13 +17,13 @@ import click
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json
 from loadtest.cli.deprecated import planted_simulations
-from loadtest.simulator import run
-from loadtest.simulator.events import ACQUIRER_POINTS, EventKind, ProtocolPoint
-from loadtest.simulator.faults.nemesis import CoveragePair
-from loadtest.simulator.plan import Plan, describe_plan
-from loadtest.simulator.run import RunResult, run_plan
-from loadtest.simulator.run_log import run_log
-from loadtest.simulator.shrink import minimise
+from loadtest.verification.simulator import run
+from loadtest.verification.simulator.events import ACQUIRER_POINTS, EventKind, ProtocolPoint
+from loadtest.verification.simulator.faults.nemesis import CoveragePair
+from loadtest.verification.simulator.plan import Plan, describe_plan
+from loadtest.verification.simulator.run import RunResult, run_plan
+from loadtest.verification.simulator.run_log import run_log
+from loadtest.verification.simulator.shrink import minimise
 
 _SHRINK_MAX_RUNS: Final = 60
 _EVERY_S: Final = 5.0

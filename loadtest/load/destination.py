@@ -11,9 +11,9 @@ from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool, AsyncSender
 from loadtest.load.connections import Connections
 from loadtest.load.meter import Meter
-from loadtest.load.own_system.terminals import SystemConnections
 from loadtest.load.plan import LoadPlan
 from loadtest.load.traffic import Action, TrafficGenerator
+from loadtest.own_system.sending.terminals import SystemConnections
 
 
 class Destination(Protocol):

@@ -20,7 +20,6 @@ import msgspec
 from deploy.environment import child_environment
 from loadtest.client.history_file import read
 from loadtest.client.request import Request
-from loadtest.load.own_system.environment import wrap_environment
 from loadtest.load.plan import (
     ChangeRate,
     Failure,
@@ -32,6 +31,7 @@ from loadtest.load.plan import (
     Stop,
     Workers,
 )
+from loadtest.load.user_environment import wrap_environment
 
 _PROJECT: Final = Path(__file__).resolve().parents[2]
 

@@ -10,9 +10,9 @@ from loadtest.checkers import Harm, Verdict
 from loadtest.client.request import JST
 from loadtest.evidence import bundle
 from loadtest.evidence.ruling import Ruling
+from loadtest.own_system.books.later_listing import LaterListing
 from loadtest.reports.model import ListingRow
 from loadtest.reports.words import filled, word
-from loadtest.runs.own_system.later_listing import LaterListing
 from loadtest.runs.seal import VERDICT
 from loadtest.verdicts.claims import count_judged
 from loadtest.verdicts.conclusion import conclude, describe_harms

@@ -15,9 +15,9 @@ from loadtest.checkers import Harm, harm_of
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.operations import OperationResult, State
 from loadtest.evidence.ruling import Ruling, worst
+from loadtest.own_system.books.listing import TRIAL_LOST
 from loadtest.reports.model import Comparison, DrillReport, ListingRow, Rehearsal, RehearsalRow
 from loadtest.reports.words import filled, paragraph, word
-from loadtest.runs.own_system.listing import TRIAL_LOST
 from loadtest.verdicts.checks import Metric, Status
 from loadtest.verdicts.loss_text import describe_loss, suggest_cause
 

@@ -16,7 +16,7 @@ from kessai_client.records import Result, ResultRecord
 from kessai_client.request import Request, Type
 from kessai_client.retry import AttemptFailed, Refused, Responded, RetryPolicy, Send
 from kessai_client.wire import AttemptResult
-from tests.loadtest.simulator.test_terminals import SALE, TerminalHarness
+from tests.loadtest.verification.simulator.test_terminals import SALE, TerminalHarness
 from tests.ports import free_addresses
 
 NODES = ("a1", "a2", "a3", "b1", "b2", "b3")

@@ -19,8 +19,8 @@ from deploy import topology
 from deploy.state import PROJECT
 from loadtest.cli.validate.command import validate
 from loadtest.drills.definition import drill
-from loadtest.drills.own_system import definition
-from loadtest.runs.own_system.system import OwnSystem
+from loadtest.own_system.books.system import OwnSystem
+from loadtest.own_system.drill import definition
 
 RESULTS = "results.json"
 _SYSTEM = "template-system.py"

@@ -15,8 +15,8 @@ from deploy.local.program import Program
 from deploy.operations.site_switch import SwitchoverResult
 from deploy.state import PROJECT
 from loadtest.cli.mutants import mutants
-from loadtest.model.instances import INSTANCES
-from loadtest.model.spin import SpinResult
+from loadtest.verification.model.instances import INSTANCES
+from loadtest.verification.model.spin import SpinResult
 from tests.compatibility.command_line import kessai
 from tests.deploy.cli.test_site_cli import known, run
 from tests.deploy.fakes import two_sites

@@ -17,7 +17,7 @@ from loadtest.evidence.ruling import Ruling
 from tests.compatibility.releases import FIRST, unpack
 from tests.deploy.operations.test_status import both, seen
 from tests.loadtest.drills.test_steps import StepHarness
-from tests.loadtest.simulator.drill import play_drill
+from tests.loadtest.verification.simulator.drill import play_drill
 
 
 def old_drill(*steps, **keys):

@@ -21,15 +21,15 @@ from loadtest.drills.control.guard import SafetyLimits
 from loadtest.drills.definition.drill import RETRIES, Drill, path_of
 from loadtest.drills.faults.command import Command
 from loadtest.drills.file_traffic import FileTraffic
-from loadtest.drills.own_system import definition, retries
-from loadtest.drills.own_system.runner import SystemDrillRunner
-from loadtest.drills.own_system.time_limits import fit_limits, list_holds
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.base import describe_step
-from loadtest.load.own_system.capabilities import check_mix, list_methods
-from loadtest.load.own_system.traffic import SALES
-from loadtest.runs.own_system.jobs import sharing_start_up
-from loadtest.runs.own_system.system import OwnSystem
+from loadtest.own_system.books.jobs import sharing_start_up
+from loadtest.own_system.books.system import OwnSystem
+from loadtest.own_system.drill import definition, retries
+from loadtest.own_system.drill.runner import SystemDrillRunner
+from loadtest.own_system.drill.time_limits import fit_limits, list_holds
+from loadtest.own_system.sending.capabilities import check_mix, list_methods
+from loadtest.own_system.sending.traffic import SALES
 from loadtest.runs.progress import ProgressReporter
 
 _CLUSTER_OPTIONS: Final = {

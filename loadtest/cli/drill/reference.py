@@ -32,8 +32,8 @@ from loadtest.drills.definition.drill import (
     path_of,
 )
 from loadtest.drills.faults import FAULTS
-from loadtest.drills.own_system import definition as own_system
-from loadtest.drills.own_system import retries
+from loadtest.own_system.drill import definition as own_system
+from loadtest.own_system.drill import retries
 
 _KINDS: Final = {
     Kind.PROCESSES: "processes on loopback",

@@ -29,12 +29,12 @@ from loadtest.cli.validate.kinds import is_topology_name
 from loadtest.client.request import Type
 from loadtest.client.services import Service
 from loadtest.drills.definition import drill
-from loadtest.drills.own_system import definition as own_system
 from loadtest.load.mix_file import read_mix
 from loadtest.load.rate_table import load_rate_table
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.summary import Total, report_warnings
-from loadtest.runs.own_system.system import OwnSystem
+from loadtest.own_system.books.system import OwnSystem
+from loadtest.own_system.drill import definition as own_system
 from node.ledger.services import BEGINS
 
 _OTHER_ROWS: Final[Mapping[str, str]] = {

@@ -45,7 +45,7 @@ from coordinator.election.transactions import (
 )
 from coordinator.keyvalue import Delete, LeaseGone, Put
 from coordinator.records import Keys
-from loadtest.simulator.hosts.etcd_state import Keyspace
+from loadtest.verification.simulator.hosts.etcd_state import Keyspace
 from tests.coordinator.election.test_state_machine import CAMPAIGN_MS, RETRY_MS
 
 NODES = [ReplicaId(name, f"disk-{name}") for name in "abc"]

@@ -21,11 +21,11 @@ from coordinator.monitor.settings import CoordinatorSettings, Mode, MonitoredNod
 from coordinator.monitor.site_health import SiteHealth
 from coordinator.records import EventRecord, Keys, ReportRecord
 from coordinator.runtime.settings import dump
-from loadtest.simulator.events import EventKind
-from loadtest.simulator.plan import CLUSTER
+from loadtest.verification.simulator.events import EventKind
+from loadtest.verification.simulator.plan import CLUSTER
 from node.replication.follower import Follower
 from tests.coordinator.conftest import SessionHarness
-from tests.loadtest.simulator.two_sites import A, B, TwoSiteSimulation
+from tests.loadtest.verification.simulator.two_sites import A, B, TwoSiteSimulation
 from tests.ports import free_port
 from tests.waiting import until_async
 

@@ -29,4 +29,6 @@ def test_status_and_pay_import_nothing_that_starts_or_runs_a_node():
 def test_load_and_drill_import_no_docker_web_server_or_simulator():
     imported = list_imports("load", "drill")
     assert {"loadtest.cli.load", "loadtest.cli.drill.commands"} <= imported
-    assert imported & {"docker", "markdown_it", "uvicorn", "loadtest.simulator"} == set()
+    assert (
+        imported & {"docker", "markdown_it", "uvicorn", "loadtest.verification.simulator"} == set()
+    )

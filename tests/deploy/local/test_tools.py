@@ -13,7 +13,7 @@ import pytest
 from deploy.local.etcd import check, find, update, version
 from deploy.local.tools import apt, faketime
 from deploy.local.tools.tool import ToolMissing
-from loadtest.model import spin
+from loadtest.verification.model import spin
 
 PATH = os.environ["PATH"]
 

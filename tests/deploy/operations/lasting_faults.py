@@ -34,7 +34,7 @@ from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan
 from loadtest.runs.watch import ClusterObserver
 from node.transport.link_meter import PROBE_INTERVAL_MS, SETTLE_MS, LinkMeter
-from tests.loadtest.simulator.cluster import CLUSTER, SimulatedCluster
+from tests.loadtest.verification.simulator.cluster import CLUSTER, SimulatedCluster
 
 FAULT_S = 60
 POLL_S = 5

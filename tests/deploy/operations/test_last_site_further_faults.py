@@ -12,15 +12,15 @@ from coordinator.records import Keys, LastSiteRecord
 from deploy.clusters.cluster_status import read_records
 from deploy.clusters.etcd_health import Health
 from deploy.operations import site_rejoin
-from loadtest.simulator.checks import final_checks
-from loadtest.simulator.invariants import Violation
-from loadtest.simulator.plan import CLUSTER
+from loadtest.verification.simulator.checks import final_checks
+from loadtest.verification.simulator.invariants import Violation
+from loadtest.verification.simulator.plan import CLUSTER
 from tests.deploy.operations.test_last_site_advice import with_records
 from tests.deploy.operations.test_outlook import document, without
 from tests.deploy.operations.test_site_rejoin import HALTED, rejoin  # noqa: F401
 from tests.deploy.operations.test_status import ONE, TWO, seen
 from tests.deploy.small import status
-from tests.loadtest.simulator.last_site import SITES, LastSiteSimulation, Past, Reach
+from tests.loadtest.verification.simulator.last_site import SITES, LastSiteSimulation, Past, Reach
 
 COPIED = {"configuration": None, "revision": 3, "awaits_configuration": True}
 

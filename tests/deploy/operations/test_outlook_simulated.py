@@ -21,7 +21,7 @@ from deploy.clusters.interface import Cut
 from deploy.topology import find
 from loadtest.client.history import Result
 from tests.deploy.operations.lasting_faults import MeteredCluster
-from tests.loadtest.simulator.cluster import CLUSTER
+from tests.loadtest.verification.simulator.cluster import CLUSTER
 
 AUTOMATIC = replace(find("renewed-3node"), wait_for_other_site=True)
 MANUAL = replace(AUTOMATIC, switching=Switching(Mode.MANUAL))

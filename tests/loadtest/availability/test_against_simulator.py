@@ -11,7 +11,7 @@ from loadtest.availability.rules import QuorumLogRules
 from loadtest.availability.transitions import failures
 from loadtest.client.history import Result
 from tests.loadtest.availability.topologies import sized
-from tests.loadtest.simulator.cluster import SimulatedCluster
+from tests.loadtest.verification.simulator.cluster import SimulatedCluster
 
 THREE = sized("renewed-3node", 3)
 TOPOLOGIES = {

@@ -21,9 +21,9 @@ from loadtest.drills.runner import DrillResult
 from loadtest.drills.steps.base import describe_step
 from loadtest.drills.steps.service import Services
 from loadtest.drills.verdict import record
-from loadtest.mutants import catalogue
 from loadtest.reports.live import RecordingFinder
 from loadtest.runs.progress import CurrentStep, ProgressReporter
+from loadtest.verification.mutants import catalogue
 from tests.loadtest.drills.test_game_day import TOPOLOGIES, game_day, rounds_of
 
 
@@ -159,7 +159,7 @@ from functools import partial
 from pathlib import Path
 from loadtest.cli.drill import commands as drill
 from loadtest.cli.drill import execution
-from loadtest.mutants import catalogue, trials
+from loadtest.verification.mutants import catalogue, trials
 
 command = trials.mutant_command(catalogue.find({MUTANT.name!r}))
 execution.run_drill = partial(execution.run_drill, command=command)

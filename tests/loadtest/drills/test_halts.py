@@ -13,7 +13,7 @@ from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.events import Healed, Injected, OperatorCommand
 from loadtest.evidence.ruling import Ruling
 from tests.loadtest.sample_drill import DRILL, UNIX_AT_ZERO_MS, add_events, seal, write_unsealed
-from tests.loadtest.simulator.drill import SimLoadGenerator, play_drill
+from tests.loadtest.verification.simulator.drill import SimLoadGenerator, play_drill
 
 DAMAGED = "storage failed: stored data is damaged: page 7"
 FULL = "storage failed: the disk is full"

@@ -9,7 +9,7 @@ from loadtest.drills.definition.drill import Overrides, Thresholds, find
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import Ruling, RunSummary, compute_verdict
 from tests.loadtest.drills.test_verdict import PASSED, figures
-from tests.loadtest.simulator.drill import play_drill
+from tests.loadtest.verification.simulator.drill import play_drill
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ def run(shop, stopped_run):
 
 
 def test_a_signal_during_the_listing_keeps_the_checks_of_the_complete_load(shop):
-    done, run = _load(shop, "loadtest.runs.own_system.listing.ChargeReader.read_until_settled")
+    done, run = _load(shop, "loadtest.own_system.books.listing.ChargeReader.read_until_settled")
     assert (done.returncode, f"verify {run.name} --system" in done.stdout) == (130, True)
     verdict = json.loads((run / "verdict.json").read_bytes())
     assert verdict["ruling"] == "inconclusive"

@@ -28,8 +28,8 @@ from loadtest.client.services import Service
 from loadtest.evidence import bundle
 from loadtest.load.generator import Generator, worker_command
 from loadtest.load.plan import LoadPlan, Workers
-from loadtest.mutants import catalogue
-from loadtest.mutants.trials import mutant_command
+from loadtest.verification.mutants import catalogue
+from loadtest.verification.mutants.trials import mutant_command
 from tests.loadtest.load.test_load import load_command
 from tests.loadtest.load.test_load_results import running
 from tests.loadtest.load.test_traffic_files import EXAMPLES, ledger_totals

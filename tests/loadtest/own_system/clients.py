@@ -5,12 +5,12 @@ from pathlib import Path
 
 from loadtest.client.history import gathered
 from loadtest.client.system import Payment
-from loadtest.load.own_system import terminals
-from loadtest.load.own_system.attempt import Attempt
-from loadtest.load.own_system.calls import UserCode
-from loadtest.load.own_system.pool import ConnectionPool
 from loadtest.load.plan import NO_NODES, LoadPlan, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
+from loadtest.own_system.sending import terminals
+from loadtest.own_system.sending.attempt import Attempt
+from loadtest.own_system.sending.calls import UserCode
+from loadtest.own_system.sending.pool import ConnectionPool
 from tests.loadtest.own_system.shop import TAG
 from tests.loadtest.own_system.simulated import system_file
 from tests.waiting import LIMIT_S

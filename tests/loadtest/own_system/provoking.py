@@ -14,11 +14,11 @@ from loadtest.evidence.charges import Charges, Kind, Listing
 from loadtest.evidence.events import SituationsPlanned
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.target import RunTarget
-from loadtest.load.own_system import provoker, terminals, traffic
-from loadtest.load.own_system.capabilities import list_situations
-from loadtest.load.own_system.loader import load_system
 from loadtest.load.plan import NO_NODES, LoadPlan, Stop, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
+from loadtest.own_system.sending import provoker, terminals, traffic
+from loadtest.own_system.sending.capabilities import list_situations
+from loadtest.own_system.sending.loader import load_system
 from tests.loadtest.own_system.bank import serving
 from tests.loadtest.own_system.shop import PREFIX, TAG
 from tests.waiting import LIMIT_S

@@ -96,7 +96,7 @@ class Shop:
 
     def shorten_quiet_period(self):
         """Make `run` wait only briefly for late bookings, which a shop never makes."""
-        self._patches["loadtest.runs.own_system.system._QUIET_PERIOD_S"] = 1
+        self._patches["loadtest.own_system.books.system._QUIET_PERIOD_S"] = 1
 
     def write(self, members="", name="shop"):
         """Write the file, with `members` added to the end of its class."""

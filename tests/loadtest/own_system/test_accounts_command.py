@@ -97,7 +97,7 @@ def test_balance_that_cannot_be_read_after_the_load_gives_no_pass(wallet, body, 
 
 
 def test_rollback_does_not_hide_the_balances_that_its_cutover_got_wrong(wallet, monkeypatch):
-    monkeypatch.setattr("loadtest.drills.own_system.runner._OBSERVED_S", 0.5)
+    monkeypatch.setattr("loadtest.own_system.drill.runner._OBSERVED_S", 0.5)
     wallet.write("""
         faults = {
             "cutover": Commands(inject="touch new", healthy="true"),

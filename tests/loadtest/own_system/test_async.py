@@ -9,11 +9,11 @@ import pytest
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, System
-from loadtest.load.own_system import blocking
-from loadtest.load.own_system.attempt import Attempt
-from loadtest.load.own_system.calls import APPROVED, NO_REPLY, CallResult, StartBarrier, UserCode
-from loadtest.load.own_system.pool import ConnectionPool
-from loadtest.runs.own_system.system import OwnSystem
+from loadtest.own_system.books.system import OwnSystem
+from loadtest.own_system.sending import blocking
+from loadtest.own_system.sending.attempt import Attempt
+from loadtest.own_system.sending.calls import APPROVED, NO_REPLY, CallResult, StartBarrier, UserCode
+from loadtest.own_system.sending.pool import ConnectionPool
 from tests.loadtest.own_system.results import affected
 from tests.waiting import LIMIT_S, until_async
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from kessai import Outcome, Payment, System
-from loadtest.load.own_system.attempt import Attempt
-from loadtest.load.own_system.calls import APPROVED, StartBarrier, UserCode
-from loadtest.load.own_system.loader import load_system
-from loadtest.load.own_system.pool import ConnectionPool
+from loadtest.own_system.sending.attempt import Attempt
+from loadtest.own_system.sending.calls import APPROVED, StartBarrier, UserCode
+from loadtest.own_system.sending.loader import load_system
+from loadtest.own_system.sending.pool import ConnectionPool
 from tests.waiting import LIMIT_S
 
 PAYMENT = Payment("ABCDE0000001", 100, 0)

@@ -14,10 +14,6 @@ from loadtest.client.system import Commands
 from loadtest.drills.control.guard import SafetyLimits
 from loadtest.drills.definition.drill import DrillError, Thresholds, find
 from loadtest.drills.faults.command import Command
-from loadtest.drills.own_system import definition, health, nemesis, shell
-from loadtest.drills.own_system.nemesis import CommandNemesis
-from loadtest.drills.own_system.shell import Shell
-from loadtest.drills.own_system.time_limits import fit_limits
 from loadtest.drills.steps.base import describe_step
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import compute_verdict
@@ -26,8 +22,12 @@ from loadtest.evidence.charges import Listing
 from loadtest.evidence.events import EventLog, Healed
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import RunTarget
-from loadtest.load.own_system.environment import open_log
-from loadtest.runs.own_system.system import OwnSystem
+from loadtest.load.user_environment import open_log
+from loadtest.own_system.books.system import OwnSystem
+from loadtest.own_system.drill import definition, health, nemesis, shell
+from loadtest.own_system.drill.nemesis import CommandNemesis
+from loadtest.own_system.drill.shell import Shell
+from loadtest.own_system.drill.time_limits import fit_limits
 from loadtest.runs.watch import DrillFailed
 from tests.loadtest.drills.test_verdict import figures
 from tests.loadtest.own_system.shop import is_alive

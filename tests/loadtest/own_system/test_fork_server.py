@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from deploy.inputs.values import InputError
-from loadtest.runs.own_system import jobs
+from loadtest.own_system.books import jobs
 from tests.loadtest.own_system.shop import is_alive
 from tests.waiting import LIMIT_S, until
 

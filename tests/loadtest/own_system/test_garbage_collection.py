@@ -5,7 +5,7 @@ import resource
 
 import pytest
 
-from loadtest.load.own_system.blocking import BlockingMeter
+from loadtest.own_system.sending.blocking import BlockingMeter
 
 
 @pytest.mark.parametrize("is_collecting", [True, False])

@@ -6,7 +6,7 @@ import sqlite3
 import pytest
 
 from loadtest.client.system import Outcome, System
-from loadtest.runs.own_system.instance import Instance
+from loadtest.own_system.books.instance import Instance
 
 
 class Blocking(System):

@@ -21,7 +21,7 @@ from loadtest.evidence import bundle
 from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.charges import Charges, Listing
 from loadtest.evidence.ledger import Evidence
-from loadtest.runs.own_system import system as own_system
+from loadtest.own_system.books import system as own_system
 from loadtest.runs.seal import versions, write_json
 from tests.loadtest.own_system.results import affected
 from tests.loadtest.own_system.shop import Shop, approved, id_of

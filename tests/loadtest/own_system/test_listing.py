@@ -11,10 +11,10 @@ from loadtest.client.history_file import Recorder
 from loadtest.evidence import bundle
 from loadtest.evidence.charges import CHARGES, LISTING, Kind, Listing, SystemFile
 from loadtest.evidence.events import EventLog, Healed
-from loadtest.load.own_system.loader import UserCodeFailed
-from loadtest.runs.own_system import jobs, listing
-from loadtest.runs.own_system import system as own_system
-from loadtest.runs.own_system.system import OwnSystem
+from loadtest.own_system.books import jobs, listing
+from loadtest.own_system.books import system as own_system
+from loadtest.own_system.books.system import OwnSystem
+from loadtest.own_system.sending.loader import UserCodeFailed
 from tests.loadtest.own_system.shop import PREFIX, history_lines, id_of, plan_in
 
 ALL = [(id_of(number), 100) for number in range(20)]

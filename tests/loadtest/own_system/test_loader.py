@@ -8,9 +8,9 @@ import psutil
 import pytest
 
 from deploy.inputs.values import InputError
-from loadtest.load.own_system.loader import load_system
-from loadtest.runs.own_system import jobs, rows
-from loadtest.runs.own_system.system import OwnSystem
+from loadtest.own_system.books import jobs, rows
+from loadtest.own_system.books.system import OwnSystem
+from loadtest.own_system.sending.loader import load_system
 from tests.loadtest.own_system.shop import PREFIX
 
 pytestmark = pytest.mark.usefixtures("in_process")

@@ -13,7 +13,7 @@ def wallet(shop):
 
 
 def restore_quiet_period(wallet):
-    wallet.shop._patches.pop("loadtest.runs.own_system.system._QUIET_PERIOD_S")
+    wallet.shop._patches.pop("loadtest.own_system.books.system._QUIET_PERIOD_S")
 
 
 def load(wallet):

@@ -10,11 +10,11 @@ import pytest
 from loadtest.client.system import Commands
 from loadtest.drills.definition.drill import DrillError
 from loadtest.drills.faults.command import Command
-from loadtest.drills.own_system import definition, health
 from loadtest.drills.verdict.summary import summarise_events
 from loadtest.evidence.events import OperationsPlanned
 from loadtest.evidence.operations import State, list_states
-from loadtest.load.own_system.environment import open_log
+from loadtest.load.user_environment import open_log
+from loadtest.own_system.drill import definition, health
 from loadtest.runs.watch import DrillFailed, StepCheckFailed
 from tests.loadtest.own_system.test_faults import Harness
 from tests.waiting import LIMIT_S, until

@@ -12,9 +12,9 @@ import pytest
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Payment, System
-from loadtest.load.own_system import pool
-from loadtest.load.own_system.calls import CallResult, UserCode
-from loadtest.load.own_system.pool import NO_TURN, ConnectionPool, PooledConnection
+from loadtest.own_system.sending import pool
+from loadtest.own_system.sending.calls import CallResult, UserCode
+from loadtest.own_system.sending.pool import NO_TURN, ConnectionPool, PooledConnection
 from tests.waiting import LIMIT_S, until, until_async
 
 APPROVED = CallResult(Outcome.APPROVED)

@@ -8,8 +8,8 @@ from kessai import Outcome, Payment, System
 from loadtest.client.history import Result, gathered
 from loadtest.client.request import Type
 from loadtest.evidence.references import find_shared_references
-from loadtest.runs.own_system import repeats
-from loadtest.runs.own_system.repeats import Repeat, choose_repeats, send_repeats
+from loadtest.own_system.books import repeats
+from loadtest.own_system.books.repeats import Repeat, choose_repeats, send_repeats
 from tests.loadtest.own_system.clients import pool_for
 from tests.loadtest.own_system.shop import approved, id_of, reversed_lines, sale
 from tests.loadtest.own_system.simulated import system_file

@@ -7,10 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from loadtest.client.history import Intent, Result, ResultRecord, gathered
-from loadtest.load.own_system import terminals
-from loadtest.load.own_system.loader import load_system
 from loadtest.load.plan import NO_NODES, LoadPlan, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
+from loadtest.own_system.sending import terminals
+from loadtest.own_system.sending.loader import load_system
 from tests.loadtest.own_system.shop import TAG
 
 VARIED = """

@@ -8,7 +8,7 @@ import pytest
 
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
-from loadtest.load.own_system import provoker
+from loadtest.own_system.sending import provoker
 from loadtest.reports.verdict_text import describe_verdict
 from tests.loadtest.own_system.bank import APPROVED, DECLINED, UNKNOWN, Bank
 from tests.loadtest.own_system.provoking import wrong_rows

@@ -9,7 +9,7 @@ from tests.waiting import LIMIT_S
 
 WAITS_FOR_A_LOCK = """
 import asyncio, sqlite3, sys
-from loadtest.load.own_system import blocking
+from loadtest.own_system.sending import blocking
 
 async def pay():
     for database in [sqlite3.connect(sys.argv[1], timeout=3600) for _ in range(2)]:

@@ -13,12 +13,13 @@ from kessai_client.retry import RetryPolicy
 from loadtest.client.history import Result, gathered
 from loadtest.evidence.attribution import Stage, attribute
 from loadtest.load import terminal_loop
-from loadtest.load.own_system import environment, terminals
-from loadtest.load.own_system.loader import load_system
-from loadtest.load.own_system.pool import NO_TURN, ConnectionPool
-from loadtest.load.own_system.traffic import SALES, SystemTraffic
+from loadtest.load import user_environment as environment
 from loadtest.load.plan import NO_NODES, LoadPlan, SystemPlan
 from loadtest.load.terminal_loop import TerminalLoop
+from loadtest.own_system.sending import terminals
+from loadtest.own_system.sending.loader import load_system
+from loadtest.own_system.sending.pool import NO_TURN, ConnectionPool
+from loadtest.own_system.sending.traffic import SALES, SystemTraffic
 from tests.loadtest.own_system.shop import TAG
 from tests.loadtest.own_system.simulated import system_file
 

@@ -9,10 +9,10 @@ import pytest
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome, Reply
 from loadtest.load.mix_file import parse_mix
-from loadtest.load.own_system.capabilities import check_mix
-from loadtest.load.own_system.loader import check_reply, load_system
-from loadtest.runs.own_system.instance import Instance
-from loadtest.runs.own_system.trial import Trial
+from loadtest.own_system.books.instance import Instance
+from loadtest.own_system.books.trial import Trial
+from loadtest.own_system.sending.capabilities import check_mix
+from loadtest.own_system.sending.loader import check_reply, load_system
 from tests.loadtest.own_system.shop import PREFIX
 
 pytestmark = pytest.mark.usefixtures("in_process")

@@ -9,8 +9,8 @@ from loadtest.evidence import bundle
 from loadtest.evidence.charges import LISTING, SYSTEM, Listing, terminal_of
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import NO_NODES, LoadPlan, Workers
-from loadtest.runs.own_system import system as own_system
-from loadtest.runs.own_system.later_listing import VERDICT, list_later
+from loadtest.own_system.books import system as own_system
+from loadtest.own_system.books.later_listing import VERDICT, list_later
 from loadtest.runs.seal import versions, write_json
 from tests.loadtest.own_system.shop import TAG, history_lines, id_of
 from tests.loadtest.own_system.simulated import system_file

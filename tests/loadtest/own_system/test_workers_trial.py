@@ -7,7 +7,7 @@ import pytest
 
 from deploy.inputs.values import InputError
 from loadtest.client.system import Outcome
-from loadtest.load.own_system import terminals
+from loadtest.own_system.sending import terminals
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.gate.result import is_load_test, recheck
-from loadtest.runs.own_system import later_listing
+from loadtest.own_system.books import later_listing
 from loadtest.verdicts.text import LABELS
 from tests.loadtest.verdicts.archives import unpack
 

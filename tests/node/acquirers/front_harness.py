@@ -5,7 +5,7 @@ import functools
 import random
 
 from kessai_wire.control_pb2 import NodeStatus
-from loadtest.simulator.loop import Timeline, VirtualLoop
+from loadtest.verification.simulator.loop import Timeline, VirtualLoop
 from node.acquirers.front import AcquirerFront
 from node.acquirers.messages import MESSAGE_TYPE, Kind, Response
 from node.engine import InquiryResult, NotLeader

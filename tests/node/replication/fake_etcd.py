@@ -26,7 +26,7 @@ from coordinator.election.messages import (
 from coordinator.election.transactions import PutLeader, build_transaction, state_from_listing
 from coordinator.keyvalue import Delete, Operation, Put, Unchanged
 from coordinator.records import Keys, LeaderRecord
-from loadtest.simulator.hosts.etcd_state import Keyspace
+from loadtest.verification.simulator.hosts.etcd_state import Keyspace
 
 Answer = Won | CampaignLost | GuardPassed | GuardFailed | GuardUnknown
 WatchEvent = LeaderSeen | ConfigurationSeen

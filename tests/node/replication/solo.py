@@ -10,7 +10,7 @@ from typing import Any, TypeVar, overload
 
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election.messages import Campaign, ConfigurationSeen, LeaderSeen, Won
-from loadtest.simulator.invariants import check
+from loadtest.verification.simulator.invariants import check
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.follower import Follower
 from node.replication.interface import Applied, Input, Output, Persisted, Proposed, Received, Tick

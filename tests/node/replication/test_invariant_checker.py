@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from coordinator.configuration import Configuration
 from coordinator.election.messages import ChangeConfiguration
-from loadtest.simulator.invariants import InvariantChecker, Violation
+from loadtest.verification.simulator.invariants import InvariantChecker, Violation
 from node.replication.interface import Fenced, Output, Proposed, ReadReady
 from node.replication.leader import Leader
 from node.replication.log import Entry

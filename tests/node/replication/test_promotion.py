@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election.messages import ConfigurationSeen, LeaderSeen, Resign
-from loadtest.simulator.invariants import Violation
+from loadtest.verification.simulator.invariants import Violation
 from node.replication.interface import Fenced, FenceRequested, NotProposed, Output, Proposed
 from node.replication.membership import with_replica
 from node.replication.messages import Ack, Append, Fence, Mismatch, Promise, Refuse

@@ -1,7 +1,7 @@
 """Randomised protocol tests: any order of ticks, messages, fsyncs, crashes and etcd responses.
 
 This module defines the actions. `SimulatedCluster` checks the invariants of
-`loadtest.simulator.invariants` after every step. For a longer run:
+`loadtest.verification.simulator.invariants` after every step. For a longer run:
 `KESSAI_WALK=20000 pytest tests/node/replication/test_stateful.py`.
 """
 
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from coordinator.configuration import majority, switch_refusal
-from loadtest.simulator.world import why_unavailable
+from loadtest.verification.simulator.world import why_unavailable
 from node.replication.interface import HandoverRequested, PeerRefused, SwitchRequested
 from tests.node.replication.timings import default_timings
 from tests.node.replication.world import Packet, Promotion, SimulatedCluster, events

@@ -2,8 +2,8 @@
 
 Nothing happens by itself. Messages wait in `packets`, writes in each node's `unsynced`, etcd
 requests in `requests`, and watch events in `watch_events`. `settle` and `run` deliver whatever is
-not held back. The invariants of `loadtest.simulator.invariants` are checked after every step. Runs
-are deterministic, because there is no real clock and no randomness.
+not held back. The invariants of `loadtest.verification.simulator.invariants` are checked after
+every step. Runs are deterministic, because there is no real clock and no randomness.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from coordinator.configuration import (
 from coordinator.election.messages import ConfigurationSeen
 from deploy.operations.promotion_rules import choose_survivors
 from kessai_wire.control_pb2 import FenceReply
-from loadtest.simulator.invariants import InvariantChecker, check
+from loadtest.verification.simulator.invariants import InvariantChecker, check
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import (
     Answer,

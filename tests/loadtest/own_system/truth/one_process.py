@@ -16,10 +16,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from loadtest.client.history_file import Recorder
-from loadtest.load.own_system.environment import open_log
 from loadtest.load.plan import ChangeRate, Stop
 from loadtest.load.terminal_loop import TerminalLoop
-from loadtest.runs.own_system import jobs
+from loadtest.load.user_environment import open_log
+from loadtest.own_system.books import jobs
 from tests.loadtest.own_system.truth import virtual_time
 
 
@@ -122,10 +122,10 @@ def install(model, patch):
         patch.setattr(f"{module}.Generator", _Generator)
         patch.setattr(f"{module}.sampling_machine", lambda *arguments: nullcontext())
     patch.setattr(jobs, "ForkServer", lambda command: server)
-    patch.setattr("loadtest.drills.own_system.commands.Shell", partial(_Shell, model))
-    patch.setattr("loadtest.load.own_system.terminals.redirect_streams", _create_log)
-    patch.setattr("loadtest.load.own_system.calls._LOGGED_PER_TYPE", 0)
-    patch.setattr("loadtest.load.own_system.threads.SimpleQueue", queue.SimpleQueue)
+    patch.setattr("loadtest.own_system.drill.commands.Shell", partial(_Shell, model))
+    patch.setattr("loadtest.own_system.sending.terminals.redirect_streams", _create_log)
+    patch.setattr("loadtest.own_system.sending.calls._LOGGED_PER_TYPE", 0)
+    patch.setattr("loadtest.own_system.sending.threads.SimpleQueue", queue.SimpleQueue)
     patch.setattr("loadtest.load.terminal_loop.PreciseTimer", _Timer)
     patch.setattr("node.loop_lag._count_sleeps", itertools.count().__next__)
     patch.setattr("uvloop.new_event_loop", virtual_time.EventLoop)

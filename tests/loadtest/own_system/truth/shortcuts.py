@@ -4,16 +4,16 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from loadtest.drills.own_system import retries
-from loadtest.drills.own_system.nemesis import CommandNemesis
 from loadtest.evidence.charges import Checkpoint
 from loadtest.evidence.references import SharedReferences
-from loadtest.runs.own_system import listing, repeats
+from loadtest.own_system.books import listing, repeats
+from loadtest.own_system.drill import retries
+from loadtest.own_system.drill.nemesis import CommandNemesis
 from tests.loadtest.own_system.truth.cases import Case, Outage
 
 
 def _take_silence_for_an_answer(patch):
-    for module in ("loadtest.verdicts.situations", "loadtest.runs.own_system.repeats"):
+    for module in ("loadtest.verdicts.situations", "loadtest.own_system.books.repeats"):
         patch.setattr(f"{module}.lacks_answer", lambda *arguments: False)
 
 

@@ -1,1 +1,0 @@
-"""Drills on a user's own system, which Kessai never starts or stops."""

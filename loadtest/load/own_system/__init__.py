@@ -1,1 +1,0 @@
-"""Sends the terminals' payments through a user's file, in place of gRPC."""

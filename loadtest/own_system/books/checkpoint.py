@@ -1,0 +1,41 @@
+"""Lists a drill's charges between two of its commands, while its load is paused."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from loadtest.client import history_file
+from loadtest.evidence.charges import PREFIX_LENGTH, Checkpoint
+from loadtest.evidence.events import CheckFailed, EventLog, Injected, now_ms
+from loadtest.load.plan import LoadPlan
+from loadtest.own_system.books.jobs import sharing_start_up
+from loadtest.own_system.books.listing import TRIAL_LOST, ChargeReader, list_command_times
+from loadtest.own_system.books.system import OwnSystem
+
+
+@sharing_start_up()
+def save_checkpoint(
+    system: OwnSystem, plan: LoadPlan, log: EventLog, earlier: Sequence[Checkpoint]
+) -> Checkpoint:
+    """Do for the commands since the `earlier` checkpoints what `save_charges` does after the load.
+
+    Raises `InputError`, `HistoryError` and `OSError`.
+    """
+    folder = Path(plan.history).parent
+    commands = [event for event in log.events if isinstance(event, Injected)]
+    checkpoint = Checkpoint(len(commands), round(now_ms(), 3))
+    out = folder / checkpoint.file_name
+    try:
+        reader = ChargeReader(system, history_file.scan(folder), plan.tag[:PREFIX_LENGTH], out)
+        if earlier:
+            reader.repeated |= earlier[-1].repeated
+        reader.read_until_settled()
+        reader.repeat_payments(plan, list_command_times(log, earlier), log.note)
+        reader.save_reading(folder / checkpoint.reading_name, log.note, checkpoint.until_ms)
+    except BaseException:
+        out.unlink(missing_ok=True)
+        raise
+    if not reader.is_wrong and system.has_lost_trial():
+        log.add(CheckFailed(f"after {commands[-1].targets[0]}, {TRIAL_LOST}"))
+    return Checkpoint(checkpoint.commands, checkpoint.until_ms, reader.repeated)

@@ -1,1 +1,0 @@
-"""Tries a user's own system before a run, and lists its charges afterwards."""
