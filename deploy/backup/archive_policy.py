@@ -12,7 +12,7 @@ import msgspec
 from deploy.backup import BackupError, PassSkipped
 from deploy.backup.layout import Catalogue
 from deploy.backup.source import ClusterSource
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from deploy.topology import Retention
 from node.ledger.horizon import Horizon
 from node.ledger.retention import Order

@@ -32,7 +32,7 @@ from deploy.backup.repository import Repository
 from deploy.backup.scratch import OldRows, scratch_database
 from deploy.backup.shipping import Log
 from deploy.backup.source import ClusterSource, NodeError
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from deploy.state import STATE
 from deploy.topology import Endpoint, Retention
 from kessai_wire.control_pb2 import RetainReply

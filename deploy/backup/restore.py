@@ -15,7 +15,7 @@ from deploy.backup import BackupError, ObjectDamaged
 from deploy.backup.keys import Decryptor
 from deploy.backup.layout import Head, Segment, Snapshot, Timeline
 from deploy.backup.repository import Repository
-from deploy.operations.service_windows import local
+from deploy.japan_time import local
 from node.ledger.horizon import Horizon
 from node.ledger.references import failover_offset
 from node.ledger.tables import Table

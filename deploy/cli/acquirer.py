@@ -19,8 +19,8 @@ from deploy.cli.options import cli_errors, cluster_of
 from deploy.cli.processes import started_cluster
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE
-from deploy.inputs.tables.summary import count_of
 from deploy.local.folder import Folder
+from deploy.plurals import count_of
 from deploy.topology import Topology
 
 _SHARE: Final = params.Number(0, 1)

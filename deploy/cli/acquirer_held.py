@@ -15,8 +15,8 @@ from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, connect_to_leader, topology_option
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import Control
-from deploy.inputs.tables.summary import count_of
 from deploy.japan_time import format_jst
+from deploy.plurals import count_of
 from deploy.text_table import align_columns
 from deploy.topology import Topology
 from node.acquirers.held import (

@@ -14,9 +14,9 @@ import msgspec
 from coordinator.runtime.clocks import wall_ms
 from deploy.cli import params
 from deploy.cli.options import cli_errors, topology_option
+from deploy.japan_time import local
 from deploy.operations.audit import ClusterAudit, ShowProgress
 from deploy.operations.audit import audit as audit_cluster
-from deploy.operations.service_windows import local
 from deploy.topology import Topology
 
 PROGRESS_EVERY_S: Final = 3.0

@@ -26,8 +26,8 @@ from deploy.cli.identity import (
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_or_default
 from deploy.hosts.cluster import SshCluster
-from deploy.inputs.tables.summary import count_of
 from deploy.local import started
+from deploy.plurals import count_of
 from deploy.topology import Topology
 from node.ledger.horizon import Horizon
 

@@ -18,6 +18,7 @@ from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.clusters import ClusterError
 from deploy.hosts.cluster import SshCluster
 from deploy.inputs.values import did_you_mean
+from deploy.japan_time import local
 from deploy.local import started
 from deploy.local.folder import Folder
 from deploy.operations.cutover import (
@@ -29,7 +30,7 @@ from deploy.operations.cutover import (
     carry_over,
 )
 from deploy.operations.cutover_steps import CutoverRunner
-from deploy.operations.service_windows import local, read
+from deploy.operations.service_windows import read
 from deploy.state import STATE
 from deploy.topology import Topology, TopologyError, find
 

@@ -24,7 +24,7 @@ from deploy.cli.options import (
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import with_etcd
 from deploy.hosts.cluster import SshCluster
-from deploy.operations.service_windows import local
+from deploy.japan_time import local
 from deploy.topology import Topology
 
 _FOLLOW_INTERVAL_S: Final = 0.5

@@ -20,10 +20,10 @@ from deploy.cli.map_option import map_option
 from deploy.cli.options import cli_errors, topology_option
 from deploy.clusters import ClusterError
 from deploy.inputs.tables.mapping import TableMapping
-from deploy.inputs.tables.summary import count_of
 from deploy.merchants import registry, registry_file
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.registry import Change, Registry
+from deploy.plurals import count_of
 from deploy.topology import Topology
 from node.ledger.registry import Head
 

@@ -25,6 +25,7 @@ from deploy.cli.options import (
     topology_or_default,
 )
 from deploy.clusters import ClusterError
+from deploy.japan_time import local
 from deploy.merchants.fields import parse_merchant_id
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.notices import settings
@@ -32,7 +33,6 @@ from deploy.merchants.notices.outbox import Broadcast, Outbox, State, open_outbo
 from deploy.merchants.notices.signing import merchant_secret
 from deploy.merchants.status.app import serving
 from deploy.merchants.status.monitor import Monitor
-from deploy.operations.service_windows import local
 from deploy.topology import Topology
 
 _TIME: Final = "%Y-%m-%d %H:%M:%S JST"

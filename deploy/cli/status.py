@@ -24,8 +24,8 @@ from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.node_client import Control, ControlError
+from deploy.japan_time import local
 from deploy.operations.alarms import alarms, faults, fresh
-from deploy.operations.service_windows import local
 from deploy.topology import Topology
 from node.ledger.windows import Window, decode_windows
 

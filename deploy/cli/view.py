@@ -15,6 +15,7 @@ from deploy.clusters.acquirer_status import UP, AcquirerSummary, summarise_acqui
 from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
+from deploy.japan_time import local
 from deploy.operations.alarms import alarms
 from deploy.operations.alarms.causes import explain_outage, group_alarms
 from deploy.operations.alarms.deployment import describe_free, is_disk_low
@@ -23,7 +24,6 @@ from deploy.operations.etcd_advisories import open_advisories
 from deploy.operations.failovers import recent_failovers
 from deploy.operations.outlook.situation import observe
 from deploy.operations.outlook.text import describe_cause, describe_remedy, describe_risks
-from deploy.operations.service_windows import local
 from deploy.operations.summary import (
     PAYMENT_STATES,
     describe_backup,

@@ -17,6 +17,7 @@ from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, connect_to_leader, topology_option
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, poll_nodes
+from deploy.japan_time import local
 from deploy.operations import ledger_time, service_windows
 from deploy.topology import Topology
 from node.ledger.windows import Act, Stop, Window, Windows, decode_windows
@@ -142,7 +143,7 @@ def _describe_correction(windows: Windows, ledger_ms: int, skew_ms: int) -> Iter
 
 def _format_time(at_ms: int) -> str:
     """Format a Unix time to the second."""
-    return service_windows.local(at_ms, "%Y-%m-%d %H:%M:%S JST")
+    return local(at_ms, "%Y-%m-%d %H:%M:%S JST")
 
 
 def _warn_of_wrong_time(ledger_ms: int) -> None:
@@ -227,7 +228,7 @@ def _window_state(each: Window, now_ms: int) -> str:
 
 def line(each: Window, now_ms: int) -> str:
     """Formats a service window's id, state, times and blocked operations as one line."""
-    start, ends = map(service_windows.local, (each.start_ms, each.end_ms))
+    start, ends = map(local, (each.start_ms, each.end_ms))
     stops = "; ".join(_describe_stop(stop, each) for stop in each.stops)
     return f"{each.id}: {_window_state(each, now_ms)}, {start} to {ends}, stops {stops}"
 
@@ -238,5 +239,5 @@ def _describe_stop(stop: Stop, within: Window) -> str:
     if set(stop.acts) != {Act.WEB}:
         text += f" of {' '.join(service.name for service in stop.services) or 'all services'}"
     if stop.start_ms > within.start_ms:
-        text += f" from {service_windows.local(stop.start_ms)}"
+        text += f" from {local(stop.start_ms)}"
     return text

@@ -7,7 +7,8 @@ from collections.abc import Collection
 from typing import Final
 
 from deploy.bilingual import BilingualText
-from deploy.operations.service_windows import ACT_NAMES, local
+from deploy.japan_time import local
+from deploy.operations.service_windows import ACT_NAMES
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
 from node.ledger.windows import Act, Stop, Window

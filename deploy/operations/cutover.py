@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from deploy.clusters import ClusterError
-from deploy.operations.service_windows import local
+from deploy.japan_time import local
 from deploy.topology import Site, Topology
 from deploy.topology.acquirers import lost_routes
 from node.ledger.commands import Service

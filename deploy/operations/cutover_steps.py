@@ -16,6 +16,7 @@ from coordinator.records import Keys
 from deploy.clusters import ClusterError, ClusterNotReady, cluster_status
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, NodeStatus, is_in_sync, leader_of
+from deploy.japan_time import local
 from deploy.operations import original_time, service_windows, site_switch
 from deploy.operations.audit import ClusterAudit, audit
 from deploy.operations.cutover import (
@@ -30,7 +31,6 @@ from deploy.operations.cutover import (
     check,
     check_window,
 )
-from deploy.operations.service_windows import local
 from deploy.topology import Topology
 from node.ledger.commands import ACQUIRER_FORMAT
 from node.ledger.registry import read_head

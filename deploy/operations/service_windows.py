@@ -14,7 +14,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.node_client import Control
 from deploy.inputs import files, schema
 from deploy.inputs.values import InputError
-from deploy.japan_time import format_jst
+from deploy.japan_time import local
 from kessai_wire import control_pb2
 from kessai_wire.values import JST
 from node.ledger.commands import Service
@@ -146,11 +146,6 @@ def order(
     if reply.refused:
         raise ClusterError(f"nothing is changed: {reply.refused}")
     return reply
-
-
-def local(at_ms: int, form: str = "%Y-%m-%d %H:%M JST") -> str:
-    """Format a Unix time in ms as Japan Standard Time."""
-    return format_jst(at_ms, form)
 
 
 ACT_NAMES: Final = {

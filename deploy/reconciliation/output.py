@@ -11,9 +11,9 @@ import msgspec
 
 from deploy.inputs.spreadsheet import as_text
 from deploy.inputs.tables.header import list_headings
-from deploy.inputs.tables.summary import count_of
 from deploy.inputs.values import quote
 from deploy.japan_time import format_jst
+from deploy.plurals import count_of
 from deploy.reconciliation.accounts import Accounts, Tally, Unlisted
 from deploy.reconciliation.comparison import Summary
 from deploy.reconciliation.model import Category, Finding, Period

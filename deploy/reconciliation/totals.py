@@ -21,9 +21,9 @@ import msgspec
 from deploy.inputs.tables.csv_table import TOTAL, TRAILER, CsvTable, Row
 from deploy.inputs.tables.mapping import format_rule, normalise
 from deploy.inputs.tables.records import ABOVE_HEADER
-from deploy.inputs.tables.summary import count_of
 from deploy.inputs.tables.vocabulary import TYPE_WORDS
 from deploy.inputs.values import INT64_MAX, InputError, parse_date, parse_signed_amount
+from deploy.plurals import count_of
 from deploy.reconciliation.model import (
     CREDIT_TYPES,
     MESSAGE_TYPES,

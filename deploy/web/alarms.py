@@ -8,12 +8,12 @@ from typing import Any, Final
 from coordinator.records import EventRecord
 from deploy.bilingual import BilingualText
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
+from deploy.japan_time import local
 from deploy.operations.alarms.causes import AlarmGroup, explain_outage
 from deploy.operations.alarms.cluster import LAST_SITE_RUNBOOK
 from deploy.operations.alarms.network import is_hung, is_stopped
 from deploy.operations.alarms.types import ALARM_TYPES, Alarm
 from deploy.operations.outlook.text import describe_cause, describe_remedy
-from deploy.operations.service_windows import local
 from deploy.web.next_failure import NONE
 
 _PROCESS_ACTIONS: Final = ("stop-requested", "restart-requested", "started")

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from deploy.bilingual import BilingualText
 from deploy.clusters.node_client import AcquirerStatus
-from deploy.operations.service_windows import local
+from deploy.japan_time import local
 from deploy.web.outages import Outage, OutageFinder
 from node.metrics import LATENCY_S
 

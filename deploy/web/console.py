@@ -10,6 +10,7 @@ from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from deploy.downtime import OUTAGE_MS
+from deploy.japan_time import local
 from deploy.operations.alarms import fresh
 from deploy.operations.alarms.causes import group_alarms
 from deploy.operations.alarms.network import is_stopped
@@ -17,7 +18,6 @@ from deploy.operations.coordinator_reports import hidden_leaders
 from deploy.operations.failovers import recent_failovers
 from deploy.operations.outlook.rules import Failure, possible_failures, predict
 from deploy.operations.outlook.situation import observe
-from deploy.operations.service_windows import local
 from deploy.operations.summary import (
     PAYMENT_STATES,
     describe_backup,

@@ -14,8 +14,8 @@ from deploy.cli import params
 from deploy.cli.errors import CannotRunError
 from deploy.cli.extras import require
 from deploy.cli.json_output import json_option, print_result
-from deploy.inputs.tables.summary import count_of
 from deploy.inputs.values import InputError
+from deploy.plurals import count_of
 from deploy.topology import Topology, TopologyError, find
 from deploy.topology.loader import ThreeSitesError
 from loadtest.availability import majority

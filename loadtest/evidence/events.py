@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from kessai_client.line_file import append_line, open_for_append
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.situations import Situation

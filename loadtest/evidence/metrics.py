@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import chain, pairwise
 from typing import Final
 
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from loadtest.client.history import SETTLED, CallGroup, History, Result, once_per_history
 from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage

@@ -11,7 +11,7 @@ from itertools import chain
 from operator import itemgetter
 from typing import NamedTuple
 
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from loadtest.client.history import History
 from loadtest.evidence.charges import REPEAT, Kind, partition_calls
 

@@ -16,7 +16,7 @@ from locust.stats import calculate_response_time_percentile
 
 from loadtest.client.history import Result
 from loadtest.evidence.thresholds import is_at_most
-from loadtest.load.scenario_failures import is_users_file
+from loadtest.load.scenario.failures import is_users_file
 from loadtest.load.shutdown import OrderlyShutdown
 
 _REPORT_KEY: Final = "kessai_payments"

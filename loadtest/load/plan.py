@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from kessai_client.endpoints import Directory
 from loadtest.client.request import Request
 from loadtest.evidence.accounts import Account

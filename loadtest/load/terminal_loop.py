@@ -39,8 +39,8 @@ from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
 from loadtest.load.precise_timer import PreciseTimer
-from loadtest.load.scenario import Scenario
-from loadtest.load.scenario_driver import ScenarioDriver
+from loadtest.load.scenario.driver import ScenarioDriver
+from loadtest.load.scenario.loader import Scenario
 from loadtest.load.sources import Sources
 from loadtest.load.timetable import Timetable
 from loadtest.load.traffic import Action, TrafficGenerator

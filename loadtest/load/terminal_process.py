@@ -25,7 +25,7 @@ from loadtest.client.history import Line, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
 from loadtest.load.plan import Failure, Order
-from loadtest.load.scenario import ScenarioError
+from loadtest.load.scenario.loader import ScenarioError
 from loadtest.load.terminal_loop import TerminalLoop
 from loadtest.load.terminal_messages import Batch as Batch
 from loadtest.load.terminal_messages import Begin as Begin

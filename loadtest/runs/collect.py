@@ -21,9 +21,9 @@ from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, leader_of
-from deploy.inputs.tables.summary import count_of
 from deploy.operations.audit import ClusterAudit
 from deploy.operations.audit import audit as audit_cluster
+from deploy.plurals import count_of
 from deploy.topology import Endpoint, Topology
 from kessai_client.call import CallContext, RecordedCall, describe_resolution
 from kessai_client.retry import RetryPolicy

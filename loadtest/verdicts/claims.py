@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from deploy.bilingual import BilingualText
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from loadtest.checkers import Finding, Harm, Verdict, harm_of
 from loadtest.evidence.charges import Kind, Listing, SystemFile
 from loadtest.evidence.customers import Impact

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from deploy.bilingual import BilingualText
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from loadtest.checkers import Finding, Verdict
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.errors import ErrorCount

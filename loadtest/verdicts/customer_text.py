@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from deploy.bilingual import BilingualText
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from loadtest.evidence.customers import Impact
 
 NOT_TESTED: Final = BilingualText(

@@ -24,7 +24,7 @@ from deploy.inputs.tables.header import (
 )
 from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise, normalise_item
 from deploy.inputs.tables.records import BrokenCell, Record
-from deploy.inputs.tables.summary import FILTERED_BY, count_of
+from deploy.inputs.tables.summary import FILTERED_BY
 from deploy.inputs.tables.vocabulary import AMOUNT, YEN_PER_UNIT
 from deploy.inputs.values import (
     InputError,
@@ -35,6 +35,7 @@ from deploy.inputs.values import (
     parse_signed_amount,
     quote,
 )
+from deploy.plurals import count_of
 
 _AMOUNT_PARTS: Final = re.compile(r"(\D*?)(\d{1,3}(?:,\d{3}){1,5}|\d{1,18})(\.\d{1,9})?(\D*)")
 _LIST_ITEM: Final = re.compile(r"[^,;|/，；｜／、､・･\n]+")

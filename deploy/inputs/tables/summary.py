@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
 from deploy.inputs.values import quote
+from deploy.plurals import count_of
 
 FILTERED_BY: Final = "filtered by"
 """The start of the reason for skipping a row that a `keep` or `skip` rule leaves out."""
@@ -105,8 +106,3 @@ def describe_loss(amounts: Iterable[float | None]) -> str:
         rows += 1
         yen += abs(amount or 0)
     return count_of(rows, "row") + (f" for {yen:,.0f} yen" if yen else "")
-
-
-def count_of(number: int, noun: str, plural: str = "") -> str:
-    """Format a count with its noun, such as `1 row` or `1,000 rows`."""
-    return f"{number:,} {noun if number == 1 else plural or noun + 's'}"

@@ -25,8 +25,8 @@ from deploy.inputs.tables.meanings import (
     mentions_failure,
     mentions_undoing,
 )
-from deploy.inputs.tables.summary import count_of
 from deploy.inputs.values import InputError, parse_date, quote
+from deploy.plurals import count_of
 from kessai_wire.values import JST
 
 SHOWN_VALUES: Final = 5

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from deploy.bilingual import BilingualText
+from deploy.japan_time import local
 from deploy.merchants.notices.events import Event, Kind
 from deploy.merchants.wording import hours, instructions, stopped
-from deploy.operations.service_windows import local
 from node.ledger.registry import Contact
 
 SUBJECTS: Final = {

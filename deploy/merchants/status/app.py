@@ -18,10 +18,10 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from coordinator.runtime.clocks import wall_ms
+from deploy.japan_time import local
 from deploy.merchants import wording
 from deploy.merchants.status.monitor import Monitor
 from deploy.merchants.status.report import build_report
-from deploy.operations.service_windows import local
 from deploy.web import server
 from deploy.web.background import serve_in_thread
 from deploy.web.tls import reloading_context

@@ -14,6 +14,7 @@ from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
+from deploy.japan_time import local
 from deploy.operations.alarms.acquirer import acquirer_alarms, urgent_acquirer_alarms
 from deploy.operations.alarms.catch_up import catch_up_alarms
 from deploy.operations.alarms.clocks import clock_skew_alarms, ledger_time_alarms
@@ -37,7 +38,6 @@ from deploy.operations.alarms.types import Alarm
 from deploy.operations.coordinator_reports import QUIET_ALARM_MS, fresh, hidden_leaders
 from deploy.operations.failovers import unrecovered_failover
 from deploy.operations.outlook.rules import diagnose
-from deploy.operations.service_windows import local
 from node.ledger.commands import Service
 
 LAG_ALARM: Final = 1000

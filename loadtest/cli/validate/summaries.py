@@ -14,12 +14,13 @@ from deploy.inputs.tables.mapping import (
     TableMapping,
     read_mapping,
 )
-from deploy.inputs.tables.summary import count_of
 from deploy.inputs.values import InputError
+from deploy.japan_time import local
 from deploy.local.open import choose
 from deploy.merchants import registry_file
 from deploy.merchants.notices import settings as notice_settings
 from deploy.operations import service_windows
+from deploy.plurals import count_of
 from deploy.reconciliation.comparison import open_reconciliation
 from deploy.reconciliation.model import Category
 from deploy.topology.acquirers import check_files, likely_mistakes
@@ -158,7 +159,6 @@ def _read_notices(file: Path, warn: _Warn) -> _Understood:
 
 def _read_windows(file: Path, _: _Warn) -> _Understood:
     """Validate a file of service windows, and list their times."""
-    local = service_windows.local
     windows = [
         {"id": each.id, "start": local(each.start_ms), "end": local(each.end_ms)}
         for each in service_windows.read(file, revision=1).windows

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from deploy.inputs.tables.summary import count_of
+from deploy.plurals import count_of
 from loadtest.drills.prometheus.client import NoData, PrometheusClient, PrometheusSettings, Series
 from loadtest.drills.prometheus.sample_times import drop_repeats, fetch_sample_times
 from loadtest.evidence.plots import Plot, PlotLine

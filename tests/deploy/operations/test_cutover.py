@@ -15,12 +15,13 @@ from msgspec.structs import replace
 from coordinator.etcd.external import ExternalEtcd
 from deploy.cli.windows import line
 from deploy.clusters import ClusterError
+from deploy.japan_time import local
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.operations import cutover
 from deploy.operations.cutover import STEPS, Cutover, Step, StepRecord, old_system_within
 from deploy.operations.cutover_steps import CutoverRunner
-from deploy.operations.service_windows import local, notice, postponed, read
+from deploy.operations.service_windows import notice, postponed, read
 from deploy.state import PROJECT
 from deploy.topology import Site, Topology, find, rules
 from deploy.topology.postgres import Postgres

@@ -14,7 +14,7 @@ import pytest
 from loadtest.client.request import Type
 from loadtest.client.services import Service
 from loadtest.gate.result import recheck
-from loadtest.load.scenario import assign_classes
+from loadtest.load.scenario.loader import assign_classes
 from loadtest.load.traffic import TrafficGenerator
 from tests.compatibility.command_line import run_in_process
 from tests.waiting import LIMIT_S

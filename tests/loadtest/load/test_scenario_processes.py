@@ -3,8 +3,8 @@
 import pytest
 
 from loadtest.client import request
-from loadtest.load.scenario_failures import Failures, ScenarioError
-from loadtest.load.scenario_processes import MasterCheck, read_users_modules
+from loadtest.load.scenario.failures import Failures, ScenarioError
+from loadtest.load.scenario.processes import MasterCheck, read_users_modules
 
 MASTER = "isinstance(environment.runner, MasterRunner)"
 WORKER = "isinstance(environment.runner, runners.WorkerRunner)"

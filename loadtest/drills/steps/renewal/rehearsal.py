@@ -13,6 +13,7 @@ import httpx
 from msgspec.structs import replace
 
 from coordinator.runtime.clocks import wall_ms
+from deploy.japan_time import local
 from deploy.merchants import registry
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.notices import sender
@@ -78,7 +79,7 @@ class RenewalRehearsal:
         for planned_ms, start_ms, end_ms in phases:
             self._context.load.hold(max(0, start_ms - wall_ms()) / 1000 + _POLL_INTERVAL_S)
             stops = [each for each in window.stops if each.start_ms <= start_ms]
-            label = f"{window.id} at {service_windows.local(planned_ms, '%H:%M')}"
+            label = f"{window.id} at {local(planned_ms, '%H:%M')}"
             self._check_phase(label, stops, end_ms)
         self._schedule(replace(window, end_ms=window.end_ms + expectations.HOUR_MS))
         kinds = [Kind.ANNOUNCED, Kind.STARTED, Kind.EXTENDED, Kind.ENDED]

@@ -18,7 +18,7 @@ from greenlet import getcurrent
 from kessai_client.validation import validate
 from loadtest.client.history import ResultRecord
 from loadtest.client.request import Request
-from loadtest.load.scenario_failures import BLOCKED_S, Failures, is_users_file
+from loadtest.load.scenario.failures import BLOCKED_S, Failures, is_users_file
 from loadtest.load.traffic import Action, TrafficGenerator
 
 MAX_BORROWED: Final = 20

@@ -31,10 +31,10 @@ from kessai_client.transport import monotonic_ms
 from loadtest.client.history import Line, Mark
 from loadtest.evidence.notes import SCENARIO_NOTE
 from loadtest.load.plan import LoadPlan, ScenarioFile
-from loadtest.load.scenario_failures import BLOCKED_S, Blocked, Failures
-from loadtest.load.scenario_failures import ScenarioError as ScenarioError
-from loadtest.load.scenario_processes import MasterCheck, read_users_modules
-from loadtest.load.scenario_terminal import ScriptedTerminal, TerminalStates, run_with_alarm
+from loadtest.load.scenario.failures import BLOCKED_S, Blocked, Failures
+from loadtest.load.scenario.failures import ScenarioError as ScenarioError
+from loadtest.load.scenario.processes import MasterCheck, read_users_modules
+from loadtest.load.scenario.terminal import ScriptedTerminal, TerminalStates, run_with_alarm
 from loadtest.load.traffic import TrafficGenerator
 
 
@@ -61,11 +61,11 @@ class Scenario:
         self._stuck = ""
         _prepare_process(file, failures)
         # Locust can be imported only now that its patches are turned off.
-        from loadtest.load import scenario_refusals, scenario_runner
+        from loadtest.load.scenario import refusals, runner
 
         workers = plan.workers
         master_check = MasterCheck(failures, workers.count, self._note) if workers else None
-        scenario_runner.install_events(failures, master_check)
+        runner.install_events(failures, master_check)
         sys.path[:0] = [str(Path(file.path).parent), os.getcwd()]  # as under plain Locust
         self._exit_handlers = ExitStack()
         imported = set(sys.modules)
@@ -74,18 +74,16 @@ class Scenario:
             module.__file__ = file.path
             exec(compile(file.source, file.path, "exec", dont_inherit=True), vars(module))
             logging.basicConfig(level=logging.INFO)  # Locust's default, unless the file has its own
-            classes = scenario_refusals.find_user_classes(module, file)
+            classes = refusals.find_user_classes(module, file)
             if master_check:
                 names = sorted(sys.modules.keys() - imported - {module.__name__})
                 modules = read_users_modules(sys.modules[name] for name in names)
                 master_check.check_sources({file.path: file.source, **modules})
-            options = scenario_runner.parse_options(file, plan)
-        self._runner = scenario_runner.ScheduledRunner(
-            classes, options, plan, failures, master_check
-        )
+            options = runner.parse_options(file, plan)
+        self._runner = runner.ScheduledRunner(classes, options, plan, failures, master_check)
         with failures.guard(), _collect_exit_handlers(self._exit_handlers):
             self._runner.fire_init()
-            scenario_refusals.check_user_classes(self._runner.user_classes, file)
+            refusals.check_user_classes(self._runner.user_classes, file)
         with failures.guard(), _collect_exit_handlers(self._exit_handlers):
             self._runner.fire_test_start()
             assigned = assign_classes(self._runner.user_classes, plan.terminals)
@@ -171,7 +169,7 @@ def _prepare_process(file: ScenarioFile, failures: Failures) -> None:
     """Let a scenario find its files, keep it from blocking, and catch its background exceptions."""
     import gevent
 
-    from loadtest.load.scenario_threads import patch_threading
+    from loadtest.load.scenario.threads import patch_threading
 
     patch_threading()
     os.environ["LOCUST_SKIP_MONKEY_PATCH"] = "1"

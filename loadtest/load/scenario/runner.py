@@ -24,9 +24,9 @@ from locust.user.task import filter_tasks_by_tags
 
 from loadtest.load.plan import LoadPlan, ScenarioFile
 from loadtest.load.request_stats import RequestFailed, forget_old_seconds
-from loadtest.load.scenario_failures import Failures, ScenarioError, describe
-from loadtest.load.scenario_processes import MasterCheck
-from loadtest.load.scenario_refusals import NO_SHAPE
+from loadtest.load.scenario.failures import Failures, ScenarioError, describe
+from loadtest.load.scenario.processes import MasterCheck
+from loadtest.load.scenario.refusals import NO_SHAPE
 
 _CONTROL_FLOW: Final = (StopUser, InterruptTaskSet, RescheduleTask, RescheduleTaskImmediately)
 _DISTRIBUTED_EVENTS: Final = frozenset(

@@ -25,7 +25,7 @@ from gevent.event import Event
 from gevent.hub import sleep
 from gevent.local import local
 
-from loadtest.load.scenario_failures import BLOCKED_S, Blocked
+from loadtest.load.scenario.failures import BLOCKED_S, Blocked
 
 _HUB: Final = get_hub()
 _JOIN_POLL_S: Final = 0.001

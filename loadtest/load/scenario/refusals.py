@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn
 from locust.util.load_locustfile import is_shape_class, is_user_class
 
 from loadtest.load.plan import ScenarioFile
-from loadtest.load.scenario_failures import ScenarioError
+from loadtest.load.scenario.failures import ScenarioError
 
 NO_SHAPE: Final = "a LoadTestShape is not supported; use --profile or --rate-table"
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from loadtest.load.scenario_effects import Effects, last_name, walk_without_output
-from loadtest.load.scenario_failures import Failures, ScenarioError, is_users_file
+from loadtest.load.scenario.effects import Effects, last_name, walk_without_output
+from loadtest.load.scenario.failures import Failures, ScenarioError, is_users_file
 
 NO_MASTER: Final = (
     "with several processes, each runs the scenario alone, and there is no master; "
@@ -28,7 +28,7 @@ _PARTIAL_STATISTICS: Final = (
 )
 # In a checkout, Kessai is not among the installed libraries.
 _OWN_FOLDERS: Final = tuple(
-    f"{Path(__file__).parents[2] / name}/"
+    f"{Path(__file__).parents[3] / name}/"
     for name in ("coordinator", "deploy", "loadtest", "node", "proto")
 )
 _DISTRIBUTED_RUNNERS: Final = frozenset({"MasterRunner", "WorkerRunner"})

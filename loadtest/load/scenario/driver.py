@@ -25,9 +25,9 @@ from typing import Final
 
 from kessai_client.transport import monotonic_ms
 from loadtest.client.history import ResultRecord
-from loadtest.load.scenario import Scenario
-from loadtest.load.scenario_failures import BLOCKED_S, ScenarioError
-from loadtest.load.scenario_terminal import MAX_BORROWED, ScriptedTerminal
+from loadtest.load.scenario.failures import BLOCKED_S, ScenarioError
+from loadtest.load.scenario.loader import Scenario
+from loadtest.load.scenario.terminal import MAX_BORROWED, ScriptedTerminal
 from loadtest.load.timetable import Timetable
 from loadtest.load.traffic import Action
 

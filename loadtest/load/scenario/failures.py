@@ -17,7 +17,7 @@ _LIBRARIES: Final = (
     sysconfig.get_path("stdlib"),
     sysconfig.get_path("purelib"),
     site.getusersitepackages(),
-    f"{Path(__file__).parent}/",
+    f"{Path(__file__).parents[1]}/",
 )
 
 
