@@ -21,6 +21,7 @@ import msgspec
 
 from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import json_option, print_json, progress_printer
+from deploy.cli.language import tr
 from deploy.cli.options import (
     cli_errors,
     no_hedge_option,
@@ -57,7 +58,6 @@ from loadtest.cli.system_option import UnlessSystem, system_option
 from loadtest.cli.verdict_status import EXIT_CODES, junit_option
 from loadtest.client.request import JST, date_of
 from loadtest.evidence.bundle import EvidenceError
-from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.baseline import read_baseline
 from loadtest.gate.result import HISTORY, Criteria, LoadResult
@@ -75,8 +75,10 @@ from loadtest.load.schedule import Profile
 from loadtest.load.user_environment import wrap_environment
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import describe_scope, load_junit_xml
+from loadtest.reports.latency_text import format_table
 from loadtest.reports.load_plots import save_plots
-from loadtest.reports.load_text import list_load_details
+from loadtest.reports.load_text import list_counts, list_load_details
+from loadtest.reports.request_tables import step_table, type_table
 from loadtest.runs.progress import ProgressReporter
 
 _INTERRUPTED: Final = 130
@@ -98,13 +100,22 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
         junit.write_text(_not_run_xml(reason), encoding="utf-8")
 
 
-@click.command(cls=LoadCommand)
+@click.command(
+    cls=LoadCommand,
+    headings={
+        "topology": "Target",
+        "profile": "Traffic",
+        "verify": "Checks and limits",
+        "processes": "Several processes or machines",
+        "junit": "Output",
+    },
+)
 @running_topology_option(cls=UnlessSystem)
 @system_option
+@allow_option
 @traffic_options
 @connections_option
 @no_hedge_option
-@allow_option
 @click.option("--verify", is_flag=True, help="Check for lost payments and duplicate charges.")
 @threshold_options
 @click.option(
@@ -177,6 +188,7 @@ def load(
             verify=verify,
             totals=traffic.replay.totals if traffic.replay else None,
             baseline=read_baseline(baseline, workload) if baseline else None,
+            target=topology.cluster if topology else "",
         )
         workers = distribution.resolve(traffic.profile.terminals)
         check_connections(connections, traffic.profile.terminals, workers.count if workers else 1)
@@ -288,32 +300,17 @@ def _report(
     """Print a load test's result, and write its JSON and JUnit output."""
     log = _printer(as_json)
     figures = result.figures
-    if result.steps:
-        log("\noffered/s  served/s   p99 ms  errors")
-    for step in result.steps:
-        log(
-            f"{step.rate:9,.0f} {step.served_per_s:9,.0f} {step.p99_ms:8,.0f} "
-            f"{step.error_percent:6.1f}%{'' if step.sustained else '  not sustained'}"
-        )
     history = Path(plan.history)
-    if result.unfinished:  # its last requests were cut off, which is no outage of the cluster
-        figures = replace(figures, downtime_ongoing=False)
-    summary = f"{_summary(figures)}\nsent by {plan.describe_terminals()}"
-    tested = result.cluster.describe() if result.cluster else ""
-    if tested:
-        summary += f"\n{tested}"
-    if explanation := explain(result):
-        summary += f"\n\n{explanation}\n"
-    summary = "\n".join([summary, *list_load_details(result)])
-    summary += f"\nhistory: {history}\nevidence: {history.parent}"
-    log(f"\n{summary}\n")
-    for line in load_verdict_lines(result):
+    log("\n".join(["", *_summarise(result, plan, tr), ""]))
+    for line in load_verdict_lines(result, plan.run):
         log(line)
     if result.interrupted:
         _write_not_run(junit, "interrupted")
     elif junit:
         elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
-        summary = "\n".join([summary, *describe_scope(result.claims, result.warnings)])
+        tested = result.cluster.describe() if result.cluster else ""
+        lines = _summarise(result, plan, lambda english, japanese: english)
+        summary = "\n".join([*lines, *describe_scope(result.claims, result.warnings)])
         xml = load_junit_xml(result.checks, summary, elapsed_s, cluster=tested)
         junit.write_text(xml, encoding="utf-8")
     if as_json:
@@ -322,29 +319,25 @@ def _report(
         print_json({**asdict(result), **paths, **sent})
 
 
-def _summary(figures: Figures) -> str:
-    """Format a load test's request counts, latency and downtime as text."""
-    lines = [f"{figures.slots:,} requests: {figures.breakdown}"]
-    reasons = sorted(figures.refused_why.items(), key=lambda each: -each[1])
-    lines += [f"  {number:,} refused with {reason}" for reason, number in reasons[:3]]
-    if others := sum(number for _, number in reasons[3:]):
-        lines.append(f"  {others:,} refused for other reasons; --json lists them")
-    if figures.failed:
-        lines.append(f"  {figures.failed:,} timed out at the terminal")
-    if figures.payments:
-        lines.append(
-            f"{figures.payments:,} of them are completed payments "
-            f"({figures.payments_approved:,} approved): p50 {figures.p50_ms:,.0f} ms, "
-            f"p95 {figures.p95_ms:,.0f} ms, p99 {figures.p99_ms:,.0f} ms, "
-            f"max {figures.longest_wait_ms:,.0f} ms"
-        )
-    lines.append(
-        f"throughput {figures.payments_per_s:,.0f} payments/s, "
-        f"downtime {figures.longest_gap_ms:,.0f} ms"
-    )
-    if figures.downtime_ongoing:
-        lines.append("the run ended in an outage, so its downtime is only a lower bound")
-    return "\n".join(lines)
+def _summarise(
+    result: LoadResult, plan: LoadPlan, translate: Callable[[str, str], str]
+) -> Iterator[str]:
+    """Yield the lines above a load test's checks, with the most useful ones last."""
+    figures = result.figures
+    if result.unfinished:  # its last requests were cut off, which is no outage of the cluster
+        figures = replace(figures, downtime_ongoing=False)
+    yield from (translate(*line) for line in list_counts(figures))
+    yield f"{translate('sent by', '送信元:')} {plan.describe_terminals()}"
+    if result.cluster:
+        yield result.cluster.describe()
+    if explanation := explain(result, translate):
+        yield f"\n{explanation}\n"
+    yield from (translate(*line) for line in list_load_details(result))
+    yield f"history: {plan.history}\nevidence: {Path(plan.history).parent}\n"
+    yield from format_table(type_table(result.by_type, result.total), translate)
+    if result.steps:
+        yield ""
+        yield from format_table(step_table(result.steps), translate)
 
 
 def _exec_web_ui(nodes: Directory, profile: Profile, options: list[str], port: int) -> NoReturn:

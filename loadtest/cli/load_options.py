@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 import shlex
 import socket
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -18,6 +18,7 @@ from deploy.cli.map_option import map_rules_option, parse_rules, select_rules
 from deploy.cli.params import INTEGER, Choice, Duration, Integer, Number
 from deploy.inputs import files
 from deploy.inputs.tables.mapping import TableMapping
+from deploy.inputs.values import InputError, quote
 from loadtest.cli.params import ChoiceWithRemoved, option_group, refuse_options
 from loadtest.client.services import OFFERED, Service
 from loadtest.gate import ramp
@@ -31,12 +32,16 @@ from loadtest.load.schedule import CATALOGUE, MAX_RATE, MAX_TERMINALS, Profile
 from loadtest.load.summary import TrafficSummary, report_warnings
 from loadtest.load.timed_file import TimedFile
 from loadtest.load.verdict import LoadThresholds
+from loadtest.verdicts.metrics import SHARED_LIMITS, Metric
+from loadtest.verdicts.type_limits import (
+    TypeLimits,
+    parse_type_limits,
+)
 
 _PROFILES: Final = {**CATALOGUE, ramp.RAMP.name: ramp.RAMP}
 _REMOVED_PROFILES: Final = {"n-minus-one": "run `kessai drill run load-at-n-minus-one`"}
 _RATE: Final = Number(min=0, min_open=True, max=MAX_RATE)
-_MS: Final = Duration("ms")
-_COUNT: Final = Integer(min=0)
+_LIMIT_TYPES: Final = {" ms": Duration("ms"), "%": Number(0, 100), "": Integer(min=0)}
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 LOCUST_PORT: Final = 5557
 
@@ -258,31 +263,47 @@ strict_option: Final = click.option(
     "--strict", is_flag=True, help="Fail a missed threshold even if a slow machine explains it."
 )
 
+
+def _limit_option(metric: Metric) -> Callable[..., Any]:
+    definition = metric.definition
+    return click.option(
+        f"--{definition.limit_name.replace('_', '-')}",
+        definition.load_field or definition.limit_name,
+        type=_LIMIT_TYPES[metric.unit],
+        help=definition.help,
+    )
+
+
+def _parse_limits(texts: Sequence[str]) -> TypeLimits | None:
+    entries = []
+    for text in texts:
+        key, _, value = text.partition("=")
+        selector, _, name = key.rpartition(".")
+        if not (selector and value):
+            raise click.BadParameter(
+                f"expected TYPE.NAME=VALUE, such as refund.max_p99_ms=300, not {quote(text)}"
+            )
+        entries.append((selector, name, value))
+    try:
+        return parse_type_limits(entries) or None
+    except InputError as problem:
+        raise click.BadParameter(str(problem)) from problem
+
+
 threshold_options: Final = option_group(
     "limits",
     LoadThresholds,
-    click.option("--max-p50-ms", type=_MS, help="Threshold for the median latency of payments."),
-    click.option("--max-p95-ms", type=_MS, help="Threshold for the p95 latency of payments."),
-    click.option("--max-p99-ms", type=_MS, help="Threshold for the p99 latency of payments."),
-    click.option("--max-wait-ms", type=_MS, help="Threshold for the maximum latency of payments."),
-    click.option(
-        "--max-downtime-ms", "max_gap_ms", type=_MS, help="Threshold for the longest downtime."
-    ),
+    *map(_limit_option, SHARED_LIMITS.values()),
     alias_option("--max-gap-ms", "max_gap_ms"),
     click.option(
-        "--max-error-percent",
-        type=Number(0, 100),
-        help="Failed requests of any kind; replaces the defaults of the next four options.",
+        "--limit",
+        "by_type",
+        metavar="TYPE.NAME=VALUE",
+        multiple=True,
+        callback=lambda context, parameter, texts: _parse_limits(texts),
+        help="A limit on one service or type of request, such as refund.max_p99_ms=300. "
+        "Repeat it for more.",
     ),
-    click.option("--max-unknown", type=_COUNT, help="Results unknown at the end.  [default: 0]"),
-    click.option("--max-refused", type=_COUNT, help="Refused requests; declines do not count."),
-    click.option(
-        "--max-refused-percent",
-        type=Number(0, 100),
-        help="Refused requests as a percentage.  [default: 1, unless --max-refused is given]",
-    ),
-    click.option("--max-unsent", type=_COUNT, help="Requests that were never sent.  [default: 0]"),
-    click.option("--max-declined-percent", type=Number(0, 100), help="Declined payments."),
     click.option("--min-rate", type=Number(min=0), help="Requests/s that a ramp must sustain."),
     click.option(
         "--max-regression-percent",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -16,7 +16,6 @@ from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from deploy.state import COMMAND
 from loadtest.checkers import Finding, Verdict
-from loadtest.drills.verdict.rows import name_harms
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.losses import WRONG_PAYMENTS
@@ -26,15 +25,16 @@ from loadtest.evidence.usage import OUTSIDE_SHARE
 from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
-from loadtest.reports.junit import describe_scope
-from loadtest.reports.load_text import conclude_load_test, describe_load_check
+from loadtest.reports.figure_rows import FigureRow, list_drill_rows, to_row
+from loadtest.reports.load_text import conclude_load_test
+from loadtest.reports.request_tables import capacity_table, type_table
 from loadtest.reports.verdict_text import describe_verdict, list_details
-from loadtest.reports.words import word
-from loadtest.verdicts.checks import Metric, Status
+from loadtest.reports.words import filled, word
+from loadtest.verdicts.checks import Status
 from loadtest.verdicts.claims import Claim, describe_claims
+from loadtest.verdicts.metrics import Trait, metrics_with
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
-from loadtest.verdicts.text import OTHER_HARMS
 
 if TYPE_CHECKING:
     from loadtest.drills.runner import DrillResult
@@ -53,7 +53,7 @@ explain_option = click.option(
     is_flag=True,
     expose_value=False,
     callback=lambda context, _, value: context.meta.update({_EXPLAIN: value}),
-    help="Name the likely cause of latency even if the run passes.",
+    help="Show the slowest requests and their cause even if the run passes.",
 )
 verbose_option = click.option(
     "--verbose",
@@ -91,28 +91,10 @@ def show_markdown(lines: Sequence[str]) -> None:
 
 
 _SHOWN = 5
-_MAIN_FIGURES = (
-    "downtime",
-    "outage",
-    "payments resumed",
-    "customers affected",
-    "exercised",
-    "operation ",
-    *(label.en for label in OTHER_HARMS.values()),
-    "lost payments (RPO)",
-    "duplicate charges",
-    "max latency during faults",
-    "goodput under overload",
-    "charges without a sale",
-    "preloaded ledger",
-    "time to full redundancy",
-)
 COLOURS = {Ruling.PASS: "green", Ruling.FAIL: "red", Ruling.INCONCLUSIVE: "yellow"}
 _VERDICT_COLOURS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.UNKNOWN: "yellow"}
-_UNRELATED_TO_LATENCY = {Metric.VIOLATIONS, Metric.CLUSTER_FAULTS, Metric.SCENARIO_ERRORS}
-_MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "failed", Ruling.INCONCLUSIVE: "inconclusive"}
+_MARKS = {Ruling.FAIL: "failed", Ruling.INCONCLUSIVE: "inconclusive"}
 _SITUATION_MARKS = {Ruling.PASS: "ok", Ruling.FAIL: "wrong", Ruling.INCONCLUSIVE: "-"}
-_RULINGS_JA = {Ruling.PASS: "合格", Ruling.FAIL: "不合格", Ruling.INCONCLUSIVE: "判定不能"}
 
 
 def progress_line(progress: Progress) -> str:
@@ -127,11 +109,12 @@ def progress_line(progress: Progress) -> str:
 def explain(
     result: DrillVerdict | LoadResult, translate: Callable[[str, str], str] = lambda en, ja: en
 ) -> str:
-    """Return where a run's time went, with a cause only on request or if it did not pass."""
+    """Return where a run's time went, on request or if it did not pass, and its use of CPU."""
     parts = []
-    if breakdown := result.latency_breakdown:
+    breakdown = result.latency_breakdown
+    if breakdown and (is_explaining() or is_verbose() or result.ruling is not Ruling.PASS):
         unmet = {e.metric for e in result.measured_checks if e.status.ruling is not Ruling.PASS}
-        is_unrelated = bool(unmet) and unmet <= _UNRELATED_TO_LATENCY
+        is_unrelated = bool(unmet) and unmet <= metrics_with(Trait.UNRELATED_TO_LATENCY)
         may_be_slow = result.ruling is not Ruling.PASS and not (is_unrelated or result.errors)
         causes = is_explaining() or may_be_slow
         parts.append(latency_text.as_text(breakdown, translate, causes=causes))
@@ -141,23 +124,51 @@ def explain(
     return "\n\n".join(parts)
 
 
-def load_verdict_lines(result: LoadResult) -> list[str]:
-    """Format a load test's checks, ending with those that failed, and then its verdict.
+def load_verdict_lines(result: LoadResult, run: str = "latest") -> list[str]:
+    """Format a load test's checks, ending with those that failed, the next step and the verdict.
 
     An inconclusive verdict's reason has the checks without a result, so they appear only there.
     """
     if result.interrupted and not result.checks:
-        return ["interrupted: the results cover the run so far, and no threshold was checked"]
+        return [_describe_next_step(run), tr(*word("load_interrupted"))]
     checks = [
         each
         for each in result.measured_checks
         if not (result.reason and each.status is Status.UNKNOWN)
     ]
     checks.sort(key=lambda each: each.status is Status.MISSED)
-    lines = [f"{_MARKS[e.status.ruling]}  {describe_load_check(result, e)}" for e in checks]
-    lines[:0] = describe_scope(result.claims, result.warnings)
-    reason = conclude_load_test(result).en
-    return [*lines, result.ruling.name + (f": {reason}" if reason else "")]
+    return [
+        *describe_claims(result.claims, tr),
+        *(f"{tr('warning', '警告')}: {text}" for text in result.warnings),
+        *_format_rows([to_row(result, check) for check in checks]),
+        "",
+        _describe_next_step(run),
+        f"{_name_ruling(result.ruling)}: {tr(*conclude_load_test(result))}",
+    ]
+
+
+def _name_ruling(ruling: Ruling) -> str:
+    return tr(ruling.name, word(ruling).ja)
+
+
+def _describe_next_step(run: str) -> str:
+    return tr(*filled("next_report", f"{COMMAND} report {run}"))
+
+
+def _format_rows(rows: Sequence[FigureRow]) -> Iterator[str]:
+    """Yield each figure beside its limit. A miss is named, because a CI log has no colours."""
+    width = max((cell_len(tr(*row.label)) for row in rows), default=0)
+    for row in rows:
+        text = f"  {set_cell_size(tr(*row.label), width)}  {tr(*row.value)}"
+        if row.limit not in ("", row.value.en):
+            text += f" ({tr('threshold', 'しきい値')} {row.limit})"
+        if row.ruling in _MARKS:
+            text += f"  {tr(_MARKS[row.ruling], word(row.ruling).ja)}"
+        yield text
+
+
+def _print_table(console: Console, table: latency_text.Table) -> None:
+    console.print(Text("\n".join(latency_text.format_table(table, tr))), soft_wrap=True)
 
 
 def show(console: Console, result: DrillResult) -> None:
@@ -189,15 +200,11 @@ def show(console: Console, result: DrillResult) -> None:
     if verdict.examples:
         label = tr("Every wrong payment", "誤った決済の一覧")
         console.print(Text(f"{label}: {result.folder / WRONG_PAYMENTS}"), soft_wrap=True)
-    command = f"{COMMAND} report latest"
-    console.print(
-        tr(
-            f"Next, for a report with every figure and check: {command}",
-            f"次に、すべての測定値と検査結果を報告書にします: {command}",
-        ),
-        soft_wrap=True,
-    )
+    console.print(_describe_next_step("latest"), soft_wrap=True)
     print_claims(console, verdict.claims, verdict.warnings)
+    if verdict.course.carried:
+        console.print()
+        _print_table(console, capacity_table(verdict.course.carried))
     _print_verdict_line(console, result)
 
 
@@ -222,7 +229,7 @@ def _print_verdict_line(console: Console, result: DrillResult) -> None:
     reasons = " ".join(tr(conclusion.en, conclusion.ja).splitlines())
     console.print()
     console.print(
-        Text(tr(ruling.upper(), _RULINGS_JA[ruling]), f"bold {COLOURS[ruling]}"),
+        Text(_name_ruling(ruling), f"bold {COLOURS[ruling]}"),
         Text(f" {reasons}  evidence: {result.folder}"),
         soft_wrap=True,
     )
@@ -250,17 +257,12 @@ def _print_situations(console: Console, results: Sequence[SituationResult]) -> N
 
 def _print_main_figures(console: Console, verdict: DrillVerdict) -> None:
     """Print the figures behind a conclusion, any that missed its threshold, and a busy machine."""
-    rows = name_harms(verdict.rows, verdict.findings, verdict.losses)
-    rows = [row for row in rows if row.label.startswith(_MAIN_FIGURES) or row.good is False]
-    if verdict.is_only_provoked:  # its waits are of Kessai's own making
+    rows = list_drill_rows(verdict.rows, verdict.findings, verdict.losses)
+    rows = [row for row in rows if row.is_main]
+    if verdict.is_only_provoked or verdict.course.carried:  # their waits are Kessai's own doing
         rows = [row for row in rows if row.limit]
-    labels = [tr(row.label, row.what_ja) for row in rows]
-    width = max(map(cell_len, labels), default=0)
-    for row, label in zip(rows, labels, strict=True):
-        text = f"  {set_cell_size(label, width)}  {row.value}"
-        if row.limit not in ("", row.value):
-            text += f" ({tr('threshold', 'しきい値')} {row.limit})"
-        console.print(Text(text, "red" if row.good is False else ""), soft_wrap=True)
+    for row, text in zip(rows, _format_rows(rows), strict=True):
+        console.print(Text(text, "red" if row.ruling is Ruling.FAIL else ""), soft_wrap=True)
     if verdict.usage and (verdict.usage.others_share or 0.0) >= OUTSIDE_SHARE:
         usage = latency_text.describe_usage(verdict.usage)
         console.print(Text(f"  {tr(usage.en, usage.ja)}", "yellow"), soft_wrap=True)
@@ -273,13 +275,14 @@ def _print_all_figures(console: Console, verdict: DrillVerdict) -> None:
     table.add_column("")
     table.add_column(tr("threshold", "しきい値"), no_wrap=True)
     table.add_column("", no_wrap=True)
-    for row in name_harms(verdict.rows, verdict.findings, verdict.losses):
-        mark = (
-            Text() if row.good is None else Text("ok", "green") if row.good else Text("FAIL", "red")
-        )
-        table.add_row(tr(row.label, row.what_ja), row.value, row.limit, mark)
+    marks = {None: Text(), Ruling.PASS: Text("ok", "green"), Ruling.FAIL: Text("FAIL", "red")}
+    for row in list_drill_rows(verdict.rows, verdict.findings, verdict.losses):
+        table.add_row(tr(*row.label), tr(*row.value), row.limit, marks[row.ruling])
     if verdict.rows:
         console.print(table, "")
+    if verdict.by_type:
+        _print_table(console, type_table(verdict.by_type))
+        console.print()
     if verdict.latencies:
         console.print(_latency_table(verdict.latencies), "")
 

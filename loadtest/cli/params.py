@@ -54,6 +54,28 @@ def option_group(name: str, kind: type[Any], *options: _Decorator) -> _Decorator
     return decorate
 
 
+class GroupedCommand(click.Command):
+    """Lists its options in groups. `headings` has each group's title, by its first parameter."""
+
+    def __init__(
+        self, *args: Any, headings: Mapping[str, str] | None = None, **kwargs: Any
+    ) -> None:
+        super().__init__(*args, **kwargs)
+        self._headings = headings or {}
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write a section for each group."""
+        groups: dict[str, list[tuple[str, str]]] = {}
+        heading = "Options"
+        for param in self.get_params(ctx):
+            if isinstance(param, click.Option) and (record := param.get_help_record(ctx)):
+                heading = self._headings.get(param.name or "", heading)
+                groups.setdefault(heading, []).append(record)
+        for heading, records in groups.items():
+            with formatter.section(heading):
+                formatter.write_dl(records)
+
+
 class OutputFile(click.ParamType[Path]):
     """A file that is written after a long run, and therefore checked before it."""
 

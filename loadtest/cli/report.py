@@ -105,7 +105,7 @@ def verify(
 def _finish_load_test(folder: Path, *, as_json: bool) -> int:
     """Seal a load test that lacks only its verdict, and return the exit status of that verdict."""
     result = finish(folder, save_plots, _say)
-    click.echo("\n".join(load_verdict_lines(result)), err=as_json)
+    click.echo("\n".join(load_verdict_lines(result, folder.name)), err=as_json)
     if is_unsealed(folder):
         raise CannotRunError(f"{folder}: {result.unfinished}")
     if as_json:

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from loadtest.cli.params import OutputFile
+from loadtest.cli.params import GroupedCommand, OutputFile
 from loadtest.evidence.ruling import Ruling
 
 _Command = TypeVar("_Command", bound=Callable[..., None])
@@ -26,7 +26,7 @@ EXIT_CODES: Final[Mapping[str, int]] = {
 """By ruling, worst first."""
 
 
-class JunitCommand(click.Command):
+class JunitCommand(GroupedCommand):
     """Resets the file of a `junit_option` even if another option is unknown."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

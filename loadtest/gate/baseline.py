@@ -10,17 +10,26 @@ from typing import Final
 
 import msgspec
 
+from deploy.bilingual import BilingualText
 from deploy.downtime import OUTAGE_MS
 from deploy.inputs import files
 from deploy.inputs.values import InputError
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
-from loadtest.gate.sampling_error import PERCENTILES, STANDARD_ERRORS, Ranges
+from loadtest.gate.ramp import RampStep
+from loadtest.gate.sampling_error import COMPARED_PERCENTILES, STANDARD_ERRORS, Ranges
 from loadtest.load.verdict import LoadThresholds, check_downtime, declined_percent, error_percent
 from loadtest.runs.seal import VERDICT
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, compare
-from loadtest.verdicts.text import BASELINE, describe_comparison, unit_of
+from loadtest.verdicts.checks import MeasuredCheck, Status, compare
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.request_figures import (
+    ByType,
+    LoadInterval,
+    RequestFigures,
+)
+from loadtest.verdicts.text import BASELINE, describe_comparison, format_value
+from loadtest.verdicts.words import phrase
 
 DEFAULT_REGRESSION_PERCENT: Final = 20.0
 _LATENCY_NOISE_MS: Final = 5.0
@@ -28,7 +37,6 @@ _ERROR_NOISE_PERCENT: Final = 0.1
 _DECLINE_NOISE_PERCENT: Final = 1.0
 _NOTICEABLE_MS: Final = 100.0
 _FEWEST_SLOWER_PAYMENTS: Final = 3
-_TOO_SHORT: Final = "the run is too short to tell a rise within this limit from chance"
 _MAX_BYTES: Final = 64 * 1024 * 1024
 
 
@@ -46,7 +54,7 @@ class Workload:
 
 @dataclass(frozen=True, slots=True)
 class Baseline:
-    """The part of an earlier run's result that is compared."""
+    """The part of an earlier run's result that is compared, or shown beside this run's."""
 
     workload: Workload
     figures: Figures
@@ -55,6 +63,10 @@ class Baseline:
     ruling: Ruling = Ruling.PASS
     limited_by: Limit | None = None
     latency_ranges: Ranges = field(default_factory=dict)
+    steps: tuple[RampStep, ...] = ()
+    total: RequestFigures | None = None
+    by_type: ByType = field(default_factory=dict)
+    over_time: tuple[LoadInterval, ...] = ()
 
 
 def read_baseline(path: Path, workload: Workload) -> Baseline:
@@ -137,8 +149,7 @@ def check_regressions(
         yield from _check_figures(baseline, figures, share, ranges)
     else:
         rate = _check_rate(Metric.SUSTAINED_RATE, sustained_rate, baseline.sustained_rate, share)
-        bound = "; the baseline is a lower bound" if baseline.limited_by else ""
-        yield replace(rate, detail=rate.detail + bound)
+        yield _add_remark(rate, "baseline_is_bound") if baseline.limited_by else rate
     if ranges is not None and limits.max_gap_ms is None:
         limit_ms = max(_find_outage_threshold_ms(then), round(then.longest_gap_ms * (1 + share)))
         yield check_downtime(figures, limit_ms, BASELINE)
@@ -156,7 +167,7 @@ def _check_figures(
     )
     if not figures.payments:
         return
-    for metric, percentile in PERCENTILES.items():
+    for metric, percentile in COMPARED_PERCENTILES.items():
         value, before = getattr(figures, metric), getattr(then, metric)
         limit = before + max(_LATENCY_NOISE_MS, before * share)
         if ranges is None:
@@ -170,7 +181,7 @@ def _check_figures(
         is_imprecise = has_few or error_ms > limit - before
         if checked.status is Status.MET and (value > limit or is_imprecise):
             status = Status.UNKNOWN if is_large else Status.MET
-            checked = replace(checked, status=status, detail=f"{checked.detail}; {_TOO_SHORT}")
+            checked = _add_remark(replace(checked, status=status), "too_short")
         yield checked
     for metric, measure, noise in (
         (Metric.ERROR_PERCENT, error_percent, _ERROR_NOISE_PERCENT),
@@ -188,13 +199,23 @@ def _check_increase(
 ) -> MeasuredCheck:
     """Check a figure against a limit that is derived from the baseline's."""
     limit = round(limit + sampling_error, 2)
-    unit = unit_of(metric)
+    unit = metric.unit
     detail = f"{describe_comparison(value, limit, unit)} (was {before:,.2f}{unit})"
-    return compare(metric, value, limit, BASELINE, detail)
+    return compare(metric, value, limit, BASELINE, detail, _describe_change(metric, value, before))
 
 
 def _check_rate(metric: Metric, value: float | None, before: float, share: float) -> MeasuredCheck:
     """Check that a rate is above zero, and at most the fraction `share` below the baseline's."""
     minimum = max(0, before * (1 - share))
     detail = f"{value or 0:,.1f}/s, minimum {minimum:,.1f}/s (was {before:,.1f}/s)"
-    return compare(metric, value or None, minimum, BASELINE, detail)
+    return compare(
+        metric, value or None, minimum, BASELINE, detail, _describe_change(metric, value, before)
+    )
+
+
+def _describe_change(metric: Metric, value: float | None, before: float) -> BilingualText:
+    return phrase("was_before", format_value(metric, value), format_value(metric, before))
+
+
+def _add_remark(check: MeasuredCheck, key: str) -> MeasuredCheck:
+    return replace(check, detail=phrase(key, check.detail).en, reading=phrase(key, check.reading))

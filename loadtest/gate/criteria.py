@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from loadtest.client.history import History, Result
 from loadtest.evidence.charges import SystemFile
@@ -17,10 +17,24 @@ from loadtest.gate.sampling_error import Ranges
 from loadtest.load.replay.compiler import Totals, add_to
 from loadtest.load.replay.script import SETUP_PREFIX
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import LoadThresholds, list_checks, list_undecided_checks, served_share
-from loadtest.verdicts.checks import MeasuredCheck, Metric, compare
+from loadtest.load.verdict import (
+    LoadThresholds,
+    list_checks,
+    list_given_limits,
+    list_undecided_checks,
+    served_share,
+)
+from loadtest.verdicts.checks import MeasuredCheck, compare
 from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.requests import check_outage
+from loadtest.verdicts.metrics import PERCENTILES, Metric
+from loadtest.verdicts.request_figures import (
+    ByType,
+)
+from loadtest.verdicts.requests import allowed_error_percent, check_outage
+from loadtest.verdicts.type_limits import (
+    check_types,
+    measure_limited_types,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +60,9 @@ class Criteria:
     interrupted_listing: bool = False
     """Whether the signal came only while an own system's charges were being listed."""
 
+    target: str = ""
+    """The name of the tested cluster, for the report."""
+
     @property
     def is_ramp(self) -> bool:
         """Whether the load rises until saturation."""
@@ -65,6 +82,7 @@ class Measurements:
     has_died: bool = False
     system: SystemFile | None = None
     impact: Impact | None = None
+    limited_types: ByType = field(default_factory=dict)
 
 
 def measure_traffic(
@@ -73,15 +91,23 @@ def measure_traffic(
     """Measure what the criteria need beyond the figures. `only_sent` is for a ramp's steps."""
     profile, limits = criteria.profile, criteria.thresholds
     totals = None if criteria.totals is None else _approved_totals(history)
-    measured = Measurements(figures=figures, totals=totals)
+    limited_types = measure_limited_types(history, figures, limits.by_type, rules)
+    measured = Measurements(figures=figures, totals=totals, limited_types=limited_types)
     if criteria.is_ramp:
-        steps = tuple(ramp.measure_steps(history, figures, profile, limits, only_sent=only_sent))
+        percentiles = list(filter(rules.has, PERCENTILES)) if rules.has_request_figures else []
+        steps = tuple(
+            ramp.measure_steps(
+                history, figures, profile, limits, only_sent=only_sent, percentiles=percentiles
+            )
+        )
         # The rate at which a cluster died is not its capacity.
         has_died = rules.is_unified and ramp.has_died(history, figures)
         rate = 0.0 if has_died else ramp.sustained_rate(steps)
         return replace(measured, steps=steps, sustained_rate=rate, has_died=has_died)
     if criteria.exact_rate:
-        has_own_limit = {limits.max_error_percent, limits.max_declined_percent} != {None}
+        has_own_limit = (
+            limits.max_error_percent is not None or limits.max_declined_percent is not None
+        )
         counts = is_served if rules.is_unified and not has_own_limit else is_answered
         share = served_share(history, figures, profile, counts, if_none_due=float(rules.is_unified))
         return replace(measured, served_share=share)
@@ -98,13 +124,10 @@ def with_impact(
     """Add what the customers of a user's own system met. A ramp overloads it on purpose."""
     if system is None or criteria.is_ramp:
         return measured
-    limits = criteria.thresholds
-    allowed = [MAX_REFUSED_PERCENT, limits.max_refused_percent, limits.max_error_percent]
-    if limits.max_refused:
-        allowed.append(100 * limits.max_refused / max(1, measured.figures.slots))
+    allowed = allowed_error_percent(list_given_limits(criteria.thresholds), measured.figures.slots)
     conditions = Conditions(
         system=system,
-        allowed_percent=max(filter(None, allowed)),
+        allowed_percent=max(MAX_REFUSED_PERCENT, allowed),
         counts_unsent=rules.counts_every_customer,
     )
     return replace(measured, system=system, impact=measure_impact(history, conditions))
@@ -121,6 +144,7 @@ def check_traffic(measured: Measurements, criteria: Criteria, rules: Rules) -> l
         checks = list_checks(figures, limits, measured.served_share, rules)
         checks += list_undecided_checks(figures, limits)
         checks += check_outage(measured.impact, limits.max_gap_ms)
+    checks += check_types(measured.limited_types, limits.by_type)
     if measured.totals is not None and criteria.totals is not None:
         checks += _check_totals(measured.totals, criteria.totals)
     if criteria.baseline:

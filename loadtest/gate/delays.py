@@ -21,20 +21,14 @@ from loadtest.gate.criteria import (
     with_unserved,
 )
 from loadtest.gate.sampling_error import estimate_ranges
-from loadtest.verdicts.checks import (
-    ABOUT_RATE,
-    ABOUT_TIME,
-    MeasuredCheck,
-    Metric,
-    Status,
-    without_result,
-)
-from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
+from loadtest.verdicts.checks import MeasuredCheck, Status, without_result
+from loadtest.verdicts.decide import ABOUT_TIME, WithoutDelay, allow_for_delay, rule
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.metrics import Metric, Trait, metrics_with
 from loadtest.verdicts.text import describe_source
 from loadtest.verdicts.undelayed import UndelayedRun
 
-_AFFECTED: Final = {False: ABOUT_TIME, True: ABOUT_RATE}
+_AFFECTED: Final = {False: ABOUT_TIME, True: metrics_with(Trait.RATE)}
 """The metrics that an estimate can excuse, without and with spare terminals."""
 
 

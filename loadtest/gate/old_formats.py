@@ -14,9 +14,10 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.gate import ramp
 from loadtest.gate.criteria import Criteria, Measurements, check_traffic, with_unserved
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, without_result
+from loadtest.verdicts.checks import MeasuredCheck, Status, without_result
 from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.metrics import Metric
 
 
 def decide_checks(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bisect
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import Final
 
@@ -16,8 +16,10 @@ from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds, list_threshold_checks
 from loadtest.verdicts.capacity import STEP_S, RatePeriod
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, compare, limit_or_default
+from loadtest.verdicts.checks import MeasuredCheck, Status, compare, limit_or_default
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.metrics import PERCENTILES, Metric
+from loadtest.verdicts.words import phrase
 
 RAMP: Final = Profile("ramp", "rises in steps until saturation", 3000, 120, 600)
 START_RATE: Final = 100.0
@@ -35,6 +37,7 @@ class RampStep:
     """The result of the requests that were due while `rate` was offered.
 
     `served_per_s` counts the responses that arrived meanwhile, whenever they were due.
+    `latency` has every percentile. It is empty before evidence format 10, or if none was served.
     """
 
     rate: float
@@ -42,6 +45,11 @@ class RampStep:
     p99_ms: float
     error_percent: float
     sustained: bool
+    latency: dict[Metric, float] = field(default_factory=dict)
+
+    def read_latency(self, metric: Metric) -> float | None:
+        """Return a percentile; None if it was not measured."""
+        return (self.p99_ms or None) if metric is Metric.P99 else self.latency.get(metric)
 
 
 def rising_from(start: float, profile: Profile) -> Profile:
@@ -84,6 +92,7 @@ def measure_steps(
     limits: LoadThresholds,
     *,
     only_sent: bool = False,
+    percentiles: Sequence[Metric] = (),
 ) -> Iterator[RampStep]:
     """Yield the measurements of each rate step that a ramp load test began.
 
@@ -109,12 +118,14 @@ def measure_steps(
         complete = _is_complete(start_s, end_s, figures)
         until_s = min(end_s, ran_s)
         responses = bisect.bisect_left(heard_s, until_s) - bisect.bisect_left(heard_s, start_s)
+        latency = {metric: quantile(latencies_ms, PERCENTILES[metric]) for metric in percentiles}
         yield RampStep(
             rate=round(profile.rate * share, 3),
             served_per_s=responses / (until_s - start_s),
             p99_ms=period.p99_ms,
             error_percent=period.error_percent,
             sustained=complete and period.is_sustained(*step_limits(limits)),
+            latency=latency if latencies_ms else {},
         )
 
 
@@ -188,8 +199,8 @@ def check_ramp(
     yield compare(Metric.SUSTAINED_RATE, rate if is_measured else None, limits.min_rate or 0)
     whole_run = replace(limits, max_p99_ms=None, max_error_percent=None, max_refused_percent=None)
     if rules.is_unified:
-        detail = "no; payments stopped and did not resume" if has_died else "yes"
-        yield compare(Metric.FINAL_OUTAGES, int(has_died), 0, detail=detail)
+        reading = phrase("stopped_serving" if has_died else "still_serving")
+        yield compare(Metric.FINAL_OUTAGES, int(has_died), 0, detail=reading.en, reading=reading)
         max_unknown = limit_or_default(Metric.UNKNOWN, limits.max_unknown)
         whole_run = replace(whole_run, max_unknown=max_unknown)
     yield from list_threshold_checks(figures, whole_run, defaults=False)
@@ -200,12 +211,12 @@ def qualify_rate(check: MeasuredCheck, steps: Sequence[RampStep], bound: str) ->
 
     A ramp that sustained its peak has not tested a minimum above that.
     """
-    detail = f"{check.value or 0:,.0f} requests/s"
+    reading = phrase("requests_per_s", check.value or 0)
     if bound:
-        detail = f"at least {detail} ({bound})" if check.value else f"not measured ({bound})"
+        reading = phrase("rate_at_least" if check.value else "rate_not_measured", reading, bound)
     elif check.value and steps[-1].sustained:
-        detail += " (not saturated; raise --peak)"
+        reading = phrase("not_saturated", reading)
         if check.status is Status.MISSED:
             check = replace(check, status=Status.UNKNOWN)
     minimum = f", minimum {check.limit:,g}" if check.limit else ""
-    return replace(check, detail=detail + minimum)
+    return replace(check, detail=reading.en + minimum, reading=reading)

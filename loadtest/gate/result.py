@@ -47,17 +47,19 @@ from loadtest.runs.seal import (
     differing,
     write_json,
 )
-from loadtest.verdicts.checks import (
-    MeasuredCheck,
-    Metric,
-    Status,
-    check_finding,
-    compare,
-    without_result,
-)
+from loadtest.verdicts.checks import MeasuredCheck, Status, check_finding, compare, without_result
 from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import rule
 from loadtest.verdicts.formats import Rules, rules_of
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.request_figures import (
+    ByType,
+    LoadInterval,
+    RequestFigures,
+    add_up,
+    measure_by_type,
+    measure_over_time,
+)
 from loadtest.verdicts.text import describe_check, describe_source
 from loadtest.verdicts.verify import Shown, list_facts
 from loadtest.verdicts.wrong_payments import Example, list_examples, write_csv
@@ -73,7 +75,8 @@ class LoadResult:
     cluster; a ramp's `sustained_rate` is then a lower bound. `checks` displays `measured_checks`.
     `unfinished` is what ended the run early, unless it was `interrupted`. `listing` is set for a
     user's own system, and `cluster` for a Kessai cluster from format 7 on. `warnings` are about
-    the way in which the user's code was run, and decide nothing.
+    the way in which the user's code was run, and decide nothing. Evidence before format 10 lacks
+    `total`, `by_type` and `over_time`.
     """
 
     ruling: Ruling
@@ -104,6 +107,20 @@ class LoadResult:
     claims: tuple[Claim, ...] = ()
     errors: tuple[ErrorCount, ...] = ()
     examples: tuple[Example, ...] = ()
+    total: RequestFigures | None = None
+    by_type: ByType = field(default_factory=dict)
+    over_time: tuple[LoadInterval, ...] = ()
+
+    @property
+    def sustained_step(self) -> ramp.RampStep | None:
+        """The step of a ramp that gave its `sustained_rate`, if any."""
+        return next((step for step in self.steps if step.rate == self.sustained_rate), None)
+
+    @property
+    def is_lower_bound(self) -> bool:
+        """Whether a ramp ended for another reason than the system's own limit."""
+        is_cut_short = self.limited_by or self.interrupted or self.unfinished
+        return bool(self.sustained_rate and (is_cut_short or self.steps[-1].sustained))
 
     @property
     def degradation(self) -> str:
@@ -139,6 +156,8 @@ def evaluate(
             history = history or history_file.scan(folder)
             result = _evaluate_history(folder, history, criteria, rules, bool(save_plots), begin)
             begin(Step.LATENCY)
+            if rules.has_request_figures:
+                result = with_request_figures(result, history, rules)
             breakdown = break_down_run(folder, history, result.figures.began_ms)
             if save_plots:
                 save_plots(folder, history, result.figures)
@@ -231,6 +250,17 @@ def _allow_for_early_end(checks: list[MeasuredCheck], criteria: Criteria) -> lis
     if criteria.scenario_error:
         checks.append(compare(Metric.SCENARIO_ERRORS, 1, 0, detail=criteria.scenario_error))
     return checks
+
+
+def with_request_figures(result: LoadResult, history: History, rules: Rules) -> LoadResult:
+    """Add the figures of all requests, of each type and of each interval."""
+    by_type = measure_by_type(history, result.figures, rules)
+    return replace(
+        result,
+        total=add_up(by_type, result.figures, rules),
+        by_type=by_type,
+        over_time=measure_over_time(history, result.figures, rules),
+    )
 
 
 def with_claims(result: LoadResult, target: RunTarget, history: History) -> LoadResult:
@@ -362,8 +392,10 @@ def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     values |= {"impact": result.impact, "losses": result.losses}  # without their newer fields
     for name in ("reason", "advice", "warnings", "claims", "examples"):
         del values[name]
-    for name in ("figures", "findings", "checks", "measured_checks"):
+    for name in ("figures", "findings", "checks", "measured_checks", "by_type", "over_time"):
         del values[name]
+    values |= {f"type {name}": figures for name, figures in result.by_type.items()}
+    values |= {f"interval {number}": each for number, each in enumerate(result.over_time, 1)}
     for number, each in enumerate(result.checks, 1):
         shown = Shown.of(each.ruling, each.text.removeprefix(each.name))
         values[f"check {number}"] = replace(shown, text=f"{each.ruling}, {each.text}")

@@ -9,10 +9,12 @@ from typing import Final
 
 from loadtest.client.history import History
 from loadtest.evidence.metrics import quantile_rank, tally
-from loadtest.verdicts.checks import Metric
+from loadtest.verdicts.metrics import PERCENTILES, Metric
 
 STANDARD_ERRORS: Final = 3.0
-PERCENTILES: Final = {Metric.P50: 0.50, Metric.P95: 0.95, Metric.P99: 0.99}
+COMPARED_PERCENTILES: Final = {
+    metric: share for metric, share in PERCENTILES.items() if metric.definition.baseline_name
+}
 
 Ranges = dict[Metric, tuple[float, float]]
 """The lowest and highest plausible value of each percentile, in milliseconds."""
@@ -31,7 +33,7 @@ def estimate_ranges(history: History) -> Ranges:
         return {}
     due = Counter(map(itemgetter(1), payments))
     ranges: Ranges = {}
-    for metric, share in PERCENTILES.items():
+    for metric, share in COMPARED_PERCENTILES.items():
         value_ms, _ = payments[quantile_rank(total, share)]
         slower = Counter(second for ms, second in payments if ms > value_ms)
         usual = slower.total() / total

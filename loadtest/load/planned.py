@@ -28,7 +28,7 @@ from loadtest.load.distributed.master import Master
 from loadtest.load.distributed.worker import Worker
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.locust_run import LocustRun, forget_old_seconds
-from loadtest.load.plan import Failure, Order, Progress, Stop, load_plan
+from loadtest.load.plan import Failure, LoadPlan, Order, Progress, Stop, load_plan
 from loadtest.load.shutdown import OrderlyShutdown
 
 _LINE: Final = 1 << 10
@@ -80,6 +80,7 @@ def _prepare(environment: Any, **_: Any) -> None:
             gevent.spawn(_read_commands, lambda order: None, worker.abandon)
         return
     plan = load_plan(Path(options.plan))
+    _name_target(environment, plan)
 
     def on_progress(progress: Progress) -> None:
         """Pass a second's statistics to the parent, and keep Locust's from growing."""
@@ -100,6 +101,16 @@ def _prepare(environment: Any, **_: Any) -> None:
     environment.events.spawning_complete.add_listener(lambda **_: run.pool.begin())
     gevent.spawn(_read_commands, run.pool.obey, run.pool.abandon)
     gevent.spawn(_finish, environment, run)
+
+
+def _name_target(environment: Any, plan: LoadPlan) -> None:
+    """Set what Locust's own report shows as its target and its script."""
+    if plan.system:
+        environment.host = plan.system.file.name
+        environment.locustfile = Path(plan.system.file.path).name
+    else:
+        environment.host = ", ".join(plan.nodes.endpoints)
+        environment.locustfile = Path(plan.scenario.path).name if plan.scenario else "kessai load"
 
 
 def _ignore_clock_steps() -> None:

@@ -15,21 +15,26 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_most
 from loadtest.load.schedule import Profile
 from loadtest.verdicts.capacity import MIN_RATE_SHARE as MIN_RATE_SHARE
-from loadtest.verdicts.checks import (
-    MeasuredCheck,
-    Metric,
-    Status,
-    compare,
-    limit_or_default,
-)
+from loadtest.verdicts.checks import MeasuredCheck, Status, compare, limit_or_default
 from loadtest.verdicts.formats import Rules, rules_of
-from loadtest.verdicts.requests import check_requests
-from loadtest.verdicts.requests import declined_percent as declined_percent
-from loadtest.verdicts.requests import error_percent as error_percent
-from loadtest.verdicts.text import LABELS, describe_check, describe_comparison
+from loadtest.verdicts.metrics import LATENCIES, SHARED_LIMITS, Metric
+from loadtest.verdicts.metrics import declined_percent as declined_percent
+from loadtest.verdicts.metrics import error_percent as error_percent
+from loadtest.verdicts.requests import check_requests, list_default_limits
+from loadtest.verdicts.text import describe_check, describe_comparison
+from loadtest.verdicts.words import phrase
 
-RATE_CHECK: Final = LABELS[Metric.SERVED_SHARE]
+RATE_CHECK: Final = Metric.SERVED_SHARE.definition.check_name
 _PEAK_SPANS_MS: Final = (5_000, 60_000, math.inf)
+_LAST_CHECKS: Final = (
+    Metric.DECLINED_PERCENT,
+    Metric.ERROR_PERCENT,
+    Metric.REFUSED,
+    Metric.REFUSED_PERCENT,
+    Metric.UNKNOWN,
+    Metric.UNSENT,
+)
+"""Evidence seals the order of its checks, in which these follow the times."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +42,8 @@ class LoadThresholds:
     """The inclusive thresholds that the user gave; None selects the default.
 
     `strict`: a miss fails even if measured delay explains it. `require_healthy`: a cluster that
-    is degraded, or whose state is unknown, fails.
+    is degraded, or whose state is unknown, fails. `by_type` has the limits on single types of
+    request, such as `{"refund": {"max_p99_ms": 300}}`.
     """
 
     max_p99_ms: float | None = None
@@ -55,6 +61,16 @@ class LoadThresholds:
     max_declined_percent: float | None = None
     strict: bool = False
     require_healthy: bool = False
+    by_type: dict[str, dict[str, float]] | None = None
+
+
+def list_given_limits(limits: LoadThresholds) -> dict[Metric, float]:
+    """Return the user's limits on the whole run, of those that a drill takes too."""
+    values = {
+        metric: getattr(limits, metric.definition.load_field or name)
+        for name, metric in SHARED_LIMITS.items()
+    }
+    return {metric: limit for metric, limit in values.items() if limit is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,8 +155,9 @@ def list_checks(
     checks = [compare(Metric.APPROVED, approved, minimum, detail=f"{approved:,}")]
     if served is None:
         return [*checks, *list_threshold_checks(figures, limits)]
-    detail = f"{served:.1%} served, minimum {MIN_RATE_SHARE:.0%}"
-    rate = compare(Metric.SERVED_SHARE, served, MIN_RATE_SHARE, detail=detail)
+    reading = phrase("share_served", served)
+    detail = f"{reading.en}, minimum {MIN_RATE_SHARE:.0%}"
+    rate = compare(Metric.SERVED_SHARE, served, MIN_RATE_SHARE, detail=detail, reading=reading)
     on_backlog = Status.MISSED
     if rate.status is Status.MISSED and not rules.is_unified:
         rate = replace(rate, status=Status.UNKNOWN)
@@ -157,43 +174,30 @@ def list_threshold_checks(
     defaults: bool = True,
 ) -> Iterator[MeasuredCheck]:
     """Yield a check for each threshold that is set. One for the error rate replaces `defaults`."""
-    latencies = {
-        Metric.P50: limits.max_p50_ms,
-        Metric.P95: limits.max_p95_ms,
-        Metric.P99: limits.max_p99_ms,
-        Metric.MAX_LATENCY: limits.max_wait_ms,
-    }
-    yield from check_requests(
-        figures, latencies, without_data=() if figures.payments else latencies
-    )
-    if limits.max_gap_ms is not None:
-        yield check_downtime(figures, limits.max_gap_ms)
-    defaults = defaults and limits.max_error_percent is None
-    max_refused_percent = limits.max_refused_percent
-    if defaults and limits.max_refused is None:
-        max_refused_percent = limit_or_default(Metric.REFUSED_PERCENT, max_refused_percent)
-    errors = {
-        Metric.DECLINED_PERCENT: limits.max_declined_percent,
-        Metric.ERROR_PERCENT: limits.max_error_percent,
-        Metric.REFUSED: limits.max_refused,
-        Metric.REFUSED_PERCENT: max_refused_percent,
-    }
-    yield from check_requests(figures, errors)
-    for metric, limit in ((Metric.UNKNOWN, limits.max_unknown), (Metric.UNSENT, limits.max_unsent)):
-        if limit is not None:
-            yield from check_requests(figures, {metric: limit})
-        elif defaults:
-            (checked,) = check_requests(figures, {metric: limit_or_default(metric)})
-            yield checked if checked.status is Status.MET else replace(checked, status=on_backlog)
+    given = list_given_limits(limits)
+    applied = given | (list_default_limits(given) if defaults else {})
+    order = [metric for metric in Metric if metric not in _LAST_CHECKS] + list(_LAST_CHECKS)
+    without_data = () if figures.payments else LATENCIES
+    ordered = {metric: applied.get(metric) for metric in order}
+    for checked in check_requests(figures, ordered, without_data=without_data):
+        metric = checked.metric
+        is_backlog = metric in (Metric.UNKNOWN, Metric.UNSENT) and metric not in given
+        if metric is Metric.DOWNTIME:
+            yield check_downtime(figures, applied[metric])
+        elif is_backlog and checked.status is Status.MISSED:
+            yield replace(checked, status=on_backlog)
+        else:
+            yield checked
 
 
 def check_downtime(figures: Figures, limit_ms: float, subject: str = "") -> MeasuredCheck:
     """Check the longest downtime. An outage that never ended misses every limit."""
     if not figures.payments:
         return compare(Metric.DOWNTIME, None, limit_ms, subject)
-    unbounded = f"at least {figures.longest_gap_ms:,.0f} ms; payments did not resume"
-    detail = unbounded if figures.downtime_ongoing else ""
-    return compare(Metric.DOWNTIME, bounded_downtime_ms(figures), limit_ms, subject, detail)
+    if figures.downtime_ongoing:
+        reading = phrase("not_resumed", figures.longest_gap_ms)
+        return compare(Metric.DOWNTIME, None, limit_ms, subject, reading.en, reading)
+    return compare(Metric.DOWNTIME, figures.longest_gap_ms, limit_ms, subject)
 
 
 def list_undecided_checks(figures: Figures, limits: LoadThresholds) -> Iterator[MeasuredCheck]:

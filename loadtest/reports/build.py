@@ -227,6 +227,8 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         operations=verdict.operations,
         operation_rulings=rule_operations(verdict, drill.thresholds.longest_gap_ms),
         commands=evidence.commands,
+        measured_checks=verdict.measured_checks,
+        by_type=verdict.by_type,
         errors=verdict.errors,
         examples=evidence.examples,
         warnings=verdict.warnings,
@@ -334,7 +336,9 @@ def _mark(timeline: Timeline, evidence: DrillEvidence, figures: Figures) -> Time
     if (system := evidence.target.system) is None:
         return timeline
     history, verdict = evidence.history, evidence.verdict
-    conditions = find_conditions(system, evidence.drill.thresholds, verdict.course, evidence.events)
+    conditions = find_conditions(
+        system, evidence.drill.thresholds, verdict.course, evidence.events, history
+    )
     waits = () if verdict.is_only_provoked else list_waits(history, conditions)
     plots = place_plots(evidence.plots, history.headers[0].unix_at_zero_ms + figures.began_ms)
     return add_marks(

@@ -81,7 +81,9 @@ class Chart:
         seconds = timeline.scaled_to or timeline.seconds
         self._length_s = max(timeline.length_s, 1.0)
         self.step_s = round_step(self._length_s / 10.0)
-        most = max([each.settled for each in seconds] + [timeline.meant, 1.0])
+        most = max(
+            [each.settled for each in seconds] + [timeline.meant, timeline.scaled_to_rate, 1.0]
+        )
         self.step = round_step(most / 3.0)
         self.highest = math.ceil(most / self.step) * self.step
         waits = [ms for each in seconds for ms in (each.p50_ms, each.p99_ms) if ms]

@@ -11,6 +11,7 @@ from loadtest.evidence.downtime import DowntimeEnd
 from loadtest.evidence.ruling import worst
 from loadtest.reports.compare import compare, summarise_upgrade
 from loadtest.reports.model import Comparison, ComparisonCell, ComparisonRow, DrillReport, Timeline
+from loadtest.reports.scales import share_scales
 from loadtest.reports.words import filled, paragraph
 
 
@@ -53,13 +54,8 @@ def _describe_differences(line: ComparisonRow) -> Iterator[BilingualText]:
 def list_timelines(line: ComparisonRow) -> list[tuple[DrillReport, Timeline]]:
     """Return each system's worst run of a drill, with its timeline on shared axes."""
     reports = [_find_worst(cell) for cell in line.cells if cell.reports]
-    timelines = [(report, report.timeline) for report in reports if report.timeline]
-    length_s = max((timeline.length_s for _, timeline in timelines), default=0.0)
-    seconds = tuple(second for _, timeline in timelines for second in timeline.seconds)
-    return [
-        (report, replace(timeline, length_s=length_s, scaled_to=seconds))
-        for report, timeline in timelines
-    ]
+    scaled = [share_scales(report, reports) for report in reports]
+    return [(report, report.timeline) for report in scaled if report.timeline]
 
 
 def _find_worst(cell: ComparisonCell) -> DrillReport:

@@ -15,8 +15,8 @@ from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check
+from loadtest.reports.conclusion import describe_error
 from loadtest.verdicts.claims import Claim, describe_claims
-from loadtest.verdicts.conclusion import describe_error
 from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult

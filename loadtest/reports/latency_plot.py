@@ -34,6 +34,7 @@ class LatencyPlot:
 
     The columns divide `length_s` evenly. The rows divide the latencies from 10 ** `min_exponent` to
     10 ** `max_exponent` milliseconds logarithmically. A cell with a failed request is `FAILED`.
+    `scaled_to` has the exponents of an axis that is shared with another run.
     """
 
     requests: int
@@ -42,6 +43,7 @@ class LatencyPlot:
     max_exponent: int
     rows: tuple[str, ...]
     file_clock: FileClock | None = None
+    scaled_to: tuple[int, int] | None = None
 
     def path(self, mark: str) -> str:
         """Return the SVG path for the latency scatter plot's points of the kind `mark`."""
@@ -53,8 +55,7 @@ class LatencyPlot:
 
     def x_percent(self, at_s: float | None) -> float:
         """Convert a time to a horizontal position in percent; None gives the right edge."""
-        share = 1.0 if at_s is None else at_s / self.length_s
-        return round(100 * min(max(share, 0.0), 1.0), 2)
+        return percent_of(self.length_s, at_s)
 
     def group_starts(self, starts_s: Iterable[float]) -> dict[float, int]:
         """Map each fault's start time to a label number; faults close together share a number.
@@ -71,10 +72,31 @@ class LatencyPlot:
 
     def decades(self) -> Iterator[tuple[float, str]]:
         """Return the latency axis ticks: the position in percent and label of each power of 10."""
-        for exponent in range(self.min_exponent, self.max_exponent + 1):
-            share = (self.max_exponent - exponent) / (self.max_exponent - self.min_exponent)
-            label = f"{10 ** (exponent - 3):,} s" if exponent >= 3 else f"{10**exponent} ms"
-            yield round(100 * share, 2), label
+        return list_decades(*self._axis)
+
+    @property
+    def frame_percent(self) -> tuple[float, float]:
+        """The top and the height of the rows, as parts of the latency axis."""
+        least, most = self._axis
+        decade = 100 / (most - least)
+        return decade * (most - self.max_exponent), decade * (self.max_exponent - self.min_exponent)
+
+    @property
+    def _axis(self) -> tuple[int, int]:
+        return self.scaled_to or (self.min_exponent, self.max_exponent)
+
+
+def percent_of(length: float, position: float | None) -> float:
+    """Place a value on a horizontal axis of this `length`; None gives the right edge."""
+    share = 1.0 if position is None else position / length
+    return round(100 * min(max(share, 0.0), 1.0), 2)
+
+
+def list_decades(least: int, most: int) -> Iterator[tuple[float, str]]:
+    """Yield the position, in percent from the top, and the label of each power of ten ms."""
+    for exponent in range(least, most + 1):
+        label = f"{10 ** (exponent - 3):,} s" if exponent >= 3 else f"{10**exponent} ms"
+        yield round(100 * (most - exponent) / (most - least), 2), label
 
 
 def plot_latency(

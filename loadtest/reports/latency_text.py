@@ -115,6 +115,12 @@ def request_table(breakdown: LatencyBreakdown, *, causes: bool = True) -> Table:
     return add_row_columns(shown, breakdown.slowest)
 
 
+def format_table(table: Table, translate: Callable[[str, str], str]) -> Iterator[str]:
+    """Yield a table's rows as text with aligned columns."""
+    rows = [[translate(cell.en, cell.ja) for cell in row] for row in table]
+    return align_columns(rows, indent="  ", right=True)
+
+
 def as_text(
     breakdown: LatencyBreakdown,
     translate: Callable[[str, str], str] = lambda en, ja: en,
@@ -122,21 +128,15 @@ def as_text(
     causes: bool = True,
 ) -> str:
     """Format a latency breakdown as text for a console or a CI log, with or without causes."""
-
-    def aligned(table: Table) -> Iterator[str]:
-        """Yield a table's rows as text with aligned columns."""
-        rows = [[translate(cell.en, cell.ja) for cell in row] for row in table]
-        yield from align_columns(rows, indent="  ", right=True)
-
     listed = replace(breakdown, slowest=breakdown.slowest[:_LISTED_IN_TEXT])
     diagnosis = [translate(each.en, each.ja) for each in findings(breakdown)]
     return "\n".join(
         (
-            *((*diagnosis, *aligned(cause_table(breakdown)), "") if causes else ()),
-            *aligned(stage_table(breakdown)),
+            *((*diagnosis, *format_table(cause_table(breakdown), translate), "") if causes else ()),
+            *format_table(stage_table(breakdown), translate),
             "",
             translate(word("slowest").en, word("slowest").ja) + ":",
-            *aligned(request_table(listed, causes=causes)),
+            *format_table(request_table(listed, causes=causes), translate),
         )
     )
 

@@ -11,11 +11,11 @@ from loadtest.client.request import JST
 from loadtest.evidence import bundle
 from loadtest.evidence.ruling import Ruling
 from loadtest.own_system.books.later_listing import LaterListing
+from loadtest.reports.conclusion import conclude, describe_harms
 from loadtest.reports.model import ListingRow
 from loadtest.reports.words import filled, word
 from loadtest.runs.seal import VERDICT
 from loadtest.verdicts.claims import count_judged
-from loadtest.verdicts.conclusion import conclude, describe_harms
 
 
 def read_row(folder: Path) -> ListingRow:

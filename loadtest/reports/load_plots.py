@@ -14,6 +14,7 @@ from loadtest.client.history import History
 from loadtest.evidence.metrics import Figures
 from loadtest.reports.drift import Drift, measure_drift
 from loadtest.reports.latency_plot import LatencyPlot, plot_latency
+from loadtest.reports.leader_changes import LeaderChange, list_leader_changes
 from loadtest.reports.usage_plot import UsagePlot, plot_usage
 
 LOAD_PLOTS: Final = "plots.json"
@@ -26,12 +27,18 @@ class LoadPlots:
     latency: LatencyPlot | None
     usage: UsagePlot | None
     drift: Drift | None
+    leader_changes: tuple[LeaderChange, ...] = ()
 
 
 def draw_plots(folder: Path, history: History, figures: Figures) -> LoadPlots:
     """Compute the plots from the run's history."""
     run = history, figures.began_ms, figures.stopped_ms
-    return LoadPlots(plot_latency(*run, folder), plot_usage(*run), measure_drift(*run))
+    return LoadPlots(
+        plot_latency(*run, folder),
+        plot_usage(*run),
+        measure_drift(*run),
+        list_leader_changes(folder, history, figures.began_ms),
+    )
 
 
 def save_plots(folder: Path, history: History, figures: Figures) -> None:

@@ -1,4 +1,4 @@
-"""The report of a load test: its verdict and checks, and the latency of every request."""
+"""The report of a load test: its verdict, its limits, and its rates and latencies."""
 
 from __future__ import annotations
 
@@ -11,20 +11,37 @@ import msgspec
 from deploy.state import COMMAND
 from loadtest.client import history_file
 from loadtest.evidence import bundle
+from loadtest.evidence.attribution import Cause
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.result import LoadResult, evaluate, with_claims
+from loadtest.gate.ramp import step_limits
+from loadtest.gate.result import (
+    CRITERIA,
+    Criteria,
+    LoadResult,
+    evaluate,
+    with_claims,
+    with_request_figures,
+)
 from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import is_unsealed, lacks_only_verdict, read_unsealed
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.reports import page
 from loadtest.reports.drift import Drift
+from loadtest.reports.figure_rows import list_load_rows
 from loadtest.reports.latency_plot import LatencyPlot
+from loadtest.reports.leader_changes import LeaderChange
+from loadtest.reports.load_charts import RunCharts, chart_over_time, chart_ramp, on_shared_scales
 from loadtest.reports.load_plots import LOAD_PLOTS, LoadPlots, draw_plots
+from loadtest.reports.load_text import conclude_load_test, describe_slowest, inconclusive_reason
+from loadtest.reports.request_tables import baseline_table, step_table
+from loadtest.reports.tiles import list_load_tiles
 from loadtest.reports.usage_plot import UsagePlot
+from loadtest.reports.words import filled
 from loadtest.runs.countdown import counting_down
 from loadtest.runs.seal import VERDICT
+from loadtest.verdicts.formats import rules_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +59,20 @@ class LoadTestReport:
     latency_breakdown: LatencyBreakdown | None
     latency_plot: LatencyPlot | None
     usage_plot: UsagePlot | None
+    criteria: Criteria
     drift: Drift | None = None
     system_name: str = ""
+    leader_changes: tuple[LeaderChange, ...] = ()
+    seal: str = ""
+
+    @property
+    def needs_diagnostics(self) -> bool:
+        """Whether the generator or its machine explains the result."""
+        cause = self.latency_breakdown.cause if self.latency_breakdown else None
+        is_outside = cause in (Cause.GENERATOR, Cause.MACHINE)
+        return bool(self.result.limited_by) or (
+            is_outside and self.result.ruling is not Ruling.PASS
+        )
 
 
 def read(folder: Path, say: Callable[[str], None] = lambda text: None) -> LoadTestReport:
@@ -56,18 +85,20 @@ def read(folder: Path, say: Callable[[str], None] = lambda text: None) -> LoadTe
 
 def _build(folder: Path, say: Callable[[str], None]) -> LoadTestReport:
     """Compute the report's tables and plots. Raises `EvidenceError` and `OSError`."""
-    manifest, altered, result = _read_result(folder, say)
+    manifest, altered, criteria, result = _read_result(folder, say)
     target = bundle.read_target(folder)
     system, breakdown = target.system, result.latency_breakdown
-    if LOAD_PLOTS in manifest.files and not altered:
+    if LOAD_PLOTS in manifest.files and result.total and not altered:
         plots = bundle.read_json(folder / LOAD_PLOTS, LoadPlots)
-    else:  # as for evidence before format 9, which has no claims either
+    else:  # earlier evidence lacks the figures by type, and before format 9 also the claims
         with counting_down(estimate_steps(folder) | {Step.BOOKS: 0, Step.LIMITS: 0}, say) as begin:
             history = history_file.scan(folder)
             begin(Step.FIGURES)
             plots = draw_plots(folder, history, result.figures)
             result = with_claims(result, target, history)
             begin(Step.LATENCY)
+            if result.total is None:
+                result = with_request_figures(result, history, rules_of(manifest.format))
             breakdown = break_down_run(folder, history, result.figures.began_ms)
     return LoadTestReport(
         folder=folder.name,
@@ -75,36 +106,64 @@ def _build(folder: Path, say: Callable[[str], None]) -> LoadTestReport:
         manifest=manifest,
         altered=altered,
         result=replace(result, latency_breakdown=None),
-        reason=_inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
+        reason=inconclusive_reason(result) if result.ruling is Ruling.INCONCLUSIVE else "",
         latency_breakdown=breakdown,
         latency_plot=plots.latency,
         usage_plot=plots.usage,
         drift=plots.drift,
+        criteria=criteria,
+        leader_changes=plots.leader_changes,
+        seal="" if is_unsealed(folder) else bundle.digest(folder / bundle.MANIFEST),
     )
 
 
 def _read_result(
     folder: Path, say: Callable[[str], None]
-) -> tuple[Manifest, tuple[str, ...], LoadResult]:
-    """Return the manifest, the altered files and the result, which an unsealed run gets now."""
+) -> tuple[Manifest, tuple[str, ...], Criteria, LoadResult]:
+    """Return the manifest, the altered files, the criteria and the result, even if unsealed."""
     if is_unsealed(folder):
         if lacks_only_verdict(folder):
             say(f"this run has no verdict yet; to get it, run: {COMMAND} verify {folder.name}")
         started = read_unsealed(folder)
         result = evaluate(folder, started.criteria, started.manifest.format, say=say)
-        return started.manifest, (), result
+        return started.manifest, (), started.criteria, result
+    criteria = bundle.read_json(folder / CRITERIA, Criteria)
     result = bundle.read_json(folder / VERDICT, LoadResult)
-    return bundle.read_manifest(folder), tuple(bundle.altered(folder)), result
-
-
-def _inconclusive_reason(result: LoadResult) -> str:
-    """Say why a load test has no verdict, also if its evidence is too old to have a `reason`."""
-    doubts = "; ".join(each.text for each in result.checks if each.ruling is Ruling.INCONCLUSIVE)
-    return result.reason or doubts or "the test was interrupted"
+    return bundle.read_manifest(folder), tuple(bundle.altered(folder)), criteria, result
 
 
 def write(report: LoadTestReport, out: Path) -> None:
     """Write a load test's HTML report to `out` and its JSON next to it. Raises `ValueError`."""
-    html = page.environment().get_template("load_test.html").render(report=report)
+    result, baseline = report.result, report.criteria.baseline
+    template = page.environment().get_template("load_test.html")
+    html = template.render(
+        report=report,
+        conclusion=conclude_load_test(result),
+        slowest=describe_slowest(result),
+        tiles=list_load_tiles(result),
+        rows=list_load_rows(result),
+        steps=step_table(result.steps),
+        step_limits=step_limits(report.criteria.thresholds),
+        comparison=baseline_table(baseline, result) if baseline else None,
+        over_time=_chart_over_time(report),
+        over_rate=on_shared_scales(
+            chart_ramp(baseline.steps, baseline.sustained_rate) if baseline else None,
+            chart_ramp(result.steps, result.sustained_rate),
+        ),
+    )
     content = {"format": page.FORMAT, "kind": "kessai load test report", "report": report}
     page.write_files(out, html, msgspec.json.format(msgspec.json.encode(content), indent=2))
+
+
+def _chart_over_time(report: LoadTestReport) -> list[RunCharts]:
+    result, profile, baseline = report.result, report.criteria.profile, report.criteria.baseline
+    key = "mark_leader" if result.cluster and result.cluster.before.leader else "mark_approver"
+    marks = [
+        (change.at_s, filled(key, change.before, change.after, change.at_s))
+        for change in report.leader_changes
+    ]
+    current = chart_over_time(result.over_time, profile if result.figures.unsent else None, marks)
+    if not (baseline and current):
+        return on_shared_scales(current)
+    earlier = chart_over_time(baseline.over_time, profile if baseline.figures.unsent else None)
+    return on_shared_scales(earlier, current)

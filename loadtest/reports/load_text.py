@@ -3,69 +3,141 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from deploy.bilingual import BilingualText, same
 from loadtest.evidence.losses import WRONG_PAYMENTS
+from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
+from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
+from loadtest.reports.request_tables import format_rate, label_type
 from loadtest.reports.verdict_text import list_stories
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
-from loadtest.verdicts.conclusion import conclude, describe_error, describe_harms, describe_service
+from loadtest.reports.words import filled, join_words, paragraph, word
+from loadtest.verdicts.checks import Status
 from loadtest.verdicts.customer_text import describe_affected, describe_exercised
-from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.loss_text import describe_loss
-from loadtest.verdicts.text import describe_check, label_check
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.text import format_value, label_check
 from loadtest.verdicts.words import phrase
 
 if TYPE_CHECKING:
     from loadtest.gate.result import LoadResult
 
+_NAMED_REFUSALS: Final = 3
+
 
 def conclude_load_test(result: LoadResult) -> BilingualText:
-    """Return what follows the ruling; nothing if a healthy cluster has passed."""
+    """Return what follows the ruling: why a run did not pass, and its rate and latency."""
     remarks = "; ".join(filter(None, (result.advice, result.degradation)))
-    if result.ruling is not Ruling.FAIL:
-        return same("; ".join(filter(None, (result.reason or _describe_pass(result), remarks))))
-    missed = [e for e in result.measured_checks if e.status is Status.MISSED]
+    remark = same(remarks) if remarks else None
+    rate = _describe_rate(result)
+    if result.ruling is Ruling.PASS:
+        return paragraph([rate, conclude([_describe_charges(result), remark], ())])
+    if result.ruling is Ruling.INCONCLUSIVE:
+        return paragraph(
+            [conclude([filled("no_verdict", inconclusive_reason(result)), remark], ()), rate]
+        )
+    facts = [describe_harms(result.findings, result.losses), _describe_miss(result), remark]
+    return paragraph([conclude(facts, result.errors), rate])
+
+
+def inconclusive_reason(result: LoadResult) -> str:
+    """Say why a load test has no verdict, also if its evidence is too old to have a `reason`."""
+    doubts = "; ".join(each.text for each in result.checks if each.ruling is Ruling.INCONCLUSIVE)
+    return result.reason or doubts or "the test was interrupted"
+
+
+def _describe_miss(result: LoadResult) -> BilingualText | None:
+    """Return a clause for the worst miss that is not about money."""
+    missed = [check for check in result.measured_checks if check.status is Status.MISSED]
+    if any(check.metric is Metric.SCENARIO_ERRORS for check in missed):
+        return phrase("scenario_failed")
+    if outage := next(describe_service(missed, result.figures, result.impact), None):
+        return outage
     labels = [label_check(check) for check in missed if check.metric is not Metric.VIOLATIONS]
     if not missed:  # evidence before format 6
-        labels = [check.name for check in result.checks if check.ruling is Ruling.FAIL]
-    others = list(describe_service(missed, result.figures, result.impact))
-    if any(check.metric is Metric.SCENARIO_ERRORS for check in missed):
-        others.insert(0, phrase("scenario_failed"))
-    if labels:
-        others.append(phrase("missed_limits" if labels[1:] else "missed_limit", ", ".join(labels)))
-    facts = [describe_harms(result.findings, result.losses), *others[:1]]
-    if remarks:
-        facts.append(same(remarks))
-    return conclude(facts, result.errors)
+        labels = [same(check.name) for check in result.checks if check.ruling is Ruling.FAIL]
+    if not labels:
+        return None
+    return phrase("missed_limits" if len(labels) > 1 else "missed_limit", join_words(labels))
 
 
-def _describe_pass(result: LoadResult) -> str:
-    if result.listing is None:
-        return ""
-    text = "0 lost payments and 0 duplicate charges"
-    if result.listing.problem:
-        text = f"the charges were not checked ({result.listing.problem})"
+def _describe_rate(result: LoadResult) -> BilingualText:
+    figures, total = result.figures, result.total
+    if step := result.sustained_step:
+        key = "ramp_at_least" if result.is_lower_bound else "ramp_sustained"
+        return filled(key, step.rate, format_value(Metric.P99, step.p99_ms))
+    if result.sustained_rate is not None:
+        return word("ramp_none")
+    if not (total and figures.payments):
+        return same("")
+    rates = map(format_rate, (total.served_per_s, total.offered_per_s))
+    latencies = (format_value(metric, total.read(metric)) for metric in (Metric.P50, Metric.P99))
+    return filled("load_served", *rates, *latencies)
+
+
+def _describe_charges(result: LoadResult) -> BilingualText | None:
+    if result.listing and result.listing.problem:
+        text = filled("charges_unchecked", result.listing.problem)
+    elif result.findings:
+        text = word("charges_right")
+    else:
+        return None
     if result.impact and result.impact.affected:
-        text += f"; {describe_affected(result.impact, result.figures.longest_gap_ms).en}"
+        affected = describe_affected(result.impact, result.figures.longest_gap_ms)
+        return join_words([text, affected], "; ")
     return text
 
 
-def describe_load_check(result: LoadResult, check: MeasuredCheck) -> str:
-    """Format a check for the screen, under the names of the harms that it has found."""
-    findings = [each for each in result.findings if each.checker == check.subject]
-    names = [harm.label.en for harm in count_harms(findings, result.losses) if harm.count]
-    return describe_check(check, " and ".join(names) or label_check(check))
+def describe_slowest(result: LoadResult) -> BilingualText | None:
+    """Name the type of request with the highest p99 latency; None if none completed."""
+    timed = {name: figures for name, figures in result.by_type.items() if figures.latency}
+    if not timed:
+        return None
+    name = max(timed, key=lambda name: timed[name].latency[Metric.P99])
+    p99 = format_value(Metric.P99, timed[name].latency[Metric.P99])
+    longest = max(timed, key=lambda name: timed[name].latency[Metric.MAX_LATENCY])
+    wait = format_value(Metric.MAX_LATENCY, timed[longest].latency[Metric.MAX_LATENCY])
+    return filled(
+        "slowest_type", label_type(name), p99, timed[name].requests, wait, label_type(longest)
+    )
 
 
-def list_load_details(result: LoadResult) -> Iterator[str]:
+def list_counts(figures: Figures) -> Iterator[BilingualText]:
+    """Yield the lines about the requests' outcomes, the throughput and the downtime."""
+    names = (
+        "approved",
+        "declined",
+        "mismatched",
+        "read",
+        "refused",
+        "reversed",
+        "unknown_at_end",
+        "unsent",
+    )
+    counts = {word(name).ja: getattr(figures, name) for name in names}
+    outcomes_ja = "、".join(f"{label} {count:,}" for label, count in counts.items() if count)
+    yield filled("load_counts", figures.slots, BilingualText(figures.breakdown, outcomes_ja))
+    reasons = sorted(figures.refused_why.items(), key=lambda reason: -reason[1])
+    yield from (filled("refused_with", count, why) for why, count in reasons[:_NAMED_REFUSALS])
+    if others := sum(count for _, count in reasons[_NAMED_REFUSALS:]):
+        yield filled("refused_otherwise", others)
+    if figures.failed:
+        yield filled("timed_out_count", figures.failed)
+    if figures.payments:
+        yield filled("load_payments", figures.payments, figures.payments_approved)
+    yield filled("load_throughput", figures.payments_per_s, figures.longest_gap_ms)
+    if figures.downtime_ongoing:
+        yield word("ended_in_outage")
+
+
+def list_load_details(result: LoadResult) -> Iterator[BilingualText]:
     """Yield the lines about the customers, errors and wrong payments of a user's own system."""
     if impact := result.impact:
-        yield describe_affected(impact, result.figures.longest_gap_ms).en
-        yield f"exercised: {describe_exercised(impact, result.figures.repeats).en}"
-    yield from (describe_error(error).en for error in result.errors)
-    yield from (describe_loss(loss).en for loss in result.losses)
-    yield from (story.en for story in list_stories(result.examples))
+        yield describe_affected(impact, result.figures.longest_gap_ms)
+        yield filled("exercised", describe_exercised(impact, result.figures.repeats))
+    yield from map(describe_error, result.errors)
+    yield from map(describe_loss, result.losses)
+    yield from list_stories(result.examples)
     if result.examples:
-        yield f"{WRONG_PAYMENTS} in the evidence has each one"
+        yield filled("each_in_csv", WRONG_PAYMENTS)

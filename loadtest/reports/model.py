@@ -6,7 +6,7 @@ Times are in seconds since the load started. Durations have their unit in their 
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from deploy.bilingual import BilingualText
 from deploy.topology import Topology
@@ -26,7 +26,9 @@ from loadtest.evidence.plots import Plot
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.latency_plot import LatencyPlot
 from loadtest.reports.usage_plot import UsagePlot
+from loadtest.verdicts.checks import MeasuredCheck
 from loadtest.verdicts.claims import Claim
+from loadtest.verdicts.request_figures import ByType
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.wrong_payments import Example
 
@@ -101,6 +103,7 @@ class Timeline:
     A fault that needs no healing has zero length. `modes`: the inter-site replication modes.
     `meant`: the target rate in requests/s. `events`: the runner's log messages.
     `scaled_to`: the metrics that the axes must fit, if those of another run are among them.
+    `scaled_to_rate`: the highest target rate of those runs.
     """
 
     length_s: float
@@ -115,6 +118,7 @@ class Timeline:
     scaled_to: tuple[SecondMetrics, ...] = ()
     marks: tuple[Mark, ...] = ()
     plots: tuple[Plot, ...] = ()
+    scaled_to_rate: float = 0.0
 
 
 class FailoverStage(enum.StrEnum):
@@ -227,6 +231,8 @@ class DrillReport:
     examples: tuple[Example, ...] = ()
     commands: tuple[RecordedCommand, ...] = ()
     operation_rulings: tuple[Ruling, ...] = ()
+    measured_checks: tuple[MeasuredCheck, ...] = ()
+    by_type: ByType = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

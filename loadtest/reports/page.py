@@ -15,17 +15,19 @@ from markupsafe import Markup, escape
 from deploy.bilingual import BilingualText, same
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
-from loadtest.drills.verdict.rows import name_harms
 from loadtest.evidence.errors import format_utc
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import charts, compare, cutover, latency_text
-from loadtest.reports.load_text import conclude_load_test, describe_load_check
+from loadtest.reports.figure_rows import list_drill_rows
+from loadtest.reports.latency_plot import percent_of
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
+from loadtest.reports.request_tables import type_table
+from loadtest.reports.scales import share_scales
 from loadtest.reports.tiles import list_tiles
 from loadtest.reports.usage_panels import build_panels
-from loadtest.reports.words import fault_label, filled, word
+from loadtest.reports.words import as_heading, fault_label, filled, word
 from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.loss_text import describe_loss, suggest_cause
@@ -126,9 +128,10 @@ def environment(*folders: Path) -> jinja2.Environment:
     made.globals.update(
         tiles_of=list_tiles,
         count_harms=count_harms,
-        name_harms=name_harms,
-        conclude_load_test=conclude_load_test,
-        describe_load_check=describe_load_check,
+        list_drill_rows=list_drill_rows,
+        type_table=type_table,
+        share_scales=share_scales,
+        as_heading=as_heading,
         bilingual=BilingualText,
         w=lambda name: both(word(name)),
         word=word,
@@ -148,6 +151,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),
         chart_of=charts.Chart,
         label_width=charts.label_width,
+        percent_of=percent_of,
         round_step=charts.round_step,
         latency_findings=latency_text.findings,
         cause_table=latency_text.cause_table,

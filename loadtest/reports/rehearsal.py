@@ -18,8 +18,9 @@ from loadtest.evidence.ruling import Ruling, worst
 from loadtest.own_system.books.listing import TRIAL_LOST
 from loadtest.reports.model import Comparison, DrillReport, ListingRow, Rehearsal, RehearsalRow
 from loadtest.reports.words import filled, paragraph, word
-from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.checks import Status
 from loadtest.verdicts.loss_text import describe_loss, suggest_cause
+from loadtest.verdicts.metrics import Metric
 
 ROLLBACK: Final = "rollback"
 """The name of the operation that undoes the cutover, unless the user gives another."""

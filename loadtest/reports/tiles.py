@@ -1,17 +1,25 @@
-"""Chooses the headline figures of a drill's page. One that cannot apply is left out."""
+"""Chooses the headline figures of a page. One that cannot apply is left out."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from deploy.bilingual import BilingualText
+from loadtest.checkers import Finding
 from loadtest.client.services import OFFERED
+from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.compare import count, seconds
 from loadtest.reports.model import DrillReport
-from loadtest.reports.words import word
+from loadtest.reports.words import as_heading, filled, word
+from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.harms import count_harms
+from loadtest.verdicts.metrics import PERCENTILES, Metric
+from loadtest.verdicts.text import BASELINE, format_limit, format_value
+
+if TYPE_CHECKING:
+    from loadtest.gate.result import LoadResult
 
 
 class Tile(NamedTuple):
@@ -36,14 +44,49 @@ def list_tiles(report: DrillReport) -> Iterator[Tile]:
         )
     if outcome.affected is not None:
         yield Tile(word("customers_affected"), count(outcome.affected))
-    for number, harm in enumerate(count_harms(report.findings, report.losses)):
-        if harm.count or number < 2:  # lost payments and duplicate charges come first
-            label = BilingualText(harm.label.en[0].upper() + harm.label.en[1:], harm.label.ja)
-            yield Tile(label, count(harm.count), "0", bool(harm.count))
-    is_open = is_judged and bool(outcome.unknown)
-    yield Tile(word("unknown_at_end"), count(outcome.unknown), "0", is_open)
+    yield from _harm_tiles(report.findings, report.losses)
+    if report.measured_checks:
+        yield _metric_tile(Metric.UNKNOWN, outcome.unknown, report.measured_checks)
+    else:  # evidence before format 6
+        is_open = is_judged and bool(outcome.unknown)
+        yield Tile(as_heading(Metric.UNKNOWN.label), count(outcome.unknown), "0", is_open)
     if outcome.p99_ms is not None and (has_faults or not report.situations):
-        yield Tile(word("p99"), f"{outcome.p99_ms:,.0f} ms")  # `retries` delays payments itself
+        # `retries` delays payments itself.
+        yield _metric_tile(Metric.P99, outcome.p99_ms or None, report.measured_checks)
     if outcome.services is not None:
         is_reduced = is_judged and outcome.services != len(OFFERED)
         yield Tile(word("services"), f"{outcome.services} / {len(OFFERED)}", "", is_reduced)
+
+
+def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
+    """Yield a load test's tiles. Those of a ramp are of its highest sustained step."""
+    checks, total = result.measured_checks, result.total
+    if result.sustained_rate is not None:
+        rate = _metric_tile(Metric.SUSTAINED_RATE, result.sustained_rate or None, checks)
+        yield rate._replace(value=f"≥ {rate.value}") if result.is_lower_bound else rate
+        if step := result.sustained_step:
+            values = {metric: step.read_latency(metric) for metric in PERCENTILES}
+            for metric, value in (values | {Metric.ERROR_PERCENT: step.error_percent}).items():
+                label = filled("at_that_rate", as_heading(metric.label))
+                yield Tile(label, format_value(metric, value))
+    elif total:
+        yield Tile(word("offered_rate"), format_value(Metric.THROUGHPUT, total.offered_per_s))
+        yield Tile(word("served_rate"), format_value(Metric.THROUGHPUT, total.served_per_s))
+        for metric in (*PERCENTILES, Metric.ERROR_PERCENT):
+            yield _metric_tile(metric, total.read(metric), checks)
+    yield from _harm_tiles(result.findings, result.losses)
+
+
+def _metric_tile(metric: Metric, value: float | None, checks: Sequence[MeasuredCheck]) -> Tile:
+    tile = Tile(as_heading(metric.label), format_value(metric, value))
+    own = [check for check in checks if check.key in ((metric, ""), (metric, BASELINE))]
+    if not own:
+        return tile
+    worst = max(own, key=lambda check: check.status is Status.MISSED)
+    return tile._replace(limit=format_limit(worst), is_bad=worst.status is Status.MISSED)
+
+
+def _harm_tiles(findings: Sequence[Finding], losses: Sequence[Loss]) -> Iterator[Tile]:
+    for number, harm in enumerate(count_harms(findings, losses)):
+        if harm.count or number < 2:  # lost payments and duplicate charges come first
+            yield Tile(as_heading(harm.label), count(harm.count), "0", bool(harm.count))

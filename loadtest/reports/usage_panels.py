@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from deploy.bilingual import BilingualText, same
 from loadtest.reports.charts import round_step
+from loadtest.reports.latency_plot import list_decades
 from loadtest.reports.usage_plot import Series, UsagePlot
 from loadtest.reports.words import filled, word
 
@@ -28,12 +29,18 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """A chart whose axis reaches at least `min_top`. `value_format` is for `str.format`."""
+    """A chart whose axis reaches at least `min_top`. `value_format` is for `str.format`.
+
+    With `decades`, the axis is logarithmic between those two powers of ten. A line is broken where
+    two of its points are more than `max_step` apart.
+    """
 
     title: BilingualText
     value_format: str
     min_top: float
     lines: tuple[Line, ...]
+    decades: tuple[int, int] | None = None
+    max_step: float = math.inf
 
     @property
     def top(self) -> float:
@@ -44,16 +51,31 @@ class Panel:
         step = round_step(peak / 10)
         return 2 * step * math.ceil(peak / (2 * step))
 
-    def ticks(self) -> Iterator[tuple[int, str]]:
+    def ticks(self) -> Iterator[tuple[float, str]]:
         """Yield each axis tick's position, in percent from the top, and its label."""
+        if self.decades:
+            yield from list_decades(*self.decades)
+            return
         for percent in (0, 50, 100):
             yield percent, self.value_format.format(self.top * (100 - percent) / 100)
 
     def path(self, line: Line) -> str:
         """Return a line's SVG path, in seconds from the left and percent from the top."""
         top = self.top
-        points = (f"{at_s:.1f} {100 * (1 - value / top):.1f}" for at_s, value in line.series)
-        return f"M{' '.join(points)}h0"
+        parts: list[list[str]] = []
+        previous_s = 0.0
+        for at_s, value in line.series:
+            if not parts or at_s - previous_s > self.max_step:
+                parts.append([])
+            parts[-1].append(f"{at_s:.1f} {100 * (1 - self._share_of_height(value, top)):.1f}")
+            previous_s = at_s
+        return "".join(f"M{' '.join(points)}h0" for points in parts)
+
+    def _share_of_height(self, value: float, top: float) -> float:
+        if self.decades is None:
+            return value / top
+        least, most = self.decades
+        return (math.log10(max(value, 10.0**least)) - least) / (most - least)
 
 
 def build_panels(plot: UsagePlot) -> Iterator[Panel]:

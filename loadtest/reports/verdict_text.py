@@ -13,14 +13,13 @@ from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.operations import State
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
+from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
 from loadtest.reports.words import describe_limit, filled, paragraph
-from loadtest.verdicts.checks import Metric
 from loadtest.verdicts.claims import count_judged
-from loadtest.verdicts.conclusion import conclude, describe_error, describe_harms, describe_service
 from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.loss_text import describe_loss, suggest_cause
+from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.situation_text import LESSONS
-from loadtest.verdicts.text import HARM_LABELS
 from loadtest.verdicts.words import phrase
 from loadtest.verdicts.wrong_payments import Example
 
@@ -75,10 +74,12 @@ def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
     others = [
         *describe_service(verdict.measured_checks, verdict.figures, verdict.impact, operation)
     ]
-    if steps := (*verdict.course.failed_steps, verdict.course.broken)[0]:
-        others.append(same(steps))
+    summary = verdict.course
+    first_failure = summary.failed_steps[0] if summary.failed_steps else summary.broken
+    if first_failure:
+        others.append(same(first_failure))
     for row in verdict.rows:
-        if row.good is False and row.label not in HARM_LABELS.values():
+        if row.good is False and not row.harm:
             value = filled("with_threshold", row.value, row.limit)
             others.append(phrase("missed", BilingualText(row.label, row.what_ja), value))
     yield from others[:1]

@@ -57,5 +57,18 @@ def word(name: str) -> BilingualText:
 
 
 def paragraph(sentences: Sequence[BilingualText]) -> BilingualText:
-    """Join bilingual sentences."""
-    return BilingualText(" ".join(s.en for s in sentences), "".join(s.ja for s in sentences))
+    """Join bilingual sentences, leaving out empty ones."""
+    return BilingualText(
+        " ".join(s.en for s in sentences if s.en), "".join(s.ja for s in sentences)
+    )
+
+
+def join_words(parts: Sequence[BilingualText], separator: str = ", ") -> BilingualText:
+    """Join bilingual names or clauses, with this `separator` in English."""
+    return BilingualText(separator.join(p.en for p in parts), "、".join(p.ja for p in parts))
+
+
+def as_heading(label: BilingualText) -> BilingualText:
+    """Begin a label with a capital letter, unless it begins with a name such as p99."""
+    is_word = not label.en[1:2].isdigit()
+    return BilingualText(label.en[:1].upper() + label.en[1:], label.ja) if is_word else label

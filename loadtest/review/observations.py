@@ -38,7 +38,8 @@ from loadtest.evidence.repairs import DowntimeParts, split_downtime
 from loadtest.evidence.usage import Limit, summarise_usage
 from loadtest.review.scenarios import CAPACITY, STEADY, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
-from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.checks import Status
+from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.undelayed import UndelayedRun
 
 MAX_LATENCY_BUSY_SHARE: Final = 0.5

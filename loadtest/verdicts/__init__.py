@@ -1,5 +1,5 @@
 """The verdict engine that drills and load tests share (docs/verdicts.md). It is internal.
 
-A run turns its thresholds and events into `checks`, and `decide` rules on them. Text is made from
-the decided checks, and nothing is decided from text.
+`metrics` declares what can be measured. A run turns its thresholds and events into `checks`, and
+`decide` rules on them. Text is made from the decided checks, and nothing is decided from text.
 """

@@ -5,10 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
+from typing import Final
 
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.evidence.usage import Limit
-from loadtest.verdicts.checks import ABOUT_TIME, MeasuredCheck, Metric, Status
+from loadtest.verdicts.checks import MeasuredCheck, Status
+from loadtest.verdicts.metrics import Metric, Trait, metrics_with
+
+ABOUT_TIME: Final = metrics_with(Trait.TIME | Trait.RATE)
 
 
 @dataclass(frozen=True, slots=True)

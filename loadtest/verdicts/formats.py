@@ -9,12 +9,14 @@ from functools import partial
 from loadtest.client.history import History
 from loadtest.evidence import format1, format2, metrics
 from loadtest.evidence.metrics import Figures
+from loadtest.verdicts.metrics import Metric
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
     """How one evidence format is measured and judged."""
 
+    evidence_format: int
     measure: Callable[..., Figures]
     measure_resumption: Callable[[History, float | None], float | None]
 
@@ -54,11 +56,19 @@ class Rules:
     counts_every_customer: bool
     """A sale that was due, but never sent, is an affected customer."""
 
+    has_request_figures: bool
+    """A verdict has figures for each type of request, and that of a load test also over time."""
+
+    def has(self, metric: Metric) -> bool:
+        """Whether evidence of this format has a metric."""
+        return metric.definition.first_format <= self.evidence_format
+
 
 def rules_of(evidence_format: int) -> Rules:
     """Return the rules with which evidence of a format was sealed."""
     measure = partial(metrics.measure, counts_pause=evidence_format < 6)
     return Rules(
+        evidence_format=evidence_format,
         measure={1: format1.measure, 2: format2.measure}.get(evidence_format, measure),
         measure_resumption=format1.resumed if evidence_format == 1 else metrics.resumed,
         needs_payments=evidence_format >= 2,
@@ -73,4 +83,5 @@ def rules_of(evidence_format: int) -> Rules:
         excuses_late_failover=evidence_format >= 9,
         counts_every_customer=evidence_format >= 9,
         judges_from_full_rate=evidence_format >= 9,
+        has_request_figures=evidence_format >= 10,
     )

@@ -20,11 +20,11 @@ from loadtest.verdicts.text import HARM_LABELS, OTHER_HARMS
 # By the problem, and whether it is a refund's: the label, and what is said of one and of many.
 _NAMES: Final = {
     (Problem.LOST, False): (
-        BilingualText(HARM_LABELS[Harm.LOST], "失われた決済"),
+        HARM_LABELS[Harm.LOST],
         "approved payment{s} {was} lost",
     ),
     (Problem.DUPLICATE, False): (
-        BilingualText(HARM_LABELS[Harm.DUPLICATE], "二重計上"),
+        HARM_LABELS[Harm.DUPLICATE],
         "payment{s} {was} charged twice",
     ),
     (Problem.WRONG_AMOUNT, False): (

@@ -3,33 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Final
+from dataclasses import replace
 
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.metrics import Figures
-from loadtest.evidence.thresholds import bounded_downtime_ms
-from loadtest.verdicts.checks import MeasuredCheck, Metric, compare
+from loadtest.verdicts.checks import MeasuredCheck, compare, limit_or_default
 from loadtest.verdicts.customer_text import describe_outage
-
-_STORED_REFUSALS: Final = ("same key: refused", "after the load, same key: refused")
-"""The keys under which figures before evidence format 7 count a timeout that was then refused."""
+from loadtest.verdicts.metrics import Metric
 
 
-def error_percent(figures: Figures) -> float:
-    """Return the percentage of requests that were refused, timed out or never sent.
-
-    A timeout counts however it was resolved later.
-    """
-    both = figures.failed_and_refused
-    if both is None:
-        both = sum(figures.unknown_resolved.get(label, 0) for label in _STORED_REFUSALS)
-    errors = figures.refused + figures.failed - both + figures.unsent
-    return 100.0 * errors / max(1, figures.slots)
+def list_default_limits(given: Collection[Metric]) -> dict[Metric, float]:
+    """Return the default limits on errors that still apply beside the user's `given` ones."""
+    if Metric.ERROR_PERCENT in given:
+        return {}
+    metrics = [Metric.UNKNOWN, Metric.UNSENT]
+    if Metric.REFUSED not in given:
+        metrics.append(Metric.REFUSED_PERCENT)
+    return {metric: limit_or_default(metric) for metric in metrics if metric not in given}
 
 
-def declined_percent(figures: Figures) -> float:
-    """Declined payments as a percentage of the completed ones."""
-    return 100.0 * (figures.payments - figures.payments_approved) / max(1, figures.payments)
+def allowed_error_percent(limits: Mapping[Metric, float], requests: int) -> float:
+    """Return the largest percentage of failed requests that any of these limits allows."""
+    return max(
+        limits.get(Metric.REFUSED_PERCENT, 0.0),
+        limits.get(Metric.ERROR_PERCENT, 0.0),
+        100 * limits.get(Metric.REFUSED, 0.0) / max(1, requests),
+    )
 
 
 def check_requests(
@@ -44,26 +43,13 @@ def check_requests(
 
     A metric `without_data` misses its limit. What a drill provokes on purpose is `expected`.
     """
-    requests = max(1, figures.slots)
-    values = {
-        Metric.DOWNTIME: bounded_downtime_ms(figures),
-        Metric.P50: figures.p50_ms,
-        Metric.P95: figures.p95_ms,
-        Metric.P99: figures.p99_ms,
-        Metric.MAX_LATENCY: figures.longest_wait_ms,
-        Metric.APPROVED: figures.payments_approved,
-        Metric.TIMEOUTS: figures.failed,
-        Metric.UNKNOWN: figures.unknown_at_end,
-        Metric.UNSENT: figures.unsent,
-        Metric.UNSERVED: figures.unserved,
-        Metric.REFUSED: figures.refused,
-        Metric.REFUSED_PERCENT: 100.0 * (figures.refused - expected_refusals) / requests,
-        Metric.UNDECIDED_PERCENT: 100.0 * (figures.undecided - expected_undecided) / requests,
-        Metric.DECLINED_PERCENT: declined_percent(figures),
-        Metric.ERROR_PERCENT: error_percent(figures),
-    }
+    unexpected = replace(
+        figures,
+        refused=figures.refused - expected_refusals,
+        undecided=figures.undecided - expected_undecided,
+    )
     return [
-        compare(metric, None if metric in without_data else values[metric], limit)
+        compare(metric, None if metric in without_data else metric.read(unexpected), limit)
         for metric, limit in limits.items()
         if limit is not None
     ]

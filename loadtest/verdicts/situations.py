@@ -32,7 +32,8 @@ from loadtest.evidence.situations import (
     situation_of,
 )
 from loadtest.verdicts.causes import DECLINED_RETRY, choose_cause, find_cause
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status, compare
+from loadtest.verdicts.checks import MeasuredCheck, Status, compare
+from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.situation_text import (
     DECLINED_RETRY_REMEDY,
     LESSONS,

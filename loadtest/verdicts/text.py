@@ -5,44 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from deploy.bilingual import BilingualText
+from deploy.bilingual import BilingualText, same
 from loadtest.checkers import Finding, Harm, count_harm, harm_of
 from loadtest.evidence.charges import Listing
 from loadtest.evidence.usage import BLOCKING_REMEDY, QUEUEING_REMEDY, REMEDIES, Limit, Usage
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
+from loadtest.verdicts.checks import MeasuredCheck, Status
+from loadtest.verdicts.metrics import Metric, Trait
+from loadtest.verdicts.words import phrase
 
 BASELINE: Final = "baseline"
 """The subject of a check whose limit comes from an earlier run."""
-
-LABELS: Final = {
-    Metric.APPROVED: "payments approved",
-    Metric.DOWNTIME: "downtime (RTO)",
-    Metric.OUTAGE: "outage for some customers",
-    Metric.P50: "p50",
-    Metric.P95: "p95",
-    Metric.P99: "p99 from the scheduled start",
-    Metric.MAX_LATENCY: "max latency",
-    Metric.UNKNOWN: "unknown outcomes at the end",
-    Metric.UNSENT: "requests never sent",
-    Metric.REFUSED: "refused",
-    Metric.REFUSED_PERCENT: "refused",
-    Metric.UNDECIDED_PERCENT: "declined without an acquirer's decision",
-    Metric.DECLINED_PERCENT: "declined",
-    Metric.ERROR_PERCENT: "error rate",
-    Metric.SERVED_SHARE: "requested rate",
-    Metric.THROUGHPUT: "throughput",
-    Metric.SUSTAINED_RATE: "highest sustained rate",
-    Metric.FINAL_OUTAGES: "serving after the load",
-    Metric.REPLAY_DIFFERENCE: "replayed {}",
-    Metric.VIOLATIONS: "{}",
-    Metric.SCENARIO_ERRORS: "scenario",
-    Metric.CLUSTER_FAULTS: "cluster health",
-    Metric.COMPLETED: "load test",
-    Metric.EVIDENCE: "evidence",
-    Metric.LEDGER_CHECK: "ledger check",
-    Metric.OUTSIDE_LIMIT: "limit of the run",
-}
-"""What drills and load tests call each metric when they print it."""
 
 FOLLOW_UP_HARMS: Final = {
     Harm.LOST_REFUND: BilingualText("lost refunds", "失われた返品"),
@@ -60,35 +32,60 @@ OTHER_HARMS: Final = FOLLOW_UP_HARMS | {
 """The harms that only some runs check."""
 
 HARM_LABELS: Final = {
-    Harm.LOST: "lost payments (RPO)",
-    Harm.DUPLICATE: "duplicate charges",
-    **{harm: label.en for harm, label in OTHER_HARMS.items()},
+    Harm.LOST: BilingualText("lost payments (RPO)", "失われた決済"),
+    Harm.DUPLICATE: BilingualText("duplicate charges", "二重計上"),
+    **OTHER_HARMS,
 }
 
-CHECKER_LABELS: Final = {
-    "wrong_replay": "wrong responses to retries",
-    "stale_read": "stale reads",
-    "conservation": "wrong totals or balances",
-    "divergence": "differences between replicas",
-    "acquirer_books": "differences from the acquirers' books",
+_CHECKER_LABELS: Final = {
+    "wrong_replay": BilingualText("wrong responses to retries", "再送への誤った応答"),
+    "stale_read": BilingualText("stale reads", "古い値の読み取り"),
+    "conservation": BilingualText("wrong totals or balances", "誤った合計・残高"),
+    "divergence": BilingualText("differences between replicas", "レプリカ間の不一致"),
+    "acquirer_books": BilingualText(
+        "differences from the acquirers' books", "カード会社の帳簿との不一致"
+    ),
 }
 """JSON and JUnit keep a checker's own name."""
 
-_NAMES: Final = LABELS | {
-    Metric.DOWNTIME: "downtime",
-    Metric.P99: "p99 from the intended start",
-    Metric.UNKNOWN: "results unknown at the end",
-}
-"""The released names of a load test's checks in JSON and JUnit, which must not be reworded."""
-
-_SHORT_NAMES: Final = _NAMES | {Metric.P99: "p99", Metric.SUSTAINED_RATE: "sustained rate"}
 _THROTTLED_SHARE: Final = 0.01
-_UNITS: Final = {"_ms": " ms", "_percent": "%", "_per_s": "/s", "_ratio": " x"}
 
 
-def unit_of(metric: Metric) -> str:
-    """Return what follows a metric's number, such as " ms"."""
-    return next((unit for ending, unit in _UNITS.items() if metric.endswith(ending)), "")
+def format_value(metric: Metric, value: float | None) -> str:
+    """Format a metric's value with its unit, or a dash if it was not measured."""
+    if value is None:
+        return "–"
+    if metric.unit == "%":
+        # One error in a million must not read as none.
+        return "<0.01%" if 0 < value < 0.01 else f"{round(value, 2):g}%"
+    decimals = 1 if metric.unit and value < 100 else 0
+    return f"{value:,.{decimals}f}{metric.unit}"
+
+
+def format_checked_value(check: MeasuredCheck) -> BilingualText:
+    """Format what a check has measured."""
+    if check.reading or check.detail:
+        return check.reading or same(check.detail)
+    if check.value is None:
+        return phrase("no_completion")
+    text = format_value(check.metric, check.value)
+    if check.status is not Status.MET and text == format_value(check.metric, check.limit):
+        text = f"{round(check.value, 6):,.10g}{check.metric.unit}"  # rounding would hide the miss
+    return same(text)
+
+
+def format_limit(check: MeasuredCheck) -> str:
+    """Format a check's limit, such as "<= 800 ms"; "" if it has none to show."""
+    metric, limit = check.metric, check.limit
+    if limit is None or (not limit and check.detail):  # such as "serving after the load: yes"
+        return ""
+    if not limit:
+        return "0"
+    sign = ">=" if metric.has(Trait.MINIMUM) else "<="
+    if metric is Metric.SERVED_SHARE:
+        return f"{sign} {limit:.0%}"
+    shown = round(limit, 2) if check.subject == BASELINE else limit
+    return f"{sign} {shown:,.10g}{metric.unit}"
 
 
 def describe_comparison(value: float, limit: float, unit: str) -> str:
@@ -98,23 +95,37 @@ def describe_comparison(value: float, limit: float, unit: str) -> str:
 
 def name_check(check: MeasuredCheck) -> str:
     """Return the name of a load test's check in JSON and JUnit."""
+    definition = check.metric.definition
+    name = definition.check_name or definition.key
+    if check.metric is Metric.VIOLATIONS:
+        return check.subject
+    if check.metric is Metric.REPLAY_DIFFERENCE:
+        return f"{name} {check.subject}"
     if check.subject == BASELINE:
-        return f"{_SHORT_NAMES[check.metric]} against the baseline"
-    return _NAMES[check.metric].format(check.subject)
+        return f"{definition.baseline_name} against the baseline"
+    return f"{definition.key} of {check.subject}" if check.subject else name
 
 
-def label_check(check: MeasuredCheck) -> str:
-    """Return the label with which a load test's check is printed."""
-    if check.metric is Metric.VIOLATIONS and (harm := harm_of(check.subject)):
-        return HARM_LABELS[harm]
-    if check.metric is Metric.VIOLATIONS and check.subject in CHECKER_LABELS:
-        return CHECKER_LABELS[check.subject]
-    return name_check(check) if check.subject else LABELS[check.metric]
+def label_check(check: MeasuredCheck) -> BilingualText:
+    """Return the label with which a check is shown."""
+    if check.metric is Metric.VIOLATIONS:
+        harm = harm_of(check.subject)
+        return HARM_LABELS[harm] if harm else label_checker(check.subject)
+    if check.subject == BASELINE:
+        return phrase("against_baseline", check.metric.label)
+    if check.subject:
+        return phrase("of_subject", check.metric.label, check.subject)
+    return check.metric.label
 
 
-def describe_check(check: MeasuredCheck, label: str = "") -> str:
-    """Format a load test's check as its name or `label`, a colon and its result."""
-    text = f"{label or name_check(check)}: {_describe_result(check)}"
+def label_checker(name: str) -> BilingualText:
+    """Return the label of what a checker without a `Harm` counts."""
+    return _CHECKER_LABELS.get(name) or phrase("violations_of", name)
+
+
+def describe_check(check: MeasuredCheck) -> str:
+    """Format a load test's check for JSON and JUnit: its name, a colon and its result."""
+    text = f"{name_check(check)}: {_describe_result(check)}"
     if check.status is Status.DELAYED:
         text += "; measured delay can explain this"
     return text
@@ -124,7 +135,7 @@ def _describe_result(check: MeasuredCheck) -> str:
     """Return a check's own wording, or else its value and limit."""
     if check.detail or check.value is None or check.limit is None:
         return check.detail or "no payment completed"
-    return describe_comparison(check.value, check.limit, unit_of(check.metric))
+    return describe_comparison(check.value, check.limit, check.metric.unit)
 
 
 def describe_listing(listing: Listing) -> BilingualText:

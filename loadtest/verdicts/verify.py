@@ -10,6 +10,7 @@ from loadtest.checkers import Finding
 from loadtest.evidence.metrics import Figures
 from loadtest.verdicts.checks import MeasuredCheck
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.metrics import Metric
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +39,10 @@ def list_facts(
     """Return the figures, findings and checks that evidence of this format seals, by name."""
     facts: dict[str, object] = {each.checker: _without_wording(each) for each in findings}
     facts |= asdict(figures) if figures else {}
+    # The format decides, and not the file: otherwise a deleted figure would pass.
+    for metric in Metric:
+        if not rules.has(metric):
+            facts.pop(metric, None)
     # Earlier formats lack this count, and the error rate that it enters is sealed as a check.
     facts.pop("failed_and_refused", None)
     if not rules.needs_payments:

@@ -142,7 +142,7 @@ def demo(
     help="Planned peak, in payments per second.",
 )
 @click.option(
-    "--topology", default="renewed-3node", show_default=True, help="A topology file or name."
+    "--topology", "-t", default="renewed-3node", show_default=True, help="A topology file or name."
 )
 @seed_option
 @click.option(
@@ -199,11 +199,21 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
     drill.add_command(_command)
 
 
-@drill.command(cls=DrillCommand)
+@drill.command(
+    cls=DrillCommand,
+    headings={
+        "run_all": "Runs",
+        "rate": "Traffic",
+        "settled": "Cluster",
+        "system": "Your own system",
+        "dry_run": "Safety on hosts and on your own system",
+        "junit": "Output",
+    },
+)
 @click.argument("drills", nargs=-1, metavar="NAME...")
 @click.option("--all", "run_all", is_flag=True, help="Run every built-in drill.")
-@drill_junit_option
 @repeat_option
+@strict_option
 @rate_option
 @connections_option
 @seed_option
@@ -221,7 +231,7 @@ for _command in (list_, new, check, show_, steps_, random_, stop):
 @safety_options
 # A batch of 0.5.0 passed this to its child processes.
 @click.option("--confirmed-sha256", hidden=True, expose_value=False)
-@strict_option
+@drill_junit_option
 @json_option
 @verbose_option
 @explain_option

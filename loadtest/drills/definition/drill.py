@@ -35,6 +35,7 @@ from loadtest.drills.definition.keys import check_choice, check_non_negative, co
 from loadtest.drills.definition.mix import include_mix
 from loadtest.drills.definition.step_list import UNREADABLE_STEP, StepKinds, read_steps
 from loadtest.drills.definition.thresholds import Thresholds as Thresholds
+from loadtest.drills.definition.thresholds import lift_refusal_default
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.prometheus.client import PrometheusSettings
@@ -283,6 +284,8 @@ def parse_readable(raw: dict[str, Any], problems: Problems, *, has_cluster: bool
     if any(step.needs & NETWORK for step in steps):
         raw.setdefault("load", {"rate": NETNS_RATE})
     raw["steps"] = ()
+    if isinstance(raw.get("thresholds"), dict):
+        raw["thresholds"] = lift_refusal_default(raw["thresholds"])
     drill = None
     with problems.catching():
         drill = schema.convert(raw, Drill)

@@ -13,8 +13,8 @@ from msgspec.structs import asdict, replace
 from deploy.topology import Topology
 from loadtest.drills.definition.built_in_topologies import is_unchanged_built_in
 from loadtest.drills.definition.drill import Drill, Thresholds
+from loadtest.verdicts.metrics import Trait, metrics_with
 
-_FAILOVER_LIMITS: Final = ("longest_gap_ms", "longest_wait_ms", "resumed_ms", "approval_gap_ms")
 _NOT_WAITS: Final = ("mode", "fresh_ms", "slow_node_ms", "slow_site_ms")
 
 # Each is about three times what a failover or a payment needs.
@@ -60,9 +60,10 @@ def _loosest(first: float | None, second: float | None) -> float | None:
 def _scale(thresholds: Thresholds, topology: Topology) -> Thresholds:
     """Lengthen the time limits for a topology that is slower by design."""
     factor = _slowdown(topology)
+    keys = [metric.definition.drill_field for metric in metrics_with(Trait.SCALED)]
     limits = {
         key: float(round(factor * limit_ms + _FAILOVER_ROUND_TRIPS * topology.rtt_ms))
-        for key in _FAILOVER_LIMITS
+        for key in keys
         if (limit_ms := getattr(thresholds, key)) is not None
     }
     if "longest_gap_ms" in limits and any(len(site.nodes) == 2 for site in topology.sites):

@@ -8,10 +8,18 @@ import msgspec
 
 from deploy.inputs import schema
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.requests import list_default_limits
+from loadtest.verdicts.type_limits import (
+    TypeLimits,
+    parse_type_limits,
+)
+
+_Percent = Annotated[float, msgspec.Meta(ge=0, le=100)]
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Pass criteria in addition to the checkers. `DEFAULT_LIMITS` apply where none is given.
+    """Pass criteria in addition to the checkers. A metric's default applies where none is given.
 
     `scale_thresholds` resolves `scale` and the `built_in_` limits before a run.
     """
@@ -34,10 +42,10 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Maximum time from the first `heal` until a payment completes."""
     services: int | None = None
     """Minimum number of the 7 services that every `services` step must find available."""
-    refused_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] = MAX_REFUSED_PERCENT
+    refused_percent: _Percent | None = MAX_REFUSED_PERCENT
     """Maximum percentage of requests that were refused with an error. Declines and [expected
     refusals](drills.md#thresholds) do not count."""
-    goodput_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
+    goodput_percent: _Percent | None = None
     """Minimum goodput in every [`overload` step](drills.md#overload), as a percentage of the
     peak."""
     recovery_ms: float | None = None
@@ -67,7 +75,7 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     scale: bool = False
     """Whether the time limits [grow with a slower topology](drills.md#built-in-time-limits).
     Otherwise they apply as written."""
-    undecided_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
+    undecided_percent: _Percent | None = None
     """With acquirers: maximum percentage of requests that were declined with code 68 or 91.
     Default: 1."""
     strict: bool = False
@@ -85,13 +93,75 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     failover: bool | msgspec.UnsetType = msgspec.UNSET
     """With `--system`: if true, payments must [resume before each repair](own-system-drills.md). It
     needs a `hold_s` above the downtime limit."""
+    max_p50_ms: float | None = None
+    """Maximum p50 latency."""
+    max_p95_ms: float | None = None
+    """Maximum p95 latency."""
+    max_p99_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
+    """Maximum p99 latency. It is another name for `p99_ms`."""
+    max_wait_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
+    """Maximum latency. It is another name for `longest_wait_ms`."""
+    max_error_percent: _Percent | None = None
+    """Maximum percentage of requests that were refused, timed out or were never sent. It replaces
+    the [default limits](verdicts.md#what-every-run-must-meet) on errors."""
+    max_unknown: int | None = None
+    """Maximum number of requests whose outcome is still unknown at the end. The checkers need every
+    outcome, so a drill with any such request is at best INCONCLUSIVE. Default: 0."""
+    max_refused: int | None = None
+    """Maximum number of refused requests. It replaces the default of `max_refused_percent`."""
+    max_refused_percent: _Percent | msgspec.UnsetType = msgspec.UNSET
+    """Maximum percentage of refused requests. It is another name for `refused_percent`.
+    Default: 1."""
+    max_unsent: int | None = None
+    """Maximum number of requests that were never sent. Default: 0."""
+    max_declined_percent: _Percent | None = None
+    """On a cluster: maximum percentage of the completed payments that were declined. It replaces
+    the default of `undecided_percent`."""
+    by_type: TypeLimits | None = None
+    """[Limits on one type of request](verdicts.md#limits-on-one-type-of-request), such as
+    `by_type.refund.max_p99_ms = 300`."""
 
     def __post_init__(self) -> None:
         schema.move_alias(self, "max_downtime_ms", "longest_gap_ms")
         schema.move_alias(self, "rto_s", "longest_gap_ms", divisor=0.001)
+        schema.move_alias(self, "max_p99_ms", "p99_ms")
+        schema.move_alias(self, "max_wait_ms", "longest_wait_ms")
+        schema.move_alias(self, "max_refused_percent", "refused_percent")
+        if self.by_type:
+            entries = (
+                (selector, name, limit)
+                for selector, limits in self.by_type.items()
+                for name, limit in limits.items()
+            )
+            msgspec.structs.force_setattr(self, "by_type", parse_type_limits(entries))
+
+    @property
+    def given_limits(self) -> dict[Metric, float]:
+        """The limits that the drill sets on its `Figures`."""
+        limits = {}
+        for metric in Metric:
+            field = metric.definition.drill_field or metric.definition.limit_name
+            if field and metric.definition.read and getattr(self, field) is not None:
+                limits[metric] = getattr(self, field)
+        return limits
+
+    @property
+    def limits(self) -> dict[Metric, float]:
+        """The `given_limits`, and the default limits on errors that they leave in place."""
+        given = self.given_limits
+        return given | list_default_limits(given)
 
     @property
     def about_acquirers(self) -> tuple[str, ...]:
         """The keys that are set, of those that need a topology with acquirers."""
         keys = ("out_at_acquirers", "failover_declines", "acquirer_p99_ms", "healthy_p99_ratio")
         return tuple(key for key in (*keys, "approval_gap_ms") if getattr(self, key) is not None)
+
+
+def lift_refusal_default(table: dict[str, object]) -> dict[str, object]:
+    """Return a file's thresholds without the default of `refused_percent`, if a key replaces it.
+
+    Only the file can tell that default from a written `refused_percent = 1`, which must stay.
+    """
+    replacing = {"max_refused_percent", "max_refused", "max_error_percent"}
+    return {"refused_percent": None, **table} if replacing & table.keys() else table

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from loadtest.checkers import Finding
@@ -19,7 +19,6 @@ from loadtest.evidence.operations import OperationResult
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.verdicts.checks import (
     MeasuredCheck,
-    Metric,
     Status,
     check_finding,
     compare,
@@ -28,19 +27,28 @@ from loadtest.verdicts.checks import (
     without_result,
 )
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.metrics import LATENCIES, Metric, Trait, metrics_with
+from loadtest.verdicts.request_figures import (
+    ByType,
+)
 from loadtest.verdicts.requests import check_outage, check_requests
 from loadtest.verdicts.situations import SituationResult
-
-_HOLD_IN_ANY_RUN: Final = frozenset(
-    {Metric.DOWNTIME, Metric.MAX_LATENCY, Metric.TIMEOUTS, Metric.UNKNOWN, Metric.UNSENT}
-    | {Metric.UNSERVED, Metric.P99, Metric.APPROVED, Metric.REFUSED_PERCENT}
-    | {Metric.UNDECIDED_PERCENT, Metric.SUSTAINED_RATE, Metric.CHARGES_WITHOUT_SALE}
-    | {Metric.FAILOVER_DECLINES, Metric.ACQUIRER_P99, Metric.STEADY_P50, Metric.APPROVAL_GAP}
-    | {Metric.OUTAGE}
+from loadtest.verdicts.type_limits import (
+    check_types,
 )
-"""What terminals suffered counts even if the drill did not run as written."""
 
-_PROVEN: Final = frozenset({Metric.VIOLATIONS, Metric.FAILED_STEPS, Metric.HALTS, Metric.SITUATION})
+_PROVEN: Final = metrics_with(Trait.PROVEN)
+_FIRST_CHECKS: Final = (
+    Metric.DOWNTIME,
+    Metric.P99,
+    Metric.MAX_LATENCY,
+    Metric.TIMEOUTS,
+    Metric.UNKNOWN,
+    Metric.UNSERVED,
+    Metric.APPROVED,
+    Metric.REFUSED_PERCENT,
+)
+"""The released order of the checks on requests. Any others follow them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +65,7 @@ class Measurements:
     situations: tuple[SituationResult, ...] = ()
     losses: tuple[Loss, ...] = ()
     operations: tuple[OperationResult, ...] = ()
+    limited_types: ByType = field(default_factory=dict)
 
 
 def list_checks(
@@ -66,6 +75,7 @@ def list_checks(
     checks = list(_check_course(measured))
     if measured.figures:
         checks += _check_requests(thresholds, measured.figures, measured.summary, rules)
+        checks += _check_types(thresholds, measured)
         checks += check_outage(measured.impact, thresholds.longest_gap_ms)
         checks += (
             compare(Metric.OUTAGE, None, thresholds.longest_gap_ms or 0.0, str(number))
@@ -115,7 +125,7 @@ def _find_void_metrics(
         Metric.DOWNTIME,
         Metric.OUTAGE,
     }
-    return set(Metric) - proven - (_HOLD_IN_ANY_RUN & measured if has_begun else set())
+    return set(Metric) - proven - (metrics_with(Trait.SUFFERED) & measured if has_begun else set())
 
 
 def _check_course(measured: Measurements) -> Iterator[MeasuredCheck]:
@@ -141,45 +151,61 @@ def count_expected_refusals(thresholds: Thresholds, figures: Figures) -> int:
 
 
 def has_data(metric: Metric, figures: Figures, rules: Rules) -> bool:
-    """Whether a figure for downtime or latency rests on any payment."""
-    amounts = {
-        Metric.DOWNTIME: figures.payments or figures.longest_gap_ms,
-        Metric.P99: figures.payments,
-        Metric.MAX_LATENCY: figures.longest_wait_ms,
-    }
-    return amounts[metric] > 0 or not rules.needs_payments
+    """Whether a figure rests on any payment, if it is a downtime or a latency."""
+    amounts: dict[Metric, float] = dict.fromkeys(LATENCIES, figures.payments)
+    amounts[Metric.DOWNTIME] = figures.payments or figures.longest_gap_ms
+    amounts[Metric.MAX_LATENCY] = figures.longest_wait_ms
+    return metric not in amounts or amounts[metric] > 0 or not rules.needs_payments
 
 
 def _check_requests(
     thresholds: Thresholds, figures: Figures, summary: RunSummary, rules: Rules
 ) -> list[MeasuredCheck]:
     """Check the downtime, latency and errors that terminals saw."""
-    times = {
-        Metric.DOWNTIME: thresholds.longest_gap_ms,
-        Metric.P99: thresholds.p99_ms,
-        Metric.MAX_LATENCY: thresholds.longest_wait_ms,
-    }
-    limits = times | {
-        Metric.TIMEOUTS: thresholds.failed,
-        Metric.UNKNOWN: limit_or_default(Metric.UNKNOWN),
-        Metric.UNSERVED: thresholds.unserved,
-    }
-    if rules.needs_payments:
-        limits[Metric.APPROVED] = limit_or_default(Metric.APPROVED)
-        limits[Metric.REFUSED_PERCENT] = thresholds.refused_percent
-    if rules.is_unified:
-        limits[Metric.UNSERVED] = limit_or_default(Metric.UNSENT, thresholds.unserved)
-    if rules.is_unified and figures.undecided:
-        limits[Metric.UNDECIDED_PERCENT] = limit_or_default(
-            Metric.UNDECIDED_PERCENT, thresholds.undecided_percent
-        )
-    return check_requests(
+    limits = _list_request_limits(thresholds, figures, rules)
+    checks = check_requests(
         figures,
         limits,
-        without_data=[metric for metric in times if not has_data(metric, figures, rules)],
+        without_data=[metric for metric in limits if not has_data(metric, figures, rules)],
         expected_refusals=count_expected_refusals(thresholds, figures),
         expected_undecided=summary.expected_undecided,
     )
+    if figures.unknown_at_end and limits.get(Metric.UNKNOWN) != 0:
+        # As with `load --verify`: a limit may allow them, but nobody knows what they were charged.
+        detail = f"{figures.unknown_at_end:,} outcomes are still unknown"
+        checks.append(without_result(Metric.LEDGER_CHECK, detail))
+    return checks
+
+
+def _list_request_limits(
+    thresholds: Thresholds, figures: Figures, rules: Rules
+) -> dict[Metric, float | None]:
+    """Return the drill's own limits, and the defaults of its evidence format."""
+    given = thresholds.given_limits
+    limits: dict[Metric, float | None] = dict.fromkeys(_FIRST_CHECKS) | thresholds.limits
+    # A drill's released default for unsent requests is `unserved`, which includes unknown outcomes.
+    if Metric.UNSENT in limits and Metric.UNSENT not in given:
+        if Metric.UNSERVED in given or not rules.is_unified:
+            del limits[Metric.UNSENT]
+        elif Metric.UNKNOWN not in given:
+            limits[Metric.UNSERVED] = limits.pop(Metric.UNSENT)
+    if rules.needs_payments:
+        limits[Metric.APPROVED] = limit_or_default(Metric.APPROVED)
+    else:
+        del limits[Metric.REFUSED_PERCENT]
+    if not (rules.is_unified and figures.undecided):
+        limits[Metric.UNDECIDED_PERCENT] = None
+    elif Metric.DECLINED_PERCENT not in given:
+        default = limit_or_default(Metric.UNDECIDED_PERCENT, thresholds.max_error_percent)
+        limits.setdefault(Metric.UNDECIDED_PERCENT, default)
+    return limits
+
+
+def _check_types(thresholds: Thresholds, measured: Measurements) -> Iterator[MeasuredCheck]:
+    for check in check_types(measured.limited_types, thresholds.by_type):
+        # A drill that was stopped early may have had no time to send a rare type.
+        is_void = check.value is None and bool(measured.summary.unplayed)
+        yield replace(check, status=Status.VOID) if is_void else check
 
 
 def _check_steps(

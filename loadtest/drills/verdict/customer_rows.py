@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.rows import Row, RowMaker
 from loadtest.evidence.operations import State
-from loadtest.verdicts.checks import Metric
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_exercised, describe_outage
+from loadtest.verdicts.metrics import Metric
 
 
 def customer_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
@@ -22,19 +22,18 @@ def customer_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
         if key in rows.checks
     }
     if impact.exceeds(figures.longest_gap_ms) or (impact.affected and len(statuses) > 1):
-        names = "outage for some customers", "一部の顧客の停止時間"
-        yield rows.make(Metric.OUTAGE, *names, describe_outage(impact))
+        yield rows.make(Metric.OUTAGE, describe_outage(impact))
     if check := rows.checks.get((Metric.NEEDED_REPAIR, "")):
         value = "not before the repair" if check.value else "before the repair"
-        yield rows.make(Metric.NEEDED_REPAIR, "payments resumed", "決済の再開", value, "required")
+        yield rows.make(Metric.NEEDED_REPAIR, value, "required")
     value = f"{impact.affected:,} of {impact.customers:,}"
     if impact.affected:
         waited = impact.affected - impact.turned_away
         value += f" ({impact.turned_away:,} turned away, {waited:,} kept waiting)"
-    yield Row("customers affected", "影響を受けた顧客", value)
+    yield Row("customers affected", "影響を受けた顧客", value, is_main=True)
     exercised = describe_exercised(impact, len(listing.repeated))
     value = "no payment was retried or reversed" if exercised is NOT_TESTED else exercised.en
-    yield Row("exercised", "試験した再送と取消", value)
+    yield Row("exercised", "試験した再送と取消", value, is_main=True)
 
 
 def operation_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
@@ -44,11 +43,11 @@ def operation_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
     for number, each in enumerate(measured.operations, 1):
         names = f"operation {number}, {each.name}", f"作業 {number}、{each.name}"
         if each.state is State.NOT_STARTED:
-            yield Row(*names, "not started")
+            yield Row(*names, "not started", is_main=True)
             continue
         value = f"{each.state} after {(each.took_ms or 0.0) / 1000:,.1f} s; downtime "
         value += f"{each.downtime_ms:,.0f} ms" if each.is_outage_over else "until the next command"
         value += f", {each.affected:,} affected"
         if each.lost is not None:
             value += f", {each.lost:,} {short}, {each.duplicate:,} {over}"
-        yield rows.make(Metric.OUTAGE, *names, value, "payments resume first", str(number))
+        yield rows.make(Metric.OUTAGE, value, "payments resume first", str(number), names)

@@ -36,6 +36,9 @@ from loadtest.evidence.usage import summarise_usage
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.verdicts.decide import WithoutDelay
 from loadtest.verdicts.formats import rules_of
+from loadtest.verdicts.request_figures import (
+    measure_by_type,
+)
 from loadtest.verdicts.wrong_payments import list_examples
 
 
@@ -134,6 +137,9 @@ def evaluate_evidence(
         estimates=estimates,
         usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
     )
+    if drill.rules.has_request_figures:
+        by_type = measure_by_type(evidence.history, figures, drill.rules, summary.steady_ms)
+        judged = replace(judged, by_type=by_type)
     return replace(
         judged,
         errors=count_errors(evidence.history, figures.began_ms),

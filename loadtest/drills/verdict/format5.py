@@ -12,8 +12,9 @@ from loadtest.drills.verdict.measurement import RecordedDrill
 from loadtest.drills.verdict.summary import list_failed_steps
 from loadtest.evidence.events import AnyEvent, CheckFailed, Steady
 from loadtest.evidence.interference import Interference
-from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.checks import Status
 from loadtest.verdicts.decide import WithoutDelay
+from loadtest.verdicts.metrics import Metric
 
 _TIMED_BY_STEPS: Final = frozenset(
     {Metric.RESUMPTION, Metric.STEADY_P50, Metric.P50_RATIO, Metric.GOODPUT, Metric.RECOVERY}

@@ -12,7 +12,7 @@ def ledger_rows(settled: int, rebuilds: Sequence[RedundancyRestored]) -> Iterato
     """Yield a row for the `settled` preloaded payments, if any, and one for each rebuild."""
     if settled:
         value = f"{settled:,} payments, checked only by row count and checksums"
-        yield Row("preloaded ledger", "事前投入した元帳", value)
+        yield Row("preloaded ledger", "事前投入した元帳", value, is_main=True)
     for number, each in enumerate(rebuilds, start=1):
         details = [f"{each.took_ms / 1000:,.1f} s", each.node, f"snapshots: {each.snapshots}"]
         if each.ledger_bytes is not None:
@@ -21,5 +21,8 @@ def ledger_rows(settled: int, rebuilds: Sequence[RedundancyRestored]) -> Iterato
             details.append(f"peak memory: {each.peak_memory_mib:,.0f} MiB")
         suffix = f", {number}" if len(rebuilds) > 1 else ""
         yield Row(
-            f"time to full redundancy{suffix}", f"冗長性の回復時間{suffix}", "; ".join(details)
+            f"time to full redundancy{suffix}",
+            f"冗長性の回復時間{suffix}",
+            "; ".join(details),
+            is_main=True,
         )

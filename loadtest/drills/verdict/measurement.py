@@ -28,17 +28,28 @@ from loadtest.evidence.repairs import split_downtime
 from loadtest.evidence.situations import Situation
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.request_figures import (
+    ByType,
+)
+from loadtest.verdicts.requests import allowed_error_percent
 from loadtest.verdicts.situations import judge_situations
+from loadtest.verdicts.type_limits import (
+    measure_limited_types,
+)
 
 
 def find_conditions(
-    system: SystemFile, thresholds: Thresholds, summary: RunSummary, events: Sequence[AnyEvent]
+    system: SystemFile,
+    thresholds: Thresholds,
+    summary: RunSummary,
+    events: Sequence[AnyEvent],
+    history: History,
 ) -> Conditions:
     """Return what the outages of a drill on a user's own system are measured against."""
     repairs = (event for event in events if isinstance(event, Healed))
     return Conditions(
         system=system,
-        allowed_percent=thresholds.refused_percent,
+        allowed_percent=allowed_error_percent(thresholds.limits, len(history.intents)),
         steady_ms=-math.inf if summary.steady_ms is None else summary.steady_ms,
         disturbed_ms=summary.disturbed[0],
         repairs=[(event.began_ms or event.at_ms, event.at_ms) for event in repairs],
@@ -96,7 +107,13 @@ class RecordedDrill:
             ),
             losses=losses,
             operations=tuple(measure_operations(self.events, payments, periods, known, until_ms)),
+            limited_types=self.measure_limited_types(history, figures),
         )
+
+    def measure_limited_types(self, history: History, figures: Figures) -> ByType:
+        """Measure the types of request that have limits of their own."""
+        limits, steady_ms = self.thresholds.by_type, self.summary.steady_ms
+        return measure_limited_types(history, figures, limits, self.rules, steady_ms)
 
     def needed_repair(self, figures: Figures, impact: Impact | None) -> bool:
         """Whether it was a repair that ended the downtime, or the outage of some customers."""
@@ -126,7 +143,9 @@ class RecordedDrill:
             return None
         if self._planned and self.summary.steady_ms is None and not self._has_faults:
             return None  # `retries` keeps its terminals waiting on purpose
-        conditions = find_conditions(self.target.system, self.thresholds, self.summary, self.events)
+        conditions = find_conditions(
+            self.target.system, self.thresholds, self.summary, self.events, history
+        )
         conditions = replace(conditions, counts_unsent=self.rules.counts_every_customer)
         if self.rules.judges_from_full_rate and (fit := self.summary.fit):
             conditions = replace(conditions, steady_ms=min(conditions.steady_ms, fit.at_ms))

@@ -10,12 +10,11 @@ from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.checks import count_expected_refusals, has_data
 from loadtest.drills.verdict.rows import Row, RowMaker
 from loadtest.evidence.metrics import Figures
-from loadtest.verdicts.checks import Metric
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.metrics import Metric
 
 _REASON_WIDTH: Final = 70
 _TIMED_ROWS: Final = {
-    Metric.DOWNTIME: ("time terminals could not settle", "決済できなかった時間"),
     Metric.P99: ("p50 / p99 from the intended start", "応答時間 p50 / p99"),
     Metric.MAX_LATENCY: ("longest wait while disturbed", "障害中の端末の最長待ち時間"),
 }
@@ -32,18 +31,18 @@ def timed_row(rows: RowMaker, metric: Metric, figures: Figures, rules: Rules) ->
         Metric.MAX_LATENCY: f"{figures.longest_wait_ms:,.0f} ms",
     }
     value = values[metric] if has_data(metric, figures, rules) else "no data"
-    return rows.make(metric, *_TIMED_ROWS[metric], value)
+    return rows.make(metric, value, names=_TIMED_ROWS.get(metric))
 
 
 def unanswered_rows(rows: RowMaker, figures: Figures) -> Iterator[Row]:
     """Yield the rows for the requests that were answered late or never."""
     how = ", ".join(f"{count} {end}" for end, count in figures.unknown_resolved.items())
     value = f"{figures.failed:,}" + (f" ({how})" if how else "")
-    yield rows.make(Metric.TIMEOUTS, "results unknown at the deadline", "期限内に結果不明", value)
+    yield rows.make(Metric.TIMEOUTS, value)
     value = f"{figures.unknown_at_end}"
-    yield rows.make(Metric.UNKNOWN, "results unknown at the end", "最後まで結果不明", value)
+    yield rows.make(Metric.UNKNOWN, value)
     value = f"{figures.unserved:,} of {figures.slots:,}"
-    yield rows.make(Metric.UNSERVED, "payments not served", "処理されなかった取引", value)
+    yield rows.make(Metric.UNSERVED, value)
 
 
 def describe_responses(figures: Figures) -> str:
@@ -60,16 +59,15 @@ def payment_rows(
     """Yield the rows for approvals, refusals and declines that no acquirer decided."""
     is_approved = figures.payments_approved > 0
     value = f"{figures.payments_per_s:,.1f}/s" if is_approved else "no payment was approved"
-    yield rows.make(Metric.APPROVED, "payment throughput", "決済スループット", value, "> 0")
+    yield rows.make(Metric.APPROVED, value, "> 0", names=("payment throughput", "決済スループット"))
     value = _describe_errors(figures.refused, count_expected_refusals(thresholds, figures), figures)
     if figures.refused_why:
         reason = max(figures.refused_why, key=figures.refused_why.__getitem__)
         value += f"; most often {textwrap.shorten(reason, _REASON_WIDTH, placeholder='...')}"
-    yield rows.make(Metric.REFUSED_PERCENT, "refused", "エラー応答", value)
+    yield rows.make(Metric.REFUSED_PERCENT, value)
     if (Metric.UNDECIDED_PERCENT, "") in rows.checks:
-        names = "declined without an acquirer's decision", "カード会社の判定がない拒否"
         value = _describe_errors(figures.undecided, expected_undecided, figures)
-        yield rows.make(Metric.UNDECIDED_PERCENT, *names, value)
+        yield rows.make(Metric.UNDECIDED_PERCENT, value)
 
 
 def _describe_errors(count: int, expected: int, figures: Figures) -> str:

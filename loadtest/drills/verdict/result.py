@@ -32,6 +32,9 @@ from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
 from loadtest.verdicts.formats import rules_of
+from loadtest.verdicts.request_figures import (
+    ByType,
+)
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import describe_source
 from loadtest.verdicts.wrong_payments import Example
@@ -69,6 +72,7 @@ class DrillVerdict:
     errors: tuple[ErrorCount, ...] = ()
     examples: tuple[Example, ...] = ()
     ordinary: SituationResult | None = None
+    by_type: ByType = field(default_factory=dict)
 
     @property
     def situation_rows(self) -> tuple[SituationResult, ...]:

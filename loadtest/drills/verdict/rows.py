@@ -2,28 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from loadtest.checkers import Finding, Harm
 from loadtest.evidence.losses import Loss
-from loadtest.verdicts.checks import MINIMUMS, MeasuredCheck, Metric, Status
-from loadtest.verdicts.harms import count_harms
-from loadtest.verdicts.text import HARM_LABELS, LABELS, unit_of
+from loadtest.verdicts.checks import MeasuredCheck, Status
+from loadtest.verdicts.harms import PROBLEMS, count_harms
+from loadtest.verdicts.metrics import Metric, Trait
+from loadtest.verdicts.text import HARM_LABELS, format_checked_value, format_limit
+
+HARM_ROWS: Final = {
+    Harm.LOST: "approvals lost",
+    Harm.DUPLICATE: "double effects",
+    Harm.LOST_REFUND: "lost refunds",
+    Harm.DUPLICATE_REFUND: "duplicate refunds",
+    Harm.EXCESS_REFUND: "sales refunded above their amount",
+    Harm.EXCESS_CAPTURE: "authorisations captured above their amount",
+    Harm.OVERDRAFT: "overdrawn accounts",
+    Harm.WRONG_BALANCE: "wrong balances",
+    Harm.WRONG_TOTAL: "wrong totals",
+}
+"""The released `what` of each harm's row."""
 
 _LABELS: Final = {
-    "time terminals could not settle": LABELS[Metric.DOWNTIME],
-    "approvals lost": HARM_LABELS[Harm.LOST],
-    "double effects": HARM_LABELS[Harm.DUPLICATE],
-    "results unknown at the deadline": "timeouts",
-    "results unknown at the end": LABELS[Metric.UNKNOWN],
-    "payments not served": "requests without a response",
+    **{metric.definition.row_name or metric: metric.label.en for metric in Metric},
+    **{what: HARM_LABELS[harm].en for harm, what in HARM_ROWS.items()},
     "answered": "responses",
     "p50 / p99 from the intended start": "latency p50 / p99",
     "longest wait while disturbed": "max latency during faults",
-    "from the repair to the next settlement": "recovery time after repair",
-    "services still offered": "services available",
     "carries": "capacity",
 }
 
@@ -33,7 +41,8 @@ class Row:
     """One metric in a verdict's table, with its threshold (`limit`) and whether that was met.
 
     `what` identifies the row in JSON and in sealed evidence, so it must not be reworded; display
-    `label` instead. `good` is None if there is no threshold.
+    `label` instead. `good` is None if there is no threshold. The terminal shows a row that
+    `is_main` even if it met its threshold. Evidence before format 10 lacks that, and `metric`.
     """
 
     what: str
@@ -41,6 +50,13 @@ class Row:
     value: str
     limit: str = ""
     good: bool | None = None
+    metric: Metric | None = field(default=None, compare=False)
+    is_main: bool = field(default=False, compare=False)
+
+    @property
+    def harm(self) -> Harm | None:
+        """The harm that the row counts, if any."""
+        return next((harm for harm, what in HARM_ROWS.items() if what == self.what), None)
 
     @property
     def label(self) -> str:
@@ -55,12 +71,13 @@ def name_harms(
     """Return the rows to display, in which each harm has its own. The sealed ones have sums."""
     if not losses:
         return list(rows)
-    harms = {harm.label.en: harm for harm in count_harms(findings, losses)}
+    harms = {(harm.problem, harm.is_refund): harm for harm in count_harms(findings, losses)}
     shown: list[Row] = []
     end = 0
     for row in rows:
         shown.append(row)
-        if harm := harms.pop(row.label, None):
+        harm = harms.pop(PROBLEMS[row.harm], None) if row.harm else None
+        if harm:
             end = len(shown)
             if harm.count is not None:
                 shown[-1] = replace(row, value=str(harm.count), good=not harm.count)
@@ -78,34 +95,53 @@ class RowMaker:
         if shows_void:
             self._good[Status.VOID] = False
         self.delayed: list[Row] = []
+        self._shown: set[tuple[Metric, str]] = set()
 
     def make(
         self,
         metric: Metric,
-        what: str,
-        what_ja: str,
         value: str,
         limit: str = "",
         subject: str = "",
+        names: tuple[str, str] | None = None,
     ) -> Row:
-        """Return the row of a metric, with a threshold if it has a check. `limit` rewords that."""
+        """Return the row of a metric, with a threshold if it has a check. `limit` rewords that.
+
+        `names` are the `what` and `what_ja` of a row that is not simply named after its metric.
+        """
+        what, what_ja = names or name_row(metric)
+        row = Row(what, what_ja, value, metric=metric, is_main=metric.has(Trait.MAIN))
         check = self.checks.get((metric, subject))
         if check is None:
-            return Row(what, what_ja, value)
-        row = Row(
-            what, what_ja, value, limit or _describe_limit(check), self._good.get(check.status)
-        )
+            return row
+        self._shown.add(check.key)
+        row = replace(row, limit=limit or _describe_limit(check), good=self._good.get(check.status))
         if check.status is Status.DELAYED:
             self.delayed.append(row)
         return row
 
+    def make_remaining(self) -> Iterator[Row]:
+        """Yield a row for each check on requests that has none yet."""
+        for (metric, subject), check in self.checks.items():
+            if metric.definition.read and check.key not in self._shown:
+                value = format_checked_value(check).en
+                limit = format_limit(check) or "0"
+                row = self.make(metric, value, limit, subject, name_row(metric, subject))
+                yield replace(row, is_main=True)
+
+
+def name_row(metric: Metric, subject: str = "") -> tuple[str, str]:
+    """Return the `what` and `what_ja` of a metric's row, for the whole run or for one `subject`."""
+    what, what_ja = metric.definition.row_name or metric.value, metric.label.ja
+    return (f"{what}, {subject}", f"{what_ja}、{subject}") if subject else (what, what_ja)
+
 
 def _describe_limit(check: MeasuredCheck) -> str:
-    """Format a check's limit, such as "<= 800 ms"."""
-    sign = ">=" if check.metric in MINIMUMS else "<="
-    unit = unit_of(check.metric)
+    """Format a check's limit, such as "<= 800 ms". Released rows seal this rounding."""
+    sign = ">=" if check.metric.has(Trait.MINIMUM) else "<="
+    unit = check.metric.unit
     if unit in ("%", " x"):
         return f"{sign} {check.limit:g}{unit}"
-    if not check.limit and check.metric not in MINIMUMS:
+    if not check.limit and not check.metric.has(Trait.MINIMUM):
         return "0"
     return f"{sign} {check.limit:,.0f}{unit.removesuffix('/s')}"

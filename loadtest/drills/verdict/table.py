@@ -20,13 +20,14 @@ from loadtest.drills.verdict.request_rows import (
     timed_row,
     unanswered_rows,
 )
-from loadtest.drills.verdict.rows import Row, RowMaker
+from loadtest.drills.verdict.rows import HARM_ROWS, Row, RowMaker
 from loadtest.drills.verdict.summary import RunSummary, describe_bound
 from loadtest.evidence.events import OPERATION, Observed, sentence
 from loadtest.evidence.overload import OverloadResult
-from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.checks import Status
 from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.text import OTHER_HARMS, count_other_harms, describe_listing
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.text import HARM_LABELS, count_other_harms, describe_listing
 
 
 def list_rows(
@@ -41,16 +42,22 @@ def list_rows(
         yield downtime
         if parts := summary.downtime_parts:
             yield Row(
-                "downtime from the failure", "障害による停止時間", f"{parts.failure_ms:,.0f} ms"
+                "downtime from the failure",
+                "障害による停止時間",
+                f"{parts.failure_ms:,.0f} ms",
+                is_main=True,
             )
             yield Row(
-                "downtime from the repair", "復旧作業による停止時間", f"{parts.repair_ms:,.0f} ms"
+                "downtime from the repair",
+                "復旧作業による停止時間",
+                f"{parts.repair_ms:,.0f} ms",
+                is_main=True,
             )
         yield from customer_rows(rows, measured)
-        yield _harm_row("approvals lost", "失われた承認", count_harm(measured.findings, Harm.LOST))
-        yield _harm_row("double effects", "二重計上", count_harm(measured.findings, Harm.DUPLICATE))
+        yield _harm_row(Harm.LOST, count_harm(measured.findings, Harm.LOST))
+        yield _harm_row(Harm.DUPLICATE, count_harm(measured.findings, Harm.DUPLICATE))
         for harm, count in count_other_harms(measured.findings).items():
-            yield _harm_row(OTHER_HARMS[harm].en, OTHER_HARMS[harm].ja, count)
+            yield _harm_row(harm, count)
         yield from operation_rows(rows, measured)
         yield from unanswered_rows(rows, figures)
         yield from ledger_rows(summary.settled, summary.rebuilds)
@@ -60,7 +67,8 @@ def list_rows(
         if rules.needs_payments:
             yield from payment_rows(rows, thresholds, figures, summary.expected_undecided)
         yield from _fault_rows(summary.observed)
-        yield timed_row(rows, Metric.P99, figures, rules)
+        percentiles = timed_row(rows, Metric.P99, figures, rules)
+        yield replace(percentiles, is_main=thresholds.p99_ms is not None)
         wait = timed_row(rows, Metric.MAX_LATENCY, figures, rules)
         if wait.good is False or not (
             rules.names_limits and _stopped_before_faults(rows, measured)
@@ -76,6 +84,7 @@ def list_rows(
         if measured.target.has_node_logs:
             yield Row("operator steps", "運用者の操作", f"{summary.operator_steps}")
         yield from acquirer_rows(rows, measured.acquirers)
+        yield from rows.make_remaining()
     if measured.halts:
         yield _halts_row(rows, measured.halts)
 
@@ -95,32 +104,27 @@ def _leader_row(rows: RowMaker, thresholds: Thresholds, summary: RunSummary) -> 
     if summary.epoch_before != summary.epoch_after:
         value += f" (before: {summary.leader_before}, epoch {summary.epoch_before})"
     limit = "new" if thresholds.new_leader else "the same"
-    return rows.make(
-        Metric.UNEXPECTED_LEADER, "leader and epoch", "リーダーとエポック", value, limit
-    )
+    return rows.make(Metric.UNEXPECTED_LEADER, value, limit)
 
 
 def _recovery_rows(rows: RowMaker, thresholds: Thresholds, summary: RunSummary) -> Iterator[Row]:
     """Yield the rows for the time to resume, the medians and the services, where they apply."""
     if thresholds.resumed_ms is not None:
-        names = "from the repair to the next settlement", "復旧から決済再開まで"
         resumed_ms = math.inf if summary.resumed_ms is None else summary.resumed_ms
-        yield rows.make(Metric.RESUMPTION, *names, f"{resumed_ms:,.0f} ms")
+        yield rows.make(Metric.RESUMPTION, f"{resumed_ms:,.0f} ms")
     steady_ms, fault_ms = summary.steady_p50_ms, summary.fault_p50_ms
     if thresholds.steady_p50_ms is not None:
         value = "no data" if steady_ms is None else f"{steady_ms:,.1f} ms"
-        yield rows.make(Metric.STEADY_P50, "steady-state p50", "定常時の応答時間 p50", value)
+        yield rows.make(Metric.STEADY_P50, value)
     if thresholds.p50_ratio is not None:
         value = "no data"
         if steady_ms is not None and fault_ms is not None:
             value = f"{fault_ms:,.1f} ms (steady: {steady_ms:,.1f} ms)"
         limit = f"<= {thresholds.p50_ratio:g} x after {thresholds.p50_after_ms / 1000:g} s"
-        yield rows.make(
-            Metric.P50_RATIO, "p50 during the fault", "障害中の応答時間 p50", value, limit
-        )
+        yield rows.make(Metric.P50_RATIO, value, limit)
     if summary.services is not None or thresholds.services is not None:
         value = "not asked" if summary.services is None else f"{summary.services} of {len(OFFERED)}"
-        yield rows.make(Metric.SERVICES, "services still offered", "サービス提供", value)
+        yield rows.make(Metric.SERVICES, value)
 
 
 def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
@@ -134,7 +138,7 @@ def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
 def _overload_rows(rows: RowMaker, overloads: Sequence[OverloadResult]) -> Iterator[Row]:
     """Yield the goodput, leader change and recovery rows of each overload."""
     if not overloads and (Metric.OVERLOADS, "") in rows.checks:
-        yield rows.make(Metric.OVERLOADS, "overload", "過負荷", "no data", "an overload step")
+        yield rows.make(Metric.OVERLOADS, "no data", "an overload step")
     for number, each in enumerate(overloads, 1):
         yield Row(
             "overload",
@@ -143,16 +147,13 @@ def _overload_rows(rows: RowMaker, overloads: Sequence[OverloadResult]) -> Itera
             f"{each.shed:,} calls shed, {each.timed_out:,} timed out",
         )
         subject = str(number)
-        names = "goodput under overload", "過負荷時の有効スループット"
         value = f"{each.goodput:,.0f}/s, {each.goodput_ratio:.1%} of the peak of {each.peak:,.0f}/s"
-        yield rows.make(Metric.GOODPUT, *names, value, subject=subject)
-        names = "leader changes under overload", "過負荷時のリーダー交代"
-        yield rows.make(Metric.LEADER_CHANGES, *names, str(each.leader_changes), subject=subject)
-        names = "recovery after overload", "過負荷からの回復時間"
+        yield rows.make(Metric.GOODPUT, value, subject=subject)
+        yield rows.make(Metric.LEADER_CHANGES, str(each.leader_changes), subject=subject)
         value = (
             "did not recover" if each.recovery_s is None else f"{1000 * each.recovery_s:,.0f} ms"
         )
-        yield rows.make(Metric.RECOVERY, *names, value, subject=subject)
+        yield rows.make(Metric.RECOVERY, value, subject=subject)
 
 
 def _capacity_rows(rows: RowMaker, summary: RunSummary) -> Iterator[Row]:
@@ -164,7 +165,7 @@ def _capacity_rows(rows: RowMaker, summary: RunSummary) -> Iterator[Row]:
         value = f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak"
         if each.lower_bound:
             value = f"at least {value}; {describe_bound(each)}"
-        yield rows.make(Metric.SUSTAINED_RATE, *names, value, subject=str(number))
+        yield rows.make(Metric.SUSTAINED_RATE, value, subject=str(number), names=names)
 
 
 def _halts_row(rows: RowMaker, halts: Halts) -> Row:
@@ -172,11 +173,10 @@ def _halts_row(rows: RowMaker, halts: Halts) -> Row:
     value = f"unknown; {halts.describe_gaps()}" if halts.incomplete else "0"
     if halts.reasons:
         value = f"{len(halts.reasons)} ({', '.join(halts.reasons)})"
-    return rows.make(Metric.HALTS, "unexplained halts", "原因不明のノード停止", value)
+    return rows.make(Metric.HALTS, value)
 
 
-def _harm_row(what: str, what_ja: str, count: int | None) -> Row:
+def _harm_row(harm: Harm, count: int | None) -> Row:
     """Build the row for a count of lost or duplicate payments, which must be 0."""
-    if count is None:
-        return Row(what, what_ja, "unknown", "0")
-    return Row(what, what_ja, str(count), "0", count == 0)
+    row = Row(HARM_ROWS[harm], HARM_LABELS[harm].ja, "unknown", "0", is_main=True)
+    return row if count is None else replace(row, value=str(count), good=count == 0)

@@ -73,6 +73,7 @@ def _list_facts(verdict: DrillVerdict, rules: Rules) -> dict[str, object]:
         "losses": verdict.losses,
         "operations": verdict.operations,
         "fault latency": verdict.latencies,
+        **{f"type {name}": figures for name, figures in verdict.by_type.items()},
     }
     for row in verdict.rows:
         if rules.needs_payments or row.good is not None:

@@ -33,6 +33,7 @@ from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.situations import Situation
 from loadtest.own_system.drill.time_limits import fit_timeout, list_conflicts
 from loadtest.own_system.sending.capabilities import check_mix, choose_situations, parse_situations
+from loadtest.verdicts.metrics import SHARED_LIMITS
 
 SystemStep = Steady | Hold | Rate | Heal
 """The steps that take only a `LoadContext`."""
@@ -45,7 +46,8 @@ _LOAD_KEYS: Final = {
     *("provoke_percent", "only", "skip"),
 }
 _THRESHOLD_KEYS: Final = {
-    *("max_downtime_ms", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms"),
+    *(SHARED_LIMITS.keys() - {"max_declined_percent"}),  # a decline counts as a refusal
+    *("by_type", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms"),
     *("p99_ms", "steady_p50_ms", "p50_ratio", "p50_after_ms"),
     *("failed", "unserved", "refused_percent", "strict", "failover"),
 }

@@ -1,5 +1,6 @@
 """A load test fails the cluster only for what measured delay cannot explain."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -24,8 +25,9 @@ from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.gate.baseline import Baseline, read_baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.verdict import LoadThresholds
-from loadtest.verdicts.checks import Metric, Status, compare
-from loadtest.verdicts.text import describe_check, describe_source, label_check
+from loadtest.verdicts.checks import Status, compare
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.text import describe_source, label_check
 from tests.loadtest.gate.test_gate import MANIFEST, RAMP, STEADY, WORKLOAD
 from tests.loadtest.timed_history import BUSY, CONTENDED, HEALTHY, IDLE, STARVED, sample_at
 
@@ -71,7 +73,7 @@ def assert_printed_once(result):
     assert last.partition(":")[0] == result.ruling.name
     remedy = describe_source(result.limited_by, result.usage) if result.limited_by else ""
     for check, measured in zip(result.checks, result.measured_checks, strict=True):
-        text = describe_check(measured, label_check(measured))
+        text = f"  {label_check(measured).en}  "
         if result.reason and measured.status is Status.UNKNOWN:
             text = remedy if check.name == "limit of the run" else check.text
         assert sum(text in line for line in (*rows, last)) == 1
@@ -152,9 +154,9 @@ def test_one_pause_of_the_generator_does_not_fail_the_maximum_latency(run):
 def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
     result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, max_wait_ms=100)
     *rows, last = load_verdict_lines(result)
-    assert rows[0].startswith("ok  highest sustained rate")
-    assert rows[2].startswith("inconclusive  max latency")
-    assert last.endswith(f"{REMEDIES[Limit.GENERATOR][0]}; {result.advice}")
+    assert re.fullmatch(r"  highest sustained rate .*\)", rows[0])
+    assert re.fullmatch("  max latency .* inconclusive", rows[2])
+    assert f"{REMEDIES[Limit.GENERATOR][0]}. {result.advice}".lower() in last.lower()
     assert "--processes" in result.advice
 
 
@@ -287,7 +289,7 @@ def test_missed_threshold_keeps_its_cause_beside_a_scenario_that_failed_after_th
 
 def test_screen_shows_no_checker_by_its_raw_name(run):
     checks = tuple(compare(Metric.VIOLATIONS, 0, 0, name) for name in checkers())
-    *rows, _ = load_verdict_lines(replace(run(lambda at: None), measured_checks=checks))
+    rows = load_verdict_lines(replace(run(lambda at: None), measured_checks=checks))[:-3]
     assert len(rows) == len(checks)
     assert not [name for name in checkers() if name in "".join(rows)]
 
@@ -358,7 +360,7 @@ def test_missed_rate_fails_unless_the_generator_was_late(run, name, where, rulin
     assert run(lambda at: {where: at}, profile=profile, criteria=exact).ruling is ruling
 
 
-def test_failed_check_is_printed_directly_above_the_verdict(run):
-    *_, reason, verdict = load_verdict_lines(run(lambda at: None, max_p99_ms=1, strict=True))
-    assert reason.startswith("failed  p99")
-    assert verdict == "FAIL: The test missed its limit for p99 from the scheduled start."
+def test_failed_check_is_the_last_one_above_the_verdict(run):
+    *_, reason, _, _, verdict = load_verdict_lines(run(lambda at: None, max_p99_ms=1, strict=True))
+    assert re.fullmatch("  p99 .* failed", reason)
+    assert verdict.startswith("FAIL: The test missed its limit for p99 latency. ")

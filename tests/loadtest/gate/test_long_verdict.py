@@ -55,5 +55,5 @@ def test_verify_finishes_a_verdict_that_was_interrupted(tmp_path, monkeypatch):
     (run,) = (shop.state / "load").iterdir()
     assert (done.returncode, f"verify {run.name}" in done.stdout + done.stderr) == (130, True)
     done = shop.run("verify", run.name)
-    assert (done.returncode, "PASS: 0 lost payments" in done.stdout) == (0, True)
+    assert (done.returncode, "were 0 lost payments" in done.stdout) == (0, True)
     assert "CONFIRMED" in shop.run("verify", run.name).stdout

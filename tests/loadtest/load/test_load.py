@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -420,8 +421,8 @@ def test_load_command_prints_metrics_and_writes_locusts_html_and_csv(
     assert done.exit_code == 0, done.output
     (history,) = cli_harness.histories()
     assert f"{len(history.intents):,} requests: " in done.output
-    assert "ok  p99 from the scheduled start" in done.output
-    assert "ok  requests never sent: 0, limit 0" in done.output
+    assert re.search(r"p99 latency .* \(threshold <= .* ms\)\n", done.output)
+    assert re.search(r"requests never sent +0\n", done.output)
     assert "<html" in html.read_text()
     assert (
         (cli_harness.home / "figures_stats.csv").read_text().startswith("Type,Name,Request Count")
@@ -433,8 +434,8 @@ def test_load_command_fails_if_scheduled_requests_were_never_sent(cli_harness: C
     cli_harness.api.leader = None
     done = cli_harness.run("load", *SMALL, "--profile", "burst", "--max-unknown", "999999")
     assert done.exit_code == 1
-    assert "failed  requests never sent" in done.output
-    assert "ok  unknown outcomes at the end" in done.output
+    assert re.search(r"requests never sent .* failed\n", done.output)
+    assert re.search(r"unknown outcomes at the end .* <= 999,999\)\n", done.output)
 
 
 @pytest.mark.soak

@@ -23,7 +23,6 @@ from msgspec import structs
 from deploy.tls import certificates
 from deploy.topology import find
 from kessai_client.call import describe_resolution
-from loadtest.cli.load import _summary
 from loadtest.client.history import Intent, Mark, Result, ResultRecord, Unsent, gathered
 from loadtest.client.services import Service
 from loadtest.evidence.metrics import measure
@@ -32,6 +31,7 @@ from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import CATALOGUE, Profile
 from loadtest.load.traffic import TrafficGenerator
 from loadtest.load.verdict import LoadThresholds, check, error_percent, served_share
+from loadtest.reports.load_text import list_counts
 from node.api import errors
 from node.ledger.validation import FieldProblem
 from tests.loadtest.load.test_load import FEW, is_serving_http, load_command
@@ -77,10 +77,14 @@ def test_load_error_rate_counts_refused_timed_out_and_unsent_requests():
     assert ruling(results, unsent=1, max_error_percent=3, max_unknown=0) is Ruling.FAIL
 
 
+def summarise(figures):
+    return "\n".join(line.en for line in list_counts(figures))
+
+
 def test_refusal_counts_in_the_load_summary_add_up_to_all_refusals():
     figures = measure(gathered([Mark("load began", 0), Mark("arrivals stopped", 100)]))
     figures.refused_why.update(a=1, b=2, c=4, d=8, e=16)
-    assert re.findall(r"\n  (\d+) refused", _summary(figures)) == ["16", "8", "4", "3"]
+    assert re.findall(r"\n  (\d+) refused", summarise(figures)) == ["16", "8", "4", "3"]
 
 
 def test_load_test_is_inconclusive_if_the_requested_rate_is_not_reached():
@@ -142,7 +146,7 @@ def test_timed_out_request_counts_as_one_error_whatever_its_final_outcome(result
     lines.append(structs.replace(last, result=result, heard_ms=60_000, resolved=resolved))
     figures = measure(gathered(lines))
     assert error_percent(figures) == 10
-    assert "1 timed out" in _summary(figures)
+    assert "1 timed out" in summarise(figures)
 
 
 def test_load_test_applies_a_threshold_to_declined_payments():
@@ -357,7 +361,7 @@ def test_load_fails_when_every_payment_is_refused(cli_harness):
     refuse(cli_harness.api)
     done = cli_harness.run("load", *FEW, "--duration", "1200ms", "--max-p99-ms", "1m", "--json")
     assert done.exit_code == 1
-    assert "failed  p99 from the scheduled start: no payment completed" in done.stderr
+    assert re.search(r"p99 latency +no payment completed .* failed\n", done.stderr)
     assert " s, on average " in done.stderr
     rates = [int(each) for each in re.findall(r" s +(\d+)/s", done.stderr)]
     assert rates

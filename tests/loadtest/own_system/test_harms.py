@@ -14,8 +14,8 @@ from loadtest.evidence.charges import Balance, Charges, Kind, Listing
 from loadtest.evidence.customers import Conditions, measure_impact
 from loadtest.evidence.errors import count_errors
 from loadtest.evidence.ledger import Evidence
+from loadtest.reports.conclusion import conclude, describe_harms
 from loadtest.verdicts.causes import choose_cause
-from loadtest.verdicts.conclusion import conclude, describe_harms
 from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.stories import tell_payment
 from loadtest.verdicts.wrong_payments import list_examples, write_csv

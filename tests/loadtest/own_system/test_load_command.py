@@ -27,7 +27,7 @@ def test_load_test_of_a_correct_system_passes_and_says_when_it_was_listed(shop):
     assert done.returncode == 0, done.stderr
     assert result["figures"]["repeats"] > 0
     assert result["listing"]["bookings"] == result["figures"]["payments_approved"]
-    assert done.stderr.splitlines()[-1] == "PASS: 0 lost payments and 0 duplicate charges"
+    assert done.stderr.splitlines()[-1].endswith("were 0 lost payments and 0 duplicate charges.")
     assert "payments, as listed" in done.stderr
     cases = {each.get("name") for each in ElementTree.parse(junit).iter("testcase")}
     assert {"missing_charge", "extra_charge"} <= cases
@@ -72,7 +72,7 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
 @pytest.mark.soak(ci=True)
 def test_old_system_is_a_baseline_and_an_unchecked_pass_says_so(shop):
     done, result = shop.load("--duration", 5)
-    assert done.stderr.splitlines()[-1] == "PASS: the charges were not checked (add --verify)"
+    assert done.stderr.splitlines()[-1].endswith("The charges were not checked (add --verify).")
     shop.write(
         "on_unknown = 'give up'\ndef pay(self, _): return time.sleep(0.5) or Outcome.APPROVED"
     )

@@ -13,7 +13,8 @@ from loadtest.evidence.customers import Conditions, measure_impact
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.junit import junit_xml
 from loadtest.reports.verdict_text import describe_verdict
-from loadtest.verdicts.checks import Metric, Status
+from loadtest.verdicts.checks import Status
+from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.requests import check_outage
 from tests.loadtest.own_system.simulated import Simulated, system_file
 

@@ -14,12 +14,13 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
 from loadtest.reports import page
 from loadtest.reports.build import build
+from loadtest.reports.conclusion import describe_service
 from loadtest.reports.cutover import compare_systems
 from loadtest.reports.later_listing import read_row
 from loadtest.reports.rehearsal import summarise_rehearsal
 from loadtest.verdicts.causes import find_cause
-from loadtest.verdicts.checks import Metric, Status, compare
-from loadtest.verdicts.conclusion import describe_service
+from loadtest.verdicts.checks import Status, compare
+from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.stories import tell_charge, tell_payment
 from tests.loadtest.verdicts.archives import unpack
 

@@ -39,7 +39,8 @@ from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Outcome, summarise
 from loadtest.review.words import most_lost, problems, warnings
 from loadtest.runs.progress import ProgressReporter
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
+from loadtest.verdicts.checks import MeasuredCheck, Status
+from loadtest.verdicts.metrics import Metric
 from tests.loadtest.review.results import FORCED, IMPACT, completed, plan_of, stored
 from tests.loadtest.sample_drill import KILLED_MS, write_sample_drill
 

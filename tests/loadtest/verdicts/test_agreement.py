@@ -20,9 +20,10 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.load.meter import Meter
 from loadtest.load.plan import Progress
 from loadtest.load.verdict import LoadThresholds, list_checks, list_undecided_checks
-from loadtest.verdicts.checks import Metric, check_finding, compare
+from loadtest.verdicts.checks import check_finding, compare
 from loadtest.verdicts.decide import rule
 from loadtest.verdicts.formats import rules_of
+from loadtest.verdicts.metrics import Metric
 from tests.loadtest.drills.test_acquirer_metrics import CARDS_SILENT, LEADER_KILLED, evidence_of
 from tests.loadtest.drills.test_verdict import PASSED, figures
 

@@ -5,6 +5,7 @@ The archives hold real runs. In `drill-halt`, the fault that explains the halt w
 
 import json
 import shutil
+from dataclasses import replace
 
 import pytest
 
@@ -12,7 +13,7 @@ from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.gate.result import is_load_test, recheck
 from loadtest.own_system.books import later_listing
-from loadtest.verdicts.text import LABELS
+from loadtest.verdicts.metrics import Metric
 from tests.loadtest.verdicts.archives import unpack
 
 RULINGS = {
@@ -62,8 +63,9 @@ def check(folder):
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(("name", "ruling"), RULINGS.items())
 def test_evidence_verifies_with_reworded_labels(corpus, monkeypatch, name, ruling):
-    for metric, label in LABELS.items():
-        monkeypatch.setitem(LABELS, metric, label.upper())
+    for metric in Metric:
+        reworded = replace(metric.definition, label_en=metric.label.en.upper())
+        monkeypatch.setattr(metric, "definition", reworded)
     verified = check(corpus / name)
     assert verified.differences == ()
     assert (verified.holds, verified.now) == (True, ruling)

@@ -12,9 +12,10 @@ from loadtest.evidence.customers import Impact
 from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures
-from loadtest.verdicts.checks import MeasuredCheck, Metric, Status
+from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.harms import count_harms
-from loadtest.verdicts.text import CHECKER_LABELS
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.text import label_checker
 from loadtest.verdicts.words import phrase
 
 _NAMED_HARMS: Final = 2
@@ -25,11 +26,10 @@ def describe_harms(findings: Sequence[Finding], losses: Sequence[Loss]) -> Bilin
     harms = [harm for harm in count_harms(findings, losses) if harm.count]
     harms.sort(key=lambda harm: -(harm.count or 0))
     if clauses := [harm.clause for harm in harms[:_NAMED_HARMS]]:
-        return phrase("found", phrase("and", *clauses) if clauses[1:] else clauses[0])
+        return phrase("found", phrase("and", *clauses) if len(clauses) > 1 else clauses[0])
     for each in findings:
         if each.verdict is Verdict.FAIL:
-            label = CHECKER_LABELS.get(each.checker, f"violations of {each.checker}")
-            return phrase("checker_failed", each.affected, BilingualText(label, each.checker))
+            return phrase("checker_failed", each.affected, label_checker(each.checker))
     return None
 
 
@@ -74,10 +74,10 @@ def conclude(facts: Iterable[BilingualText | None], errors: Sequence[ErrorCount]
         # Only a count, because stray errors may have nothing to do with the other facts.
         failed = sum(error.attempts for error in errors)
         name = phrase("a_timeout") if errors[0].name == "timeout" else errors[0].name
-        key = "commonest_error" if errors[1:] else "only_error"
+        key = "commonest_error" if len(errors) > 1 else "only_error"
         error = phrase(key, count_of(failed, "attempt"), failed, name)
         clauses[1:] = [
-            BilingualText("{}; {}", "{}。{}").fill(clauses[1], error) if clauses[1:] else error
+            BilingualText("{}; {}", "{}。{}").fill(clauses[1], error) if len(clauses) > 1 else error
         ]
     return BilingualText(
         " ".join(f"{_capitalise(clause.en)}." for clause in clauses),

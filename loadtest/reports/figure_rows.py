@@ -1,0 +1,68 @@
+"""Each figure beside its limit, as the terminal and the pages show a drill or a load test."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from deploy.bilingual import BilingualText, same
+from loadtest.checkers import Finding
+from loadtest.drills.verdict.rows import Row, name_harms
+from loadtest.evidence.losses import Loss
+from loadtest.evidence.ruling import Ruling
+from loadtest.reports.words import filled, join_words
+from loadtest.verdicts.checks import MeasuredCheck, Status
+from loadtest.verdicts.harms import count_harms
+from loadtest.verdicts.text import format_checked_value, format_limit, label_check
+
+if TYPE_CHECKING:
+    from loadtest.gate.result import LoadResult
+
+
+class FigureRow(NamedTuple):
+    """A figure for display. `ruling` is None if it was not judged."""
+
+    label: BilingualText
+    value: BilingualText
+    limit: str = ""
+    ruling: Ruling | None = None
+    is_main: bool = True
+
+
+def list_drill_rows(
+    rows: Iterable[Row], findings: Sequence[Finding], losses: Sequence[Loss]
+) -> list[FigureRow]:
+    """Return the rows of a drill's verdict."""
+    rulings = {True: Ruling.PASS, False: Ruling.FAIL, None: None}
+    return [
+        FigureRow(
+            BilingualText(row.label, row.what_ja),
+            same(row.value),
+            row.limit,
+            rulings[row.good],
+            is_main=row.is_main or row.good is False,
+        )
+        for row in name_harms(rows, findings, losses)
+    ]
+
+
+def list_load_rows(result: LoadResult) -> list[FigureRow]:
+    """Return a row for each check of a load test."""
+    if result.measured_checks:
+        return [to_row(result, check) for check in result.measured_checks]
+    # Evidence before format 6 has only their texts.
+    return [
+        FigureRow(same(check.name), same(check.text.partition(": ")[2]), ruling=check.ruling)
+        for check in result.checks
+    ]
+
+
+def to_row(result: LoadResult, check: MeasuredCheck) -> FigureRow:
+    """Return the row of a load test's check, under the names of the harms that it has found."""
+    findings = [finding for finding in result.findings if finding.checker == check.subject]
+    harms = [harm.label for harm in count_harms(findings, result.losses) if harm.count]
+    value = format_checked_value(check)
+    if check.status is Status.DELAYED:
+        value = filled("delay_explains", value)
+    label = join_words(harms, " and ") if harms else label_check(check)
+    return FigureRow(label, value, format_limit(check), check.status.ruling)

@@ -1,0 +1,55 @@
+"""Finds in a load test's history when another server began to answer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice, pairwise
+from pathlib import Path
+from typing import Final
+
+from loadtest.client.history import History, Result
+from loadtest.evidence.cluster_health import read_cluster_health
+
+_MAX_CHANGES: Final = 8
+"""Without a known leader, more mean that servers share the load, or that notes name no server."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderChange:
+    """The first approval by the server `after`, in seconds since the load began."""
+
+    at_s: float
+    before: str
+    after: str
+
+
+def list_leader_changes(
+    folder: Path, history: History, began_ms: float
+) -> tuple[LeaderChange, ...]:
+    """Return the changes of a cluster's leader, or of the server in an own system's notes."""
+    cluster = read_cluster_health(folder)
+    # With PostgreSQL every node serves, and no leader is recorded.
+    has_leader = bool(cluster and cluster.before.leader)
+    changes = (
+        LeaderChange(round((at_ms - began_ms) / 1000, 3), before, after)
+        for (before, _), (after, at_ms) in pairwise(_list_approvers(history))
+        if before != after
+    )
+    if has_leader:
+        return tuple(changes)
+    first = tuple(islice(changes, _MAX_CHANGES + 1))
+    return first if len(first) <= _MAX_CHANGES else ()
+
+
+def _list_approvers(history: History) -> Iterator[tuple[str, float]]:
+    last_index = 0
+    for line in history.heard:
+        if line.result is not Result.OK:
+            continue
+        if line.exchange and line.exchange.note:
+            yield line.exchange.note, line.heard_ms
+        # The log's order decides, because a former leader's reply can arrive late.
+        elif line.stages and line.reply and line.reply.index > last_index:
+            last_index = line.reply.index
+            yield line.stages.node, line.heard_ms

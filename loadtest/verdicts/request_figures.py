@@ -1,0 +1,220 @@
+"""The counts, rates and latencies of each type of request, and of each interval of a run."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Final, TypeVar
+
+from loadtest.client.history import History, Result
+from loadtest.evidence.metrics import Figures, quantile_rank
+from loadtest.evidence.requests import RequestRow, sort_by_wait
+from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.metrics import LATENCIES, PERCENTILES, Metric
+
+_MAX_INTERVALS: Final = 240
+_Key = TypeVar("_Key", bound=Hashable)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RequestFigures:
+    """What became of some requests. `latency` is empty if none of them completed.
+
+    `errors` were refused or timed out, even if a retry succeeded later. `served_per_s` counts the
+    responses that arrived while the load ran.
+    """
+
+    requests: int
+    errors: int
+    refused: int
+    unknown: int
+    undecided: int
+    offered_per_s: float
+    served_per_s: float
+    latency: dict[Metric, float]
+
+    def read(self, metric: Metric) -> float | None:
+        """Return the value of a metric; None if it was not measured."""
+        requests = max(1, self.requests)
+        values = {
+            Metric.REFUSED: self.refused,
+            Metric.UNKNOWN: self.unknown,
+            Metric.ERROR_PERCENT: 100.0 * self.errors / requests,
+            Metric.REFUSED_PERCENT: 100.0 * self.refused / requests,
+            Metric.UNDECIDED_PERCENT: 100.0 * self.undecided / requests,
+        }
+        return (values | self.latency).get(metric)
+
+
+ByType = dict[str, RequestFigures]
+"""The figures by service and type, such as "credit sale"."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoadInterval:
+    """One interval of a load. `latency` is that of the payments which were due in it."""
+
+    from_s: float
+    until_s: float
+    offered_per_s: float
+    served_per_s: float
+    errors_per_s: float
+    latency: dict[Metric, float]
+
+
+@dataclass(slots=True)
+class _Counts:
+    requests: int = 0
+    errors: int = 0
+    refused: int = 0
+    unknown: int = 0
+    undecided: int = 0
+    offered: int = 0
+    served: int = 0
+    longest_ms: float = 0.0
+    has_completion: bool = False
+
+
+def measure_by_type(
+    history: History,
+    figures: Figures,
+    rules: Rules,
+    steady_ms: float | None = None,
+    name_groups: Callable[[str], Sequence[str]] = lambda name: [name],
+) -> ByType:
+    """Measure each service and type, or else the groups that `name_groups` puts each into.
+
+    As in `Figures`, counts cover the whole run, and rates and latencies begin at `steady_ms`.
+    """
+    rows = sort_by_wait(history, figures.began_ms)
+    from_ms = figures.began_ms if steady_ms is None else steady_ms
+    groups_of = cache(lambda name: name_groups(name.lower()))
+    counts: defaultdict[str, _Counts] = defaultdict(_Counts)
+    timed: Counter[str] = Counter()
+    for row in rows:
+        for group in groups_of(row.name):
+            _count(counts[group], row, from_ms, figures.stopped_ms)
+            timed[group] += row.due_ms >= from_ms and _has_latency(row)
+    waits = (
+        (group, row.wait_ms)
+        for row in rows
+        if row.due_ms >= from_ms and _has_latency(row)
+        for group in groups_of(row.name)
+    )
+    percentiles = _pick_percentiles(waits, timed, rules)
+    by_type = {}
+    for group, count in sorted(counts.items()):
+        latency = percentiles[group] | {Metric.MAX_LATENCY: count.longest_ms}
+        by_type[group] = RequestFigures(
+            requests=count.requests,
+            errors=count.errors,
+            refused=count.refused,
+            unknown=count.unknown,
+            undecided=count.undecided,
+            offered_per_s=_to_rate(count.offered, figures.stopped_ms - from_ms),
+            served_per_s=_to_rate(count.served, figures.stopped_ms - from_ms),
+            latency=latency if count.has_completion else {},
+        )
+    return by_type
+
+
+def _count(counts: _Counts, row: RequestRow, from_ms: float, stopped_ms: float) -> None:
+    is_refused = row.result is Result.REFUSED
+    counts.requests += 1
+    if is_refused or row.has_timed_out:
+        counts.errors += 1
+        counts.refused += is_refused
+        counts.unknown += row.result is Result.UNKNOWN
+    if row.is_undecided:
+        counts.undecided += 1
+    elif row.is_answered and from_ms <= row.due_ms + row.wait_ms <= stopped_ms:
+        counts.served += 1
+    if row.due_ms >= from_ms:
+        counts.offered += 1
+        if row.is_new and not is_refused:
+            counts.longest_ms = row.wait_ms  # the rows are in that order
+            counts.has_completion |= row.is_answered
+
+
+def add_up(by_type: ByType, figures: Figures, rules: Rules) -> RequestFigures:
+    """Return the total of a load test, with the unsent requests and the latency of its payments."""
+    parts = by_type.values()
+    latency = {metric: metric.read(figures) or 0.0 for metric in LATENCIES if rules.has(metric)}
+    return RequestFigures(
+        requests=figures.slots,
+        errors=sum(part.errors for part in parts) + figures.unsent,
+        refused=figures.refused,
+        unknown=figures.unknown_at_end,
+        undecided=figures.undecided,
+        offered_per_s=_to_rate(figures.slots, figures.stopped_ms - figures.began_ms),
+        served_per_s=math.fsum(part.served_per_s for part in parts),
+        latency=latency if figures.payments else {},
+    )
+
+
+def measure_over_time(history: History, figures: Figures, rules: Rules) -> tuple[LoadInterval, ...]:
+    """Divide a load into equal intervals of about a second or more, and measure each."""
+    began_ms = figures.began_ms
+    length_ms = figures.stopped_ms - began_ms
+    if length_ms <= 0:
+        return ()
+    count = max(1, min(_MAX_INTERVALS, round(length_ms / 1000)))
+    interval_ms = length_ms / count
+    rows = sort_by_wait(history, began_ms)
+    offered, served, errors, timed = (Counter[float]() for _ in range(4))
+    for row in rows:
+        due_ms = row.due_ms - began_ms
+        number = due_ms // interval_ms
+        offered[number] += 1
+        if row.has_timed_out or row.result is Result.REFUSED:
+            errors[number] += 1
+        if row.is_answered and not row.is_undecided:
+            served[(due_ms + row.wait_ms) // interval_ms] += 1
+        if row.is_payment and _has_latency(row):
+            timed[number] += 1
+    waits = (
+        ((row.due_ms - began_ms) // interval_ms, row.wait_ms)
+        for row in rows
+        if row.is_payment and _has_latency(row)
+    )
+    percentiles = _pick_percentiles(waits, timed, rules)
+    return tuple(
+        LoadInterval(
+            from_s=round(number * interval_ms / 1000, 3),
+            until_s=round((number + 1) * interval_ms / 1000, 3),
+            offered_per_s=round(_to_rate(offered[number], interval_ms), 3),
+            served_per_s=round(_to_rate(served[number], interval_ms), 3),
+            errors_per_s=round(_to_rate(errors[number], interval_ms), 3),
+            latency={metric: round(ms, 3) for metric, ms in percentiles[number].items()},
+        )
+        for number in range(count)
+    )
+
+
+def _has_latency(row: RequestRow) -> bool:
+    # As in `Figures`, a customer who gave up and paid otherwise has waited too.
+    return row.is_new and (row.is_answered or row.result is Result.REVERSED)
+
+
+def _to_rate(count: int, length_ms: float) -> float:
+    return 1000.0 * count / length_ms if length_ms > 0 else 0.0
+
+
+def _pick_percentiles(
+    ascending: Iterable[tuple[_Key, float]], sizes: Mapping[_Key, int], rules: Rules
+) -> defaultdict[_Key, dict[Metric, float]]:
+    """Return each group's exact percentiles, from one pass over the waits of all groups."""
+    wanted: dict[_Key, dict[int, list[Metric]]] = {group: {} for group in sizes}
+    for metric in filter(rules.has, PERCENTILES):
+        for group, size in sizes.items():
+            wanted[group].setdefault(quantile_rank(size, PERCENTILES[metric]), []).append(metric)
+    ranks = dict.fromkeys(sizes, 0)
+    found: defaultdict[_Key, dict[Metric, float]] = defaultdict(dict)
+    for group, wait_ms in ascending:
+        for metric in wanted[group].get(ranks[group], ()):
+            found[group][metric] = wait_ms
+        ranks[group] += 1
+    return found
