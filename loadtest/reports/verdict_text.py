@@ -11,6 +11,7 @@ from loadtest.checkers import Harm, Verdict
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.operations import State
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
 from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
@@ -25,16 +26,34 @@ from loadtest.verdicts.wrong_payments import Example
 
 
 def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> BilingualText:
-    """Conclude a drill in one or two sentences, in English and Japanese.
+    """Conclude a drill in a few sentences, in English and Japanese.
 
     `is_sampled` is false for old evidence, which has no samples of the load generator.
     """
+    remarks = list(_list_remarks(verdict))
     if verdict.ruling is Ruling.FAIL:
-        return conclude([*_list_failures(verdict), *_list_remarks(verdict)], verdict.errors)
-    if verdict.ruling is Ruling.INCONCLUSIVE:
+        sentences = [conclude([*_list_failures(verdict), *remarks], verdict.errors)]
+    elif verdict.ruling is Ruling.INCONCLUSIVE:
         reason = filled("no_verdict", _inconclusive_reason(verdict))
-        return conclude([reason, *_list_remarks(verdict)], verdict.errors)
-    return paragraph([_describe_pass(verdict, is_sampled=is_sampled), *_list_remarks(verdict)])
+        sentences = [conclude([reason, *remarks], verdict.errors)]
+    else:
+        sentences = [_describe_pass(verdict, is_sampled=is_sampled), *remarks]
+    return paragraph([*sentences, *_describe_backlog(verdict)])
+
+
+def _describe_backlog(verdict: DrillVerdict) -> Iterator[BilingualText]:
+    """Yield a sentence if customers suffered much more than the downtime suggests."""
+    backlog, figures = verdict.backlog, verdict.figures
+    # A capacity search builds backlogs on purpose, and an endless outage has been named already.
+    if not (backlog and figures) or verdict.course.carried or figures.downtime_ongoing:
+        return
+    downtime_ms = verdict.partial_outage_ms or figures.longest_gap_ms
+    far_above_ms = downtime_ms + max(downtime_ms, SLOW_MS, backlog.late_after_ms)
+    wait_ms = figures.longest_wait_ms
+    if backlog.final_wait_ms is not None:
+        yield filled("backlog_ongoing", backlog.final_wait_ms / 1000)
+    elif wait_ms > far_above_ms:
+        yield filled("backlog_long", wait_ms / 1000, backlog.longest_ms / 1000)
 
 
 def list_details(verdict: DrillVerdict) -> Iterator[BilingualText]:

@@ -341,6 +341,14 @@ class Metric(enum.StrEnum):
         drill_field="unserved",
         row_name="payments not served",
     )
+    BACKLOG = Definition(
+        "backlog_ms",
+        "backlog cleared after",
+        "滞留の解消までの時間",
+        Trait.TIME | Trait.SUFFERED | Trait.SCALED | Trait.MAIN,
+        drill_field="max_backlog_ms",
+        first_format=10,
+    )
     RESUMPTION = Definition(
         "resumption_ms",
         "recovery time after repair",

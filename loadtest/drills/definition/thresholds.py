@@ -117,6 +117,9 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_declined_percent: _Percent | None = None
     """On a cluster: maximum percentage of the completed payments that were declined. It replaces
     the default of `undecided_percent`."""
+    max_backlog_ms: float | None = None
+    """Maximum time until the [backlog](verdicts.md#backlog) of a fault or a repair has cleared. It
+    needs a fault."""
     by_type: TypeLimits | None = None
     """[Limits on one type of request](verdicts.md#limits-on-one-type-of-request), such as
     `by_type.refund.max_p99_ms = 300`."""

@@ -12,6 +12,7 @@ from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.summary import NOBODY, RunSummary
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures
@@ -66,6 +67,7 @@ class Measurements:
     losses: tuple[Loss, ...] = ()
     operations: tuple[OperationResult, ...] = ()
     limited_types: ByType = field(default_factory=dict)
+    backlog: Backlog | None = None
 
 
 def list_checks(
@@ -76,6 +78,8 @@ def list_checks(
     if measured.figures:
         checks += _check_requests(thresholds, measured.figures, measured.summary, rules)
         checks += _check_types(thresholds, measured)
+        cleared_ms = measured.backlog.cleared_ms if measured.backlog else None
+        checks += compare_limited((Metric.BACKLOG, cleared_ms, thresholds.max_backlog_ms))
         checks += check_outage(measured.impact, thresholds.longest_gap_ms)
         checks += (
             compare(Metric.OUTAGE, None, thresholds.longest_gap_ms or 0.0, str(number))

@@ -43,6 +43,7 @@ def estimate(drill: RecordedDrill, measured: Measurements) -> Iterator[WithoutDe
         summary=_shorten_steps(medians, drill.events, run.delay),
         acquirers=_measure_acquirers(drill, measured.acquirers, run),
         impact=impact,
+        backlog=drill.measure_backlog(run.history, figures),
         limited_types=drill.measure_limited_types(run.history, figures),
     )
     yield WithoutDelay(run.source, list_checks(drill.thresholds, best, drill.rules))

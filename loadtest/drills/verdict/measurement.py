@@ -16,6 +16,7 @@ from loadtest.drills.verdict.acquirer_metrics import (
 )
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.summary import RunSummary, with_fault_medians
+from loadtest.evidence.backlog import Backlog, find_late_threshold_ms, measure_backlog
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.customers import Conditions, Impact, measure_impact
 from loadtest.evidence.downtime import DowntimeEnd, downtime_horizon, ended_by
@@ -28,6 +29,7 @@ from loadtest.evidence.repairs import split_downtime
 from loadtest.evidence.situations import Situation
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.request_figures import (
     ByType,
 )
@@ -108,7 +110,18 @@ class RecordedDrill:
             losses=losses,
             operations=tuple(measure_operations(self.events, payments, periods, known, until_ms)),
             limited_types=self.measure_limited_types(history, figures),
+            backlog=self.measure_backlog(history, figures),
         )
+
+    def measure_backlog(self, history: History, figures: Figures) -> Backlog | None:
+        """Measure the backlog, against the recorded latency; None without a fault or a payment."""
+        summary = self.summary
+        fault_ms = summary.disturbed_from_ms
+        if fault_ms is None or not figures.payments or not self.rules.has(Metric.BACKLOG):
+            return None
+        steady_ms = figures.began_ms if summary.steady_ms is None else summary.steady_ms
+        late_after_ms = find_late_threshold_ms(self.evidence.history, steady_ms, fault_ms)
+        return measure_backlog(history, figures, fault_ms, late_after_ms)
 
     def measure_limited_types(self, history: History, figures: Figures) -> ByType:
         """Measure the types of request that have limits of their own."""

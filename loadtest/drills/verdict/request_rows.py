@@ -9,6 +9,7 @@ from typing import Final
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.checks import count_expected_refusals, has_data
 from loadtest.drills.verdict.rows import Row, RowMaker
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.metrics import Figures
 from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.metrics import Metric
@@ -32,6 +33,17 @@ def timed_row(rows: RowMaker, metric: Metric, figures: Figures, rules: Rules) ->
     }
     value = values[metric] if has_data(metric, figures, rules) else "no data"
     return rows.make(metric, value, names=_TIMED_ROWS.get(metric))
+
+
+def backlog_rows(rows: RowMaker, backlog: Backlog | None) -> Iterator[Row]:
+    """Yield the time until customers were served normally again, if it was measured or limited."""
+    if backlog:
+        value = f"{backlog.longest_ms:,.0f} ms"
+        if backlog.cleared_ms is None:
+            value = f"at least {value}; it had not cleared when the load ended"
+        yield rows.make(Metric.BACKLOG, value)
+    elif (Metric.BACKLOG, "") in rows.checks:
+        yield rows.make(Metric.BACKLOG, "no data; it needs a fault and a completed payment")
 
 
 def unanswered_rows(rows: RowMaker, figures: Figures) -> Iterator[Row]:

@@ -15,6 +15,7 @@ from loadtest.drills.verdict.rows import RowMaker
 from loadtest.drills.verdict.summary import RunSummary as RunSummary
 from loadtest.drills.verdict.summary import summarise_events as summarise_events
 from loadtest.drills.verdict.table import list_rows
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.charges import Listing
@@ -73,6 +74,7 @@ class DrillVerdict:
     examples: tuple[Example, ...] = ()
     ordinary: SituationResult | None = None
     by_type: ByType = field(default_factory=dict)
+    backlog: Backlog | None = None
 
     @property
     def situation_rows(self) -> tuple[SituationResult, ...]:
@@ -120,6 +122,7 @@ def compute_verdict(
         impact=measured.impact,
         situations=tuple(each for each in measured.situations if each is not ordinary),
         ordinary=ordinary,
+        backlog=measured.backlog,
         losses=measured.losses,
         operations=measured.operations,
         measured_checks=tuple(checks),

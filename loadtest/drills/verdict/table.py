@@ -15,6 +15,7 @@ from loadtest.drills.verdict.customer_rows import customer_rows, operation_rows
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.ledger_rows import ledger_rows
 from loadtest.drills.verdict.request_rows import (
+    backlog_rows,
     describe_responses,
     payment_rows,
     timed_row,
@@ -74,6 +75,7 @@ def list_rows(
             rules.names_limits and _stopped_before_faults(rows, measured)
         ):
             yield wait
+        yield from backlog_rows(rows, measured.backlog)
         stall = f"{figures.generator_stall_ms:,.0f} ms"
         yield Row("longest stall of the load generator", "負荷生成側の最長停止", stall)
         if listing := measured.target.listing:

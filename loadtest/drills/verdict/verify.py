@@ -68,6 +68,7 @@ def _list_facts(verdict: DrillVerdict, rules: Rules) -> dict[str, object]:
         "acquirers": verdict.acquirers,
         "listing": verdict.listing,
         "impact": verdict.impact,
+        "backlog": verdict.backlog,
         "situations": verdict.situation_rows,
         "errors": verdict.errors,
         "losses": verdict.losses,

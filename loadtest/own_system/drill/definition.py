@@ -47,7 +47,7 @@ _LOAD_KEYS: Final = {
 }
 _THRESHOLD_KEYS: Final = {
     *(SHARED_LIMITS.keys() - {"max_declined_percent"}),  # a decline counts as a refusal
-    *("by_type", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms"),
+    *("by_type", "max_backlog_ms", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms"),
     *("p99_ms", "steady_p50_ms", "p50_ratio", "p50_after_ms"),
     *("failed", "unserved", "refused_percent", "strict", "failover"),
 }
