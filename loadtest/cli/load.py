@@ -329,7 +329,7 @@ def _summarise(
     yield from (translate(*line) for line in list_counts(figures))
     yield f"{translate('sent by', '送信元:')} {plan.describe_terminals()}"
     if result.cluster:
-        yield result.cluster.describe()
+        yield translate(*result.cluster.wording)
     if explanation := explain(result, translate):
         yield f"\n{explanation}\n"
     yield from (translate(*line) for line in list_load_details(result))

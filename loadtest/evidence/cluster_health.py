@@ -6,9 +6,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from deploy.bilingual import BilingualText, same
 from loadtest.evidence import bundle
 
 CLUSTER_HEALTH: Final = "cluster-health.json"
+_NEW_SITE: Final = BilingualText(
+    "the cluster failed over from site {} to site {} during the load",
+    "負荷中にサイト {} からサイト {} へ切り替わりました",
+)
+_NEW_LEADER: Final = BilingualText(
+    "the cluster changed its leader from {} to {} during the load",
+    "負荷中にリーダーが {} から {} へ交代しました",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +47,20 @@ class ClusterState:
 
     def describe(self) -> str:
         """Say in a few words whether the cluster is whole, and what it lacks."""
+        return self.wording.en
+
+    @property
+    def wording(self) -> BilingualText:
+        """The description in both languages."""
         if self.unknown:
-            return f"of unknown health ({self.unknown})"
+            return BilingualText("of unknown health ({})", "状態不明（{}）").fill(self.unknown)
         labels = []
         for code in dict.fromkeys(fault.code for fault in self.faults):
             subjects = ", ".join(fault.subject for fault in self.faults if fault.code == code)
             labels.append(f"{code} ({subjects})" if subjects else code)
-        return f"degraded: {', '.join(labels)}" if labels else "healthy"
+        if labels:
+            return BilingualText("degraded: {}", "縮退（{}）").fill(", ".join(labels))
+        return BilingualText("healthy", "正常")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +80,17 @@ class ClusterHealth:
     @property
     def failover(self) -> str:
         """A clause that names the change of active site, or else of leader; "" without one."""
+        return self._describe_failover().en
+
+    def _describe_failover(self) -> BilingualText:
         before, after = self.before, self.after or self.before
-        for change, old, new in (
-            ("failed over from site {} to site {}", before.active_site, after.active_site),
-            ("changed its leader from {} to {}", before.leader, after.leader),
+        for clause, old, new in (
+            (_NEW_SITE, before.active_site, after.active_site),
+            (_NEW_LEADER, before.leader, after.leader),
         ):
             if old and new and old != new:
-                return f"the cluster {change.format(old, new)} during the load"
-        return ""
+                return clause.fill(old, new)
+        return same("")
 
     @property
     def fault_count(self) -> int | None:
@@ -86,19 +105,31 @@ class ClusterHealth:
 
     def describe(self) -> str:
         """Say in one clause what was tested."""
-        before = self.before.describe()
+        return self.wording.en
+
+    @property
+    def wording(self) -> BilingualText:
+        """The description in both languages."""
+        before, after = self.before.wording, (self.after or self.before).wording
         if self.after is None:
-            return f"before the load, the cluster was {before}"
-        after = self.after.describe()
-        if self.failover and before == after:
-            return f"{self.failover}; before and after, it was {before}"
-        if self.failover:
-            return f"{self.failover}; before, it was {before}; after, {after}"
-        if before != after:
-            return f"before the load, the cluster was {before}; after it, {after}"
-        if self.has_changed:
-            return f"the cluster was {before}, but its in-sync sets changed during the load"
-        return f"the cluster was {before}"
+            form = "before the load, the cluster was {0}", "負荷の前、クラスタは{0}でした"
+        elif self.failover and before == after:
+            form = "{2}; before and after, it was {0}", "{2}。その前後は{0}でした"
+        elif self.failover:
+            form = "{2}; before, it was {0}; after, {1}", "{2}。負荷の前は{0}、後は{1}でした"
+        elif before != after:
+            form = (
+                "before the load, the cluster was {0}; after it, {1}",
+                "クラスタは、負荷の前は{0}、後は{1}でした",
+            )
+        elif self.has_changed:
+            form = (
+                "the cluster was {0}, but its in-sync sets changed during the load",
+                "クラスタは{0}でしたが、負荷中に同期レプリカの構成が変わりました",
+            )
+        else:
+            form = "the cluster was {0}", "クラスタは{0}でした"
+        return BilingualText(*form).fill(before, after, self._describe_failover())
 
 
 def read_cluster_health(folder: Path) -> ClusterHealth | None:

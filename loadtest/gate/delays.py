@@ -25,8 +25,9 @@ from loadtest.verdicts.checks import MeasuredCheck, Status, without_result
 from loadtest.verdicts.decide import ABOUT_TIME, WithoutDelay, allow_for_delay, rule
 from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.metrics import Metric, Trait, metrics_with
-from loadtest.verdicts.text import describe_source
+from loadtest.verdicts.text import word_source
 from loadtest.verdicts.undelayed import UndelayedRun
+from loadtest.verdicts.words import phrase
 
 _AFFECTED: Final = {False: ABOUT_TIME, True: metrics_with(Trait.RATE)}
 """The metrics that an estimate can excuse, without and with spare terminals."""
@@ -51,13 +52,13 @@ def decide_checks(
     missed = {each.metric for each in checks if each.status is Status.MISSED}
     limit = None
     if (rate := measured.sustained_rate) is not None:
-        bound = ""
+        bound = None
         if measured.has_died:
-            bound = "the cluster stopped serving"
+            bound = phrase("cluster_died")
         elif ramp.find_deciding_step(measured.steps) is not None:
             higher = (each for each, best in map(estimate, (False, True)) if best > rate)
             limit = next((each.source for each in higher), None)
-            bound = describe_source(limit, usage) if limit else ""
+            bound = word_source(limit, usage) if limit else None
         checks[0] = ramp.qualify_rate(checks[0], measured.steps, bound)
     if criteria.thresholds.strict:
         return checks, limit
@@ -70,7 +71,8 @@ def decide_checks(
         source = source or client
     if source and not limit and rule(checks) is not Ruling.FAIL:
         limit = source
-        checks.append(without_result(Metric.OUTSIDE_LIMIT, describe_source(limit, usage)))
+        remedy = word_source(limit, usage)
+        checks.append(replace(without_result(Metric.OUTSIDE_LIMIT, remedy.en), reading=remedy))
     return checks, limit
 
 

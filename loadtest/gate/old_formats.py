@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
+from deploy.bilingual import BilingualText
 from loadtest.client.history import History, Result
 from loadtest.evidence.attribution import attribute
 from loadtest.evidence.books import AcquirerBooks
@@ -34,7 +35,7 @@ def decide_checks(
         if rules.excuses_crowding:
             limit = _find_ramp_limit(history, measured, criteria, acquirers)
         checks[0] = ramp.qualify_rate(
-            checks[0], measured.steps, REMEDIES[limit][0] if limit else ""
+            checks[0], measured.steps, BilingualText(*REMEDIES[limit]) if limit else None
         )
         if limit and checks[0].status is Status.MISSED:
             checks[0] = replace(checks[0], status=Status.DELAYED)

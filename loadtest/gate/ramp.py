@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import Final
 
+from deploy.bilingual import BilingualText
 from loadtest.client.history import History
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, Figures, quantile
 from loadtest.evidence.outcomes import is_served
@@ -206,7 +207,9 @@ def check_ramp(
     yield from list_threshold_checks(figures, whole_run, defaults=False)
 
 
-def qualify_rate(check: MeasuredCheck, steps: Sequence[RampStep], bound: str) -> MeasuredCheck:
+def qualify_rate(
+    check: MeasuredCheck, steps: Sequence[RampStep], bound: BilingualText | None
+) -> MeasuredCheck:
     """Describe the sustained rate. `bound` says why it is only a lower bound, if it is.
 
     A ramp that sustained its peak has not tested a minimum above that.

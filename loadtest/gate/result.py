@@ -62,6 +62,7 @@ from loadtest.verdicts.request_figures import (
 )
 from loadtest.verdicts.text import describe_check, describe_source
 from loadtest.verdicts.verify import Shown, list_facts
+from loadtest.verdicts.words import phrase
 from loadtest.verdicts.wrong_payments import Example, list_examples, write_csv
 
 HISTORY: Final = "history-load.ndjson"
@@ -283,7 +284,13 @@ def _check_health(cluster: ClusterHealth | None) -> MeasuredCheck:
     """Check that the cluster was whole. An unknown state misses the limit."""
     if cluster is None:
         return compare(Metric.CLUSTER_FAULTS, None, 0, detail="it was not recorded")
-    return compare(Metric.CLUSTER_FAULTS, cluster.fault_count, 0, detail=cluster.describe())
+    return compare(
+        Metric.CLUSTER_FAULTS,
+        cluster.fault_count,
+        0,
+        detail=cluster.describe(),
+        reading=cluster.wording,
+    )
 
 
 def _explain(
@@ -300,7 +307,7 @@ def _explain(
         if each.status is Status.UNKNOWN and each.metric is not Metric.OUTSIDE_LIMIT
     ]
     if limit and any(each.status is Status.DELAYED for each in checks):
-        reasons.append(f"measured delay explains what was missed: {describe_source(limit, usage)}")
+        reasons.append(phrase("delay_excuses", describe_source(limit, usage)).en)
     return "; ".join(dict.fromkeys(reasons)) or "the test was interrupted, and is unfinished"
 
 

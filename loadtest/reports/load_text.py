@@ -17,7 +17,7 @@ from loadtest.verdicts.checks import Status
 from loadtest.verdicts.customer_text import describe_affected, describe_exercised
 from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.text import format_value, label_check
+from loadtest.verdicts.text import format_value, label_check, word_source
 from loadtest.verdicts.words import phrase
 
 if TYPE_CHECKING:
@@ -28,14 +28,16 @@ _NAMED_REFUSALS: Final = 3
 
 def conclude_load_test(result: LoadResult) -> BilingualText:
     """Return what follows the ruling: why a run did not pass, and its rate and latency."""
-    remarks = "; ".join(filter(None, (result.advice, result.degradation)))
-    remark = same(remarks) if remarks else None
+    remarks = [same(result.advice)] if result.advice else []
+    if result.cluster and result.degradation:
+        remarks.append(result.cluster.wording)
+    remark = join_words(remarks, "; ") if remarks else None
     rate = _describe_rate(result)
     if result.ruling is Ruling.PASS:
         return paragraph([rate, conclude([_describe_charges(result), remark], ())])
     if result.ruling is Ruling.INCONCLUSIVE:
         return paragraph(
-            [conclude([filled("no_verdict", inconclusive_reason(result)), remark], ()), rate]
+            [conclude([filled("no_verdict", _translate_reason(result)), remark], ()), rate]
         )
     facts = [describe_harms(result.findings, result.losses), _describe_miss(result), remark]
     return paragraph([conclude(facts, result.errors), rate])
@@ -45,6 +47,16 @@ def inconclusive_reason(result: LoadResult) -> str:
     """Say why a load test has no verdict, also if its evidence is too old to have a `reason`."""
     doubts = "; ".join(each.text for each in result.checks if each.ruling is Ruling.INCONCLUSIVE)
     return result.reason or doubts or "the test was interrupted"
+
+
+def _translate_reason(result: LoadResult) -> BilingualText:
+    """Add Japanese if delay is the only reason. The others are recorded only in English."""
+    reason = inconclusive_reason(result)
+    checks = [check for check in result.measured_checks if check.metric is not Metric.OUTSIDE_LIMIT]
+    if result.limited_by and {check.status for check in checks} - {Status.MET} == {Status.DELAYED}:
+        source = word_source(result.limited_by, result.usage)
+        return BilingualText(reason, phrase("delay_excuses", source).ja)
+    return same(reason)
 
 
 def _describe_miss(result: LoadResult) -> BilingualText | None:

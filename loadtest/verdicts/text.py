@@ -77,10 +77,12 @@ def format_checked_value(check: MeasuredCheck) -> BilingualText:
 def format_limit(check: MeasuredCheck) -> str:
     """Format a check's limit, such as "<= 800 ms"; "" if it has none to show."""
     metric, limit = check.metric, check.limit
-    if limit is None or (not limit and check.detail):  # such as "serving after the load: yes"
+    if limit is None:
         return ""
     if not limit:
-        return "0"
+        # A zero would only confuse beside an answer such as "serving after the load: yes".
+        is_worded = check.detail and not (metric.definition.read or metric is Metric.VIOLATIONS)
+        return "" if is_worded else "0"
     sign = ">=" if metric.has(Trait.MINIMUM) else "<="
     if metric is Metric.SERVED_SHARE:
         return f"{sign} {limit:.0%}"
@@ -159,14 +161,15 @@ def count_other_harms(findings: Sequence[Finding]) -> dict[Harm, int | None]:
 
 def describe_source(source: Limit, usage: Usage | None) -> str:
     """Say where a run's delay came from, and what to do about it."""
+    return word_source(source, usage).en
+
+
+def word_source(source: Limit, usage: Usage | None) -> BilingualText:
+    """Return `describe_source` in both languages."""
     if source is Limit.MACHINE and usage and usage.throttled_share >= _THROTTLED_SHARE:
-        return (
-            f"a CPU quota of {usage.quota_cores:g} cores throttled the run; "
-            "raise the quota, or lower the rate"
-        )
+        return phrase("source_quota", usage.quota_cores)
     if source is not Limit.TERMINALS and usage and usage.blocked_ms:
-        method = next(iter(usage.blocked_ms))
-        return f"your method {method} blocked the event loop; {BLOCKING_REMEDY}"
+        return phrase("source_blocked", next(iter(usage.blocked_ms)), BLOCKING_REMEDY)
     if source is not Limit.TERMINALS and usage and usage.queued_ms:
-        return f"your client's calls waited for a thread of its thread pool; {QUEUEING_REMEDY}"
-    return REMEDIES[source][0]
+        return phrase("source_queued", QUEUEING_REMEDY)
+    return BilingualText(*REMEDIES[source])
