@@ -172,7 +172,7 @@ def check_traffic(
     errors = figures.refused - (figures.restricted if limited else 0)
     errors += figures.declined if replay and not limited else 0
     of = f"of the file's {figures.slots:,} requests"
-    if 100 * errors > thresholds.refused_percent * figures.slots:
+    if 100 * errors > thresholds.allowed_refused_percent(figures.slots) * figures.slots:
         cause = ""
         if reasons := figures.refused_why:
             cause = f"; most refusals were {max(reasons, key=reasons.__getitem__)}"

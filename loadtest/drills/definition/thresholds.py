@@ -9,7 +9,7 @@ import msgspec
 from deploy.inputs import schema
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.requests import list_default_limits
+from loadtest.verdicts.requests import allowed_error_percent, list_default_limits
 from loadtest.verdicts.type_limits import (
     TypeLimits,
     parse_type_limits,
@@ -153,6 +153,12 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The `given_limits`, and the default limits on errors that they leave in place."""
         given = self.given_limits
         return given | list_default_limits(given)
+
+    def allowed_refused_percent(self, requests: int) -> float:
+        """Return `refused_percent`, or what the limits that replace it allow of these requests."""
+        if self.refused_percent is None:
+            return allowed_error_percent(self.limits, requests)
+        return self.refused_percent
 
     @property
     def about_acquirers(self) -> tuple[str, ...]:

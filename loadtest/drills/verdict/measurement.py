@@ -33,7 +33,6 @@ from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.request_figures import (
     ByType,
 )
-from loadtest.verdicts.requests import allowed_error_percent
 from loadtest.verdicts.situations import judge_situations
 from loadtest.verdicts.type_limits import (
     measure_limited_types,
@@ -51,7 +50,7 @@ def find_conditions(
     repairs = (event for event in events if isinstance(event, Healed))
     return Conditions(
         system=system,
-        allowed_percent=allowed_error_percent(thresholds.limits, len(history.intents)),
+        allowed_percent=thresholds.allowed_refused_percent(len(history.intents)),
         steady_ms=-math.inf if summary.steady_ms is None else summary.steady_ms,
         disturbed_ms=summary.disturbed[0],
         repairs=[(event.began_ms or event.at_ms, event.at_ms) for event in repairs],

@@ -203,6 +203,7 @@ def test_drill_json_output_is_a_single_document_with_events_on_stderr(
     (run,) = document["runs"]
     assert run["rows"] == [
         {"what": "what", "what_ja": "何", "value": "3 ms", "limit": "", "good": None}
+        | {"metric": None, "is_main": False}
     ]
     assert {finding["verdict"] for finding in run["findings"]} == {"pass"}
     assert run["figures"]["longest_gap_ms"] > 0
