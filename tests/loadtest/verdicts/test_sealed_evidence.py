@@ -43,6 +43,8 @@ RULINGS = {
     "8/own-rehearsal": "fail",
     "8/own-load": "pass",
     "8/own-listing": "fail",
+    "10/drill-limits": "fail",
+    "10/own-ramp": "pass",
 }
 
 
