@@ -1,14 +1,15 @@
 """Measures how long it took after a fault or a repair until customers were served normally again.
 
 Downtime ends with the first completed payment, although others may queue for seconds more. A
-payment is *late* if it took much longer than those before the first fault. A *backlog* lasts for
-as long as some late payment is waiting, or payments have stopped.
+payment is *late* if it took much longer than those before the first fault. A *backlog* is a run
+of late or failed payments. It has cleared once none of them is waiting, and another is on time.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -54,31 +55,42 @@ def measure_backlog(
 ) -> Backlog:
     """Measure the backlogs from the first fault on."""
     stopped_ms = figures.stopped_ms
-    waits = []
+    waits = [(figures.longest_gap_at_ms, figures.longest_gap_at_ms + figures.longest_gap_ms)]
+    on_time_ms = []
     for payment in tally(history).payments:
-        until_ms = stopped_ms if payment.last_ms == math.inf else payment.last_ms
-        if until_ms - payment.due_ms > late_after_ms:
+        until_ms = stopped_ms if payment.freed_ms == math.inf else payment.freed_ms
+        if payment.completed and until_ms - payment.due_ms <= late_after_ms:
+            on_time_ms.append(until_ms)
+        else:
             waits.append((payment.due_ms, until_ms))
-    # Payments that are refused at once do not wait, but their customers are not served either.
-    waits.append((figures.longest_gap_at_ms, figures.longest_gap_at_ms + figures.longest_gap_ms))
-    periods = _merge(wait for wait in waits if wait[1] > fault_ms)
-    longest_ms = max((end_ms - start_ms for start_ms, end_ms in periods), default=0.0)
+    on_time_ms.sort()
+    periods = _merge((wait for wait in waits if wait[1] > fault_ms), on_time_ms)
+    if not periods:
+        return Backlog(0.0, late_after_ms)
+    longest_ms = max(end_ms - start_ms for start_ms, end_ms in periods)
+    last_start_ms, last_end_ms = periods[-1]
+    has_cleared = last_end_ms < stopped_ms and _has_any(on_time_ms, last_end_ms, math.inf)
     # A hiccup in the load's last moment is no backlog that failed to clear.
-    is_ongoing = figures.downtime_ongoing or any(
-        end_ms >= stopped_ms and end_ms - start_ms > late_after_ms + SLOW_MS
-        for start_ms, end_ms in periods
-    )
-    if not is_ongoing:
+    is_hiccup = last_end_ms - last_start_ms <= late_after_ms + SLOW_MS
+    if (has_cleared or is_hiccup) and not figures.downtime_ongoing:
         return Backlog(longest_ms, late_after_ms)
-    open_ms = (end_ms - start_ms for start_ms, end_ms in waits if end_ms >= stopped_ms)
-    return Backlog(longest_ms, late_after_ms, max(open_ms, default=0.0))
+    final_ms = min(stopped_ms, last_end_ms)
+    wait_ms = max(end_ms - start_ms for start_ms, end_ms in waits if end_ms >= final_ms)
+    return Backlog(longest_ms, late_after_ms, wait_ms)
 
 
-def _merge(intervals: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
+def _merge(
+    waits: Iterable[tuple[float, float]], on_time_ms: Sequence[float]
+) -> list[tuple[float, float]]:
+    # At a low rate, waits do not overlap however late they are, so idle time separates none.
     merged: list[tuple[float, float]] = []
-    for start_ms, end_ms in sorted(intervals):
-        if merged and start_ms <= merged[-1][1]:
+    for start_ms, end_ms in sorted(waits):
+        if merged and not _has_any(on_time_ms, merged[-1][1], start_ms):
             merged[-1] = merged[-1][0], max(merged[-1][1], end_ms)
         else:
             merged.append((start_ms, end_ms))
     return merged
+
+
+def _has_any(ascending_ms: Sequence[float], after_ms: float, until_ms: float) -> bool:
+    return bisect_right(ascending_ms, after_ms) < bisect_right(ascending_ms, until_ms)
