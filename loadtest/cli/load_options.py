@@ -302,7 +302,7 @@ threshold_options: Final = option_group(
         multiple=True,
         callback=lambda context, parameter, texts: _parse_limits(texts),
         help="A limit on one service or type of request, such as refund.max_p99_ms=300. "
-        "Repeat it for more.",
+        "NAME is one of the limits above on latency or errors. Repeat it for more.",
     ),
     click.option("--min-rate", type=Number(min=0), help="Requests/s that a ramp must sustain."),
     click.option(

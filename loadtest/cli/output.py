@@ -137,9 +137,12 @@ def load_verdict_lines(result: LoadResult, run: str = "latest") -> list[str]:
         if not (result.reason and each.status is Status.UNKNOWN)
     ]
     checks.sort(key=lambda each: each.status is Status.MISSED)
+    scope = list(describe_claims(result.claims, tr))
+    scope += [f"{tr('warning', '警告')}: {text}" for text in result.warnings]
+    if scope:
+        scope.append("")
     return [
-        *describe_claims(result.claims, tr),
-        *(f"{tr('warning', '警告')}: {text}" for text in result.warnings),
+        *scope,
         *_format_rows([to_row(result, check) for check in checks]),
         "",
         _describe_next_step(run),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
+from typing import Final
 
 import msgspec
 
@@ -12,6 +13,8 @@ from loadtest.client.services import label
 from loadtest.evidence.outcomes import is_answered, is_undecided
 from loadtest.evidence.payments import is_payment
 from loadtest.evidence.situations import is_abandoned
+
+PROBE_TOKEN_PREFIX: Final = "tok-seven"
 
 
 class RequestRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -47,6 +50,9 @@ def _list_rows(history: History, began_ms: float) -> Iterator[RequestRow]:
         for intent in group.intents:
             request, due_ms = intent.request, intent.intended_ms
             if intent.instead_of or due_ms < began_ms:
+                continue
+            # A drill probes every service, which must not stand in for a type that the load lacks.
+            if request.card_token.startswith(PROBE_TOKEN_PREFIX):
                 continue
             is_new = not (intent.again or is_abandoned(request))
             last = group.final.get(intent.ask)

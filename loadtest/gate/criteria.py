@@ -20,7 +20,6 @@ from loadtest.load.schedule import Profile
 from loadtest.load.verdict import (
     LoadThresholds,
     list_checks,
-    list_given_limits,
     list_undecided_checks,
     served_share,
 )
@@ -30,7 +29,7 @@ from loadtest.verdicts.metrics import PERCENTILES, Metric
 from loadtest.verdicts.request_figures import (
     ByType,
 )
-from loadtest.verdicts.requests import allowed_error_percent, check_outage
+from loadtest.verdicts.requests import check_outage
 from loadtest.verdicts.type_limits import (
     check_types,
     measure_limited_types,
@@ -124,10 +123,13 @@ def with_impact(
     """Add what the customers of a user's own system met. A ramp overloads it on purpose."""
     if system is None or criteria.is_ramp:
         return measured
-    allowed = allowed_error_percent(list_given_limits(criteria.thresholds), measured.figures.slots)
+    limits = criteria.thresholds
+    allowed = [MAX_REFUSED_PERCENT, limits.max_refused_percent, limits.max_error_percent]
+    if limits.max_refused:
+        allowed.append(100 * limits.max_refused / max(1, measured.figures.slots))
     conditions = Conditions(
         system=system,
-        allowed_percent=max(MAX_REFUSED_PERCENT, allowed),
+        allowed_percent=max(filter(None, allowed)),
         counts_unsent=rules.counts_every_customer,
     )
     return replace(measured, system=system, impact=measure_impact(history, conditions))

@@ -66,7 +66,12 @@ def decide_checks(
     checks, source = allow_for_delay(checks, (estimate(each)[0] for each in useful))
     if usage and usage.queued_ms and _has_backlog_for_threads(history):
         # Such a client decides the rate and the latency, whatever the system could do.
-        unknown = [replace(each, status=Status.MET, value=math.inf) for each in checks]
+        never_sent = set(criteria.thresholds.by_type or ()) - measured.limited_types.keys()
+        unknown = [
+            replace(each, status=Status.MET, value=math.inf)
+            for each in checks
+            if each.subject not in never_sent
+        ]
         checks, client = allow_for_delay(checks, [WithoutDelay(Limit.GENERATOR, unknown)])
         source = source or client
     if source and not limit and rule(checks) is not Ruling.FAIL:

@@ -60,7 +60,7 @@ from loadtest.verdicts.request_figures import (
     measure_by_type,
     measure_over_time,
 )
-from loadtest.verdicts.text import describe_check, describe_source
+from loadtest.verdicts.text import describe_check, describe_source, format_checked_value
 from loadtest.verdicts.verify import Shown, list_facts
 from loadtest.verdicts.words import phrase
 from loadtest.verdicts.wrong_payments import Example, list_examples, write_csv
@@ -406,4 +406,9 @@ def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     for number, each in enumerate(result.checks, 1):
         shown = Shown.of(each.ruling, each.text.removeprefix(each.name))
         values[f"check {number}"] = replace(shown, text=f"{each.ruling}, {each.text}")
+    if rules.has_request_figures:
+        for number, check in enumerate(result.measured_checks, 1):
+            values[f"shown value {number}"] = Shown.of(
+                None, " / ".join(format_checked_value(check))
+            )
     return values | list_facts(result.figures, result.findings, result.measured_checks, rules)

@@ -11,6 +11,7 @@ from deploy.japan_time import format_jst
 from deploy.text_table import align_columns
 from loadtest.evidence.attribution import Cause, Stage
 from loadtest.evidence.breakdown import UNREMARKABLE_MS, LatencyBreakdown, SlowRequest
+from loadtest.evidence.errors import format_utc
 from loadtest.evidence.usage import Usage
 from loadtest.reports.replayed_file import add_row_columns
 from loadtest.reports.words import filled, word
@@ -20,7 +21,7 @@ Table = list[Sequence[BilingualText]]
 
 _LISTED_IN_TEXT: Final = 5
 _LEAST_SHARE: Final = 0.005
-_REQUEST_HEADINGS: Final = ("key", "latency", "wait", "attempts", "node", "cause", "at", "clock")
+_REQUEST_HEADINGS: Final = ("key", "latency", "wait", "attempts", "node", "cause", "at")
 
 
 def findings(breakdown: LatencyBreakdown) -> Iterator[BilingualText]:
@@ -106,10 +107,11 @@ def request_table(breakdown: LatencyBreakdown, *, causes: bool = True) -> Table:
     left_out = {"cause"} if not causes else set()
     if breakdown.is_own_system:
         left_out.add("node")
-    rows = [[word(f"request_{each}") for each in _REQUEST_HEADINGS]]
+    headings = (*_REQUEST_HEADINGS, "utc" if breakdown.is_own_system else "clock")
+    rows = [[word(f"request_{each}") for each in headings]]
     rows += [_request_row(request, breakdown) for request in breakdown.slowest]
     shown = [
-        [cell for name, cell in zip(_REQUEST_HEADINGS, row, strict=True) if name not in left_out]
+        [cell for name, cell in zip(headings, row, strict=True) if name not in left_out]
         for row in rows
     ]
     return add_row_columns(shown, breakdown.slowest)
@@ -144,7 +146,9 @@ def as_text(
 def _request_row(request: SlowRequest, breakdown: LatencyBreakdown) -> list[BilingualText]:
     """Format one slow request as the cells of a table row."""
     clock = "–"
-    if request.unix_ms is not None:
+    if request.unix_ms is not None and breakdown.is_own_system:
+        clock = format_utc(request.unix_ms)[11:19]
+    elif request.unix_ms is not None:
         clock = format_jst(request.unix_ms, "%H:%M:%S")
     attempts = str(request.attempts)
     return [

@@ -43,13 +43,16 @@ def list_leader_changes(
 
 
 def _list_approvers(history: History) -> Iterator[tuple[str, float]]:
-    last_index = 0
+    last_index, last_heard_ms = 0, 0.0
     for line in history.heard:
         if line.result is not Result.OK:
             continue
         if line.exchange and line.exchange.note:
             yield line.exchange.note, line.heard_ms
-        # The log's order decides, because a former leader's reply can arrive late.
-        elif line.stages and line.reply and line.reply.index > last_index:
-            last_index = line.reply.index
-            yield line.stages.node, line.heard_ms
+        elif line.stages and line.reply and not line.reply.replayed:
+            # A former leader's reply can arrive late, so the log's order decides. Only a failover
+            # that lost entries gives a lower index to a request that was sent later.
+            is_newer = line.reply.index > last_index or line.sent_ms + line.retry_ms > last_heard_ms
+            if is_newer:
+                last_index, last_heard_ms = line.reply.index, line.heard_ms
+                yield line.stages.node, line.heard_ms

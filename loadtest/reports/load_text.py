@@ -18,6 +18,7 @@ from loadtest.verdicts.customer_text import describe_affected, describe_exercise
 from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.text import format_value, label_check, word_source
+from loadtest.verdicts.type_limits import SELECTORS, selects
 from loadtest.verdicts.words import phrase
 
 if TYPE_CHECKING:
@@ -28,9 +29,9 @@ _NAMED_REFUSALS: Final = 3
 
 def conclude_load_test(result: LoadResult) -> BilingualText:
     """Return what follows the ruling: why a run did not pass, and its rate and latency."""
-    remarks = [same(result.advice)] if result.advice else []
-    if result.cluster and result.degradation:
-        remarks.append(result.cluster.wording)
+    remarks = [result.cluster.wording] if result.cluster and result.degradation else []
+    if result.advice:
+        remarks.append(same(result.advice))
     remark = join_words(remarks, "; ") if remarks else None
     rate = _describe_rate(result)
     if result.ruling is Ruling.PASS:
@@ -71,7 +72,14 @@ def _describe_miss(result: LoadResult) -> BilingualText | None:
         labels = [same(check.name) for check in result.checks if check.ruling is Ruling.FAIL]
     if not labels:
         return None
-    return phrase("missed_limits" if len(labels) > 1 else "missed_limit", join_words(labels))
+    clause = phrase("missed_limits" if len(labels) > 1 else "missed_limit", join_words(labels))
+    unsent = dict.fromkeys(
+        check.subject
+        for check in missed
+        if check.subject in SELECTORS
+        and not any(selects(check.subject, name) for name in result.by_type)
+    )
+    return filled("type_not_sent", clause, ", ".join(unsent)) if unsent else clause
 
 
 def _describe_rate(result: LoadResult) -> BilingualText:
@@ -106,6 +114,9 @@ def describe_slowest(result: LoadResult) -> BilingualText | None:
     timed = {name: figures for name, figures in result.by_type.items() if figures.latency}
     if not timed:
         return None
+    failing = [name for name, each in result.by_type.items() if each.errors and name not in timed]
+    if failing:  # they have no latency, but are worse than any that has
+        return filled("failing_types", join_words([label_type(name) for name in failing]))
     name = max(timed, key=lambda name: timed[name].latency[Metric.P99])
     p99 = format_value(Metric.P99, timed[name].latency[Metric.P99])
     longest = max(timed, key=lambda name: timed[name].latency[Metric.MAX_LATENCY])

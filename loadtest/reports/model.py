@@ -18,6 +18,7 @@ from loadtest.evidence.charges import Listing, SystemFile
 from loadtest.evidence.commands import RecordedCommand
 from loadtest.evidence.downtime import DowntimeEnd as DowntimeEnd
 from loadtest.evidence.errors import ErrorCount
+from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures, Spread
@@ -233,6 +234,7 @@ class DrillReport:
     operation_rulings: tuple[Ruling, ...] = ()
     measured_checks: tuple[MeasuredCheck, ...] = ()
     by_type: ByType = field(default_factory=dict)
+    capacities: tuple[CapacityMeasured, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

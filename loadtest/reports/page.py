@@ -23,7 +23,7 @@ from loadtest.reports.figure_rows import list_drill_rows
 from loadtest.reports.latency_plot import percent_of
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
-from loadtest.reports.request_tables import type_table
+from loadtest.reports.request_tables import capacity_table, type_table
 from loadtest.reports.scales import share_scales
 from loadtest.reports.tiles import list_tiles
 from loadtest.reports.usage_panels import build_panels
@@ -129,6 +129,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         tiles_of=list_tiles,
         count_harms=count_harms,
         list_drill_rows=list_drill_rows,
+        capacity_table=capacity_table,
         type_table=type_table,
         share_scales=share_scales,
         as_heading=as_heading,

@@ -39,7 +39,7 @@ def label_latency(metric: Metric) -> BilingualText:
 
 def format_rate(per_s: float) -> str:
     """Format a rate without its unit, so that a rare type does not read as none."""
-    return f"{per_s:.2g}" if per_s < 1 else f"{per_s:,.{int(per_s < 100)}f}"
+    return f"{round(per_s, 3):.2g}" if per_s < 1 else f"{per_s:,.{int(per_s < 100)}f}"
 
 
 def type_table(by_type: ByType, total: RequestFigures | None = None) -> Table:
@@ -90,7 +90,8 @@ def capacity_table(measured: Sequence[CapacityMeasured]) -> Table:
         else:
             result = "peak_carried" if capacity.rate >= capacity.peak else "peak_missed"
         state = BilingualText(capacity.state, capacity.state_ja)
-        ratio = same(f"{capacity.rate / capacity.peak:.2f} x")
+        # Rounded down, so that 299 of 300 does not read as enough.
+        ratio = same(f"{100 * capacity.rate // capacity.peak / 100:.2f} x")
         table.append((state, form.fill(f"{capacity.rate:,.0f}"), ratio, word(result)))
     return table
 

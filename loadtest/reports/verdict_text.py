@@ -15,7 +15,7 @@ from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
 from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
-from loadtest.reports.words import describe_limit, filled, paragraph
+from loadtest.reports.words import describe_limit, filled, join_words, paragraph
 from loadtest.verdicts.claims import count_judged
 from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.loss_text import describe_loss, suggest_cause
@@ -97,10 +97,17 @@ def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
     first_failure = summary.failed_steps[0] if summary.failed_steps else summary.broken
     if first_failure:
         others.append(same(first_failure))
-    for row in verdict.rows:
-        if row.good is False and not row.harm:
-            value = filled("with_threshold", row.value, row.limit)
-            others.append(phrase("missed", BilingualText(row.label, row.what_ja), value))
+    missed = [
+        phrase(
+            "missed",
+            BilingualText(row.label, row.what_ja),
+            filled("with_threshold", row.value, row.limit),
+        )
+        for row in verdict.rows
+        if row.good is False and not row.harm
+    ]
+    if missed:
+        others.append(join_words(missed, "; "))
     yield from others[:1]
 
 

@@ -209,7 +209,7 @@ class Metric(enum.StrEnum):
         Trait.SUFFERED | Trait.BY_TYPE,
         read=attrgetter("refused"),
         limit_name="max_refused",
-        help="Refused requests; declines do not count.",
+        help="Refused requests. Declines count only with --system.",
         check_name="refused",
         row_name="refused requests",
     )
@@ -343,7 +343,7 @@ class Metric(enum.StrEnum):
     )
     BACKLOG = Definition(
         "backlog_ms",
-        "backlog cleared after",
+        "time to clear the backlog",
         "滞留の解消までの時間",
         Trait.TIME | Trait.SUFFERED | Trait.SCALED | Trait.MAIN,
         drill_field="max_backlog_ms",

@@ -22,15 +22,6 @@ def list_default_limits(given: Collection[Metric]) -> dict[Metric, float]:
     return {metric: limit_or_default(metric) for metric in metrics if metric not in given}
 
 
-def allowed_error_percent(limits: Mapping[Metric, float], requests: int) -> float:
-    """Return the largest percentage of failed requests that any of these limits allows."""
-    return max(
-        limits.get(Metric.REFUSED_PERCENT, 0.0),
-        limits.get(Metric.ERROR_PERCENT, 0.0),
-        100 * limits.get(Metric.REFUSED, 0.0) / max(1, requests),
-    )
-
-
 def check_requests(
     figures: Figures,
     limits: Mapping[Metric, float | None],

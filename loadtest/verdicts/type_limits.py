@@ -32,7 +32,7 @@ _LIMIT_NAMES: Final = [name for name, metric in SHARED_LIMITS.items() if metric.
 _CALLS: Final = [Call.CLOSE.value, Call.INTERIM.value, Call.INQUIRE.value]
 _TYPES: Final = [kind.name.lower() for kind in Type if kind] + _CALLS
 _SERVICES: Final = [service.name.lower() for service in OFFERED]
-_SELECTORS: Final = [
+SELECTORS: Final = [
     *_TYPES,
     *_SERVICES,
     *(f"{Service(service).name} {Type(kind).name}".lower() for service, kind in sorted(PAIRS)),
@@ -65,10 +65,11 @@ def parse_type_limits(entries: Iterable[tuple[str, str, object]]) -> TypeLimits:
 
 
 def _parse_selector(text: str) -> str:
-    if selector := _find_name(text, _SELECTORS):
+    # The manual and mix files also use the noun.
+    if selector := _find_name(re.sub("(?i)authori[sz](ation|e)", "authorise", text), SELECTORS):
         return selector
     raise InputError(
-        f"unknown type of request {quote(text)}{did_you_mean(text, _SELECTORS)}; expected a type "
+        f"unknown type of request {quote(text)}{did_you_mean(text, SELECTORS)}; expected a type "
         f"({', '.join(_TYPES)}), a service ({', '.join(_SERVICES)}), "
         "or a service with one of its types, such as credit-refund"
     )

@@ -180,7 +180,12 @@ def capacity(
     if len(find_topology(planned.topology).sites) == 1:
         console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
         before_site_loss = planned.steps[: planned.steps.index(Kill("active-site"))]
-        planned = msgspec.structs.replace(planned, steps=(*before_site_loss, planned.steps[-1]))
+        planned = msgspec.structs.replace(
+            planned,
+            steps=(*before_site_loss, planned.steps[-1]),
+            title="Capacity: healthy, and without a node",
+            title_ja="処理能力：全系、ノード障害時",
+        )
     warn_if_busy()
     result = run_and_print(planned, console, rate=None, seed=seed)
     page.write(compare([build(record.read(result.folder), ())]), out)
@@ -259,7 +264,8 @@ def run(
 ) -> None:
     """Run drills on temporary clusters, your hosts or your own system.
 
-    NAME is a built-in drill or a .toml file. A failure does not stop the remaining drills.
+    NAME is a built-in drill or a .toml file, whose `thresholds` has its limits.
+    A failure does not stop the remaining drills.
     `retries --system FILE` looks for double charges in your own system, and needs no fault.
     With --on ssh, faults are injected into the running cluster of --topology. With --system, your
     file's commands inject them. On hosts, the first run that does not pass is the last. On your

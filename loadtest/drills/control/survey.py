@@ -15,6 +15,7 @@ from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Dcc, Request, Type
 from loadtest.client.services import OFFERED, Service, label
 from loadtest.evidence.events import ServicesProbed
+from loadtest.evidence.requests import PROBE_TOKEN_PREFIX
 from loadtest.runs.watch import DrillFailed
 
 HISTORIES: Final = "history-services-*.ndjson"
@@ -34,7 +35,7 @@ def service_probes(round_: int, business_date: int, tag: str = "") -> tuple[Requ
             service=service,
             type=service.facts.probe[0],
             amount_minor=service.facts.probe[1],
-            card_token=f"tok-seven{tag}-{round_}-{service}",
+            card_token=f"{PROBE_TOKEN_PREFIX}{tag}-{round_}-{service}",
             dcc=Dcc(13_340, "USD", "0.00667") if service is Service.DCC else None,
         )
         for service in OFFERED

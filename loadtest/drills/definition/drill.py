@@ -285,7 +285,8 @@ def parse_readable(raw: dict[str, Any], problems: Problems, *, has_cluster: bool
         raw.setdefault("load", {"rate": NETNS_RATE})
     raw["steps"] = ()
     if isinstance(raw.get("thresholds"), dict):
-        raw["thresholds"] = lift_refusal_default(raw["thresholds"])
+        with problems.catching(), files.naming("thresholds"):
+            raw["thresholds"] = lift_refusal_default(raw["thresholds"])
     drill = None
     with problems.catching():
         drill = schema.convert(raw, Drill)

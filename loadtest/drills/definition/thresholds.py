@@ -9,7 +9,7 @@ import msgspec
 from deploy.inputs import schema
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.requests import allowed_error_percent, list_default_limits
+from loadtest.verdicts.requests import list_default_limits
 from loadtest.verdicts.type_limits import (
     TypeLimits,
     parse_type_limits,
@@ -129,7 +129,9 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         schema.move_alias(self, "rto_s", "longest_gap_ms", divisor=0.001)
         schema.move_alias(self, "max_p99_ms", "p99_ms")
         schema.move_alias(self, "max_wait_ms", "longest_wait_ms")
-        schema.move_alias(self, "max_refused_percent", "refused_percent")
+        if self.max_refused_percent is not msgspec.UNSET:  # it replaces the default
+            msgspec.structs.force_setattr(self, "refused_percent", None)
+            schema.move_alias(self, "max_refused_percent", "refused_percent")
         if self.by_type:
             entries = (
                 (selector, name, limit)
@@ -155,10 +157,10 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return given | list_default_limits(given)
 
     def allowed_refused_percent(self, requests: int) -> float:
-        """Return `refused_percent`, or what the limits that replace it allow of these requests."""
-        if self.refused_percent is None:
-            return allowed_error_percent(self.limits, requests)
-        return self.refused_percent
+        """Return the percentage of these requests that may be refused within every limit."""
+        of_count = None if self.max_refused is None else 100 * self.max_refused / max(1, requests)
+        limits = self.refused_percent, self.max_error_percent, of_count
+        return min((limit for limit in limits if limit is not None), default=MAX_REFUSED_PERCENT)
 
     @property
     def about_acquirers(self) -> tuple[str, ...]:
@@ -171,6 +173,9 @@ def lift_refusal_default(table: dict[str, object]) -> dict[str, object]:
     """Return a file's thresholds without the default of `refused_percent`, if a key replaces it.
 
     Only the file can tell that default from a written `refused_percent = 1`, which must stay.
+    Raises `ValueError`.
     """
-    replacing = {"max_refused_percent", "max_refused", "max_error_percent"}
+    if "refused_percent" in table and "max_refused_percent" in table:
+        raise ValueError("max_refused_percent and refused_percent are the same setting; keep one")
+    replacing = {"max_refused", "max_error_percent"}
     return {"refused_percent": None, **table} if replacing & table.keys() else table

@@ -22,6 +22,7 @@ from loadtest.gate.result import Criteria, is_load_test, recheck
 from loadtest.gate.unfinished import Started, running
 from loadtest.load.verdict import LoadThresholds
 from loadtest.reports import load_test
+from loadtest.reports.latency_text import request_table
 from loadtest.reports.leader_changes import LeaderChange
 from loadtest.reports.load_text import describe_slowest
 from loadtest.reports.request_tables import label_type
@@ -214,3 +215,10 @@ def test_old_evidence_gets_a_page_with_its_sealed_verdict(run, tmp_path, name):
         assert f'class="verdict {sealed["ruling"]}"' in page
         if is_load_test(path.parent):
             assert f"total {sealed['requests']:,} " in to_english(page)
+
+
+def test_slowest_requests_of_an_own_system_are_in_utc_like_the_rest_of_its_page(run):
+    breakdown = judge_load(run, sales([10], wait_ms=900)).latency_breakdown
+    assert [row[-1].en for row in request_table(breakdown)[:2]] == ["JST", "09:00:01"]
+    own = request_table(replace(breakdown, is_own_system=True))
+    assert [row[-1].en for row in own[:2]] == ["UTC", "00:00:01"]

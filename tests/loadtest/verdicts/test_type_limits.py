@@ -6,11 +6,14 @@ import click
 import pytest
 
 from kessai_client.records import Exchange
-from loadtest.client.history import GeneratorSample, Result
+from loadtest.client.history import GeneratorSample, Intent, Result, ResultRecord
 from loadtest.client.request import Request
 from loadtest.client.services import label
+from loadtest.drills.control.survey import service_probes
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import recheck
+from loadtest.reports.load_text import conclude_load_test
+from loadtest.reports.verdict_text import describe_verdict
 from loadtest.verdicts.metrics import SHARED_LIMITS, Metric, Trait
 from node.ledger.services import PAIRS
 from tests.loadtest.invented_runs import (
@@ -149,3 +152,31 @@ def test_bad_limit_is_refused_by_name(limit, named):
 def test_limit_that_is_given_twice_is_refused():
     with pytest.raises(click.BadParameter, match="max_p99_ms"):
         parse_options("--limit=refund.max_p99_ms=1", "--limit=REFUND.max-p99-ms=900")
+
+
+def test_probe_of_a_service_does_not_count_as_its_traffic():
+    lines = []
+    for probe in service_probes(1, 20270101):
+        lines.append(Intent(probe.key, probe.key, 500, 500, probe))
+        lines.append(ResultRecord(probe.key, probe.key, Result.OK, 500, 500, 520, 1, ""))
+    verdict = judge_drill(sales(), "by_type.dcc.max_p99_ms = 300", extra=lines)
+    assert list_misses(verdict) == [(Metric.P99, "dcc")]
+    assert {name: each.requests for name, each in verdict.by_type.items()} == {"credit sale": 100}
+
+
+def test_authorisation_is_accepted_as_in_a_mix():
+    limits = parse_options("--limit", "credit-authorisation.max_p99_ms=5")
+    assert limits.by_type == {"credit authorise": {"max_p99_ms": 5}}
+
+
+@pytest.mark.parametrize(("selector", "is_absent"), [("refund", True), ("sale", False)])
+def test_conclusion_blames_the_mix_only_for_an_absent_type(tmp_path, selector, is_absent):
+    result = judge_load(tmp_path, sales(), "--limit", f"{selector}.max_p99_ms=1")
+    assert ("check the mix" in conclude_load_test(result).en) is is_absent
+
+
+def test_conclusion_of_a_drill_names_every_missed_limit():
+    verdict = judge_drill(with_refunds(), "max_p95_ms = 1\nby_type.refund.max_p99_ms = 1")
+    conclusion = describe_verdict(verdict).en
+    assert "p95" in conclusion
+    assert "refund" in conclusion
