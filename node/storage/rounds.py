@@ -7,6 +7,7 @@ while the simulator may first delay or crash. Both therefore use the same orderi
 from __future__ import annotations
 
 import threading
+import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager
@@ -47,7 +48,11 @@ BYTES_MAX: Final = 4 * 1024 * 1024
 """A transaction takes no more work once its entries hold this many bytes."""
 
 FLUSH_ROWS: Final = 2048
-"""Ledger rows changed in memory before they are written."""
+"""Ledger rows changed in memory before they are written, or held as one generation for a view."""
+
+IDLE_FLUSH_ROWS: Final = range(384, 768)
+"""An idle writer flushes sooner, because the next request waits for the flush and its checkpoint.
+Much smaller flushes would mostly rewrite the same totals and index pages."""
 
 PRUNE_ENTRIES: Final = 128
 """Entries dropped in one transaction: with full batches, a few megabytes of log."""
@@ -59,6 +64,15 @@ HELD_ROWS_MAX: Final = 1_000_000
 """By default, the open views are cancelled when they keep this many changed rows in memory."""
 
 Step = partial[None]
+
+
+def choose_idle_flush_rows(disk_id: str) -> int:
+    """Return the number of changed rows at which this disk's writer flushes, if it is idle.
+
+    All replicas change the same rows. With one threshold they would flush at the same moment, and
+    no quorum would be left to acknowledge entries.
+    """
+    return IDLE_FLUSH_ROWS[zlib.crc32(disk_id.encode()) % len(IDLE_FLUSH_ROWS)]
 
 
 class Listener(Protocol):
@@ -173,6 +187,7 @@ class WriteScheduler:
         is_idle: Callable[[], bool],
         *,
         flush_rows: int = FLUSH_ROWS,
+        idle_flush_rows: int = FLUSH_ROWS,
         prune_entries: int = PRUNE_ENTRIES,
         held_rows_max: int = HELD_ROWS_MAX,
         views: OpenViews | None = None,
@@ -180,7 +195,7 @@ class WriteScheduler:
     ) -> None:
         """Set up the scheduler for a disk whose log ends with the entry `end`.
 
-        `is_idle` is true if no request waits.
+        `is_idle` is true if no request waits. `idle_flush_rows` can lower `flush_rows` for then.
         `listener` must be set before the first write.
         """
         self.disk = disk
@@ -199,6 +214,7 @@ class WriteScheduler:
         self._held_rows_max = held_rows_max
         self._is_idle = is_idle
         self._flush_rows = flush_rows
+        self._idle_flush_rows = min(idle_flush_rows, flush_rows)
         self._prune_entries = prune_entries
         self._backlog: deque[Request] = deque()
         self._reads: list[ReadAt] = []
@@ -448,7 +464,8 @@ class WriteScheduler:
         """Flush ledger rows and prune the log when the writer is idle or too far behind."""
         behind = max(self.rows.open_rows, self.applied - self._sealed_index)
         if not self._is_holding_rows:
-            if behind >= self._flush_rows * (1 if self._is_idle() else MAX_DEFERRAL_FACTOR):
+            busy_flush_rows = self._flush_rows * MAX_DEFERRAL_FACTOR
+            if behind >= (self._idle_flush_rows if self._is_idle() else busy_flush_rows):
                 yield from self._flush()
         else:
             if behind >= self._flush_rows:

@@ -29,7 +29,13 @@ from node.storage.ledger_tables import Changes, Flushed, LiveRows
 from node.storage.log_table import entry_at, last_index, read_verified
 from node.storage.recovery import Lock, Recovered
 from node.storage.requests import Fail, ReadAt, Request, Stop, fail_pending_reads
-from node.storage.rounds import FLUSH_ROWS, HELD_ROWS_MAX, Listener, WriteScheduler
+from node.storage.rounds import (
+    FLUSH_ROWS,
+    HELD_ROWS_MAX,
+    Listener,
+    WriteScheduler,
+    choose_idle_flush_rows,
+)
 from node.storage.schema import read_meta, read_transaction
 from node.storage.scrub import (
     SCAN_BYTES_S,
@@ -102,9 +108,9 @@ class Store(Storage):
         the disk is only read after `start`, by the background scans. Damage stops the store.
 
         `entries_in_memory`: how many entries at the end of the log to hand over (more if more are
-        not applied). `fault_file`: see `node.storage.faults`; only for drills. `flush_rows`: how
-        many changed ledger rows to gather in memory before they are written. `scrub_bytes_s`: the
-        I/O budget of the page scan. `held_rows`: how many changed rows views may keep in memory.
+        not applied). `fault_file`: see `node.storage.faults`; only for drills. `flush_rows`: the
+        most changed ledger rows that an idle writer leaves in memory. `scrub_bytes_s`: the I/O
+        budget of the page scan. `held_rows`: how many changed rows views may keep in memory.
         Raises `StoreRefused` naming the file and what is wrong; nothing is changed then. Where only
         room on the disk is missing that is `StoreFull`: try again when there is some.
         """
@@ -140,6 +146,7 @@ class Store(Storage):
                     recovered.stamp_ms,
                     requests.empty,
                     flush_rows=flush_rows,
+                    idle_flush_rows=choose_idle_flush_rows(recovered.meta.disk_id),
                     held_rows_max=held_rows,
                     views=database.views,
                     before_view=database.protect_rows,
