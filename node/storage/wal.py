@@ -27,7 +27,8 @@ _COMMIT: Final = slice(4, 8)
 _SALT: Final = slice(8, 16)
 
 _BLOCK_BYTES: Final = 2 * PAGE_BYTES
-_CHUNK_FRAMES: Final = 256
+_CHUNK_FRAMES: Final = 32
+"""Frames verified at once. Larger buffers cost page faults, and each chunk releases the GIL."""
 
 _STORED: Final = struct.Struct(">II")
 _WORDS: Final = struct.Struct("<II")

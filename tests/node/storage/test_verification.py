@@ -124,6 +124,20 @@ def test_wal_check_fails_only_for_frame_ranges_that_include_the_damaged_frame(tm
                 wal.check_frames(connection, draw.randint(0, frame), frames)
 
 
+def test_wal_check_finds_damage_in_each_frame_of_several_chunks(tmp_path):
+    with closing(apsw.Connection(str(tmp_path / "db"))) as connection:
+        connection.execute("PRAGMA journal_mode = WAL; CREATE TABLE t (a)").fetchall()
+        connection.execute("INSERT INTO t VALUES (?)", (bytes(70 * PAGE_BYTES),))
+        with closing(WriteAheadLog(connection)) as wal:
+            for frame in range(frame_counts(connection)[0]):
+                offset = 32 + frame * (24 + PAGE_BYTES) + 1000
+                flip(tmp_path / "db-wal", offset)
+                with pytest.raises(StoreDamaged):
+                    wal.check_committed(connection)
+                flip(tmp_path / "db-wal", offset)
+            wal.check_committed(connection)
+
+
 def test_dropped_wal_transaction_forces_a_full_scan_at_start(tmp_path, monkeypatch):
     """If SQLite drops a corrupt write-ahead log transaction, startup checks the whole database.
 
