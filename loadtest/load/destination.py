@@ -33,7 +33,7 @@ class Destination(Protocol):
 
     @property
     def batch_size(self) -> int:
-        """How many late requests may start together."""
+        """How many late requests may start for every two iterations of the event loop."""
 
     @property
     def prepare(self) -> Callable[[Action, float], Awaitable[float]] | None:

@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from coordinator.runtime.clocks import wait_for_event
 from kessai_client.call import CallContext, RecordedCall
@@ -46,6 +46,11 @@ from loadtest.load.timetable import Timetable
 from loadtest.load.traffic import Action, TrafficGenerator
 
 Report = Callable[[Request, ResultRecord], None]
+
+_TURNS_PER_BATCH: Final = 2
+_GRPC_BURST: Final = 16
+"""Late gRPC requests that start together. Sent one by one, each costs the generator and the leader
+about a third more CPU time, just when it is scarce."""
 
 
 def reversal_after(call: RecordedCall, traffic: TrafficGenerator) -> Request | None:
@@ -91,6 +96,7 @@ class TerminalLoop:
         self._report = report
         self._meter = Meter(plan.worker_index, write)
         self._connections = choose_destination(plan, channels, self._meter)
+        self._late_batches = 1 if plan.system else _GRPC_BURST
         self._policy = RetryPolicy().with_hedging(not plan.no_hedge)
         self._sources = Sources(plan, self._connections.traffic)
         schedules = list(map(self._sources.create_schedule, plan.own_terminals))
@@ -257,15 +263,15 @@ class TerminalLoop:
         if self._timer:
             self._timer.set(due_ms if math.isfinite(due_ms) else None)
 
-    def _start_due_requests(self) -> None:
+    def _start_due_requests(self, batches: int = 1) -> None:
         """Start the oldest requests that are due, and set the timer for the next.
 
-        Late requests start only in every second iteration of the loop, and only as many as the
-        destination can take in responses meanwhile. Past the generator's limit, the backlog then
-        stays in the schedule, instead of growing into unread responses, timeouts and retries.
+        Late requests first wait for two iterations of the loop per batch, in which the destination
+        can take in as many responses. Past the generator's limit, the backlog then stays in the
+        schedule, instead of growing into unread responses, timeouts and retries.
         """
         now_ms, due_ms = monotonic_ms(), self._next_due_ms()
-        for _ in range(self._connections.batch_size):
+        for _ in range(batches * self._connections.batch_size):
             if due_ms > now_ms:
                 break
             try:
@@ -275,11 +281,18 @@ class TerminalLoop:
             due_ms = self._next_due_ms()
         if due_ms <= now_ms:
             self._set_timer(-math.inf)
-            self._loop.call_soon(self._loop.call_soon, self._start_due_requests)
+            self._start_late_requests(after_turns=_TURNS_PER_BATCH * self._late_batches)
             return
         self._set_timer(due_ms)
         if due_ms == math.inf and self._stopping.is_set() and not self._has_work:
             self._drained.set()
+
+    def _start_late_requests(self, after_turns: int) -> None:
+        """Start the next late requests after this many iterations of the event loop."""
+        if after_turns:
+            self._loop.call_soon(self._start_late_requests, after_turns - 1)
+        else:
+            self._start_due_requests(self._late_batches)
 
     @property
     def _has_work(self) -> bool:
