@@ -43,28 +43,47 @@ class DiskWatch:
         self.slow_sync_ms = 0
         self._endpoint = endpoint
         self._tls = tls
+        self._idle_connection: http.client.HTTPConnection | None = None
         self._totals: SyncTotals | None = None
         self._means_ms: deque[float] = deque(maxlen=_INTERVALS)
 
     async def run(self) -> None:
         """Keep measuring until cancelled."""
-        while True:
-            await asyncio.sleep(INTERVAL_S)
-            # `status` reports a member that does not respond.
-            with suppress(OSError, http.client.HTTPException, CertificateError, ValueError):
-                self.record(await asyncio.to_thread(self.fetch_totals))
+        with closing(self):
+            while True:
+                await asyncio.sleep(INTERVAL_S)
+                # `status` reports a member that does not respond.
+                with suppress(OSError, http.client.HTTPException, CertificateError, ValueError):
+                    self.record(await asyncio.to_thread(self.fetch_totals))
+
+    def close(self) -> None:
+        """Close the connection, unless a request is using it."""
+        connection, self._idle_connection = self._idle_connection, None
+        if connection is not None:
+            connection.close()
+
+    def _connect(self) -> http.client.HTTPConnection:
+        """Create a connection with the current certificates."""
+        if self._tls is None:
+            return http.client.HTTPConnection(self._endpoint, timeout=_TIMEOUT_S)
+        return http.client.HTTPSConnection(
+            self._endpoint, timeout=_TIMEOUT_S, context=self._tls.client_context()
+        )
 
     def fetch_totals(self) -> SyncTotals:
-        """Read the member's metrics. Raises `ValueError` if they lack the fsync times."""
-        if self._tls is None:
-            connection = http.client.HTTPConnection(self._endpoint, timeout=_TIMEOUT_S)
-        else:
-            connection = http.client.HTTPSConnection(
-                self._endpoint, timeout=_TIMEOUT_S, context=self._tls.client_context()
-            )
-        with closing(connection):
+        """Read the member's metrics. Raises `ValueError` if they lack the fsync times.
+
+        The connection is kept until it fails, because a TLS handshake costs more than the request.
+        """
+        connection = self._idle_connection or self._connect()
+        self._idle_connection = None
+        try:
             connection.request("GET", "/metrics")
             metrics = connection.getresponse().read()
+        except BaseException:
+            connection.close()
+            raise
+        self._idle_connection = connection
         seconds, syncs = _SUM.search(metrics), _COUNT.search(metrics)
         if seconds is None or syncs is None:
             raise ValueError(f"etcd at {self._endpoint} reports no fsync times")

@@ -1,5 +1,10 @@
 """The measurement of an etcd member's disk."""
 
+import http.client
+import threading
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
 import pytest
 
 from coordinator.etcd.disk_watch import DiskWatch, SyncTotals
@@ -39,5 +44,34 @@ def test_write_shows_in_the_totals_of_a_real_member(etcd):
     for _ in range(2):  # the first may be answered before this member's own fsync
         post(endpoint, "kv/put", key="YQ==", value="YQ==")
     after = watch.fetch_totals()
+    watch.close()
     assert after.syncs > before.syncs
     assert after.seconds > before.seconds
+
+
+class TwoScrapes(BaseHTTPRequestHandler):
+    """Reports a connection's number of requests as the fsyncs, and hangs up after the second."""
+
+    protocol_version = "HTTP/1.1"
+    scrapes = 0
+
+    def do_GET(self):
+        self.scrapes += 1
+        name = "etcd_disk_wal_fsync_duration_seconds"
+        body = f"{name}_sum 1\n{name}_count {self.scrapes}\n".encode()
+        self.send_response_only(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+        self.close_connection = self.scrapes == 2
+
+
+def test_connection_is_reused_until_it_fails():
+    with HTTPServer(("127.0.0.1", 0), TwoScrapes) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        with closing(DiskWatch(f"127.0.0.1:{server.server_port}", None)) as watch:
+            assert [watch.fetch_totals().syncs for _ in range(2)] == [1, 2]
+            with pytest.raises((OSError, http.client.HTTPException)):
+                watch.fetch_totals()
+            assert watch.fetch_totals().syncs == 1
+        server.shutdown()
