@@ -263,6 +263,13 @@ class WriteScheduler:
         return bool(self.prunable or (self.rows.sealed and not self.views.is_wal_pinned))
 
     @property
+    def is_flush_due(self) -> bool:
+        """Whether enough rows have changed for a flush, and no view keeps them in memory."""
+        busy_flush_rows = self._flush_rows * MAX_DEFERRAL_FACTOR
+        threshold = self._idle_flush_rows if self._is_idle() else busy_flush_rows
+        return not self._is_holding_rows and self._open_size >= threshold
+
+    @property
     def is_catching_up(self) -> bool:
         """Whether the views have closed, and many of the rows that they held are unflushed."""
         return not self.views and self.rows.sealed_rows >= self._flush_rows * MAX_DEFERRAL_FACTOR
@@ -435,6 +442,11 @@ class WriteScheduler:
         """The log index at which the open generation begins."""
         return self.rows.sealed[-1].applied if self.rows.sealed else self.disk.meta.applied_index
 
+    @property
+    def _open_size(self) -> int:
+        """The number of rows or of log entries in the open generation, whichever is larger."""
+        return max(self.rows.open_rows, self.applied - self._sealed_index)
+
     def _seal(self) -> None:
         """End the open generation at the applied index, unless it has no entries."""
         if self.applied != self._sealed_index:
@@ -462,13 +474,10 @@ class WriteScheduler:
 
     def _flush_and_prune(self) -> Generator[Step]:
         """Flush ledger rows and prune the log when the writer is idle or too far behind."""
-        behind = max(self.rows.open_rows, self.applied - self._sealed_index)
-        if not self._is_holding_rows:
-            busy_flush_rows = self._flush_rows * MAX_DEFERRAL_FACTOR
-            if behind >= (self._idle_flush_rows if self._is_idle() else busy_flush_rows):
-                yield from self._flush()
-        else:
-            if behind >= self._flush_rows:
+        if self.is_flush_due:
+            yield from self._flush()
+        elif self._is_holding_rows:
+            if self._open_size >= self._flush_rows:
                 self._seal()
             if self.rows.sealed and not self.views.is_wal_pinned:
                 yield from self._flush_oldest_generation()

@@ -384,7 +384,11 @@ class Store(Storage):
             return False
         try:
             is_idle = self._requests.empty() and self._inline_error is None
-            return is_idle and self._rounds.apply_only(entries)
+            is_applied = is_idle and self._rounds.apply_only(entries)
+            if is_applied and self._rounds.is_flush_due:
+                # Otherwise the flush would follow the next write, and delay that entry's receipts.
+                self._wake_ups.put(None)
+            return is_applied
         except Exception as problem:  # the writer thread stops the store, as for its own errors
             self._inline_error = problem
             self._wake_ups.put(None)

@@ -32,6 +32,15 @@ def test_idle_store_applies_on_the_calling_thread_without_an_fsync(tmp_path):
     assert store.read_committed(None, 1024)[0] == 2
 
 
+def test_flush_that_an_inline_apply_makes_due_does_not_wait_for_the_next_write(tmp_path):
+    entries = log(1, commands=rounds.IDLE_FLUSH_ROWS.stop)
+    store, _, threads = written(tmp_path, entries)
+    fsyncs = store.fsyncs
+    store.apply(entries, inline=True)
+    assert threads == [threading.current_thread()]
+    until(lambda: store.fsyncs > fsyncs)
+
+
 def test_busy_store_queues_the_entries_in_order(tmp_path):
     """While the store is applying one entry, the next is queued and applied after it."""
     entries = log(2)
