@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import random
 import re
 from collections import deque
 from contextlib import closing, suppress
@@ -49,12 +50,14 @@ class DiskWatch:
 
     async def run(self) -> None:
         """Keep measuring until cancelled."""
+        # Coordinators start together, and must not make all members render their metrics at once.
+        await asyncio.sleep(random.uniform(0, INTERVAL_S))
         with closing(self):
             while True:
-                await asyncio.sleep(INTERVAL_S)
                 # `status` reports a member that does not respond.
                 with suppress(OSError, http.client.HTTPException, CertificateError, ValueError):
                     self.record(await asyncio.to_thread(self.fetch_totals))
+                await asyncio.sleep(INTERVAL_S)
 
     def close(self) -> None:
         """Close the connection, unless a request is using it."""

@@ -1,5 +1,6 @@
 """The measurement of an etcd member's disk."""
 
+import asyncio
 import http.client
 import threading
 from contextlib import closing
@@ -7,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from coordinator.etcd.disk_watch import DiskWatch, SyncTotals
+from coordinator.etcd.disk_watch import INTERVAL_S, DiskWatch, SyncTotals
 from tests.etcd_cluster import post
 
 
@@ -75,3 +76,18 @@ def test_connection_is_reused_until_it_fails():
                 watch.fetch_totals()
             assert watch.fetch_totals().syncs == 1
         server.shutdown()
+
+
+async def test_watches_that_start_together_read_at_different_moments(monkeypatch):
+    first_delays_s = set()
+
+    async def cancel_at_first_sleep(delay_s):
+        first_delays_s.add(delay_s)
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(asyncio, "sleep", cancel_at_first_sleep)
+    for _ in range(3):
+        with pytest.raises(asyncio.CancelledError):
+            await DiskWatch("127.0.0.1:1", None).run()
+    assert len(first_delays_s) == 3
+    assert max(first_delays_s) <= INTERVAL_S
