@@ -110,7 +110,7 @@ def test_degraded_cluster_is_stated_everywhere_and_fails_only_on_request(
     assert health.lower() == (f"{result.degradation}." if remark else "")
     assert (result.degradation in recheck(tmp_path).notes) is bool(remark)
     load_test.write(load_test.read(tmp_path), out := tmp_path / "report.html")
-    assert result.cluster.describe() in out.read_text()
+    assert result.cluster.describe() in out.read_text().lower()
 
 
 def test_required_health_fails_without_a_record_but_not_an_unfinished_run(run):

@@ -140,7 +140,8 @@ def test_file_clock_follows_the_speed_within_the_files_times(tmp_path, times, sp
 def test_load_names_rows_in_its_outputs_and_in_a_report_without_the_file(cli_harness):
     home = cli_harness.home
     rows = [("12:00:00", 5, "<img src=x>", "[red]店"), ("12:00:30", 6, "B", "T2")]
-    done = cli_harness.run("load", "--replay", str(write_rows(home, rows)), "--speed=60", "--json")
+    replay = str(write_rows(home, rows))
+    done = cli_harness.run("load", "--replay", replay, "--speed=60", "--json", "--explain")
     (home / "in.csv").unlink()
     result = json.loads(done.stdout)
     named = [each["row"] for each in result["latency_breakdown"]["slowest"]]
