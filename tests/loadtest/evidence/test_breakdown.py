@@ -71,7 +71,7 @@ def test_healthy_run_has_no_dominant_latency_cause():
     """The latency analysis names no bottleneck for a healthy run."""
     found = explain()
     assert found.cause is None
-    assert as_text(found).startswith("The slowest requests averaged under 50 ms.")
+    assert as_text(found).startswith("The slowest tenth of the requests averaged under 50 ms.")
 
 
 def test_latency_of_the_backlog_after_a_failover_is_attributed_to_retries():

@@ -39,6 +39,7 @@ def test_every_timeline_of_the_demo_has_the_same_axes(reports, tmp_path):
     ticks = [re.findall(r">([\d,]+(?: m?s)?)</text>", timeline) for timeline in timelines]
     assert ticks == [ticks[0]] * 4
     assert {"60", "100 s"} <= set(ticks[0])
+    assert "end of this run" in timelines[1]
 
 
 def test_latency_plots_keep_their_own_part_of_a_shared_axis(reports):
