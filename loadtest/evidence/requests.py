@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from loadtest.client.history import History, Result, once_per_history
+from loadtest.client.history import History, Result, ResultRecord, once_per_history
 from loadtest.client.services import label
 from loadtest.evidence.outcomes import is_answered, is_undecided
 from loadtest.evidence.payments import is_payment
@@ -26,18 +26,24 @@ class RequestRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: str
     due_ms: float
+    is_in_load: bool
     is_new: bool
     is_payment: bool
     wait_ms: float = 0.0
-    result: Result = Result.UNKNOWN
-    has_timed_out: bool = True
+    has_latency: bool = False
+    is_error: bool = True
+    is_unknown: bool = True
+    is_refused: bool = False
     is_answered: bool = False
     is_undecided: bool = False
+    server: str = ""
+    code: str = ""
+    heard_ms: float = 0.0
 
 
 @once_per_history
 def sort_by_wait(history: History, began_ms: float) -> Sequence[RequestRow]:
-    """Return the requests of a load that began at `began_ms`, the shortest wait first.
+    """Return the requests of a run whose load began at `began_ms`, the shortest wait first.
 
     Any part of them is then in order too, so this one sort serves every percentile.
     """
@@ -45,28 +51,44 @@ def sort_by_wait(history: History, began_ms: float) -> Sequence[RequestRow]:
 
 
 def _list_rows(history: History, began_ms: float) -> Iterator[RequestRow]:
+    unknown, refused = Result.UNKNOWN, Result.REFUSED
     for group in history.groups():
         first_results = {line.ask: line.result for line in reversed(group.heard)}
         for intent in group.intents:
             request, due_ms = intent.request, intent.intended_ms
-            if intent.instead_of or due_ms < began_ms:
+            if intent.instead_of:
                 continue
             # A drill probes every service, which must not stand in for a type that the load lacks.
-            if request.card_token.startswith(PROBE_TOKEN_PREFIX):
-                continue
-            is_new = not (intent.again or is_abandoned(request))
+            is_in_load = due_ms >= began_ms and not request.card_token.startswith(
+                PROBE_TOKEN_PREFIX
+            )
+            is_new = is_in_load and not (intent.again or is_abandoned(request))
             last = group.final.get(intent.ask)
             if last is None:
-                yield RequestRow(label(request), due_ms, is_new, is_payment(request))
+                yield RequestRow(label(request), due_ms, is_in_load, is_new, is_payment(request))
                 continue
+            result, has_answer = last.result, is_answered(last)
             yield RequestRow(
                 label(request),
                 due_ms,
+                is_in_load,
                 is_new,
                 is_payment(request),
                 wait_ms=last.heard_ms - due_ms,
-                result=last.result,
-                has_timed_out=first_results[intent.ask] is Result.UNKNOWN,
-                is_answered=is_answered(last),
+                # As in `Figures`, a customer who gave up and paid otherwise has waited too.
+                has_latency=is_new and (has_answer or result is Result.REVERSED),
+                is_error=result is refused or first_results[intent.ask] is unknown,
+                is_unknown=result is unknown,
+                is_refused=result is refused,
+                is_answered=has_answer,
                 is_undecided=is_undecided(last),
+                server=_name_server(last),
+                code=last.code,
+                heard_ms=last.heard_ms,
             )
+
+
+def _name_server(last: ResultRecord) -> str:
+    if last.stages:
+        return last.stages.node
+    return last.exchange.note if last.exchange else ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
@@ -9,8 +10,9 @@ from loadtest.client.history import History, Result
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.customers import Conditions, Impact, measure_impact
 from loadtest.evidence.metrics import Figures
-from loadtest.evidence.outcomes import is_answered, is_served
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT
+from loadtest.evidence.requests import sort_by_wait
 from loadtest.gate import ramp
 from loadtest.gate.baseline import Baseline, Workload, check_regressions
 from loadtest.gate.sampling_error import Ranges
@@ -21,7 +23,7 @@ from loadtest.load.verdict import (
     LoadThresholds,
     list_checks,
     list_undecided_checks,
-    served_share,
+    share_served_in_time,
 )
 from loadtest.verdicts.checks import MeasuredCheck, compare
 from loadtest.verdicts.formats import Rules
@@ -107,10 +109,22 @@ def measure_traffic(
         has_own_limit = (
             limits.max_error_percent is not None or limits.max_declined_percent is not None
         )
-        counts = is_served if rules.is_unified and not has_own_limit else is_answered
-        share = served_share(history, figures, profile, counts, if_none_due=float(rules.is_unified))
+        times_ms = _time_requests(
+            history, figures, counts_undecided=has_own_limit or not rules.is_unified
+        )
+        share = share_served_in_time(times_ms, history, figures, profile, float(rules.is_unified))
         return replace(measured, served_share=share)
     return measured
+
+
+def _time_requests(
+    history: History, figures: Figures, *, counts_undecided: bool
+) -> Iterator[tuple[float, float]]:
+    """Yield when each request was due, and when it was served; infinity if it never was."""
+    for row in sort_by_wait(history, figures.began_ms):
+        is_counted = row.is_answered and (counts_undecided or not row.is_undecided)
+        # The limit on refusals judges a decline by a user's own system.
+        yield row.due_ms, row.heard_ms if is_counted or row.code == DECLINED_BY_SYSTEM else math.inf
 
 
 def with_impact(

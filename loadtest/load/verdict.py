@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -107,6 +107,17 @@ def served_share(
         (intent.intended_ms, last.heard_ms if last and is_counted(last) else math.inf)
         for intent, last in history.customer_calls()
     )
+    return share_served_in_time(times_ms, history, figures, profile, if_none_due)
+
+
+def share_served_in_time(
+    times_ms: Iterable[tuple[float, float]],
+    history: History,
+    figures: Figures,
+    profile: Profile,
+    if_none_due: float,
+) -> float:
+    """Return the `served_share`, given when each request was due and when it was served."""
     requests = history.scratch.store(times_ms, tuple[float, float])
     start_s, end_s, _ = max(profile.intervals, key=lambda interval: interval[2])
     periods = [(figures.began_ms + 1000 * start_s, figures.began_ms + 1000 * end_s)]

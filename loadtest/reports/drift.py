@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from heapq import nlargest
-from itertools import pairwise
 from typing import Final
 
 from deploy.bilingual import same
 from loadtest.client.history import History
-from loadtest.evidence.metrics import quantile_rank, tally
 from loadtest.reports.usage_panels import Line, Panel
 from loadtest.reports.usage_plot import NAMED_PROCESSES, Series
 from loadtest.reports.words import word
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.request_figures import measure_intervals
 
 MAX_INTERVALS: Final = 60
 _MIN_INTERVAL_MS: Final = 10_000.0  # a shorter one has too few payments for a p99
@@ -68,20 +67,11 @@ def measure_drift(history: History, began_ms: float, stopped_ms: float) -> Drift
             if number in values
         )
 
-    waits = (each for each in tally(history).payments if each.has_waited)
-    latencies = ((interval_of(each.due_ms), each.ended_ms - each.due_ms) for each in waits)
-    ordered = history.scratch.sort(latencies, tuple[int, float])
-    starts = [bisect_left(ordered, (number, -math.inf)) for number in range(count + 1)]
+    latencies = measure_intervals(history, began_ms, interval_ms, (Metric.P50, Metric.P99))
 
-    def percentiles(share: float) -> Series:
-        """Return one quantile of the latencies of each interval."""
-        return to_series(
-            {
-                number: ordered[start + quantile_rank(end - start, share)][1]
-                for number, (start, end) in enumerate(pairwise(starts))
-                if end > start
-            }
-        )
+    def percentiles(metric: Metric) -> Series:
+        """Return one percentile of the latencies of each interval."""
+        return to_series({int(number): values[metric] for number, values in latencies.items()})
 
     peaks_mib: defaultdict[str, dict[int, float]] = defaultdict(dict)
     for sample in history.machine:
@@ -89,4 +79,6 @@ def measure_drift(history: History, began_ms: float, stopped_ms: float) -> Drift
         for name, mib in sample.memory_mib.items():
             peaks_mib[name][number] = max(mib, peaks_mib[name].get(number, 0.0))
     memory = {name: series for name, each in peaks_mib.items() if (series := to_series(each))}
-    return Drift(round(interval_ms / 1000, 1), percentiles(0.50), percentiles(0.99), memory)
+    return Drift(
+        round(interval_ms / 1000, 1), percentiles(Metric.P50), percentiles(Metric.P99), memory
+    )

@@ -10,6 +10,7 @@ from typing import Final
 
 from loadtest.client.history import History, Result
 from loadtest.evidence.cluster_health import read_cluster_health
+from loadtest.evidence.requests import sort_by_wait
 
 _MAX_CHANGES: Final = 8
 """Without a known leader, more mean that servers share the load, or that notes name no server."""
@@ -28,6 +29,9 @@ def list_leader_changes(
     folder: Path, history: History, began_ms: float
 ) -> tuple[LeaderChange, ...]:
     """Return the changes of a cluster's leader, or of the server in an own system's notes."""
+    servers = (row.server for row in sort_by_wait(history, began_ms) if row.server)
+    if all(one == other for one, other in pairwise(servers)):
+        return ()
     cluster = read_cluster_health(folder)
     # With PostgreSQL every node serves, and no leader is recorded.
     has_leader = bool(cluster and cluster.before.leader)

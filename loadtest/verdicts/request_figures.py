@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
+from operator import attrgetter, itemgetter
 from typing import Final, TypeVar
 
-from loadtest.client.history import History, Result
+from loadtest.client.history import History
 from loadtest.evidence.metrics import Figures, quantile_rank
 from loadtest.evidence.requests import RequestRow, sort_by_wait
 from loadtest.verdicts.formats import Rules
@@ -74,6 +75,7 @@ class _Counts:
     undecided: int = 0
     offered: int = 0
     served: int = 0
+    timed: int = 0
     longest_ms: float = 0.0
     has_completion: bool = False
 
@@ -93,18 +95,17 @@ def measure_by_type(
     from_ms = figures.began_ms if steady_ms is None else steady_ms
     groups_of = cache(lambda name: name_groups(name.lower()))
     counts: defaultdict[str, _Counts] = defaultdict(_Counts)
-    timed: Counter[str] = Counter()
-    for row in rows:
+    for row in filter(attrgetter("is_in_load"), rows):
         for group in groups_of(row.name):
             _count(counts[group], row, from_ms, figures.stopped_ms)
-            timed[group] += row.due_ms >= from_ms and _has_latency(row)
+    timed = {group: count.timed for group, count in counts.items()}
     waits = (
         (group, row.wait_ms)
         for row in rows
-        if row.due_ms >= from_ms and _has_latency(row)
+        if row.due_ms >= from_ms and row.has_latency
         for group in groups_of(row.name)
     )
-    percentiles = _pick_percentiles(waits, timed, rules)
+    percentiles = _pick_percentiles(waits, timed, filter(rules.has, PERCENTILES))
     by_type = {}
     for group, count in sorted(counts.items()):
         latency = percentiles[group] | {Metric.MAX_LATENCY: count.longest_ms}
@@ -122,19 +123,19 @@ def measure_by_type(
 
 
 def _count(counts: _Counts, row: RequestRow, from_ms: float, stopped_ms: float) -> None:
-    is_refused = row.result is Result.REFUSED
     counts.requests += 1
-    if is_refused or row.has_timed_out:
+    if row.is_error:
         counts.errors += 1
-        counts.refused += is_refused
-        counts.unknown += row.result is Result.UNKNOWN
+        counts.refused += row.is_refused
+        counts.unknown += row.is_unknown
     if row.is_undecided:
         counts.undecided += 1
     elif row.is_answered and from_ms <= row.due_ms + row.wait_ms <= stopped_ms:
         counts.served += 1
     if row.due_ms >= from_ms:
         counts.offered += 1
-        if row.is_new and not is_refused:
+        counts.timed += row.has_latency
+        if row.is_new and not row.is_refused:
             counts.longest_ms = row.wait_ms  # the rows are in that order
             counts.has_completion |= row.is_answered
 
@@ -164,23 +165,15 @@ def measure_over_time(history: History, figures: Figures, rules: Rules) -> tuple
     count = max(1, min(_MAX_INTERVALS, round(length_ms / 1000)))
     interval_ms = length_ms / count
     rows = sort_by_wait(history, began_ms)
-    offered, served, errors, timed = (Counter[float]() for _ in range(4))
-    for row in rows:
+    offered, served, errors = (defaultdict[float, int](int) for _ in range(3))
+    for row in filter(attrgetter("is_in_load"), rows):
         due_ms = row.due_ms - began_ms
-        number = due_ms // interval_ms
-        offered[number] += 1
-        if row.has_timed_out or row.result is Result.REFUSED:
-            errors[number] += 1
+        offered[due_ms // interval_ms] += 1
+        if row.is_error:
+            errors[due_ms // interval_ms] += 1
         if row.is_answered and not row.is_undecided:
             served[(due_ms + row.wait_ms) // interval_ms] += 1
-        if row.is_payment and _has_latency(row):
-            timed[number] += 1
-    waits = (
-        ((row.due_ms - began_ms) // interval_ms, row.wait_ms)
-        for row in rows
-        if row.is_payment and _has_latency(row)
-    )
-    percentiles = _pick_percentiles(waits, timed, rules)
+    percentiles = measure_intervals(history, began_ms, interval_ms, filter(rules.has, PERCENTILES))
     return tuple(
         LoadInterval(
             from_s=round(number * interval_ms / 1000, 3),
@@ -194,9 +187,17 @@ def measure_over_time(history: History, figures: Figures, rules: Rules) -> tuple
     )
 
 
-def _has_latency(row: RequestRow) -> bool:
-    # As in `Figures`, a customer who gave up and paid otherwise has waited too.
-    return row.is_new and (row.is_answered or row.result is Result.REVERSED)
+def measure_intervals(
+    history: History, began_ms: float, interval_ms: float, metrics: Iterable[Metric]
+) -> defaultdict[float, dict[Metric, float]]:
+    """Return these percentiles of the payments that were due in each interval, by its number."""
+
+    def list_waits() -> Iterator[tuple[float, float]]:
+        for row in sort_by_wait(history, began_ms):
+            if row.is_payment and row.has_latency:
+                yield (row.due_ms - began_ms) // interval_ms, row.wait_ms
+
+    return _pick_percentiles(list_waits(), Counter(map(itemgetter(0), list_waits())), metrics)
 
 
 def _to_rate(count: int, length_ms: float) -> float:
@@ -204,11 +205,11 @@ def _to_rate(count: int, length_ms: float) -> float:
 
 
 def _pick_percentiles(
-    ascending: Iterable[tuple[_Key, float]], sizes: Mapping[_Key, int], rules: Rules
+    ascending: Iterable[tuple[_Key, float]], sizes: Mapping[_Key, int], metrics: Iterable[Metric]
 ) -> defaultdict[_Key, dict[Metric, float]]:
     """Return each group's exact percentiles, from one pass over the waits of all groups."""
     wanted: dict[_Key, dict[int, list[Metric]]] = {group: {} for group in sizes}
-    for metric in filter(rules.has, PERCENTILES):
+    for metric in metrics:
         for group, size in sizes.items():
             wanted[group].setdefault(quantile_rank(size, PERCENTILES[metric]), []).append(metric)
     ranks = dict.fromkeys(sizes, 0)
