@@ -9,11 +9,14 @@ from typing import Final
 import msgspec
 
 from loadtest.client.history import History, Result, ResultRecord, once_per_history
+from loadtest.client.request import Request
 from loadtest.client.services import label
 from loadtest.evidence.outcomes import is_answered, is_undecided
 from loadtest.evidence.payments import is_payment
 from loadtest.evidence.situations import is_abandoned
 
+PROBE_MERCHANT: Final = "SHOP-SEVEN"
+_PROBE_TERMINALS: Final = "TEST"  # those that may pay during a cutover
 PROBE_TOKEN_PREFIX: Final = "tok-seven"
 
 
@@ -59,9 +62,7 @@ def _list_rows(history: History, began_ms: float) -> Iterator[RequestRow]:
             if intent.instead_of:
                 continue
             # A drill probes every service, which must not stand in for a type that the load lacks.
-            is_in_load = due_ms >= began_ms and not request.card_token.startswith(
-                PROBE_TOKEN_PREFIX
-            )
+            is_in_load = due_ms >= began_ms and not _is_probe(request)
             is_new = is_in_load and not (intent.again or is_abandoned(request))
             last = group.final.get(intent.ask)
             if last is None:
@@ -86,6 +87,15 @@ def _list_rows(history: History, began_ms: float) -> Iterator[RequestRow]:
                 code=last.code,
                 heard_ms=last.heard_ms,
             )
+
+
+def _is_probe(request: Request) -> bool:
+    # A user's own traffic may well have one of these names.
+    return (
+        request.merchant == PROBE_MERCHANT
+        and request.terminal.startswith(_PROBE_TERMINALS)
+        and request.card_token.startswith(PROBE_TOKEN_PREFIX)
+    )
 
 
 def _name_server(last: ResultRecord) -> str:

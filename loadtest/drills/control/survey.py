@@ -15,7 +15,7 @@ from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Dcc, Request, Type
 from loadtest.client.services import OFFERED, Service, label
 from loadtest.evidence.events import ServicesProbed
-from loadtest.evidence.requests import PROBE_TOKEN_PREFIX
+from loadtest.evidence.requests import PROBE_MERCHANT, PROBE_TOKEN_PREFIX
 from loadtest.runs.watch import DrillFailed
 
 HISTORIES: Final = "history-services-*.ndjson"
@@ -28,7 +28,7 @@ def service_probes(round_: int, business_date: int, tag: str = "") -> tuple[Requ
     """Build one valid payment per service, each from its own terminal. `tag` separates runs."""
     return tuple(
         Request(
-            "SHOP-SEVEN",
+            PROBE_MERCHANT,
             f"{VERIFY_TERMINALS}{tag[:5]}{round_:03d}{service}",
             business_date,
             stan=1,

@@ -3,6 +3,7 @@
 import random
 
 import click
+import msgspec
 import pytest
 
 from kessai_client.records import Exchange
@@ -162,6 +163,15 @@ def test_probe_of_a_service_does_not_count_as_its_traffic():
     verdict = judge_drill(sales(), "by_type.dcc.max_p99_ms = 300", extra=lines)
     assert list_misses(verdict) == [(Metric.P99, "dcc")]
     assert {name: each.requests for name, each in verdict.by_type.items()} == {"credit sale": 100}
+
+
+def test_card_that_is_named_like_a_probes_counts_as_traffic():
+    sale = msgspec.structs.replace(
+        service_probes(1, 20270101)[0], terminal="T9", card_token="tok-seven-eleven"
+    )
+    result = ResultRecord(sale.key, sale.key, Result.OK, 500, 500, 520, 1, "")
+    verdict = judge_drill(sales(), "", extra=[Intent(sale.key, sale.key, 500, 500, sale), result])
+    assert sum(each.requests for each in verdict.by_type.values()) == 101
 
 
 def test_authorisation_is_accepted_as_in_a_mix():
