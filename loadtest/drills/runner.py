@@ -15,6 +15,7 @@ from typing import Final
 from deploy.clusters import ClusterError
 from deploy.clusters.clock import Clock
 from deploy.clusters.interface import Cluster
+from deploy.clusters.roles import NoTarget
 from deploy.inputs.values import InputError
 from deploy.topology import Topology
 from loadtest.client.request import JST, date_of
@@ -28,7 +29,6 @@ from loadtest.drills.file_traffic import FileTraffic, FileTrafficSender
 from loadtest.drills.prometheus.query_guard import QueryGuard
 from loadtest.drills.steps.base import LoadContext, Step, describe_step
 from loadtest.drills.steps.load import Hold, Steady
-from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.drills.verdict.result import DrillVerdict

@@ -1,4 +1,4 @@
-"""Resolves a fault's target, such as "leader", to the names that currently have that role.
+"""The targets of faults and steps, and their kinds.
 
 Nodes: leader, follower (in the active site) and standby-node. The last two prefer a node that the
 drill has not targeted yet.
@@ -7,7 +7,7 @@ Other processes: etcd-leader, etcd-member (not the leader, if that is known), al
 coordinator.
 
 Sites, with their nodes, etcd member and coordinator: active-site, standby-site, site:witness,
-site:NAME and everything.
+site:NAME and everything. NAME alone works too, unless a process or a role has that name.
 
 Test acquirers: acquirer (the first without a fault), all-acquirers, or a name from the topology.
 
@@ -22,46 +22,16 @@ began: initial-active-site or initial-standby-site.
 
 from __future__ import annotations
 
-import difflib
 import enum
-import re
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from deploy.clusters.interface import SITE, SWITCH
+from deploy.clusters.roles import NoTarget, RoleSnapshot, UnknownTarget, find, standby_site
 from deploy.topology import Topology
-
-BETWEEN_SITES: Final = "between-sites"
-"""The link between the two sites."""
-
-TERMINALS_LINK: Final = "terminals-link:"
-"""Before a site's name: the link between that site and the terminals."""
 
 INITIAL_ACTIVE_SITE: Final = "initial-active-site"
 INITIAL_STANDBY_SITE: Final = "initial-standby-site"
-
-_SWITCHES: Final = re.compile(r"(standby-)?(?:switch-([1-9][0-9]*)|all-(switches))")
-_NAMED_SWITCH: Final = re.compile(SWITCH + r"([a-z0-9-]+)/([1-9][0-9]*)")
-_PARTS: Final = (
-    "leader",
-    "follower",
-    "standby-node",
-    "etcd-leader",
-    "etcd-member",
-    "all-etcd",
-    "coordinator",
-    "acquirer",
-    "all-acquirers",
-    "active-site",
-    "standby-site",
-    BETWEEN_SITES,
-    "terminals-link",
-    *(f"{side}{which}" for side in ("", "standby-") for which in ("switch-1", "switch-2")),
-    "all-switches",
-    "standby-all-switches",
-    "everything",
-)
 
 
 class TargetKind(enum.StrEnum):
@@ -80,60 +50,36 @@ PROCESSES: Final = (TargetKind.NODE, TargetKind.ETCD, TargetKind.COORDINATOR, Ta
 """The kinds of target that consist of processes."""
 
 
-class NoTarget(LookupError):
-    """A fault's target cannot be resolved in this cluster."""
-
-
-@dataclass(frozen=True, slots=True)
-class RoleSnapshot:
-    """A snapshot of the cluster's roles, used to resolve fault targets.
-
-    `active`: the active site. `down`: names with an active fault. `touched`: names targeted so far.
-    An empty string means unknown.
-    """
-
-    topology: Topology
-    leader: str = ""
-    active: str = ""
-    etcd_leader: str = ""
-    down: frozenset[str] = frozenset()
-    touched: frozenset[str] = frozenset()
-
-
-def find(roles: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
-    """Resolve fault target roles, such as `leader`, to distinct names. Raises `NoTarget`."""
-    found: dict[str, None] = {}
-    for role in roles:
-        if found:
-            taken = (within(name, snapshot.topology) for name in found)
-            snapshot = replace(snapshot, down=snapshot.down.union(*taken))
-        found.update(dict.fromkeys(_resolve_role(role, snapshot)))
-    return tuple(found)
-
-
 def resolve_site(site: str, topology: Topology, initially_active: str) -> str:
     """Return the site name for `site`: a name already, or the initial active or standby site.
 
     Raises `NoTarget`.
     """
     names = [each.name for each in topology.sites]
-    if site in names:
-        return site
+    if (name := site.removeprefix(SITE)) in names:
+        return name
     if site == INITIAL_ACTIVE_SITE:
         return initially_active
     if site == INITIAL_STANDBY_SITE:
-        return _standby_site(RoleSnapshot(topology, active=initially_active))
+        return standby_site(RoleSnapshot(topology, active=initially_active))
     known = ", ".join((*names, INITIAL_ACTIVE_SITE, INITIAL_STANDBY_SITE))
     raise NoTarget(f"unknown site {site!r}; available: {known}")
 
 
-def missing(roles: Iterable[str], topology: Topology, active: str) -> str:
+def missing(
+    roles: Iterable[str],
+    topology: Topology,
+    active: str,
+    suits: Callable[[str], bool] = lambda _: True,
+) -> str:
     """Return an error message if the topology has nothing for a role such as `follower`, or "".
 
-    `active` names the cluster's active site.
+    `active` names the cluster's active site. The message suggests only a target that `suits`.
     """
     try:
-        find(roles, _healthy_snapshot(topology, active))
+        find(roles, RoleSnapshot.healthy(topology, active))
+    except UnknownTarget as problem:
+        return problem.suggest(topology, lambda role: bool(kind_of(role, topology)) and suits(role))
     except NoTarget as problem:
         return str(problem)
     return ""
@@ -144,7 +90,7 @@ def kind_of(role: str, topology: Topology) -> TargetKind | None:
     active = next((s.name for s in topology.sites if not missing([role], topology, s.name)), None)
     if active is None:
         return None
-    name = find([role], _healthy_snapshot(topology, active))[0]
+    name = find([role], RoleSnapshot.healthy(topology, active))[0]
     for kind, members in (
         (TargetKind.NODE, topology.nodes),
         (TargetKind.ETCD, topology.etcd),
@@ -156,130 +102,3 @@ def kind_of(role: str, topology: Topology) -> TargetKind | None:
     if name.startswith(SITE):
         return TargetKind.SITE
     return TargetKind.SWITCH if name.startswith(SWITCH) else TargetKind.LINK
-
-
-def _healthy_snapshot(topology: Topology, active: str) -> RoleSnapshot:
-    """Return made-up roles for a healthy cluster, in which the first node and etcd member lead."""
-    etcd_leader = topology.etcd[0].name if topology.etcd else ""
-    return RoleSnapshot(topology, topology.site(active).nodes[0].name, active, etcd_leader)
-
-
-def within(name: str, topology: Topology) -> frozenset[str]:
-    """Return a set with `name` and, if it names a site, all the processes in that site."""
-    place = name.removeprefix(SITE)
-    return frozenset((name, *(topology.at(place) if place != name else ())))
-
-
-def nodes_within(names: Iterable[str], topology: Topology) -> set[str]:
-    """Return the nodes that these names of nodes and sites stand for."""
-    targeted = {each for name in names for each in within(name, topology)}
-    return targeted & {node.name for node in topology.nodes}
-
-
-def _resolve_role(role: str, snapshot: RoleSnapshot) -> tuple[str, ...]:
-    """Return the processes, sites, links or switches that a role such as `leader` stands for.
-
-    Raises `NoTarget`.
-    """
-    topology = snapshot.topology
-    if role in _literal_names(topology):
-        return (role,)
-    if (match := _NAMED_SWITCH.fullmatch(role)) is not None:
-        return _switches(match.group(1), int(match.group(2)), topology)
-    if (match := _SWITCHES.fullmatch(role)) is not None:
-        site = (
-            _standby_site(snapshot)
-            if match.group(1)
-            else _require_known(snapshot.active, "which site is active")
-        )
-        return _switches(site, 0 if match.group(3) else int(match.group(2)), topology)
-    etcd = [member.name for member in topology.etcd]
-    match role:
-        case "leader":
-            return (_require_known(snapshot.leader, "the leader"),)
-        case "follower":
-            leader = _require_known(snapshot.leader, "the leader, and therefore its followers")
-            active = topology.site(_require_known(snapshot.active, "which site is active"))
-            return _pick_one(role, [n.name for n in active.nodes if n.name != leader], snapshot)
-        case "standby-node":
-            return _pick_one(
-                role, [n.name for n in topology.site(_standby_site(snapshot)).nodes], snapshot
-            )
-        case "etcd-leader":
-            return (_require_known(snapshot.etcd_leader, "which etcd member leads"),)
-        case "etcd-member":
-            etcd.sort(key=lambda name: name == snapshot.etcd_leader)
-            return _pick_one(role, etcd, replace(snapshot, touched=frozenset()))
-        case "all-etcd":
-            return tuple(etcd) or _pick_one(
-                role, etcd, snapshot
-            )  # an external etcd is never a target
-        case "coordinator":
-            return _pick_one(role, [each.name for each in topology.coordinators], snapshot)
-        case "acquirer" | "all-acquirers":
-            names = tuple(each.name for each in topology.simulated_acquirers)
-            if not names:
-                raise NoTarget("the cluster has no simulated acquirer")
-            return _pick_one(role, names, snapshot) if role == "acquirer" else names
-        case "active-site":
-            return (SITE + _require_known(snapshot.active, "which site is active"),)
-        case "standby-site":
-            return (SITE + _standby_site(snapshot),)
-        case "terminals-link":
-            return (TERMINALS_LINK + _require_known(snapshot.active, "which site is active"),)
-        case "everything":
-            return tuple(SITE + place for place in topology.places())
-    if role == BETWEEN_SITES:
-        raise NoTarget("the cluster has only one site")
-    known = dict.fromkeys((*_PARTS, *_literal_names(topology)))  # a link is in both
-    near = difflib.get_close_matches(role, known, n=1)
-    meant = f"did you mean {near[0]!r}?" if near else f"available: {', '.join(known)}"
-    raise NoTarget(f"unknown target {role!r}; {meant}")
-
-
-def _literal_names(topology: Topology) -> tuple[str, ...]:
-    """Return the processes, sites and links that a fault can target by name, without switches."""
-    places = topology.places()
-    sites = [site.name for site in topology.sites]
-    return (
-        *(name for place in places for name in topology.at(place)),
-        *(each.name for each in topology.simulated_acquirers),
-        *(SITE + place for place in places),
-        *(TERMINALS_LINK + site for site in sites),
-        *([BETWEEN_SITES] if len(sites) > 1 else []),
-    )
-
-
-def _switches(site: str, number: int, topology: Topology) -> tuple[str, ...]:
-    """Return the name of a site's network switch `number`, or of all its switches for 0."""
-    count = next((each.switches for each in topology.sites if each.name == site), 0)
-    if not count or number > count:
-        raise NoTarget(f"site {site} has no switch {number or 1}: it has {count}")
-    numbers = [number] if number else range(1, count + 1)
-    return tuple(f"{SWITCH}{site}/{each}" for each in numbers)
-
-
-def _standby_site(snapshot: RoleSnapshot) -> str:
-    """Return the standby site's name. Raises `NoTarget` if there is none."""
-    others = [site.name for site in snapshot.topology.sites if site.name != snapshot.active]
-    if not others:
-        raise NoTarget("the cluster has no standby site")
-    if not snapshot.active or len(others) != 1:
-        raise NoTarget("there is no standby site at this moment")
-    return others[0]
-
-
-def _pick_one(role: str, names: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
-    """Return a 1-tuple with the first of `names` that is up, preferring one not faulted before."""
-    there = list(names)
-    up = [name for name in there if name not in snapshot.down]
-    if not up:
-        raise NoTarget(f"no {role} is left" if there else f"the cluster has no {role}")
-    return (next((name for name in up if name not in snapshot.touched), up[0]),)
-
-
-def _require_known(name: str, what: str) -> str:
-    """Return the name that a fault target resolved to, or raise `NoTarget` if there is none."""
-    if not name:
-        raise NoTarget(f"cannot determine {what}")
-    return name

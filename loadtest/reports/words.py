@@ -8,8 +8,8 @@ from typing import Final
 
 from deploy.bilingual import BilingualText, read_words, same
 from deploy.clusters.interface import SITE, SWITCH
+from deploy.clusters.roles import BETWEEN_SITES, TERMINALS_LINK
 from loadtest.drills.faults import FAULTS
-from loadtest.drills.targets import BETWEEN_SITES, TERMINALS_LINK
 from loadtest.evidence.usage import REMEDIES, Limit
 
 TABLE: Final[dict[str, BilingualText]] = {

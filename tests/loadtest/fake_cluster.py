@@ -11,9 +11,9 @@ import msgspec
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.interface import Ability, Cluster, Impairment
 from deploy.clusters.node_client import NodeStatus, PeerStatus
+from deploy.clusters.roles import within
 from deploy.topology import Topology
 from kessai_wire.control_pb2 import MoveReply
-from loadtest.drills.targets import within
 from node.storage.faults import DiskFault
 from tests.deploy.small import status, two_sites
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, roles
 from deploy.clusters.interface import Ability, Cluster, NotAble
 from deploy.clusters.node_client import leader_of
 from deploy.hosts.agent import node_faults
@@ -14,7 +14,6 @@ from deploy.hosts.agent.system import AgentError
 from deploy.operations.alarms import alarms
 from deploy.topology import Topology
 from deploy.topology import find as find_topology
-from loadtest.drills import targets
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.cpu import LimitCpu
@@ -120,7 +119,7 @@ def _assumes_configured_site(step: Step | Fault, topology: Topology) -> bool:
     match step:
         case ExpectNoCommits(place=site) | Await(active=site):
             return any(site == each.name for each in topology.sites)
-        case Cut(target=targets.BETWEEN_SITES, way=way):
+        case Cut(target=roles.BETWEEN_SITES, way=way):
             return way != "both"
     return False
 
@@ -128,7 +127,7 @@ def _assumes_configured_site(step: Step | Fault, topology: Topology) -> bool:
 def preview(drill: Drill, cluster: Cluster) -> Iterator[str]:
     """Yield a line of text per drill step, naming the processes and hosts that it would hit now."""
     topology, leader = cluster.topology, leader_of(cluster.statuses())
-    roles = targets.RoleSnapshot(
+    snapshot = roles.RoleSnapshot(
         topology,
         leader=leader.node if leader else "",
         active=leader.active_site if leader else topology.active_site,
@@ -139,10 +138,8 @@ def preview(drill: Drill, cluster: Cluster) -> Iterator[str]:
     for step in drill.steps:
         hit: set[str] = set()
         if isinstance(step, Fault):
-            with suppress(targets.NoTarget):  # the role arises during the drill
-                hit.update(
-                    *(targets.within(n, topology) for n in targets.find(step.targets, roles))
-                )
+            with suppress(roles.NoTarget):  # the role arises during the drill
+                hit.update(*(roles.within(n, topology) for n in roles.find(step.targets, snapshot)))
         places = [
             f"{', '.join(names)} on {host.name}"
             for host in topology.hosts

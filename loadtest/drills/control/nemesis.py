@@ -8,11 +8,11 @@ from typing import Final, Protocol
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability, Cluster
+from deploy.clusters.roles import NoTarget, RoleSnapshot, find, within
 from deploy.local.program import ProgramFailed
 from loadtest.drills import targets
 from loadtest.drills.control.recovery_cores import RecoveryCores
 from loadtest.drills.faults import Fault
-from loadtest.drills.targets import NoTarget, RoleSnapshot, within
 from loadtest.evidence.events import EventLog, Healed, Injected, Observed
 from loadtest.runs.watch import POLL_INTERVAL_S, ClusterObserver, DrillFailed, StepCheckFailed
 
@@ -194,7 +194,7 @@ class Nemesis:
         until_ms = self._cluster.now_ms() + _LEADER_WITHIN_MS
         while True:
             try:
-                return targets.find(roles, self._role_snapshot(roles))
+                return find(roles, self._role_snapshot(roles))
             except NoTarget as problem:
                 if self._cluster.now_ms() >= until_ms:
                     raise DrillFailed(str(problem)) from problem

@@ -7,6 +7,9 @@ from typing import Final
 
 from deploy.inputs.values import InputError, UnknownValueError, did_you_mean, parse_choice, quote
 
+_LIKELY_STEPS: Final = {"wait": "hold", "sleep": "hold", "freeze": "pause", "restart": "heal"}
+"""What a wrong guess means, where the most similar spelling would mislead."""
+
 SCENARIO_DRILLS: Final = {
     "leader": "leader-crash",
     "follower": "follower-crash",
@@ -70,5 +73,5 @@ def parse_step_name(text: str, steps: Iterable[str]) -> str:
     try:
         return known[parse_choice(text, known)]
     except UnknownValueError as problem:
-        hint = did_you_mean(text, known)
+        hint = did_you_mean(_LIKELY_STEPS.get(text.lower(), text), known)
         raise InputError(f"unknown step {quote(text)}{hint}; see `kessai drill steps`") from problem

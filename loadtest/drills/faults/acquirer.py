@@ -9,10 +9,11 @@ import msgspec
 
 from deploy.acquirer.settings import Behaviour, apply_changes, read_changes
 from deploy.clusters.interface import Cluster
+from deploy.clusters.roles import nodes_within
 from deploy.topology import Topology
 from deploy.topology.acquirers import Simulation
 from loadtest.drills.faults import Fault
-from loadtest.drills.targets import TargetKind, nodes_within
+from loadtest.drills.targets import TargetKind
 from loadtest.evidence.events import parse_process_log
 
 _WAITED_MS: Final = 1_000

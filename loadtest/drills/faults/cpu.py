@@ -11,8 +11,9 @@ from msgspec import Meta
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Cluster
+from deploy.clusters.roles import nodes_within
 from loadtest.drills.faults import Fault
-from loadtest.drills.targets import TargetKind, nodes_within
+from loadtest.drills.targets import TargetKind
 from loadtest.stress.cpu_limit import cpu_limit
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from deploy.clusters.interface import Ability, Cluster
+from deploy.clusters.roles import nodes_within
 from loadtest.drills.faults import Fault
 from loadtest.drills.halt_reason import cause_of
-from loadtest.drills.targets import TargetKind, nodes_within
+from loadtest.drills.targets import TargetKind
 from node.replication.interface import HaltCause
 from node.storage.faults import DiskFault
 

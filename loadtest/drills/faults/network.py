@@ -9,9 +9,10 @@ from msgspec import Meta
 
 from deploy.clusters import interface
 from deploy.clusters.interface import SITE, SWITCH, TERMINALS, Ability, Impairment
+from deploy.clusters.roles import BETWEEN_SITES, TERMINALS_LINK
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
-from loadtest.drills.targets import BETWEEN_SITES, PROCESSES, TERMINALS_LINK, TargetKind
+from loadtest.drills.targets import PROCESSES, TargetKind
 
 Way = Literal["both", "to", "from"]
 """Which packets are dropped, seen from the target: outbound ("to"), inbound ("from") or both."""

@@ -9,6 +9,7 @@ from typing import Final
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Cluster
 from deploy.clusters.node_client import leader_of
+from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
 from loadtest.runs.watch import StepCheckFailed, StepCheckTimedOut
@@ -48,6 +49,14 @@ class Switch(Fault, frozen=True, tag="switch"):
     target_kinds = (TargetKind.SITE,)
     words = ("switchover to {}", "{} へ切替")
     lasts = False
+
+    def missing(self, topology: Topology) -> str:
+        """Refuse the targets of the kind `SITE` that can never become the active site."""
+        sites = [site.name for site in topology.sites]
+        impossible = {"everything", "active-site", *topology.places()}.difference(sites)
+        if self.target.removeprefix(SITE) in impossible:
+            return f"cannot switch to {self.target!r}; expected standby-site, {', '.join(sites)}"
+        return ""
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Switch over to the target site, and wait until it is active.

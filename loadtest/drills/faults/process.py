@@ -6,8 +6,9 @@ from collections.abc import Sequence
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Cluster
+from deploy.clusters.roles import within
 from loadtest.drills.faults import Fault
-from loadtest.drills.targets import PROCESSES, TargetKind, within
+from loadtest.drills.targets import PROCESSES, TargetKind
 
 
 class Kill(Fault, frozen=True, tag="kill"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from typing import Final
 
+from deploy.clusters.roles import BETWEEN_SITES
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.cpu import LimitCpu
@@ -23,7 +24,6 @@ from loadtest.drills.faults.network import (
 from loadtest.drills.faults.patroni import KillPatroni
 from loadtest.drills.faults.process import Kill, LoseDisk, Pause, Stop
 from loadtest.drills.game_day.budget import Loss
-from loadtest.drills.targets import BETWEEN_SITES
 
 WEIGHTS: Final = {
     Loss.LEADER: 6,

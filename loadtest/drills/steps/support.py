@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from msgspec.structs import replace
+
+from deploy.clusters.roles import NoTarget
 from deploy.local.postgres.cluster import NetnsPatroniCluster
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
@@ -11,7 +16,7 @@ from loadtest.drills.steps.leadership import ExpectNoCommits
 from loadtest.drills.steps.load import Rate
 from loadtest.drills.steps.repair import Heal
 from loadtest.drills.steps.replication import Await, AwaitPruned, AwaitRedundancy, SnapshotTaken
-from loadtest.drills.targets import NoTarget, missing, resolve_site
+from loadtest.drills.targets import missing, resolve_site
 
 
 def explain_unsupported(step: Step | Fault, topology: Topology) -> str:
@@ -49,10 +54,19 @@ def _unsupported_reason(step: Step | Fault, topology: Topology) -> str:
             except NoTarget as problem:
                 return str(problem)
         case Fault():
-            found = [missing(step.targets, topology, site) for site in sites]
+            suits = partial(_suits, step, topology)
+            found = [missing(step.targets, topology, site, suits) for site in sites]
             return (
                 step.unsupported(topology)
                 or step.missing(topology)
                 or (found[0] if all(found) else "")
             )
     return ""
+
+
+def _suits(fault: Fault, topology: Topology, target: str) -> bool:
+    try:
+        aimed = replace(fault, target=target)
+    except ValueError:  # the fault's other keys rule it out
+        return False
+    return not (aimed.unsupported(topology) or aimed.missing(topology))

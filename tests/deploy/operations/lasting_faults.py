@@ -18,6 +18,7 @@ from deploy.clusters.directory import directory
 from deploy.clusters.etcd_health import Health
 from deploy.clusters.interface import TERMINALS
 from deploy.clusters.node_client import is_in_sync, node_status
+from deploy.clusters.roles import within
 from deploy.local.open import choose, enter, opened
 from deploy.operations.alarms import alarms
 from deploy.operations.alarms.causes import group_alarms
@@ -28,7 +29,6 @@ from loadtest.client.request import JST, date_of
 from loadtest.drills.control.nemesis import Nemesis
 from loadtest.drills.control.terminal_ids import DRILL_TAG
 from loadtest.drills.faults import FAULTS
-from loadtest.drills.targets import within
 from loadtest.evidence.events import EventLog
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan

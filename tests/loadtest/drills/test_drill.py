@@ -11,6 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from deploy.clusters.interface import NETWORK
+from deploy.clusters.roles import RoleSnapshot
+from deploy.clusters.roles import find as find_targets
 from deploy.local.network.layout import Layout
 from deploy.local.network.network import translated
 from deploy.local.open import choose
@@ -31,8 +33,6 @@ from loadtest.drills.definition.drill import (
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.steps.base import describe_step
 from loadtest.drills.steps.load import Steady
-from loadtest.drills.targets import RoleSnapshot
-from loadtest.drills.targets import find as find_targets
 
 
 def test_network_faults_of_built_in_drills_target_existing_links_and_switches(

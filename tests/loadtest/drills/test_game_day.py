@@ -9,11 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.monitor.settings import Mode
+from deploy.clusters import roles
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.local.open import Kind
 from deploy.topology import Host, Topology, find
 from loadtest.cli.drill.game_day import supported_by
-from loadtest.drills import targets
 from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.control.nemesis import Nemesis
 from loadtest.drills.definition.drill import Drill, DrillError, Thresholds, likely_mistakes, load
@@ -89,29 +89,29 @@ def violations(faults: list[Fault], topology: Topology, rng: random.Random) -> s
     sites = {site.name: site for site in topology.sites}
     is_asynchronous = any(site.batch_every_ms for site in topology.sites)
     active = topology.active_site if is_asynchronous else rng.choice(list(sites))
-    roles = targets.RoleSnapshot(
+    snapshot = roles.RoleSnapshot(
         topology, rng.choice(sites[active].nodes).name, active, rng.choice(topology.etcd).name
     )
     down: set[str] = set()
     found = set()
     for fault in faults:
-        (name,) = targets.find(fault.targets, with_roles(roles, down=frozenset(down)))
-        if name == targets.BETWEEN_SITES:
-            name = "site:" + next(each for each in sites if each != roles.active)
-        name = name.replace(targets.TERMINALS_LINK, "site:")
-        if targets.within(name, topology) & down & {n.name for n in topology.nodes}:
+        (name,) = roles.find(fault.targets, with_roles(snapshot, down=frozenset(down)))
+        if name == roles.BETWEEN_SITES:
+            name = "site:" + next(each for each in sites if each != snapshot.active)
+        name = name.replace(roles.TERMINALS_LINK, "site:")
+        if roles.within(name, topology) & down & {n.name for n in topology.nodes}:
             found.add("a node is hit twice")
-        down |= targets.within(name, topology)
+        down |= roles.within(name, topology)
         if isinstance(fault, FAULTS["lossy-switch"]) and len(faults) > 1:
             down.update(e.name for e in topology.etcd if name.startswith(f"switch:{e.place}/"))
         down.update(*(host.programs for host in topology.hosts if name == host.programs[0]))
-        if roles.leader in down:
-            moves = topology.postgres or f"site:{roles.active}" in down
-            left = [n.name for n in (topology.nodes if moves else sites[roles.active].nodes)]
+        if snapshot.leader in down:
+            moves = topology.postgres or f"site:{snapshot.active}" in down
+            left = [n.name for n in (topology.nodes if moves else sites[snapshot.active].nodes)]
             if not (left := [each for each in left if each not in down]):
                 return {"no node can lead"}
             leader = rng.choice(left)
-            roles = with_roles(roles, leader=leader, active=topology.site_of(leader))
+            snapshot = with_roles(snapshot, leader=leader, active=topology.site_of(leader))
 
     up = {name: [n for n in site.nodes if n.name not in down] for name, site in sites.items()}
     lost = [name for name in sites if f"site:{name}" in down]
@@ -131,7 +131,7 @@ def violations(faults: list[Fault], topology: Topology, rng: random.Random) -> s
     if active in lost and is_asynchronous:
         found.add("the standby lacks payments")
     if active in lost and topology.postgres:
-        if len(up[roles.active]) < len(sites[roles.active].nodes):
+        if len(up[snapshot.active]) < len(sites[snapshot.active].nodes):
             found.add("the only remote synchronous standby may be down")
     elif active in lost:
         voters = sum(each.name not in down for each in topology.coordinators)
@@ -153,7 +153,7 @@ def test_every_round_stays_within_the_failure_budget(name):
 
 
 @pytest.mark.parametrize(
-    ("name", "roles", "violation"),
+    ("name", "targets", "violation"),
     [
         ("renewed", ["follower", "leader"], "a site has lost most of its nodes"),
         ("renewed", ["standby-site", "etcd-member"], "etcd has no quorum"),
@@ -170,9 +170,9 @@ def test_every_round_stays_within_the_failure_budget(name):
         ),
     ],
 )
-def test_budget_check_rejects_faults_that_are_not_tolerated(name, roles, violation):
+def test_budget_check_rejects_faults_that_are_not_tolerated(name, targets, violation):
     """The tests' own check of random drills flags node kills that the topology cannot survive."""
-    faults = [Kill(role) for role in roles]
+    faults = [Kill(target) for target in targets]
     assert violation in violations(faults, TOPOLOGIES[name], random.Random(0))
 
 

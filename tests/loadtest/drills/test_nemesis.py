@@ -8,13 +8,14 @@ import pytest
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cut, Impairment, SwitchDown, SwitchLoss
+from deploy.clusters.roles import NoTarget, RoleSnapshot, find
 from deploy.local.program import ProgramFailed
 from deploy.topology import find as topology
 from loadtest.drills.control.nemesis import Nemesis
 from loadtest.drills.control.recovery_cores import RecoveryCores
 from loadtest.drills.faults import Fault, machine, network, planned, process
 from loadtest.drills.faults.process import Kill, Pause
-from loadtest.drills.targets import NoTarget, RoleSnapshot, find, missing
+from loadtest.drills.targets import missing
 from loadtest.evidence.events import EventLog
 from loadtest.runs.watch import ClusterObserver, DrillFailed, StepCheckFailed
 from tests.loadtest.fake_cluster import FakeCluster
@@ -76,7 +77,7 @@ def test_fault_target_prefers_a_running_process_that_was_not_targeted_before() -
 @pytest.mark.parametrize(
     ("role", "snapshot", "message"),
     [
-        ("leeder", TWO, "did you mean 'leader'"),
+        ("leeder", TWO, "unknown target 'leeder'"),
         ("site:moon", TWO, "unknown target 'site:moon'"),
         ("switch:a/3", TWO, "site a has no switch 3: it has 2"),
         ("switch-2", OLD, "site a has no switch 2: it has 1"),

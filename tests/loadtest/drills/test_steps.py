@@ -15,6 +15,7 @@ import pytest
 
 from deploy.clusters import ClusterError, ClusterNotReady
 from deploy.clusters.node_client import NodeStatus
+from deploy.clusters.roles import NoTarget
 from deploy.operations.alarms.types import Alarm as RaisedAlarm
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED
@@ -31,7 +32,6 @@ from loadtest.drills.steps.repair import Heal, Operators
 from loadtest.drills.steps.replication import Await, AwaitInSync
 from loadtest.drills.steps.resources import StarveCpu
 from loadtest.drills.steps.service import Alarm, Services
-from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict.result import RunSummary, summarise_events
 from loadtest.evidence.events import Admitted, CheckFailed, EventLog, ServicesProbed, sentence
 from loadtest.load.generator import GeneratorFailed
