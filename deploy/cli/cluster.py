@@ -28,6 +28,7 @@ from deploy.cli.options import (
     topology_or_default,
     topology_or_none,
 )
+from deploy.cli.processes import started_cluster
 from deploy.clusters import ClusterError
 from deploy.clusters.etcd_client import admin
 from deploy.clusters.node_client import leader_of
@@ -51,6 +52,7 @@ from deploy.operations.etcd_advisories import access_control_warning
 from deploy.operations.etcd_leader import place_etcd_leader
 from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
 from deploy.operations.last_site_etcd import missing_members
+from deploy.operations.revival import resume_frozen, start_stopped
 from deploy.operations.unapplied_edits import unapplied_edits
 from deploy.topology import DEFAULT, Topology, find, with_certificates
 from deploy.topology.acquirers import likely_mistakes
@@ -150,8 +152,9 @@ def up(
 ) -> None:
     """Start etcd, test acquirers, nodes and coordinators in the background.
 
-    Starts only the processes that are not running. Other commands then default to this cluster,
-    unless it is installed on hosts. Without --topology, a cluster keeps its stored topology.
+    Starts only the processes that are not running, and resumes frozen ones. Other commands then
+    default to this cluster, unless it is installed on hosts. Without --topology, a cluster keeps
+    its stored topology.
 
     A cluster that has lost all its data is refused: use `kessai backup restore`.
     """
@@ -166,7 +169,25 @@ def up(
         raise click.ClickException(f"{advice}. `kessai restart NAME` starts a single process")
     if topology.hosts:
         _up_on_hosts(topology, consent, as_json)
-        return
+    elif started.is_temporary(topology, options.CLUSTERS):
+        _up_temporary(topology, as_json)
+    else:
+        _up_here(topology, consent, as_json)
+
+
+def _up_temporary(topology: Topology, as_json: bool) -> None:
+    """Repair the cluster of a running demo or drill, without making it the default one."""
+    with cli_errors():
+        cluster = started_cluster(topology, (), as_json)
+        resumed = resume_frozen(cluster, progress_printer(as_json))
+        new = start_stopped(cluster, progress_printer(as_json))
+    if resumed or new:
+        record_action(topology, "started", ", ".join([*resumed, *new]))
+    result = _up_result_json(topology, options.CLUSTERS / topology.cluster, new)
+    print_result(as_json, result, f"{topology.cluster} is up")
+
+
+def _up_here(topology: Topology, consent: Consent, as_json: bool) -> None:
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         move_legacy_folder(cluster.root, progress_printer(as_json))
@@ -176,6 +197,8 @@ def up(
     others = [root.name for root in started.started(options.CLUSTERS) if root != cluster.root]
     running = cluster.running()
     with cli_errors():
+        Folder(cluster.root).check_owner(topology)
+        resumed = resume_frozen(cluster, progress_printer(as_json))
         try:
             _start_cluster(cluster, consent)
         except (EtcdDegraded, DiskFull):
@@ -190,8 +213,8 @@ def up(
             ) from problem
     started.mark_up(cluster.root)
     new = [name for name in cluster.running() if name not in running]
-    if running and new:
-        record_action(topology, "started", ", ".join(new))
+    if running and (resumed or new):
+        record_action(topology, "started", ", ".join([*resumed, *new]))
     with cli_errors():
         require_disk_space(cluster, topology.terminal_endpoints)
         require_undamaged(cluster, new)
@@ -205,7 +228,7 @@ def up(
     if as_json:
         print_json(_up_result_json(topology, cluster.root, new))
         return
-    already = "" if new else " already, and nothing was started"
+    already = "" if new or resumed else " already, and nothing was started"
     click.echo(f"\n{topology.cluster} is up{already}; data and logs are in {cluster.root}\n")
     for node in topology.nodes:
         click.echo(
@@ -224,6 +247,7 @@ def up(
         click.echo(f"  coordinators  {names}; site failover is {topology.switching.mode}")
     click.echo("")
     click.echo("Next: kessai status, kessai pay, kessai load. To stop: kessai down")
+    click.echo("To watch a failover: kessai console, and then kessai stop --kill leader")
 
 
 def _describe_due_rejoin(topology: Topology) -> str:
@@ -327,11 +351,17 @@ def down(topology: Topology | None, yes: bool, as_json: bool) -> None:
         if not is_interactive():
             raise click.UsageError(f"{warning} Confirm with --yes.")
         confirm([warning])
+    if started.is_temporary(topology, options.CLUSTERS):
+        raise click.ClickException(
+            f"{topology.cluster} belongs to a running drill or demo: press Ctrl-C in its terminal"
+        )
     if not topology.hosts:
         topology = _as_started(topology)
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         running = cluster.running()
+        if not topology.hosts:  # the others would wait for them while they stop
+            resume_frozen(cluster, lambda _: None)
         if running:
             with suppress(CertificateError):  # stopping needs no certificate
                 record_observed_id(topology, leader_of(cluster.statuses()))

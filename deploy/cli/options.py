@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
+from click.core import ParameterSource
 
 from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import SwitchRefused
@@ -79,6 +81,15 @@ def remember_topology_file(parameter: str, root: Path) -> None:
             remember_source(root, file)
 
 
+def given_option(topology: Topology) -> str:
+    """Return " -t NAME" for a suggested command, if the running command needed that too."""
+    context = click.get_current_context()
+    if context.get_parameter_source("topology") is not ParameterSource.COMMANDLINE:
+        return ""
+    file = context.meta.get(f"{__name__}.topology")
+    return f" -t {shlex.quote(str(file or topology.cluster))}"
+
+
 class NotRunningError(CannotRunError):
     """The cluster is not running."""
 
@@ -128,8 +139,8 @@ def _require_running_topology() -> Topology:
     if found is None:
         for name in started.running_drills(CLUSTERS):
             hint = tr(
-                f"A drill is running: select its cluster with -t {name}",
-                f"訓練を実行中です。そのクラスタは -t {name} で選択します",
+                f"A drill or demo is running: select its cluster with -t {name}",
+                f"訓練かデモを実行中です。そのクラスタは -t {name} で選択します",
             )
             click.echo(hint, err=True)
         raise NotRunningError(

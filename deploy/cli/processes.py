@@ -1,4 +1,4 @@
-"""`kessai stop` and `kessai restart`: single processes of a running cluster."""
+"""`kessai stop` and `kessai restart`: processes and sites of a running cluster."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from typing import Final
 import click
 
 from coordinator.runtime.clocks import wall_ms
+from deploy.cli import options
 from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.options import cli_errors, cluster_of, topology_option
+from deploy.cli.options import cli_errors, cluster_of, given_option, topology_option
 from deploy.cli.status import await_recovery
 from deploy.clusters import ClusterError, etcd_health
-from deploy.clusters.interface import Cluster
+from deploy.clusters.interface import SITE, Cluster
 from deploy.clusters.live import process_names
 from deploy.clusters.node_client import WRITER, leader_of
 from deploy.clusters.waiting import wait_for_process
@@ -22,6 +23,8 @@ from deploy.local.processes import ProcessCluster
 from deploy.operations.alarms import fresh
 from deploy.operations.damage import require_disk_space, require_undamaged
 from deploy.operations.rolling_restart import restart_order
+from deploy.operations.targets import list_processes, resolve_targets
+from deploy.state import COMMAND
 from deploy.topology import Topology
 
 _REJOIN_TIMEOUT_S: Final = 120.0
@@ -29,28 +32,92 @@ _REJOIN_TIMEOUT_S: Final = 120.0
 
 @click.command()
 @topology_option
-@click.argument("names", metavar="NODE...", nargs=-1, required=True)
+@click.argument("names", metavar="TARGET...", nargs=-1, required=True)
+@click.option("--kill", is_flag=True, help="Crash the processes at once, with SIGKILL.")
+@click.option("--freeze", is_flag=True, help="Make the processes hang, with SIGSTOP.")
 @json_option
-def stop(topology: Topology, names: tuple[str, ...], as_json: bool) -> None:
-    """Stop nodes, etcd members, coordinators or test acquirers gracefully.
+def stop(topology: Topology, names: Sequence[str], kill: bool, freeze: bool, as_json: bool) -> None:
+    """Stop processes or whole sites gracefully, or make them crash or hang.
 
-    A leader hands over first. `kessai restart NODE` or `kessai up` starts them again.
+    TARGET is a process such as a1, a site such as site:b, or a role such as leader, follower,
+    active-site, standby-site or etcd-member. `kessai restart` or `kessai up` brings it back.
+
+    In a graceful stop, a leader hands over first. --kill and --freeze need a cluster that
+    `kessai up` or `kessai demo --live` started on this machine.
     """
+    if kill and freeze:
+        raise click.UsageError("--kill and --freeze cannot be combined")
     with cli_errors():
-        cluster = started_cluster(topology, names, as_json)
-        running = [name for name in names if name in cluster.running()]
-        if running:
-            record_action(topology, "stop-requested", ", ".join(running))
-        for name in names:
-            cluster.stop([name])
-            text = f"stopped {name}" if name in running else f"{name} was not running"
-            click.echo(text, err=as_json)
-    print_result(as_json, {"stopped": running})
+        if kill or freeze:
+            _require_local(topology, names, freeze=freeze)
+        cluster = started_cluster(topology, (), as_json)
+        names = resolve_targets(cluster, names)
+        if kill or freeze:
+            hit = _inject_fault(cluster, names, freeze=freeze, as_json=as_json)
+        else:
+            hit = _stop_gracefully(cluster, names, as_json)
+    if hit:
+        # By name, because a role has moved on by then.
+        click.echo(
+            f"To undo: {COMMAND} restart {' '.join(names)}{given_option(topology)}", err=True
+        )
+    key = "killed" if kill else "frozen" if freeze else "stopped"
+    print_result(as_json, {key: hit})
+
+
+def _require_local(topology: Topology, targets: Sequence[str], *, freeze: bool) -> None:
+    """Raise `ClusterError`, with the drill to use, unless we can signal the processes."""
+    is_compose = Folder(options.CLUSTERS / topology.cluster).is_compose_twin(topology)
+    if not (topology.hosts or is_compose):
+        return
+    sites = ("active-site", "standby-site", *topology.places())
+    if any(target.removeprefix(SITE) in sites for target in targets):
+        drill = "site-pause" if freeze else "site-loss"
+    else:
+        drill = "leader-pause" if freeze else "leader-crash"
+    where, backend = ("in containers", "docker") if is_compose else ("on hosts", "ssh")
+    selection = "" if is_compose else given_option(topology) or " -t FILE"
+    raise ClusterError(
+        f"{topology.cluster} runs {where}, where only a drill injects faults, such as "
+        f"`kessai drill run {drill} --on {backend}{selection}`"
+    )
+
+
+def _stop_gracefully(cluster: Cluster, names: Sequence[str], as_json: bool) -> list[str]:
+    """Stop the processes one at a time, and return those that were running."""
+    processes = list_processes(cluster.topology, names, to_stop=True)
+    running = [name for name in processes if name in cluster.running()]
+    if running:
+        record_action(cluster.topology, "stop-requested", ", ".join(running))
+    for name in processes:
+        cluster.stop([name])
+        click.echo(f"stopped {name}" if name in running else f"{name} was not running", err=as_json)
+    return running
+
+
+def _inject_fault(
+    cluster: Cluster, names: Sequence[str], *, freeze: bool, as_json: bool
+) -> list[str]:
+    """Kill or freeze the processes at the same moment, and return those that were running."""
+    processes = list_processes(cluster.topology, names)
+    running = [name for name in processes if name in cluster.running()]
+    if running:
+        listed = ", ".join(running)
+        record_action(cluster.topology, "freeze-requested" if freeze else "kill-requested", listed)
+        if freeze:
+            cluster.pause(running)
+        else:
+            cluster.kill(running)
+        click.echo(f"{'froze' if freeze else 'killed'} {listed}", err=as_json)
+    for name in processes:
+        if name not in running:
+            click.echo(f"{name} was not running", err=as_json)
+    return running
 
 
 @click.command()
 @topology_option
-@click.argument("names", metavar="[NODE]...", nargs=-1)
+@click.argument("names", metavar="[TARGET]...", nargs=-1)
 @click.option("--rolling", is_flag=True, help="Restart without downtime; by default every process.")
 @dry_run_option
 @yes_option
@@ -58,18 +125,22 @@ def stop(topology: Topology, names: tuple[str, ...], as_json: bool) -> None:
 def restart(
     topology: Topology, names: Sequence[str], rolling: bool, dry_run: bool, yes: bool, as_json: bool
 ) -> None:
-    """Restart nodes, etcd members, coordinators or test acquirers, one at a time.
+    """Restart processes or whole sites, one process at a time.
+
+    TARGET is as for `kessai stop`. A role means whatever has it now: after a failover, active-site
+    is the site that took over.
 
     A process that was healthy must be healthy again (a node: in sync) before the next one is
-    stopped. A process that is not running is started.
+    stopped. A process that is not running is started, and a frozen one is restarted.
 
     --rolling also chooses the order (standby site, followers, leader, coordinators, etcd) and
     requires the whole cluster to be healthy before each step.
     """
     if not names and not rolling:
-        raise click.UsageError("Missing argument 'NODE...' (or --rolling).")
+        raise click.UsageError("Missing argument 'TARGET...' (or --rolling).")
     with cli_errors():
-        cluster = started_cluster(topology, names, as_json)
+        cluster = started_cluster(topology, (), as_json)
+        names = list_processes(topology, resolve_targets(cluster, names))
         if rolling:
             services = [each for host in topology.hosts for each in host.services]
             groups = (topology.nodes, topology.coordinators, topology.etcd, services)
@@ -84,7 +155,9 @@ def restart(
         if isinstance(cluster, ProcessCluster):
             cluster.choose_etcd(names)
         record_action(topology, "restart-requested", ", ".join(names))
-        members = [name for name in names if _is_member(cluster, name)]
+        running = cluster.running()
+        working = [name for name in names if name in running and not cluster.is_paused(name)]
+        members = [name for name in working if _is_member(cluster, name)]
         for name in _when_safe(topology, names) if rolling else names:
             was_running = name in cluster.running()
             cluster.stop([name])

@@ -478,7 +478,13 @@ class ProcessCluster(LiveCluster):
             environment[log_rotation.LOG_FILE] = str(program.log)
             if name in self._etcd:
                 command = [*command, *log_rotation.etcd_options(program.log.relative_to(folder))]
+        self._folder.require_open()
         program.start(self.command_on(name, command), folder, environment)
+        try:
+            self._folder.require_open()  # its owner may have cleaned up before the pid file existed
+        except ClusterError:
+            program.kill()
+            raise
 
     def _launch_all(self, what: str, names: Sequence[str], *, bootstrap: bool = False) -> None:
         """Launches those of `names` that are not running."""

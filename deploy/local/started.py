@@ -5,6 +5,8 @@ A cluster whose processes have all crashed is still up, so commands still defaul
 
 from __future__ import annotations
 
+import fcntl
+import os
 from pathlib import Path
 from typing import Final
 
@@ -74,9 +76,38 @@ def mark_dead_clusters_down(clusters: Path, but: str) -> None:
 
 
 def running_drills(clusters: Path) -> list[str]:
-    """Name the clusters that running drills have linked into `clusters`."""
-    links = (root for root in clusters.glob("*") if root.is_symlink())
-    return sorted(root.name for root in links if _has_running_process(root))
+    """Name the clusters that running drills and demos have linked into `clusters`."""
+    return sorted(root.name for root in clusters.glob("*") if _is_reserved(root))
+
+
+def _is_reserved(root: Path) -> bool:
+    """Whether `root` links to a folder that a living run has locked. Its nodes may be dead."""
+    if not root.is_symlink():
+        return False
+    try:
+        folder = os.open(root, os.O_DIRECTORY)
+    except OSError:
+        return False
+    try:
+        fcntl.flock(folder, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(folder)
+    return False
+
+
+def is_temporary(topology: Topology, clusters: Path) -> bool:
+    """Whether this is the cluster of a drill or a demo, which commands never default to."""
+    return not topology.hosts and _is_reserved(clusters / topology.cluster)
+
+
+def is_local(topology: Topology, clusters: Path) -> bool:
+    """Whether `-t NAME` selects this cluster, and its processes are plain ones on this machine."""
+    root = clusters / topology.cluster
+    if topology.hosts or Folder(root).is_compose_twin(topology):
+        return False
+    return _is_reserved(root) or (root / _UP).exists()
 
 
 def _has_running_process(root: Path) -> bool:
