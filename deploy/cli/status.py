@@ -56,9 +56,17 @@ _REPORT_WAIT_S: Final = 3.0
     help="Refresh at this interval (2 s if none is given) until interrupted. "
     "With --json, print one object per line.",
 )
+@click.option(
+    "--verbose", "-v", is_flag=True, help="Always show each node's build, CAs and free disk space."
+)
 @json_option
 def status(
-    topology: Topology, check: bool, wait_s: float | None, watch_s: float | None, as_json: bool
+    topology: Topology,
+    check: bool,
+    wait_s: float | None,
+    watch_s: float | None,
+    verbose: bool,
+    as_json: bool,
 ) -> None:
     """Show whether payments are served, recent failovers, alarms and every process.
 
@@ -68,7 +76,7 @@ def status(
         if check or wait_s is not None:
             raise click.UsageError("--watch cannot be combined with --check or --wait.")
         with suppress(KeyboardInterrupt):  # the normal end
-            _watch(topology, watch_s, as_json)
+            _watch(topology, watch_s, verbose, as_json)
         return
     try:
         with cli_errors():
@@ -83,7 +91,7 @@ def status(
     if as_json:
         click.echo(status_json.document(cluster, windows))
     else:
-        _print_status(cluster, windows)
+        _print_status(cluster, windows, verbose)
     timed_out = wait_s is not None and faults(cluster)
     if timed_out:
         click.echo(f"timed out after {wait_s:g} s", err=True)
@@ -122,7 +130,7 @@ def _check_access(cluster: ClusterStatus) -> None:
         raise ClusterError(alarms(cluster)[0].sentence)
 
 
-def _watch(topology: Topology, interval_s: float, as_json: bool) -> None:
+def _watch(topology: Topology, interval_s: float, verbose: bool, as_json: bool) -> None:
     """Print the status forever: in place on a terminal, and otherwise one after another."""
     polls = _poll(topology, interval_s)
     console = plain_console()
@@ -134,11 +142,13 @@ def _watch(topology: Topology, interval_s: float, as_json: bool) -> None:
 
         with Live(console=console, auto_refresh=False) as live:
             for cluster, windows in polls:
-                live.update(Group(_timestamp(cluster), *_render(cluster, windows)), refresh=True)
+                live.update(
+                    Group(_timestamp(cluster), *_render(cluster, windows, verbose)), refresh=True
+                )
     else:
         for cluster, windows in polls:
             click.echo(_timestamp(cluster))
-            _print_status(cluster, windows)
+            _print_status(cluster, windows, verbose)
 
 
 def _poll(topology: Topology, interval_s: float) -> Iterator[tuple[ClusterStatus, list[Window]]]:
@@ -171,18 +181,22 @@ def _fetch_active_windows(cluster: ClusterStatus) -> list[Window]:
     return [each for each in decode_windows(reply.windows).windows if each.is_open(reply.now_ms)]
 
 
-def _print_status(cluster: ClusterStatus, windows: Sequence[Window]) -> None:
+def _print_status(cluster: ClusterStatus, windows: Sequence[Window], verbose: bool = False) -> None:
     """Prints `kessai status` as text."""
     console = plain_console(width=None if sys.stdout.isatty() else 160)
-    for part in _render(cluster, windows):
+    for part in _render(cluster, windows, verbose):
         console.print(part, soft_wrap=isinstance(part, Text))
 
 
-def _render(cluster: ClusterStatus, windows: Sequence[Window]) -> Iterator[Text | Table]:
+def _render(
+    cluster: ClusterStatus, windows: Sequence[Window], verbose: bool = False
+) -> Iterator[Text | Table]:
     """Yield the lines and tables of `kessai status`."""
     yield from view.summary(cluster, windows)
     yield from view.risks(cluster)
-    yield Text()
-    yield from view.tables(cluster)
-    for line in (*view.etcd_versions(cluster), *view.horizon(cluster), *view.reasons(cluster)):
-        yield Text(line, "dim")
+    for table in view.tables(cluster, verbose=verbose):
+        yield Text()
+        yield table
+    if notes := [*view.etcd_versions(cluster), *view.horizon(cluster), *view.reasons(cluster)]:
+        yield Text()
+        yield Text("\n".join(notes), "dim")

@@ -174,7 +174,7 @@ def _database_headline(cluster: ClusterStatus, database: DatabaseStatus) -> list
     return parts
 
 
-def tables(cluster: ClusterStatus) -> Iterator[Table]:
+def tables(cluster: ClusterStatus, *, verbose: bool = False) -> Iterator[Table]:
     """Yields the `kessai status` tables that apply to the cluster."""
     if database := cluster.database:
         yield _database_nodes(cluster, database)
@@ -186,8 +186,21 @@ def tables(cluster: ClusterStatus) -> Iterator[Table]:
             yield coordinators(cluster)
     if summaries := summarise_acquirers(cluster):
         yield _acquirer_table(summaries)
-    if any(each and each.build for each in cluster.statuses.values()):
+    has_builds = any(each and each.build for each in cluster.statuses.values())
+    if has_builds and (verbose or _installations_need_attention(cluster)):
         yield installations(cluster)
+
+
+def _installations_need_attention(cluster: ClusterStatus) -> bool:
+    """Whether an upgrade or a CA replacement is unfinished, or a certificate or disk is at risk."""
+    nodes = [node for node in cluster.statuses.values() if node]
+    variants = {(node.build, *node.cluster_cas, *node.merchant_cas) for node in nodes}
+    return (
+        len(variants) > 1
+        or any(len(node.cluster_cas) > 1 or len(node.merchant_cas) > 1 for node in nodes)
+        or any(node.pending_settings for node in nodes)
+        or any(alarm.type.runbook in ("certificates", "disk-full") for alarm in alarms(cluster))
+    )
 
 
 def _acquirer_table(summaries: Sequence[AcquirerSummary]) -> Table:

@@ -249,6 +249,25 @@ class ClusterStatus:
         return not is_superseded(earlier_revision, highest_epoch(self.statuses))
 
     @property
+    def cancellation_needs(self) -> tuple[str, ...]:
+        """The processes that must return before cancelling a takeover restores payments.
+
+        Every node of the site must show that it has not taken over, and the earlier etcd must run.
+        """
+        site = self.unfinished_takeover
+        if not site:
+            return ()
+        own = self.topology.at(site)
+        checks = self.etcd_checks
+        needed = [name for name, check in checks.items() if name not in own and not check.responds]
+        is_other_back = any(node for name, node in self.statuses.items() if name not in own)
+        for name, node in self.statuses.items():
+            is_usable = node and not (node.damaged or node.disk_full)
+            if not is_usable and (name in own or not is_other_back):
+                needed.append(name)
+        return tuple(needed)
+
+    @property
     def waiting_site(self) -> str:
         """The site that has restarted, and waits to hear from the other (X8); otherwise empty."""
         nodes = self.records.nodes if self.records and not self.leader else ()

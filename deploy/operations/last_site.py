@@ -30,6 +30,7 @@ from deploy.clusters.node_client import NodeStatus
 from deploy.operations import last_site_etcd
 from deploy.operations.forced_promotion import fence_nodes
 from deploy.operations.last_site_rules import KnownConfiguration, SoleTakeover, known_configurations
+from deploy.operations.outlook.text import describe_cancellation
 from deploy.operations.promotion_rules import reference_warning
 from deploy.operations.site_switch import WAIT_S, await_leader_in, check_site
 from deploy.topology import EtcdMember, Topology
@@ -94,7 +95,8 @@ def check_alone(status: ClusterStatus, to: str) -> list[NodeStatus]:
     if outside:
         advice = "Restore etcd's quorum, which loses nothing, or else"
         if status.can_cancel_takeover:
-            advice = "`kessai site cancel-takeover` loses nothing. To take over anyway, first run"
+            cancel = describe_cancellation(status.cancellation_needs)
+            advice = f"Instead, {cancel.en}. To take over anyway, first run"
         elif status.records is not None:
             advice = "A takeover has replaced etcd, and must be finished. First run"
         raise SwitchRefused(

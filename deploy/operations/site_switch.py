@@ -78,7 +78,7 @@ def switch(
     else:
         if not begun.started:
             raise SwitchRefused(f"{before.node} rejected the switchover: {begun.reason}")
-        report(f"{before.node} is draining; {begun.target} will lead in site {to}")
+        report(f"{before.node} is draining; site {to} will take over")
     after = await_leader_in(topology, to, wait_s, before)
     return SwitchoverResult(
         before.active_site, to, after.node, after.epoch, _elapsed_ms(began), direct=False

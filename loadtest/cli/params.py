@@ -63,6 +63,16 @@ class GroupedCommand(click.Command):
         super().__init__(*args, **kwargs)
         self._headings = headings or {}
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments, and suggest no option that the help leaves out."""
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as problem:
+            options = [each for each in self.get_params(ctx) if isinstance(each, click.Option)]
+            hidden = {name for option in options if option.hidden for name in option.opts}
+            shown = [name for name in problem.possibilities or () if name not in hidden]
+            raise click.NoSuchOption(problem.option_name, possibilities=shown, ctx=ctx) from None
+
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write a section for each group."""
         groups: dict[str, list[tuple[str, str]]] = {}

@@ -11,7 +11,7 @@ from loadtest.evidence import bundle
 
 CLUSTER_HEALTH: Final = "cluster-health.json"
 _NEW_SITE: Final = BilingualText(
-    "the cluster failed over from site {} to site {} during the load",
+    "the cluster changed its active site from {} to {} during the load",
     "負荷中にサイト {} からサイト {} へ切り替わりました",
 )
 _NEW_LEADER: Final = BilingualText(

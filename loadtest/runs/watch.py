@@ -162,11 +162,8 @@ def all_caught_up(leader: NodeStatus) -> bool:
 
 
 def describe_leader(leader: NodeStatus) -> str:
-    """A log line with the leader, the in-sync sets and the replication mode."""
-    names = ", ".join(replica.partition("/")[0] for replica in leader.in_sync)
-    standby = ", ".join(replica.partition("/")[0] for replica in leader.standby_in_sync)
-    return (
-        f"{leader.node} leads, {leader.active_site} is active; in sync: {names or 'none'}"
-        + (f"; standby: {standby}" if standby else "")
-        + (f"; {leader.mode}" if leader.mode else "")
-    )
+    """Return a log line with the leader, the replicas that it commits with, and an unusual mode."""
+    replicas = (*leader.in_sync, *leader.standby_in_sync)
+    names = ", ".join(replica.partition("/")[0] for replica in replicas)
+    text = f"{leader.node} leads in site {leader.active_site}, and commits on {names or 'none'}"
+    return text if leader.mode in ("", "in sync", "one site") else f"{text}; {leader.mode}"

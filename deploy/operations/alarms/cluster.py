@@ -38,6 +38,7 @@ from deploy.operations.alarms.types import Alarm
 from deploy.operations.coordinator_reports import QUIET_ALARM_MS, fresh, hidden_leaders
 from deploy.operations.failovers import unrecovered_failover
 from deploy.operations.outlook.rules import diagnose
+from deploy.operations.outlook.text import describe_cancellation
 from node.ledger.commands import Service
 
 LAG_ALARM: Final = 1000
@@ -138,7 +139,8 @@ def _lost_data_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             f"the other site and the witness off, run `kessai site switch --to {site} --last-site`"
         )
         if cluster.can_cancel_takeover:
-            text += ". If they are back, `kessai site cancel-takeover` keeps every payment"
+            cancel = describe_cancellation(cluster.cancellation_needs)
+            text += f", which may lose payments. Otherwise, {cancel.en}"
         yield Alarm("configuration-missing", text, specific_runbook=LAST_SITE_RUNBOOK)
     if site or cluster.leader is not None or cluster.records is None or not nodes:
         return

@@ -169,7 +169,9 @@ def diagnose(cluster: ClusterStatus) -> Outlook | None:
     if cluster.records and cluster.records.awaits_configuration:
         return None  # the nodes' configuration promises nothing in this etcd
     if cluster.waiting_site:
-        return Outlook(situation, Recovery.LAST_SITE, (Obstacle.SITE_WAITS,))
+        afterwards = assess(situation)
+        obstacles = (Obstacle.SITE_WAITS, *afterwards.obstacles)
+        return Outlook(situation, Recovery.LAST_SITE, obstacles, afterwards.wait_ms)
     return assess(situation)
 
 

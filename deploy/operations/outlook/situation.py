@@ -56,6 +56,7 @@ class Situation:
     taking_over: str = ""
     """The site whose takeover as the last site is unfinished."""
     can_cancel_takeover: bool = False
+    cancellation_needs: tuple[str, ...] = ()
     cooldowns_ms: Mapping[str, int] = field(default_factory=dict)
     """For how long each coordinator still withholds its vote after the last failover."""
 
@@ -210,6 +211,7 @@ def observe(cluster: ClusterStatus) -> Situation | None:
         is_assumed=_is_membership_unknown(cluster),
         taking_over=cluster.unfinished_takeover,
         can_cancel_takeover=cluster.can_cancel_takeover,
+        cancellation_needs=cluster.cancellation_needs,
         cooldowns_ms=_read_cooldowns_ms(cluster),
     )
     situation = replace(situation, down=down | _find_cut_witness_links(situation))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from coordinator.monitor.failover_policy import votes_needed
 from deploy.bilingual import BilingualText, same
@@ -70,11 +70,12 @@ def describe_remedy(outlook: Outlook) -> BilingualText:
     """Say during an outage what restores payments."""
     situation = outlook.situation
     if situation.can_cancel_takeover:
+        cancel = describe_cancellation(situation.cancellation_needs)
         return BilingualText(
-            "if the other site and the witness are back, `kessai site cancel-takeover` loses "
-            f"nothing; otherwise run `{outlook.command}` again",
-            "他方のサイトと第三拠点が復旧していれば、`kessai site cancel-takeover` で"
-            f"取引を失わずに戻せます。そうでなければ `{outlook.command}` を再実行します",
+            f"{cancel.en}; if that cannot be done, run `{outlook.command}` again, which may lose "
+            "recent payments",
+            f"{cancel.ja}。できない場合は `{outlook.command}` を再実行しますが、"
+            "直近の取引を失うおそれがあります",
         )
     if situation.taking_over:
         return BilingualText(
@@ -115,6 +116,15 @@ def describe_remedy(outlook: Outlook) -> BilingualText:
     )
 
 
+def describe_cancellation(needs: Sequence[str]) -> BilingualText:
+    """Say how to cancel an unfinished takeover, for which the processes in `needs` must return."""
+    en = "run `kessai site cancel-takeover`, which loses nothing"
+    ja = "`kessai site cancel-takeover` を実行すると、取引を失わずに戻せます"
+    if names := ", ".join(needs):
+        return BilingualText(f"bring back {names}, and then {en}", f"{names} の復旧後に {ja}")
+    return BilingualText(en, ja)
+
+
 def _describe_end_of_wait(outlook: Outlook) -> BilingualText:
     """Say how a restarted site can learn that the other has not taken over."""
     situation = outlook.situation
@@ -124,9 +134,16 @@ def _describe_end_of_wait(outlook: Outlook) -> BilingualText:
     if (stopped := " ".join(sorted(members & situation.down))) and situation.running(site):
         en = f"run `kessai restart {stopped}`, because a stopped etcd member can hide a takeover"
         ja = f"`kessai restart {stopped}` を実行し、単独での再開が途中でないか確認します"
-    return BilingualText(
+    remedy = BilingualText(
         f"{en}; if you are sure that the other site has not taken over, run `{outlook.command}`",
         f"{ja}。他方が単独で再開していないことが確実なら、`{outlook.command}` を実行します",
+    )
+    if not (afterwards := assess(situation)).needs_operator:
+        return remedy
+    rest = describe_remedy(afterwards)
+    return BilingualText(
+        f"{remedy.en}. That command alone does not restore payments: {rest.en}",
+        f"{remedy.ja}。このコマンドだけでは決済は再開しません。{rest.ja}",
     )
 
 

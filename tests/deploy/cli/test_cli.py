@@ -17,6 +17,7 @@ from deploy.local.processes import ProcessCluster
 from deploy.topology import DEFAULT, load
 from kessai import main
 from tests.deploy.small import on_free_ports
+from tests.waiting import until
 
 
 class Shell:
@@ -66,12 +67,27 @@ def document(result: Result) -> dict[str, object]:
 def test_stop_and_restart_act_on_the_named_processes_only(shell):
     cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
     before = {name: cluster.pid(name) for name in cluster.running()}
-    assert "unknown process 'b9'" in shell.run("stop", "b1", "b9").output
-    assert shell.run("stop", "cw").output == "stopped cw\n"
+    assert "unknown target 'b9'" in shell.run("stop", "b1", "b9").output
+    assert shell.run("stop", "cw").stdout == "stopped cw\n"
     assert shell.run("stop", "cw").output == "cw was not running\n"
     assert shell.run("restart", "cw", "b3").output == "started cw\nrestarted b3\n"
     assert cluster.running() == tuple(before)
     assert {name for name, pid in before.items() if cluster.pid(name) != pid} == {"cw", "b3"}
+
+
+@pytest.mark.soak(ci=True)
+def test_up_resumes_a_frozen_process_and_restart_replaces_it(shell):
+    cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
+    pid = cluster.pid("cw")
+    for repair in (["up"], ["restart", "cw"]):
+        assert cluster.pid("cw") == pid
+        frozen = shell.run("stop", "--freeze", "cw")
+        assert frozen.stdout == "froze cw\n"
+        assert f"restart cw -t {shell.file}" in frozen.stderr
+        until(lambda: cluster.is_paused("cw"))
+        assert shell.run(*repair).exit_code == 0
+        assert not cluster.is_paused("cw")
+    assert cluster.pid("cw") not in (pid, None)
 
 
 @pytest.mark.soak(ci=True)
@@ -81,6 +97,8 @@ def test_status_shows_the_leader_and_nodes_as_text_and_json(shell: Shell) -> Non
     assert re.match(
         r"renewed: payments are served; ([ab])[123] leads epoch \d+ in site \1", result.output
     )
+    assert "\n\nnode " in result.output
+    assert "cluster CA" in shell.run("status", "--verbose").output
     as_json = document(shell.run("status", "--json"))
     assert as_json["leader"] in ("a1", "a2", "a3")
     assert isinstance(as_json["nodes"], dict)

@@ -181,3 +181,15 @@ def test_status_table_shows_each_nodes_build_cas_and_pending_settings():
         "a1 earlier release",
         "a2 0.2.0+py3.11.139e 11111111 22222222 33333333 - timings.lease_ms",
     ]
+
+
+@pytest.mark.parametrize(
+    "change", [{}, {"build": "2"}, {"cluster_cas": ("c", "d")}, {"pending_settings": ("x",)}]
+)
+def test_builds_and_cas_are_shown_on_request_or_if_they_need_attention(change):
+    status = cluster()
+    for name in status.statuses:
+        status = with_node(status, name, build="1", cluster_cas=("c",))
+    status = with_node(status, "a2", **change)
+    hidden = len(list(view.tables(status, verbose=True))) - len(list(view.tables(status)))
+    assert hidden == (0 if change else 1)

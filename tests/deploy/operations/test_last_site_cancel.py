@@ -12,7 +12,7 @@ from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health
 from deploy.operations import last_site_cancel
 from deploy.operations.alarms import alarms
-from deploy.operations.outlook.rules import Obstacle, Outlook, Recovery
+from deploy.operations.outlook.rules import Obstacle, Outlook, Recovery, diagnose
 from deploy.operations.outlook.situation import observe
 from deploy.operations.outlook.text import describe_remedy
 from deploy.topology import find
@@ -80,3 +80,14 @@ def test_waiting_site_is_told_to_start_the_member_that_may_hide_a_takeover(down,
     )
     remedy = describe_remedy(Outlook(situation, Recovery.LAST_SITE, (Obstacle.SITE_WAITS,))).en
     assert ("`kessai restart e2`" in remedy, "`kessai site resume`" in remedy) == (is_named, True)
+
+
+@pytest.mark.parametrize("absent", ["", "b2", "e3"])
+def test_remedy_names_what_a_cancellation_still_needs(absent):
+    returned = interrupted(a1=status("a1"), b2=None if absent == "b2" else NODES["b2"])
+    earlier = Health(responds=True, peers=frozenset("x"))
+    checks = {"e1": earlier, "e3": Health("refused") if absent == "e3" else earlier}
+    remedy = describe_remedy(diagnose(returned.with_etcd_health(returned.etcd_checks | checks))).en
+    first = f"bring back {absent}, and then " if absent else ""
+    assert remedy.startswith(f"{first}run `kessai site cancel-takeover`")
+    assert "again, which may lose" in remedy

@@ -9,6 +9,7 @@ import re
 from contextlib import contextmanager
 from itertools import permutations
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -272,3 +273,18 @@ def test_cooldown_delays_the_failover_as_predicted_unless_the_remedy_is_run(foll
         else:
             assert cluster.approves_within(NEVER_S)
             assert 0 <= cluster.now_ms() - due_ms < 3000
+
+
+@pytest.mark.soak(ci=True)
+def test_remedy_says_that_a_waiting_standby_lacks_payments():
+    topology = msgspec.structs.replace(find("renewed-3node"), wait_for_other_site=True)
+    with Trial(topology, 1, terminals=2, rate=4.0) as cluster:
+        cluster.start()
+        for site in "ba":
+            cluster.sleep(6)
+            cluster.fail(site)
+        cluster.bring_back(topology.at("b"))
+        cluster.sleep(12)
+        outage = cluster.status_json()["outage"]
+    assert outage["obstacles"] == ["site-waits", "standby-not-in-sync"]
+    assert "--allow-data-loss" in outage["remedy"]

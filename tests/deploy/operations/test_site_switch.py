@@ -55,7 +55,7 @@ def test_planned_site_switchover_is_requested_from_the_leader(
         if dies:
             assert two.said[0].startswith("a1 did not confirm the switchover: ")
         else:
-            assert two.said == ["a1 is draining; b2 will lead in site b"]
+            assert two.said == ["a1 is draining; site b will take over"]
 
 
 @pytest.mark.soak(ci=True)
