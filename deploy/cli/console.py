@@ -16,6 +16,7 @@ from deploy.cli import params
 from deploy.cli.options import CLUSTERS, topology_or_none
 from deploy.cli.screenshot import save_screenshot
 from deploy.clusters import ClusterError
+from deploy.local import started
 from deploy.local.folder import Folder
 from deploy.state import PROJECT
 from deploy.topology import Topology, with_certificates
@@ -48,7 +49,8 @@ def console_command(make_drill_tab: Callable[[], Tab]) -> click.Command:
             raise click.ClickException(f"port {port} is in use; choose another with --port")
         now = partial(current_topology, topology) if topology else None
         drills = make_drill_tab()
-        serving = server.server_of(build_app(topology, now, [drills]), port)
+        is_local = topology is not None and started.is_local(topology, CLUSTERS)
+        serving = server.server_of(build_app(topology, now, [drills], is_local=is_local), port)
         url = f"http://{HOST}:{port}"
         if not write:
             if topology is None:

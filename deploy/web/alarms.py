@@ -13,7 +13,7 @@ from deploy.operations.alarms.causes import AlarmGroup, explain_outage
 from deploy.operations.alarms.cluster import LAST_SITE_RUNBOOK
 from deploy.operations.alarms.network import is_hung, is_stopped
 from deploy.operations.alarms.types import ALARM_TYPES, Alarm
-from deploy.operations.outlook.text import describe_cause, describe_remedy
+from deploy.operations.outlook.text import describe_cancellation, describe_cause, describe_remedy
 from deploy.web.next_failure import NONE
 
 _PROCESS_ACTIONS: Final = ("stop-requested", "restart-requested", "started")
@@ -53,9 +53,6 @@ _HUNG: Final = BilingualText(
     "Next: look for a stopped process, swapping or a stalled disk, and then restart.",
     "次にプロセスの一時停止、スワップ、ディスクの停滞を確認し、再起動します。",
 )
-_CANCEL: Final = BilingualText(
-    "Next: cancel the unfinished takeover.", "未完了の単独での再開を取り消します。"
-)
 _REJOIN: Final = BilingualText(
     "Next: rejoin the lost hosts when they are back.", "失ったホストの復旧後に再参加させます。"
 )
@@ -79,10 +76,12 @@ _COMMANDS: Final = {
 }
 
 
-def group(cluster: ClusterStatus, alarms: AlarmGroup) -> dict[str, Any]:
+def group(cluster: ClusterStatus, alarms: AlarmGroup, *, is_local: bool = False) -> dict[str, Any]:
     """Build the template data of one cause, with the operator's next step."""
     cause = alarms.cause
     step, command = _choose_next_step(cluster, alarms)
+    if command and is_local:
+        command += f" -t {cluster.topology.cluster}"  # a terminal may default to another one
     return {
         "level": "bad" if alarms.is_critical else "amber",
         "what": _describe(cause),
@@ -104,7 +103,7 @@ def _choose_next_step(cluster: ClusterStatus, alarms: AlarmGroup) -> tuple[Bilin
         return step, outlook.command if outlook.is_lossless_failover else ""
     if alarms.runbook == LAST_SITE_RUNBOOK and not is_outage:
         if cluster.can_cancel_takeover:
-            return _CANCEL, "kessai site cancel-takeover"
+            return describe_cancellation(cluster.cancellation_needs), "kessai site cancel-takeover"
         return _REJOIN, "kessai site rejoin"
     if cause.kind == "node-unreachable" and (stop := _find_stop_request(cluster, cause.about)):
         at = local(stop.at_ms, "%m-%d %H:%M")

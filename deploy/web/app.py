@@ -39,12 +39,15 @@ def build_app(
     topology: Topology | None,
     reload: Callable[[], Topology] | None = None,
     extra_tabs: Sequence[Tab] = (),
+    *,
+    is_local: bool = False,
 ) -> Starlette:
     """Build the web console, with a cluster tab if there is a cluster, and `extra_tabs`.
 
-    `reload` returns the current topology, which a cutover changes.
+    `reload` returns the current topology, which a cutover changes. `is_local`: the cluster is one
+    that `kessai stop --kill -t NAME` can break.
     """
-    tabs = [_cluster_tab(ClusterPoller(topology, reload))] if topology else []
+    tabs = [_cluster_tab(ClusterPoller(topology, reload), is_local)] if topology else []
     tabs += extra_tabs
 
     async def run_tasks() -> None:
@@ -63,13 +66,13 @@ def build_app(
     )
 
 
-def _cluster_tab(observer: ClusterPoller) -> Tab:
+def _cluster_tab(observer: ClusterPoller, is_local: bool) -> Tab:
     """The console's tab with the cluster's status."""
     page = Page(
         "/",
         "console.html",
         _PARTS,
-        lambda: {"s": console_page(observer.snapshot, observer.history)},
+        lambda: {"s": console_page(observer.snapshot, observer.history, is_local=is_local)},
     )
     return Tab(page, "Console", "運用状況", refresh_s=1.0, tasks=[observer.run])
 

@@ -21,6 +21,7 @@ FLOOR_MS: Final = 1.0
 CEILING_MS: Final = 10_000.0
 
 SECONDS: Final = 300
+_MIN_SPAN_S: Final = 10
 
 _BOUNDS_MS: Final = (0.0, *(1000 * each for each in LATENCY_S), CEILING_MS)
 _MIN_MARKED_OUTAGE_MS: Final = 100.0
@@ -33,6 +34,7 @@ class TrafficHistory:
         self.last_index: dict[str, int] = {}
         self.outages = OutageFinder()
         self._sampled_ms = 0
+        self._first_ms = math.inf  # when the first known request was committed
         self._acquired = 0, 0  # at the last sample: payments that were decided, and in flight
         self._entries: deque[tuple[int, int]] = deque()
         self._latencies: dict[int, tuple[float, float]] = {}
@@ -44,6 +46,8 @@ class TrafficHistory:
             if index > self.last_index.get(source, 0):
                 self.last_index[source] = index
                 bisect.insort(self._entries, (stamp_ms, settled))
+                if settled:
+                    self._first_ms = min(self._first_ms, stamp_ms)
 
     def sample_latency(
         self, now_ms: int, node: str, waits: Sequence[int], links: Sequence[AcquirerStatus] = ()
@@ -106,18 +110,20 @@ class TrafficHistory:
 
     def plots(self, now_ms: int, pause: Outage | None) -> dict[str, Any]:
         """Builds the console's throughput and latency charts, with a given outage marked."""
-        seconds = self._requests_per_second(now_ms)
-        most = top_of(seconds, 100)
-        first = now_ms // 1000 - SECONDS
-        waits = [self._latencies.get(first + offset) for offset in range(SECONDS)]
+        # The axis grows with the traffic, which would otherwise begin as a sliver at its end.
+        span_s = int(min(SECONDS, max(_MIN_SPAN_S, (now_ms - self._first_ms) / 1000)))
+        seconds = self._requests_per_second(now_ms)[-span_s:]
+        most = top_of(seconds, 10)
+        first = now_ms // 1000 - span_s
+        waits = [self._latencies.get(first + offset) for offset in range(span_s)]
         holes, flags = [], []
         if pause is not None and pause.seconds * 1000 > _MIN_MARKED_OUTAGE_MS:
-            at = (pause.from_ms / 1000 - first) / SECONDS
-            holes = [(round(at * SECONDS, 2), round(pause.seconds, 2))]
-            middle = round(100 * (at + pause.seconds / SECONDS / 2), 2)
+            at = (pause.from_ms / 1000 - first) / span_s
+            holes = [(round(at * span_s, 2), round(pause.seconds, 2))]
+            middle = round(100 * (at + pause.seconds / span_s / 2), 2)
             flags = [(middle, f"{pause.seconds:.2f} s", pause.seconds < 1)]
         return {
-            "seconds": SECONDS,
+            "seconds": span_s,
             "rate": steps(seconds, most),
             "p50": line(each and each[0] for each in waits),
             "p99": line(each and each[1] for each in waits),
@@ -128,10 +134,10 @@ class TrafficHistory:
                 (height(ms), words)
                 for ms, words in ((1, "1 ms"), (10, "10 ms"), (100, "0.1 s"), (CEILING_MS, "10 s"))
             ],
-            "axis": _axis(now_ms),
+            "axis": _axis(now_ms, span_s),
             "said": BilingualText(
-                f"Throughput over five minutes, now {seconds[-1]} requests/s",
-                f"直近 5 分の決済件数、現在 {seconds[-1]} 件／秒",
+                f"Throughput over {span_s} s, now {seconds[-1]} requests/s",
+                f"直近 {span_s} 秒の決済件数、現在 {seconds[-1]} 件／秒",
             ),
         }
 
@@ -146,15 +152,17 @@ def _quantile_ms(counts: Sequence[int], share: float) -> float:
     return CEILING_MS
 
 
-def _axis(now_ms: int) -> list[tuple[float, str, str]]:
-    """One tick per minute, as (position in percent, label, text anchor)."""
-    end = now_ms // 1000
+def _axis(now_ms: int, span_s: int) -> list[tuple[float, str, str]]:
+    """Return about five ticks or fewer, as (position in percent, label, text anchor)."""
+    step_s = next((each for each in (5, 10, 15, 30) if span_s <= 4 * each), 60)
+    pattern = "%H:%M" if step_s == 60 else "%H:%M:%S"
     marks = []
-    for offset in range(SECONDS + 1):
-        at = end - SECONDS + offset
-        if at % 60 == 0:
-            anchor = "start" if offset < 6 else "end" if offset > SECONDS - 6 else "middle"
-            marks.append((round(100 * offset / SECONDS, 2), local(at * 1000, "%H:%M"), anchor))
+    for offset in range(span_s + 1):
+        at = now_ms // 1000 - span_s + offset
+        if at % step_s == 0:
+            percent = round(100 * offset / span_s, 2)
+            anchor = "start" if percent < 4 else "end" if percent > 96 else "middle"
+            marks.append((percent, local(at * 1000, pattern), anchor))
     return marks
 
 

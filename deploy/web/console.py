@@ -37,7 +37,9 @@ _UNREACHABLE: Final = BilingualText("unreachable", "応答なし")
 _STOPPED: Final = BilingualText("stopped", "停止中")
 
 
-def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
+def page(
+    snapshot: ConsoleSnapshot, history: TrafficHistory, *, is_local: bool = False
+) -> dict[str, Any]:
     """Builds the template variables of the web console's cluster status page."""
     cluster, now_ms = snapshot.cluster, snapshot.cluster.at_ms
     takeovers_ms = [each.at_ms for each in cluster.events if each.kind == "serving"]
@@ -53,8 +55,10 @@ def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
         "third": _witness(cluster),
         "failovers": [describe_failover(each, now_ms) for each in recent_failovers(cluster)],
         "backup": describe_backup(cluster),
-        "alarms": [alarm_view.group(cluster, each) for each in group_alarms(cluster)],
-        "next": list(forecast_failure_impact(cluster)),
+        "alarms": [
+            alarm_view.group(cluster, each, is_local=is_local) for each in group_alarms(cluster)
+        ],
+        "next": list(forecast_failure_impact(cluster, is_local=is_local)),
         "course": history.plots(now_ms, outage),
         "events": [_event(each) for each in reversed(cluster.events[-_MAX_EVENTS:])],
         "planned": list(_upcoming_window_rows(snapshot)),

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordinator.configuration import switch_refusal
 from coordinator.records import EventRecord
 from deploy.bilingual import BilingualText, same
 from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.interface import SITE
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.outlook.rules import (
     Failure,
@@ -23,11 +24,19 @@ from deploy.operations.outlook.rules import (
 )
 from deploy.operations.outlook.situation import LINK, Situation, observe
 from deploy.operations.outlook.text import explain_prediction
-from deploy.state import STATE
+from deploy.state import COMMAND, STATE
 from deploy.topology import Topology
 
-Row = tuple[BilingualText, BilingualText, BilingualText, str]
-"""Failed component, downtime, note, and CSS class ("", amber or bad)."""
+
+class Row(NamedTuple):
+    """A possible failure. `tone` is a CSS class, and `command` causes the failure, if one can."""
+
+    what: BilingualText
+    downtime: BilingualText
+    note: BilingualText
+    tone: str
+    command: str = ""
+
 
 NONE: Final = same("")
 
@@ -44,14 +53,21 @@ _STOPS: Final = {
 }
 
 
-def forecast_failure_impact(cluster: ClusterStatus) -> Iterator[Row]:
+def forecast_failure_impact(cluster: ClusterStatus, *, is_local: bool) -> Iterator[Row]:
     """Yield a console row per possible failure, with the downtime that it would cause now."""
     leader = cluster.leader
     if leader is None or (situation := observe(cluster)) is None:
         return
     topology = cluster.topology
+
+    def with_command(row: Row, target: str) -> Row:
+        # It always names the cluster, because a terminal may default to another one.
+        command = f"{COMMAND} stop --kill {target} -t {topology.cluster}"
+        return row._replace(command=command) if is_local else row
+
     outlook = predict(situation, node_failure(leader.node))
-    yield _row(BilingualText("the leader", "リーダー"), outlook, "leader-crash")
+    row = _row(BilingualText("the leader", "リーダー"), outlook, "leader-crash")
+    yield with_command(row, leader.node)
     if min(site.switches for site in topology.sites) > 1:
         yield _measured_row(
             BilingualText("a network switch", "スイッチ 1 台"), "switch-down", topology
@@ -62,13 +78,15 @@ def forecast_failure_impact(cluster: ClusterStatus) -> Iterator[Row]:
             yield _row(
                 BilingualText("the inter-site link", "サイト間回線"), outlook, "intersite-cut"
             )
-        yield _active_site_row(cluster, leader, situation)
+        row = _active_site_row(cluster, leader, situation)
+        yield with_command(row, SITE + situation.active_site)
         outlook = predict(situation, site_failure(situation, standby))
         if not outlook.is_prompt:
-            yield _stop_row(_name_site(standby), outlook)
+            yield with_command(_stop_row(_name_site(standby), outlook), SITE + standby)
     members = [failure for failure in possible_failures(situation) if failure.kind == "etcd"]
     if members:  # those of an external etcd are unknown
-        yield _etcd_row([predict(situation, member) for member in members])
+        row = _etcd_row([predict(situation, member) for member in members])
+        yield with_command(row, members[-1].name)
 
 
 def _name_site(site: str) -> BilingualText:
@@ -87,38 +105,45 @@ def _row(what: BilingualText, outlook: Outlook, drill: str) -> Row:
 def _stop_row(what: BilingualText, outlook: Outlook) -> Row:
     """Build the row of a failure that stops payments, with the reason."""
     until, tone = _STOPS[outlook.recovery]
-    return what, until, explain_prediction(outlook), tone
+    return Row(what, until, explain_prediction(outlook), tone)
 
 
 def _measured_row(what: BilingualText, drill: str, topology: Topology) -> Row:
     """Build the row of a failure with the downtime that a drill measured."""
     gap_ms = measured_downtime_ms(drill, topology)
     if gap_ms is None:
-        return what, BilingualText("not measured", "未訓練"), same(f"kessai drill run {drill}"), ""
-    return what, BilingualText(f"{gap_ms / 1000:.1f} s", f"{gap_ms / 1000:.1f} 秒"), NONE, ""
+        return Row(
+            what,
+            BilingualText("not measured", "未訓練"),
+            BilingualText("to measure: kessai drill run {}", "測定: kessai drill run {}").fill(
+                drill
+            ),
+            "",
+        )
+    return Row(what, BilingualText(f"{gap_ms / 1000:.1f} s", f"{gap_ms / 1000:.1f} 秒"), NONE, "")
 
 
 def _etcd_row(outlooks: Sequence[Outlook]) -> Row:
     """Build the row for the loss of any one etcd member, which a serving leader does not need."""
     what, downtime = BilingualText("an etcd member", "etcd 1 台"), BilingualText("0 s", "0 秒")
     if all(outlook.situation.has_etcd for outlook in outlooks):
-        return what, downtime, NONE, ""
+        return Row(what, downtime, NONE, "")
     note = BilingualText("no new leader could be elected", "以後リーダー交代不可")
-    return what, downtime, note, "amber"
+    return Row(what, downtime, note, "amber")
 
 
 def _active_site_row(cluster: ClusterStatus, leader: NodeStatus, situation: Situation) -> Row:
     """Build the row of the active site, with the data loss if the standby is not in sync."""
     site = situation.active_site
     outlook = predict(situation, site_failure(situation, site))
-    what, downtime, note, tone = _row(_name_site(site), outlook, "site-loss")
+    what, downtime, note, tone, _ = _row(_name_site(site), outlook, "site-loss")
     if switch_refusal(situation.configuration, situation.standby_site):
         missing = _entries_missing_from_standby(cluster, leader, cluster.events)
         if missing is None:
             note = BilingualText("recent payments may be lost", "直近の決済を失うおそれ")
         elif missing:
             note = BilingualText(f"{missing:,} entries may be lost", f"{missing:,} 件を失うおそれ")
-    return what, downtime, note, tone
+    return Row(what, downtime, note, tone)
 
 
 def _entries_missing_from_standby(

@@ -10,6 +10,7 @@ import pytest
 from coordinator.records import EventRecord, ReportRecord
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.node_client import PeerStatus
+from deploy.local import started
 from deploy.topology import find
 from deploy.web.charts import SECONDS, TrafficHistory
 from deploy.web.console import page
@@ -39,7 +40,25 @@ def test_traffic_history_gives_per_second_rates_and_latency_percentiles() -> Non
     made.sample_latency(NOW_MS, "a1", [0, 0, 90, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0])
     assert made.latency(NOW_MS) == (5.0, 100.0)
     assert made.rate(NOW_MS) in range(90, 110)
-    assert made.plots(NOW_MS, None)["rate"].count("H") == SECONDS
+
+
+@pytest.mark.parametrize(("age_s", "span_s"), [(0, 10), (3, 10), (45, 45), (900, SECONDS)])
+def test_charts_span_the_traffic_so_far(age_s, span_s):
+    plots = traffic_history((age_s, 0), rate=2).plots(NOW_MS, None)
+    assert plots["seconds"] == plots["rate"].count("H") == span_s
+    assert 2 <= len(plots["axis"]) <= 6
+
+
+def test_console_offers_commands_only_for_a_cluster_on_this_machine(tmp_path):
+    def list_commands():
+        is_local = started.is_local(find("renewed-3node"), tmp_path)
+        rows = page(snapshot_without(), TrafficHistory(), is_local=is_local)["next"]
+        return [row.command.partition(" ")[2] for row in rows if row.command]
+
+    assert not list_commands()
+    (tmp_path / "renewed").mkdir()
+    started.mark_up(tmp_path / "renewed")
+    assert list_commands() == [f"stop --kill {name} -t renewed" for name in ("a1", "site:a", "e3")]
 
 
 def snapshot_without(*down: str) -> ConsoleSnapshot:
