@@ -1,4 +1,4 @@
-"""Adds the live drill page to `kessai console`, and serves it for `--watch`."""
+"""Adds the live drill page to `kessai console`, and serves it for `--watch` and the demo."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from starlette.applications import Starlette
 from starlette.routing import Route
 
 from deploy.cli.console import console_command
+from deploy.local.folder import Folder
 from deploy.topology import Topology
 from deploy.web import server
 from deploy.web.app import Tab, build_app
@@ -42,13 +44,17 @@ console = console_command(drill_tab)
 
 
 def application(
-    topology: Topology | None, now: Callable[[], Topology] | None = None, until: int | None = None
+    topology: Topology | None,
+    now: Callable[[], Topology] | None = None,
+    until: int | None = None,
+    *,
+    is_local: bool = False,
 ) -> Starlette:
     """Build the web console application, including its drill tab.
 
     See `build_app` and `drill_tab` for the arguments.
     """
-    return build_app(topology, now, [drill_tab(until)])
+    return build_app(topology, now, [drill_tab(until)], is_local=is_local)
 
 
 async def _exit_after(pid: int) -> None:
@@ -67,5 +73,10 @@ def _is_running(pid: int) -> bool:
     return False
 
 
+def _serve(port: str, parent_pid: str, cluster_folder: str = "") -> None:
+    topology = Folder(Path(cluster_folder)).topology() if cluster_folder else None
+    server.server_of(application(topology, until=int(parent_pid), is_local=True), int(port)).run()
+
+
 if __name__ == "__main__":
-    server.server_of(application(None, until=int(sys.argv[2])), int(sys.argv[1])).run()
+    _serve(*sys.argv[1:])

@@ -175,7 +175,7 @@ def load(
             if not allow_real_acquirers:
                 refuse_real_acquirers(topology)
             _exec_web_ui(reachable_nodes(topology), sending.schedule(), options, web_port)
-    log = _printer(as_json)
+    log = load_printer(as_json)
     with _errors_as_exit_2(junit), tempfile.TemporaryDirectory(prefix="kessai-load-") as scratch:
         script = Path(scratch, "replay.sqlite")
         traffic = target.accept(sending.read(script), sending)
@@ -192,7 +192,7 @@ def load(
         )
         workers = distribution.resolve(traffic.profile.terminals)
         check_connections(connections, traffic.profile.terminals, workers.count if workers else 1)
-        plan = _plan(traffic, sending.seed, script, workers)
+        plan = plan_load(traffic, sending.seed, script, workers)
         plan = msgspec.structs.replace(plan, no_hedge=no_hedge, connections=connections or 1)
         if plan.scenario and limits.max_unsent:
             scenario = msgspec.structs.replace(plan.scenario, may_stop_users=True)
@@ -226,7 +226,7 @@ def _run(
         target.release(folder, log)
 
 
-def _printer(as_json: bool) -> Callable[[str], None]:
+def load_printer(as_json: bool) -> Callable[[str], None]:
     """Return the function that prints progress. If its output closes, it interrupts the load."""
     return hang_up_on_error(progress_printer(as_json), descriptor=2 if as_json else 1)
 
@@ -246,7 +246,9 @@ def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool
         refuse_options({"max_regression_percent"}, "needs --baseline")
 
 
-def _plan(traffic: Traffic, seed: int, script: Path, workers: Workers | None) -> LoadPlan:
+def plan_load(
+    traffic: Traffic, seed: int, script: Path | None = None, workers: Workers | None = None
+) -> LoadPlan:
     """Build the load plan for a new run, with its own tag and evidence folder."""
     now, profile = datetime.datetime.now(JST), traffic.profile
     tag = new_tag()  # no two runs share terminals or a directory
@@ -298,7 +300,7 @@ def _report(
     result: LoadResult, traffic: Traffic, plan: LoadPlan, junit: Path | None, *, as_json: bool
 ) -> None:
     """Print a load test's result, and write its JSON and JUnit output."""
-    log = _printer(as_json)
+    log = load_printer(as_json)
     figures = result.figures
     history = Path(plan.history)
     log("\n".join(["", *_summarise(result, plan, tr), ""]))

@@ -111,8 +111,8 @@ SECTIONS: Final = {
         Entry(
             "stop",
             "deploy.cli.processes",
-            "Stop individual processes.",
-            "個々のプロセスを停止します。",
+            "Stop, crash or freeze a process or a site.",
+            "プロセスやサイトを停止・強制終了・凍結します。",
         ),
         Entry(
             "restart",
@@ -359,8 +359,8 @@ SECTIONS: Final = {
 
 FIRST_COMMANDS: Final = (
     *("demo", "drill", "report"),
-    *("up", "status", "pay", "console", "load", "down"),
-    *("review", "compare", "validate"),
+    *("up", "status", "pay", "console", "load", "stop", "down"),
+    *("review", "validate"),
 )
 
 EXAMPLES: Final = (
@@ -373,6 +373,11 @@ EXAMPLES: Final = (
         "drill run retries --system bank.py",
         "Check that its retries charge only once.",
         "再送で二重計上しないか確認します。",
+    ),
+    Suggestion(
+        "demo --live",
+        "Break a running cluster by hand.",
+        "稼働中のクラスタに手で障害を起こします。",
     ),
     Suggestion("demo --compare", "Compare the old and new designs.", "新旧の構成を比較します。"),
     Suggestion(

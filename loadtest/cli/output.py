@@ -124,7 +124,7 @@ def explain(
     return "\n\n".join(parts)
 
 
-def load_verdict_lines(result: LoadResult, run: str = "latest") -> list[str]:
+def load_verdict_lines(result: LoadResult, run: str = "latest", next_step: str = "") -> list[str]:
     """Format a load test's checks, ending with those that failed, the next step and the verdict.
 
     An inconclusive verdict's reason has the checks without a result, so they appear only there.
@@ -145,7 +145,7 @@ def load_verdict_lines(result: LoadResult, run: str = "latest") -> list[str]:
         *scope,
         *_format_rows([to_row(result, check) for check in checks]),
         "",
-        _describe_next_step(run),
+        next_step or _describe_next_step(run),
         f"{_name_ruling(result.ruling)}: {tr(*conclude_load_test(result))}",
     ]
 

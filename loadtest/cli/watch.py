@@ -1,4 +1,4 @@
-"""The option `--watch`, which serves the live drill page beside a command."""
+"""Serves the console beside a command: for the option `--watch`, and for the live demo."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Final
 
 import click
@@ -27,25 +28,38 @@ def start_live_page() -> None:
 
     Call it before entering a network namespace. Later calls, also in child processes, do nothing.
     """
-    # The web server is slow to import.
-    from deploy.cli.console import PORT, is_port_free
-    from deploy.web.server import HOST
-    from loadtest.reports import live
+    from loadtest.reports import live  # slow to import
 
     if _PORT_VARIABLE in os.environ:
         return
+    with ExitStack() as stack:
+        url = start_console(stack)
+        stack.pop_all()  # it must survive the command's restart in a network namespace
+    os.environ[_PORT_VARIABLE] = url.rpartition(":")[2]
+    click.echo(f"Live page: {url}{live.PATH}", err=True)
+
+
+def start_console(stack: ExitStack, cluster_folder: Path | None = None) -> str:
+    """Serve the console until `stack` closes or this process exits, and return its URL."""
+    # The web server is slow to import.
+    from deploy.cli.console import PORT, is_port_free
+    from deploy.web.server import HOST
+
     port = next(filter(is_port_free, range(PORT, PORT + 100)))
     command = [sys.executable, "-m", "loadtest.cli.console", str(port), str(os.getpid())]
+    if cluster_folder:
+        command.append(str(cluster_folder))
     nowhere = subprocess.DEVNULL
     beside = subprocess.Popen(
         command, cwd=PROJECT, stdout=nowhere, stderr=nowhere, start_new_session=True
     )
+    stack.callback(beside.wait)
+    stack.callback(beside.kill)
     while is_port_free(port):
         if beside.poll() is not None:
             raise click.ClickException(f"the page could not be opened: {' '.join(command)}")
         time.sleep(0.1)
-    os.environ[_PORT_VARIABLE] = str(port)
-    click.echo(f"Live page: http://{HOST}:{port}{live.PATH}", err=True)
+    return f"http://{HOST}:{port}"
 
 
 def keep_open() -> None:

@@ -28,14 +28,9 @@ from loadtest.load.verdict import (
 from loadtest.verdicts.checks import MeasuredCheck, compare
 from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.metrics import PERCENTILES, Metric
-from loadtest.verdicts.request_figures import (
-    ByType,
-)
+from loadtest.verdicts.request_figures import ByType
 from loadtest.verdicts.requests import check_outage
-from loadtest.verdicts.type_limits import (
-    check_types,
-    measure_limited_types,
-)
+from loadtest.verdicts.type_limits import check_types, measure_limited_types
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +63,14 @@ class Criteria:
     def is_ramp(self) -> bool:
         """Whether the load rises until saturation."""
         return self.profile.name == ramp.RAMP.name
+
+    def lasting(self, duration_s: float) -> Criteria:
+        """Return the criteria for a steady load that turned out to take this long."""
+        return replace(
+            self,
+            workload=replace(self.workload, duration_s=duration_s),
+            profile=replace(self.profile, duration_s=duration_s),
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -28,6 +28,9 @@ from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.seal import VERDICT, versions, write_json
 
+Attend = Callable[[Generator], float]
+"""Runs beside a load without a fixed length, which ends when it returns the elapsed seconds."""
+
 
 class LoadTarget(Protocol):
     """What a load test needs of its target before and after the load."""
@@ -51,6 +54,7 @@ def run_load_test(
     reporter: ProgressReporter,
     locust_options: Sequence[str],
     save_plots: SavePlots,
+    attend: Attend | None = None,
 ) -> LoadResult:
     """Run the load, then evaluate and seal its evidence.
 
@@ -67,7 +71,7 @@ def run_load_test(
     with running(folder, Started(manifest, criteria)):
         try:
             with reserving_space(folder):
-                criteria = _generate(plan, criteria, cluster, reporter, locust_options)
+                criteria = _generate(plan, criteria, cluster, reporter, locust_options, attend)
                 listed_system = plan.system if criteria.verify else None
                 history = target.collect(plan, criteria, reporter)
         except KeyboardInterrupt:
@@ -135,6 +139,7 @@ def _generate(
     cluster: Cluster | None,
     reporter: ProgressReporter,
     options: Sequence[str],
+    attend: Attend | None,
 ) -> Criteria:
     """Run the load generator to its end. Return the criteria with its scenario's error, if any.
 
@@ -154,6 +159,9 @@ def _generate(
         sampling_machine(folder, cluster, lambda: [generator.pid]),
     ):
         try:
+            if attend:
+                criteria = criteria.lasting(attend(generator))
+                generator.stop()
             generator.wait()
         except KeyboardInterrupt:
             outlive_terminal()

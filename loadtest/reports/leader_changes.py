@@ -10,6 +10,8 @@ from typing import Final
 
 from loadtest.client.history import History, Result
 from loadtest.evidence.cluster_health import read_cluster_health
+from loadtest.evidence.downtime import longest_downtime
+from loadtest.evidence.metrics import tally
 from loadtest.evidence.requests import sort_by_wait
 
 _MAX_CHANGES: Final = 8
@@ -18,11 +20,15 @@ _MAX_CHANGES: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class LeaderChange:
-    """The first approval by the server `after`, in seconds since the load began."""
+    """The first approval by the server `after`, in seconds since the load began.
+
+    `downtime_ms` is the longest downtime since the last approval by `before`.
+    """
 
     at_s: float
     before: str
     after: str
+    downtime_ms: float
 
 
 def list_leader_changes(
@@ -35,15 +41,25 @@ def list_leader_changes(
     cluster = read_cluster_health(folder)
     # With PostgreSQL every node serves, and no leader is recorded.
     has_leader = bool(cluster and cluster.before.leader)
-    changes = (
-        LeaderChange(round((at_ms - began_ms) / 1000, 3), before, after)
-        for (before, _), (after, at_ms) in pairwise(_list_approvers(history))
-        if before != after
+    pairs = ((old, new) for old, new in pairwise(_list_approvers(history)) if old[0] != new[0])
+    changes = list(islice(pairs, None if has_leader else _MAX_CHANGES + 1))
+    if not has_leader and len(changes) > _MAX_CHANGES:
+        return ()
+    return tuple(
+        LeaderChange(
+            round((at_ms - began_ms) / 1000, 3),
+            before,
+            after,
+            _measure_downtime_ms(history, last_ms, at_ms),
+        )
+        for (before, last_ms), (after, at_ms) in changes
     )
-    if has_leader:
-        return tuple(changes)
-    first = tuple(islice(changes, _MAX_CHANGES + 1))
-    return first if len(first) <= _MAX_CHANGES else ()
+
+
+def _measure_downtime_ms(history: History, from_ms: float, to_ms: float) -> float:
+    payments = tally(history).payments
+    waiting = (each for each in payments if each.due_ms <= to_ms and each.ended_ms > from_ms)
+    return round(longest_downtime(waiting, from_ms, to_ms, history.scratch)[0], 1)
 
 
 def _list_approvers(history: History) -> Iterator[tuple[str, float]]:

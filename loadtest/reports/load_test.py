@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from deploy.bilingual import BilingualText
 from deploy.state import COMMAND
 from loadtest.client import history_file
 from loadtest.evidence import bundle
@@ -155,13 +156,19 @@ def write(report: LoadTestReport, out: Path) -> None:
     page.write_files(out, html, msgspec.json.format(msgspec.json.encode(content), indent=2))
 
 
+def label_leader_changes(report: LoadTestReport) -> list[tuple[float, BilingualText]]:
+    """Return the time and the description of each change of the approving server."""
+    cluster = report.result.cluster
+    key = "mark_leader" if cluster and cluster.before.leader else "mark_approver"
+    return [
+        (each.at_s, filled(key, each.before, each.after, each.at_s, each.downtime_ms / 1000))
+        for each in report.leader_changes
+    ]
+
+
 def _chart_over_time(report: LoadTestReport) -> list[RunCharts]:
     result, profile, baseline = report.result, report.criteria.profile, report.criteria.baseline
-    key = "mark_leader" if result.cluster and result.cluster.before.leader else "mark_approver"
-    marks = [
-        (change.at_s, filled(key, change.before, change.after, change.at_s))
-        for change in report.leader_changes
-    ]
+    marks = label_leader_changes(report)
     current = chart_over_time(result.over_time, profile if result.figures.unsent else None, marks)
     if not (baseline and current):
         return on_shared_scales(current)

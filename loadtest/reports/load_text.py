@@ -30,6 +30,8 @@ _NAMED_REFUSALS: Final = 3
 def conclude_load_test(result: LoadResult) -> BilingualText:
     """Return what follows the ruling: why a run did not pass, and its rate and latency."""
     remarks = [result.cluster.wording] if result.cluster and result.degradation else []
+    if remarks and result.figures.payments and not result.figures.downtime_ongoing:
+        remarks.append(filled("load_longest_downtime", result.figures.longest_gap_ms / 1000))
     if result.advice:
         remarks.append(same(result.advice))
     remark = join_words(remarks, "; ") if remarks else None

@@ -79,6 +79,17 @@ from loadtest.reports.compare import compare
 
 
 @click.command(cls=DrillCommand)
+@click.option("--live", is_flag=True, help="Keep a cluster under load while you break it by hand.")
+@click.option(
+    "--topology", "-t", default=DEFAULT.stem, show_default=True, help="The design of --live."
+)
+@click.option(
+    "--duration",
+    type=params.Duration(min=1, max=4 * 3600),
+    default="30m",
+    show_default=True,
+    help="The time limit of --live.",
+)
 @click.option(
     "--compare",
     "compares",
@@ -97,6 +108,9 @@ from loadtest.reports.compare import compare
 @verbose_option
 @explain_option
 def demo(
+    live: bool,
+    topology: str,
+    duration: float,
     compares: bool,
     before: str | None,
     after: str | None,
@@ -113,7 +127,19 @@ def demo(
     With --compare, it takes about two minutes at a fixed, light load, and ends with a table of both
     systems and a page. It passes if the new system resumes every service by itself after each
     failure, and loses no payment.
+
+    With --live, it sends 20 requests/s, serves the console, and prints commands to try in another
+    terminal. Ctrl-C or the time limit repairs the cluster, checks the payments and writes a report.
     """
+    if live:
+        from loadtest.cli.drill.demo_live import run_live_demo  # slow to import
+
+        refuse_options({"compares", "before", "after"}, "cannot be used with --live")
+        ruling = run_live_demo(
+            find_topology(topology), rate=rate, duration_s=duration, seed=seed, as_json=as_json
+        )
+        sys.exit(EXIT_CODES[ruling])
+    refuse_options({"topology", "duration"}, "needs --live")
     if compares:
         # Only this needs the review's code.
         from loadtest.cli.drill.demo_compare import compare_systems

@@ -15,7 +15,7 @@ from tests.loadtest.own_system.wallet import count_wrong
 pytestmark = pytest.mark.soak(ci=True)
 
 ADDRESS = "127.0.0.1:8080"
-SYSTEM_FILES = ("api.py", "wallet.py", "shop.py", "webhook.py")
+SYSTEM_FILES = ("api.py", "wallet.py", "baskets.py", "webhook.py")
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def run_drill(shop, name):
     return shop.run("drill", "run", "gate.toml", "--system", name, "--json")
 
 
-@pytest.mark.parametrize("name", ["wallet.py", "shop.py", "webhook.py"])
+@pytest.mark.parametrize("name", ["wallet.py", "baskets.py", "webhook.py"])
 def test_recipe_passes_on_a_sound_server(shop, api, name):
     done = run_drill(shop, name)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -54,7 +54,7 @@ def test_recipe_passes_on_a_sound_server(shop, api, name):
     [
         ("api.py", "charges again", "extra_charge"),
         ("wallet.py", "overspends", "overdraft"),
-        ("shop.py", "charges again", "extra_charge"),
+        ("baskets.py", "charges again", "extra_charge"),
         ("webhook.py", "credits again", "wrong_total"),
     ],
 )
