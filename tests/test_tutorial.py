@@ -8,12 +8,11 @@ import pytest
 
 from deploy.state import PROJECT
 from tests.deploy.runbooks import command_blocks
-from tests.waiting import until
+from tests.live_demo import list_leftovers, live_demo
 
 TUTORIAL = (PROJECT / "docs/tutorial.md").read_text()
 STEPS = {int(text[0]): text for text in TUTORIAL.split("\n## ") if text[0].isdigit()}
-CLUSTER_STEPS, BUILT_IN_DRILL_STEP, OWN_DRILL_STEP = (1, 2, 3, 4), 5, 6
-DIAGNOSIS_STEP = 7
+START, BY_HAND, REPORT, OWN_DRILL_STEP = 1, (2, 3, 4, 5, 6), 7, 8
 INCONCLUSIVE = 2
 
 
@@ -40,34 +39,42 @@ def run_steps(checkout, *numbers):
 
 
 def test_every_tutorial_command_block_belongs_to_a_tested_step():
-    tested = (*CLUSTER_STEPS, BUILT_IN_DRILL_STEP, OWN_DRILL_STEP, DIAGNOSIS_STEP)
+    tested = (START, *BY_HAND, REPORT, OWN_DRILL_STEP)
     blocks = [block for number in tested for block in command_blocks(STEPS[number])]
     assert blocks == command_blocks(TUTORIAL)
 
 
-@pytest.mark.soak
-def test_tutorial_cluster_commands_print_the_documented_output(checkout):
-    started, paid, retried, stopped, restarted, load, down = run_steps(checkout, *CLUSTER_STEPS)
-    assert "leads epoch" in started
-    assert re.search(r"reference \d+", paid)[0] in retried
-    assert "count 1  captured ¥4,980" in retried
-    assert "APPROVED" in stopped
-    assert re.search(r"renewed: payments are served; (?!a1)\w+ leads", stopped)
-    assert "operations/node-lost.md" in stopped
-    assert "all 6 agree" in restarted
-    assert "lost payments (RPO): 0 found" in load
-    assert "stopped" in down
-    assert (checkout.root / ".kessai/clusters/renewed/data").is_dir()
+def test_each_sample_file_in_the_manual_has_a_name_of_its_own():
+    pages = [PROJECT / "README.md", *(PROJECT / "docs").rglob("*.md")]
+    text = "".join(page.read_text() for page in pages)
+    names = re.findall(r"(?:[Ss]ave [\w ]+ as `|cat > )([\w-]+\.\w+)", text)
+    assert "shop.py" in names
+    assert sorted(names) == sorted(set(names))
 
 
 @pytest.mark.soak
-def test_built_in_drill_passes_and_leaves_verifiable_evidence(checkout):
-    """The tutorial's fault test passes, prints downtime and data loss, and writes a report."""
-    drill, _ = run_steps(checkout, BUILT_IN_DRILL_STEP)
-    for label in ("downtime (RTO)", "lost payments (RPO)", "PASS"):
-        assert f"`{label}`" in TUTORIAL
-        assert label in drill
-    assert (checkout.root / "report.html").is_file()
+def test_tutorial_loses_a_leader_and_a_site_but_no_payment(checkout):
+    with live_demo(checkout, *command_blocks(STEPS[START])) as demo:
+        demo.read_until("Payments are flowing")
+        paid, watched, crashed, lost, back = run_steps(checkout, *BY_HAND)
+        assert demo.end() == 0
+    first, second = re.findall(r"reference \d+", paid)
+    assert first == second
+    assert first in lost
+    assert "APPROVED" in crashed
+    assert "count 2  captured ¥6,180" in lost
+    assert "site b -> site a" in back
+    for output, quotes in (
+        (watched, ["payments are served"]),
+        (crashed, ["it is not running", "node-lost.md", "failover"]),
+        (lost, ["site failover", "degraded"]),
+        (demo.output, re.findall(r"(?m)^\| `(.+?)`", STEPS[REPORT])),
+    ):
+        for quote in quotes:
+            assert f"`{quote}`" in TUTORIAL
+            assert quote in output
+    run_steps(checkout, REPORT)
+    assert not list_leftovers(checkout)
 
 
 @pytest.mark.soak
@@ -76,35 +83,16 @@ def test_tutorial_custom_drill_passes_and_fails_with_a_stricter_downtime_limit(c
     assert re.search(r"^PASS", passed, re.MULTILINE)
     assert re.search(r"^FAIL", failed, re.MULTILINE)
     assert re.search(r"downtime \(RTO\).*50 ms", failed)
-
-
-@pytest.mark.soak
-def test_status_diagnoses_the_tutorials_drill_while_it_runs(checkout):
-    checkout.shell(command_blocks(STEPS[OWN_DRILL_STEP])[0].partition("./kessai")[0])
-    start, inspect = command_blocks(STEPS[DIAGNOSIS_STEP])
-    command = ["bash", "-ec", start.replace("./kessai", "exec ./kessai")]
-    with subprocess.Popen(
-        command, cwd=checkout.root, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    ) as drill:
-        try:
-            assert any("pause" in line for line in drill.stdout)
-            until(lambda: "it is hung" in checkout.shell(inspect, keep_going=True))
-            output = checkout.shell(inspect)
-        finally:
-            drill.terminate()
-            drill.communicate()
-    for text in ("payments are served", "it is hung", "node-lost.md", "failover"):
-        assert f"`{text}`" in STEPS[DIAGNOSIS_STEP]
-        assert text in output
+    assert (checkout.root / "report.html").is_file()
 
 
 @pytest.mark.soak
 def test_documented_ci_gate_passes_with_its_scenario_and_stops_the_cluster(checkout):
     page = (PROJECT / "docs/load.md").read_text()
     scenario = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
-    (checkout.root / "shop.py").write_text(scenario)
+    (checkout.root / "scenario.py").write_text(scenario)
     output = run_block(checkout, command_blocks(page)[0])
-    assert "lost payments (RPO): 0 found" in output
+    assert re.search(r"lost payments \(RPO\) +0 found", output)
     assert "<testcase" in (checkout.root / "load.xml").read_text()
     checkout.shell("./kessai status", status=2)
 
