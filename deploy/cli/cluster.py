@@ -41,6 +41,7 @@ from deploy.local.folder import Folder
 from deploy.local.migrations import move_legacy_folder
 from deploy.local.ports import PortBusy
 from deploy.local.processes import ProcessCluster
+from deploy.local.run_link import DEMO
 from deploy.operations import etcd_auth
 from deploy.operations.damage import (
     DiskFull,
@@ -161,6 +162,7 @@ def up(
     if download_only is not None:
         _download(download_only, as_json)
         return
+    is_temporary = started.is_temporary(topology, options.CLUSTERS)  # before the run can end
     consent = Consent(new_ledger, after_reference, allow_real_acquirers)
     for warning in likely_mistakes(topology.acquirers, topology.without_acquirer):
         click.echo(f"Warning: {warning}", err=True)
@@ -169,14 +171,16 @@ def up(
         raise click.ClickException(f"{advice}. `kessai restart NAME` starts a single process")
     if topology.hosts:
         _up_on_hosts(topology, consent, as_json)
-    elif started.is_temporary(topology, options.CLUSTERS):
+    elif is_temporary:
         _up_temporary(topology, as_json)
     else:
         _up_here(topology, consent, as_json)
 
 
 def _up_temporary(topology: Topology, as_json: bool) -> None:
-    """Repair the cluster of a running demo or drill, without making it the default one."""
+    """Repair the cluster of a running demo, without making it the default one."""
+    if not topology.cluster.startswith(DEMO):  # an early repair would shorten the drill's downtime
+        raise click.ClickException(f"{topology.cluster} belongs to a drill, which will repair it")
     with cli_errors():
         cluster = started_cluster(topology, (), as_json)
         resumed = resume_frozen(cluster, progress_printer(as_json))

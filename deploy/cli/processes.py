@@ -9,7 +9,7 @@ import click
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.cli import options
-from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
+from deploy.cli.actions import confirm, dry_run_option, is_interactive, record_action, yes_option
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, cluster_of, given_option, topology_option
 from deploy.cli.status import await_recovery
@@ -35,15 +35,19 @@ _REJOIN_TIMEOUT_S: Final = 120.0
 @click.argument("names", metavar="TARGET...", nargs=-1, required=True)
 @click.option("--kill", is_flag=True, help="Crash the processes at once, with SIGKILL.")
 @click.option("--freeze", is_flag=True, help="Make the processes hang, with SIGSTOP.")
+@yes_option
 @json_option
-def stop(topology: Topology, names: Sequence[str], kill: bool, freeze: bool, as_json: bool) -> None:
+def stop(
+    topology: Topology, names: Sequence[str], kill: bool, freeze: bool, yes: bool, as_json: bool
+) -> None:
     """Stop processes or whole sites gracefully, or make them crash or hang.
 
     TARGET is a process such as a1, a site such as site:b, or a role such as leader, follower,
     active-site, standby-site or etcd-member. `kessai restart` or `kessai up` brings it back.
 
     In a graceful stop, a leader hands over first. --kill and --freeze need a cluster that
-    `kessai up` or `kessai demo --live` started on this machine.
+    `kessai up` or `kessai demo --live` started on this machine. On hosts, a whole site needs
+    confirmation, or --yes.
     """
     if kill and freeze:
         raise click.UsageError("--kill and --freeze cannot be combined")
@@ -51,7 +55,9 @@ def stop(topology: Topology, names: Sequence[str], kill: bool, freeze: bool, as_
         if kill or freeze:
             _require_local(topology, names, freeze=freeze)
         cluster = started_cluster(topology, (), as_json)
-        names = resolve_targets(cluster, names)
+        typed, names = names, resolve_targets(cluster, names)
+        if not yes:
+            _confirm_group(topology, "stops", typed, names)
         if kill or freeze:
             hit = _inject_fault(cluster, names, freeze=freeze, as_json=as_json)
         else:
@@ -63,6 +69,18 @@ def stop(topology: Topology, names: Sequence[str], kill: bool, freeze: bool, as_
         )
     key = "killed" if kill else "frozen" if freeze else "stopped"
     print_result(as_json, {key: hit})
+
+
+def _confirm_group(
+    topology: Topology, verb: str, typed: Sequence[str], names: Sequence[str]
+) -> None:
+    """On hosts, ask before a target hits a whole group: `a` is an easy slip for `a1`."""
+    is_group = len(names) > len(typed) or any(name.startswith(SITE) for name in names)
+    if topology.hosts and is_group:
+        warning = f"This {verb} {', '.join(list_processes(topology, names))} of {topology.cluster}."
+        if not is_interactive():
+            raise click.UsageError(f"{warning} Confirm with --yes.")
+        confirm([warning])
 
 
 def _require_local(topology: Topology, targets: Sequence[str], *, freeze: bool) -> None:
@@ -128,7 +146,7 @@ def restart(
     """Restart processes or whole sites, one process at a time.
 
     TARGET is as for `kessai stop`. A role means whatever has it now: after a failover, active-site
-    is the site that took over.
+    is the site that took over. A role such as follower prefers a process that is down.
 
     A process that was healthy must be healthy again (a node: in sync) before the next one is
     stopped. A process that is not running is started, and a frozen one is restarted.
@@ -140,7 +158,10 @@ def restart(
         raise click.UsageError("Missing argument 'TARGET...' (or --rolling).")
     with cli_errors():
         cluster = started_cluster(topology, (), as_json)
-        names = list_processes(topology, resolve_targets(cluster, names))
+        resolved = resolve_targets(cluster, names, prefers_broken=True)
+        if not (yes or dry_run or rolling):
+            _confirm_group(topology, "restarts", names, resolved)
+        names = list_processes(topology, resolved)
         if rolling:
             services = [each for host in topology.hosts for each in host.services]
             groups = (topology.nodes, topology.coordinators, topology.etcd, services)

@@ -25,7 +25,9 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.node_client import Control, ControlError
 from deploy.japan_time import local
+from deploy.local import started
 from deploy.operations.alarms import alarms, faults, fresh
+from deploy.operations.command_text import aim_quoted_commands
 from deploy.topology import Topology
 from node.ledger.windows import Window, decode_windows
 
@@ -192,8 +194,11 @@ def _render(
     cluster: ClusterStatus, windows: Sequence[Window], verbose: bool = False
 ) -> Iterator[Text | Table]:
     """Yield the lines and tables of `kessai status`."""
-    yield from view.summary(cluster, windows)
-    yield from view.risks(cluster)
+    is_temporary = started.is_temporary(cluster.topology, started.CLUSTERS)
+    for line in (*view.summary(cluster, windows), *view.risks(cluster)):
+        if is_temporary:
+            line.plain = aim_quoted_commands(line.plain, cluster.topology.cluster)
+        yield line
     for table in view.tables(cluster, verbose=verbose):
         yield Text()
         yield table

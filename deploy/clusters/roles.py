@@ -68,7 +68,7 @@ class RoleSnapshot:
     """A snapshot of the cluster's roles, used to resolve fault targets.
 
     `active`: the active site. `down`: names with an active fault. `touched`: names targeted so far.
-    An empty string means unknown.
+    `preferred`: names to pick first. An empty string means unknown.
     """
 
     topology: Topology
@@ -77,6 +77,7 @@ class RoleSnapshot:
     etcd_leader: str = ""
     down: frozenset[str] = frozenset()
     touched: frozenset[str] = frozenset()
+    preferred: frozenset[str] = frozenset()
 
     @classmethod
     def healthy(cls, topology: Topology, active: str) -> RoleSnapshot:
@@ -202,7 +203,7 @@ def standby_site(snapshot: RoleSnapshot) -> str:
 
 def _pick_one(role: str, names: Iterable[str], snapshot: RoleSnapshot) -> tuple[str, ...]:
     """Return a 1-tuple with the first of `names` that is up, preferring one not faulted before."""
-    there = list(names)
+    there = sorted(names, key=lambda name: name not in snapshot.preferred)
     up = [name for name in there if name not in snapshot.down]
     if not up:
         raise NoTarget(f"no {role} is left" if there else f"the cluster has no {role}")

@@ -53,12 +53,6 @@ class Folder:
     def __init__(self, root: Path) -> None:
         self.root = root.resolve()
         self.identity = self.root / "identity"
-        self._link = root if root.is_symlink() else None
-
-    def require_open(self) -> None:
-        """Raise `ClusterError` if a drill or demo has removed the link that led to this folder."""
-        if self._link and not self._link.exists():
-            raise ClusterError(f"the run of {self.root.name} has ended, so nothing more is started")
 
     def settings(self, name: str) -> Path:
         """The settings file of a node, coordinator or test acquirer."""

@@ -43,6 +43,7 @@ from deploy.local.program import (
     describe_first_exit,
     end_all,
 )
+from deploy.local.run_link import RunLinkGuard
 from deploy.operations.damage import (
     DiskFull,
     full_disks_first,
@@ -118,6 +119,7 @@ class ProcessCluster(LiveCluster):
         self.served_after_s: float | None = None
         """From the last start of all nodes until a leader served."""
         self._folder = Folder(root)
+        self._link_guard = RunLinkGuard(root)
         self._owned = owned
         self._initialise = initialise or (lambda _: self._initialise_ledger())
         self._command, self._coordinator_command = command, watcher
@@ -187,6 +189,7 @@ class ProcessCluster(LiveCluster):
         """Stops the named processes, or all, with SIGTERM and after `grace_s` with SIGKILL."""
         self._folder.check_owner(self.topology)
         if names:
+            self._link_guard.check()
             self._stop(self._resolve(names), grace_s)
             return
         with self._locked("stop"):
@@ -443,6 +446,7 @@ class ProcessCluster(LiveCluster):
 
     def _signal(self, names: Iterable[str], number: signal.Signals) -> None:
         """Signals the processes. Raises `ClusterError` if none is running."""
+        self._link_guard.check()
         chosen = self._resolve(names)
         hit = [name for name in chosen if self._programs[name].signal(number)]
         if not hit:
@@ -478,13 +482,8 @@ class ProcessCluster(LiveCluster):
             environment[log_rotation.LOG_FILE] = str(program.log)
             if name in self._etcd:
                 command = [*command, *log_rotation.etcd_options(program.log.relative_to(folder))]
-        self._folder.require_open()
-        program.start(self.command_on(name, command), folder, environment)
-        try:
-            self._folder.require_open()  # its owner may have cleaned up before the pid file existed
-        except ClusterError:
-            program.kill()
-            raise
+        with self._link_guard.starting(program):
+            program.start(self.command_on(name, command), folder, environment)
 
     def _launch_all(self, what: str, names: Sequence[str], *, bootstrap: bool = False) -> None:
         """Launches those of `names` that are not running."""

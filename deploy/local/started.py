@@ -5,13 +5,12 @@ A cluster whose processes have all crashed is still up, so commands still defaul
 
 from __future__ import annotations
 
-import fcntl
-import os
 from pathlib import Path
 from typing import Final
 
 from deploy.clusters import ClusterError
 from deploy.local.folder import Folder
+from deploy.local.run_link import is_live_link
 from deploy.state import STATE
 from deploy.topology import Topology
 
@@ -77,29 +76,12 @@ def mark_dead_clusters_down(clusters: Path, but: str) -> None:
 
 def running_drills(clusters: Path) -> list[str]:
     """Name the clusters that running drills and demos have linked into `clusters`."""
-    return sorted(root.name for root in clusters.glob("*") if _is_reserved(root))
-
-
-def _is_reserved(root: Path) -> bool:
-    """Whether `root` links to a folder that a living run has locked. Its nodes may be dead."""
-    if not root.is_symlink():
-        return False
-    try:
-        folder = os.open(root, os.O_DIRECTORY)
-    except OSError:
-        return False
-    try:
-        fcntl.flock(folder, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    finally:
-        os.close(folder)
-    return False
+    return sorted(root.name for root in clusters.glob("*") if is_live_link(root))
 
 
 def is_temporary(topology: Topology, clusters: Path) -> bool:
     """Whether this is the cluster of a drill or a demo, which commands never default to."""
-    return not topology.hosts and _is_reserved(clusters / topology.cluster)
+    return not topology.hosts and is_live_link(clusters / topology.cluster)
 
 
 def is_local(topology: Topology, clusters: Path) -> bool:
@@ -107,7 +89,7 @@ def is_local(topology: Topology, clusters: Path) -> bool:
     root = clusters / topology.cluster
     if topology.hosts or Folder(root).is_compose_twin(topology):
         return False
-    return _is_reserved(root) or (root / _UP).exists()
+    return is_live_link(root) or (root / _UP).exists()
 
 
 def _has_running_process(root: Path) -> bool:

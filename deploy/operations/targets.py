@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -18,9 +19,12 @@ _ELECTION_WAIT_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.25
 
 
-def resolve_targets(cluster: Cluster, targets: Sequence[str]) -> tuple[str, ...]:
+def resolve_targets(
+    cluster: Cluster, targets: Sequence[str], *, prefers_broken: bool = False
+) -> tuple[str, ...]:
     """Return the processes and sites, such as "a1" and "site:b", that the targets name now.
 
+    A role such as "follower" picks a working process, unless the caller `prefers_broken`.
     Raises `ClusterError`.
     """
     topology = cluster.topology
@@ -32,7 +36,7 @@ def resolve_targets(cluster: Cluster, targets: Sequence[str]) -> tuple[str, ...]
     until_ms = cluster.now_ms() + _ELECTION_WAIT_S * 1000
     while True:
         try:
-            return _find(targets, _read_roles(cluster, targets))
+            return _find(targets, _read_roles(cluster, targets, prefers_broken))
         except NoTarget as problem:
             if cluster.now_ms() >= until_ms:
                 raise ClusterError(f"{problem}: see `kessai status`, and give a name") from problem
@@ -90,14 +94,17 @@ def _is_valid(topology: Topology, target: str) -> bool:
     return False
 
 
-def _read_roles(cluster: Cluster, targets: Sequence[str]) -> RoleSnapshot:
+def _read_roles(cluster: Cluster, targets: Sequence[str], prefers_broken: bool) -> RoleSnapshot:
     leader = leader_of(cluster.statuses())
     working = [name for name in cluster.running() if not cluster.is_paused(name)]
+    broken = frozenset(cluster.topology.programs).difference(working)
     needs_etcd = any(target.startswith("etcd-") for target in targets)
-    return RoleSnapshot(
+    snapshot = RoleSnapshot(
         cluster.topology,
         leader=leader.node if leader else "",
         active=leader.site if leader else cluster.view().active_site,
         etcd_leader=cluster.etcd_leader() if needs_etcd else "",
-        down=frozenset(cluster.topology.programs).difference(working),
     )
+    if prefers_broken:
+        return replace(snapshot, preferred=broken)
+    return replace(snapshot, down=broken)

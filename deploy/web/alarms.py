@@ -13,6 +13,7 @@ from deploy.operations.alarms.causes import AlarmGroup, explain_outage
 from deploy.operations.alarms.cluster import LAST_SITE_RUNBOOK
 from deploy.operations.alarms.network import is_hung, is_stopped
 from deploy.operations.alarms.types import ALARM_TYPES, Alarm
+from deploy.operations.command_text import aim_command, aim_quoted_commands
 from deploy.operations.outlook.text import describe_cancellation, describe_cause, describe_remedy
 from deploy.web.next_failure import NONE
 
@@ -80,14 +81,19 @@ def group(cluster: ClusterStatus, alarms: AlarmGroup, *, is_local: bool = False)
     """Build the template data of one cause, with the operator's next step."""
     cause = alarms.cause
     step, command = _choose_next_step(cluster, alarms)
-    if command and is_local:
-        command += f" -t {cluster.topology.cluster}"  # a terminal may default to another one
+    name = cluster.topology.cluster
+
+    def aim(text: BilingualText) -> BilingualText:
+        if not is_local:
+            return text
+        return BilingualText(aim_quoted_commands(text.en, name), aim_quoted_commands(text.ja, name))
+
     return {
         "level": "bad" if alarms.is_critical else "amber",
-        "what": _describe(cause),
-        "consequences": [_describe(each) for each in alarms.consequences],
-        "step": step,
-        "command": command,
+        "what": aim(_describe(cause)),
+        "consequences": [aim(_describe(each)) for each in alarms.consequences],
+        "step": aim(step),
+        "command": aim_command(command, name) if command and is_local else command,
         "runbook": alarms.runbook,
     }
 

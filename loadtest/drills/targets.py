@@ -62,7 +62,8 @@ def resolve_site(site: str, topology: Topology, initially_active: str) -> str:
         return initially_active
     if site == INITIAL_STANDBY_SITE:
         return standby_site(RoleSnapshot(topology, active=initially_active))
-    known = ", ".join((*names, INITIAL_ACTIVE_SITE, INITIAL_STANDBY_SITE))
+    standby = [INITIAL_STANDBY_SITE] if len(names) > 1 else []
+    known = ", ".join((*names, INITIAL_ACTIVE_SITE, *standby))
     raise NoTarget(f"unknown site {site!r}; available: {known}")
 
 

@@ -22,10 +22,11 @@ def repair(cluster: Cluster, report: Callable[[str], None]) -> None:
         raise ClusterError("the last site has taken over, so the other one stays down")
     for acquirer in cluster.topology.simulated_acquirers:
         cluster.reset_acquirer_behaviour(acquirer.name)
-    resume_frozen(cluster, report)
-    start_stopped(cluster, report)
     until_ms = cluster.now_ms() + _RECOVERY_S * 1000
     while True:
+        # Each time, because a process that the user has stopped may only now have exited.
+        resume_frozen(cluster, report)
+        start_stopped(cluster, report)
         statuses = cluster.statuses()
         leader = leader_of(statuses)
         for name, status in statuses.items():

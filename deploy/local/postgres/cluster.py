@@ -295,7 +295,8 @@ class PatroniCluster(PostgresCluster):
         self._folder.write(server.configuration, msgspec.json.format(msgspec.json.encode(settings)))
         command = patroni.command(patroni.find(self._report), "patroni", server.configuration)
         wrapped = self.command_on(name, self._postgres.wrap(*command))
-        server.patroni.start(wrapped, server.folder, child_environment())
+        with self._link_guard.starting(server.patroni):
+            server.patroni.start(wrapped, server.folder, child_environment())
 
     def _create_database(self) -> None:
         """Creates the ledger's PostgreSQL database through `psql`."""

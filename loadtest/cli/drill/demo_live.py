@@ -25,6 +25,7 @@ from deploy.clusters.interface import SITE, Cluster
 from deploy.clusters.node_client import leader_of
 from deploy.local.open import Kind, enter, opened
 from deploy.local.program import end_all
+from deploy.local.run_link import DEMO
 from deploy.local.started import CLUSTERS
 from deploy.signals import outlive_terminal
 from deploy.state import COMMAND, STATE
@@ -90,7 +91,7 @@ def run_live_demo(
 def _reserve_folder(stack: ExitStack) -> Path:
     """Reserve a folder whose name is not that of one of the user's own clusters."""
     while True:
-        root = stack.enter_context(reserve_cluster_folder(STATE / "runs" / "demo"))
+        root = stack.enter_context(reserve_cluster_folder(STATE / "runs" / DEMO))
         link = CLUSTERS / root.name
         if not link.exists() or link.resolve() == root.resolve():
             return root

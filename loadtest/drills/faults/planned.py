@@ -55,6 +55,8 @@ class Switch(Fault, frozen=True, tag="switch"):
         sites = [site.name for site in topology.sites]
         impossible = {"everything", "active-site", *topology.places()}.difference(sites)
         if self.target.removeprefix(SITE) in impossible:
+            if len(sites) == 1:
+                return "the cluster has no standby site"
             return f"cannot switch to {self.target!r}; expected standby-site, {', '.join(sites)}"
         return ""
 

@@ -19,6 +19,7 @@ from deploy.local.folder import Folder
 from deploy.local.postgres.cluster import PatroniCluster
 from deploy.local.processes import ProcessCluster
 from deploy.local.program import Program, end_all
+from deploy.operations.command_text import aim_quoted_commands
 from deploy.operations.revival import resume_frozen
 from deploy.operations.targets import list_processes, resolve_targets
 from deploy.topology import DEFAULT, find, load, with_certificates
@@ -278,3 +279,29 @@ def test_patroni_starts_only_while_the_demo_runs(demo, clusters, monkeypatch, ha
     with suppress(ClusterError):
         attached.start(["a1"], wait_s=0)
     assert attached.servers["a1"].patroni.running() != has_ended
+
+
+def test_up_leaves_the_repair_of_a_drills_cluster_to_the_drill(topology, clusters, tmp_path):
+    with reserve_cluster_folder(tmp_path / "runs/drill") as root, link_cluster(root, clusters):
+        drilled = store(replace(topology, cluster="drill"), root)
+        assert "belongs to a drill" in run("up -t drill").output
+        assert not drilled.running()
+
+
+def test_restart_of_a_role_prefers_the_process_that_is_down(topology):
+    cluster = mock_cluster(topology, "a1")
+    cluster.running = lambda: [name for name in topology.programs if name != "a3"]
+    assert resolve_targets(cluster, ["follower"]) == ("a2",)
+    assert resolve_targets(cluster, ["follower"], prefers_broken=True) == ("a3",)
+
+
+@pytest.mark.parametrize(
+    ("command", "aimed"),
+    [
+        ("site switch --to b", "site switch --to b -t demo"),
+        ("etcdctl alarm list", "etcdctl -t demo alarm list"),
+        ("up -t other", "up -t other"),
+    ],
+)
+def test_quoted_command_is_aimed_at_the_cluster(command, aimed):
+    assert aim_quoted_commands(f"run `kessai {command}`.", "demo") == f"run `kessai {aimed}`."

@@ -137,7 +137,7 @@ def test_invalid_drill_is_rejected_with_its_file_name_and_the_cause(
 
 
 def test_unknown_target_lists_each_available_one_once(drill_file: Path) -> None:
-    drill_file.write_text(kill("moon"))
+    drill_file.write_text(kill("moon").replace("kill", "cut"))
     with pytest.raises(DrillError) as refusal:
         load(drill_file)
     assert str(refusal.value).count("between-sites") == 1
