@@ -66,7 +66,7 @@ def test_tutorial_loses_a_leader_and_a_site_but_no_payment(checkout):
     assert "site b -> site a" in back
     for output, quotes in (
         (watched, ["payments are served"]),
-        (crashed, ["it is not running", "node-lost.md", "failover"]),
+        (crashed, ["is unreachable", "node-lost.md", "failover"]),
         (lost, ["site failover", "degraded"]),
         (demo.output, re.findall(r"(?m)^\| `(.+?)`", STEPS[REPORT])),
     ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from deploy.clusters.interface import SITE
 import re
 from typing import Any, Final
 
@@ -127,17 +128,22 @@ def _choose_next_step(cluster: ClusterStatus, alarms: AlarmGroup) -> tuple[Bilin
 
 
 def _find_hung_processes(cluster: ClusterStatus, cause: Alarm) -> list[str]:
-    """List the subjects of an alarm that still run, so that `kessai up` would not start them."""
+    """List the subjects of an alarm that still run, so that `kessai up` would not replace them."""
     match cause.kind:
         case "node-unreachable":
             return [cause.about] if is_hung(cluster, [cause.about]) else []
         case "standby-down":
             nodes = cluster.topology.site(cause.about).nodes
-            return [node.name for node in nodes if is_hung(cluster, [node.name])]
+            hung = [node.name for node in nodes if is_hung(cluster, [node.name])]
+            # If the site's etcd member is silent too, restarting only the nodes is not enough.
+            checks = cluster.etcd_checks
+            place = cluster.topology.at(cause.about)
+            is_whole = any(name in checks and not checks[name].responds for name in place)
+            return [SITE + cause.about] if hung and is_whole else hung
         case "etcd-member-down":
-            checks = cluster.etcd_checks.items()
+            checks = cluster.etcd_checks
             return [
-                name for name, check in checks if name in cause.subjects and not check.is_refused
+                name for name, check in checks.items() if name in cause.subjects and not check.is_refused
             ]
         case _:
             return []

@@ -197,11 +197,7 @@ def _no_leader_banner(cluster: ClusterStatus) -> dict[str, Any]:
         "facts": [
             (_FROM, BilingualText("none", "なし"), same(why)),
             (_COPIES, BilingualText(f"{copies_min} required", f"必要数 {copies_min}"), NONE),
-            (
-                _LEFT,
-                BilingualText("nothing", "なし"),
-                BilingualText("approved payments are kept", "承認済みの決済は保持"),
-            ),
+            (_LEFT, BilingualText("nothing", "なし"), NONE),
         ],
     }
 

@@ -15,6 +15,7 @@ import click
 from deploy.state import PROJECT
 
 _PORT_VARIABLE: Final = "KESSAI_CONSOLE"
+_SPARE_PORTS: Final = range(7520, 7600)  # the built-in topologies have etcd from 7501 up
 
 watch_option = click.option(
     "--watch",
@@ -45,7 +46,7 @@ def start_console(stack: ExitStack, cluster_folder: Path | None = None) -> str:
     from deploy.cli.console import PORT, is_port_free
     from deploy.web.server import HOST
 
-    port = next(filter(is_port_free, range(PORT, PORT + 100)))
+    port = next(filter(is_port_free, (PORT, *_SPARE_PORTS)))
     command = [sys.executable, "-m", "loadtest.cli.console", str(port), str(os.getpid())]
     if cluster_folder:
         command.append(str(cluster_folder))

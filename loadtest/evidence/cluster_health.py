@@ -11,12 +11,12 @@ from loadtest.evidence import bundle
 
 CLUSTER_HEALTH: Final = "cluster-health.json"
 _NEW_SITE: Final = BilingualText(
-    "the cluster changed its active site from {} to {} during the load",
-    "負荷中にサイト {} からサイト {} へ切り替わりました",
+    "the cluster began the load in site {}, and ended it in site {}",
+    "稼働系は、負荷の開始時はサイト {}、終了時はサイト {} でした",
 )
 _NEW_LEADER: Final = BilingualText(
-    "the cluster changed its leader from {} to {} during the load",
-    "負荷中にリーダーが {} から {} へ交代しました",
+    "the cluster began the load with the leader {}, and ended it with {}",
+    "リーダーは、負荷の開始時は {}、終了時は {} でした",
 )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from deploy.downtime import OUTAGE_MS
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -122,6 +123,12 @@ class LoadResult:
         """Whether a ramp ended for another reason than the system's own limit."""
         is_cut_short = self.limited_by or self.interrupted or self.unfinished
         return bool(self.sustained_rate and (is_cut_short or self.steps[-1].sustained))
+
+    @property
+    def was_disturbed(self) -> bool:
+        """Whether a cluster had a fault or an outage, so that its downtime is a main result."""
+        has_outage = self.cluster is not None and self.figures.longest_gap_ms >= OUTAGE_MS
+        return bool(self.figures.payments and (has_outage or self.degradation))
 
     @property
     def degradation(self) -> str:

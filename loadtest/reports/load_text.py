@@ -30,12 +30,13 @@ _NAMED_REFUSALS: Final = 3
 def conclude_load_test(result: LoadResult) -> BilingualText:
     """Return what follows the ruling: why a run did not pass, and its rate and latency."""
     remarks = [result.cluster.wording] if result.cluster and result.degradation else []
-    if remarks and result.figures.payments and not result.figures.downtime_ongoing:
-        remarks.append(filled("load_longest_downtime", result.figures.longest_gap_ms / 1000))
     if result.advice:
         remarks.append(same(result.advice))
     remark = join_words(remarks, "; ") if remarks else None
     rate = _describe_rate(result)
+    if result.was_disturbed and not result.figures.downtime_ongoing:
+        downtime_s = result.figures.longest_gap_ms / 1000
+        rate = paragraph([rate, filled("load_longest_downtime", downtime_s)])
     if result.ruling is Ruling.PASS:
         return paragraph([rate, conclude([_describe_charges(result), remark], ())])
     if result.ruling is Ruling.INCONCLUSIVE:

@@ -74,6 +74,10 @@ def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
         yield Tile(word("served_rate"), format_value(Metric.THROUGHPUT, total.served_per_s))
         for metric in (*PERCENTILES, Metric.ERROR_PERCENT):
             yield _metric_tile(metric, total.read(metric), checks)
+        if result.was_disturbed:
+            tile = _metric_tile(Metric.DOWNTIME, result.figures.longest_gap_ms, checks)
+            is_ongoing = result.figures.downtime_ongoing
+            yield tile._replace(value=f"≥ {tile.value}") if is_ongoing else tile
     yield from _harm_tiles(result.findings, result.losses)
 
 
