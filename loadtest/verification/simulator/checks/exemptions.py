@@ -15,6 +15,7 @@ from loadtest.verification.simulator.checks import sufficiency
 from loadtest.verification.simulator.events import EventKind, Observation, SimEvent
 from loadtest.verification.simulator.network import LinkProfile
 from loadtest.verification.simulator.world import World, disks
+from node.replication.leader import Leader
 
 HEALTHY_LINK: Final = LinkProfile()
 
@@ -173,10 +174,8 @@ class ExemptionJudge:
             for name in self.find_slow_nodes()
             if self._is_faulty(name) or not self._slow_sites.get(world.setup.nodes[name])
         }
-        if not (
-            self._is_sufficient
-            and sufficiency.needs_slow_member(cluster, self.healthy, slow, world.leader())
-        ):
+        needs_slow = sufficiency.needs_slow_member(cluster, self.healthy, slow, world.leader())
+        if not (self._is_sufficient and (needs_slow or self._needs_evicted_member(cluster, slow))):
             self._waiting_since = None
             return False
         if not has_committed:
@@ -184,6 +183,24 @@ class ExemptionJudge:
         if self._waiting_since is None:
             self._waiting_since = world.timeline.now
         return world.timeline.now - self._waiting_since >= _SLOW_MEMBER_MS
+
+    def _needs_evicted_member(self, cluster: sufficiency.ClusterState, slow: Set[str]) -> bool:
+        """Whether a faulty leader still waits for a slow node whose eviction etcd has stored.
+
+        Until it hears of that, its commits need a majority of the old sets too (S1).
+        """
+        for name, node in self._world.nodes.items():
+            role = node.running.replica.role if node.running else None
+            if name in self.healthy or not (isinstance(role, Leader) and role.change):
+                continue
+            if role.change.target != self._world.etcd.configuration:
+                continue
+            for replicas in role.configuration.in_sync.values():
+                old = {replica.node for replica in replicas}
+                evicted = old - cluster.members - self.healthy
+                if evicted & slow and 2 * len(evicted) >= len(old):
+                    return True
+        return False
 
     def _must_leave_active_site(self, cluster: sufficiency.ClusterState) -> bool:
         """Whether H4 applies: the active site has become slow, and the set can replace it."""

@@ -105,6 +105,7 @@ class SimDisk:
         """How much longer each sync takes."""
         self._hanging = False
         self.ignored_fsync = False
+        self.log_before_rollback: list[Entry] = []
         """Whether this disk has ever ignored fsync."""
         self.last_requested = 0
         """The number of the last requested write. Writes up to `landed` are on disk, and those up
@@ -248,6 +249,7 @@ class SimDisk:
         """
         effect, self._syncing = self._syncing, None
         if self._before is not None:
+            self.log_before_rollback = self.entries
             self.meta, self.entries, self.rows, self.parts = self._before
             self._before = None
             self.flipped.clear()  # the entries that they stood for may be gone

@@ -101,6 +101,10 @@ def _check_pruning(sim: SimContext, me: ReplicaId, index: int) -> None:
     if configuration is None or me in configuration.given_up:
         return  # an abandoned replica's log is no longer needed
     logs = _logs(sim)
+    for *_, disk in sim.disks.values():
+        # Nobody can know yet that a disk has dropped entries which it had reported as synced (D5).
+        if len(disk.entries) < index <= len(disk.log_before_rollback):
+            logs[disk.replica] = disk.log_before_rollback
     member_logs = {member: logs[member] for member in configuration.members if member in logs}
     sim.invariants.check_prune(me, index, member_logs)
 

@@ -28,7 +28,7 @@ from loadtest.verification.simulator.events import ProtocolPoint
 from loadtest.verification.simulator.faults.generator import FAST_TIMINGS
 from loadtest.verification.simulator.faults.injector import FaultInjector
 from loadtest.verification.simulator.plan import At, Fault, FaultKind, Plan, Setup, Target, Trigger
-from loadtest.verification.simulator.run import run_plan
+from loadtest.verification.simulator.run import run_plan, run_seed
 
 THREE = {"a": ("a1", "a2", "a3")}
 TWO_AND_TWO = {"a": ("a1", "a2"), "b": ("b1", "b2")}
@@ -265,3 +265,12 @@ def test_L3_site_must_be_able_to_replace_the_leader_after_a_slow_eviction(
 ):
     cluster = state(TWO_AND_TWO, members, copies_min)
     assert [site for site in "ab" if can_replace_leader(cluster, site)] == expected.split()
+
+
+@soak
+def test_L3_leader_that_cannot_confirm_an_eviction_waits_for_the_slow_member(monkeypatch):
+    """In this seed, the leader is deaf to etcd, one follower is slow, and the other is deaf."""
+    result = run_seed(12700047)
+    assert (result.violation, result.exemption) == (None, Exemption.SLOW_MEMBER)
+    monkeypatch.setattr(deadlines, "DEADLINE_MS", 0)  # stopping the slow member must still help
+    assert run_seed(12700047).violation.invariant == lasting_faults.INVARIANT
