@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from deploy.clusters.interface import SITE
 import re
 from typing import Any, Final
 
 from coordinator.records import EventRecord
 from deploy.bilingual import BilingualText
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
+from deploy.clusters.interface import SITE
 from deploy.japan_time import local
 from deploy.operations.alarms.causes import AlarmGroup, explain_outage
 from deploy.operations.alarms.cluster import LAST_SITE_RUNBOOK
@@ -143,7 +143,9 @@ def _find_hung_processes(cluster: ClusterStatus, cause: Alarm) -> list[str]:
         case "etcd-member-down":
             checks = cluster.etcd_checks
             return [
-                name for name, check in checks.items() if name in cause.subjects and not check.is_refused
+                name
+                for name, check in checks.items()
+                if name in cause.subjects and not check.is_refused
             ]
         case _:
             return []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from deploy.downtime import OUTAGE_MS
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coordinator.runtime.garbage import tune_garbage_collector
+from deploy.downtime import OUTAGE_MS
 from loadtest.checkers import Finding, Verdict, combine_verdicts, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
