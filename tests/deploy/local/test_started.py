@@ -22,6 +22,7 @@ from deploy.local.program import Program
 from deploy.local.source_file import remember_source
 from deploy.topology import Topology, with_certificates
 from kessai import main
+from loadtest.runs.folders import reserve_cluster_folder
 from tests.deploy import small
 
 Option = Callable[[Callable[..., None]], Callable[..., None]]
@@ -87,12 +88,8 @@ def test_cluster_of_a_drill_is_suggested_only_while_it_runs(clusters: Path) -> N
     root = mark_cluster_up(clusters / "elsewhere", "drill")
     started.remove_markers(root)
     (clusters / "drill").symlink_to(root)
-    program = Program("a1", root)
-    program.start(SLEEP, clusters, {})
-    try:
+    with reserve_cluster_folder(root):  # the drill lives, although it has killed every process
         during = selected_cluster()
-    finally:
-        program.kill()
     assert during.exit_code == 2
     assert "-t drill" in during.stderr
     assert "drill" not in selected_cluster().stderr

@@ -263,7 +263,8 @@ def test_passing_load_test_names_a_cause_only_on_request(cli_harness):
 
 
 @pytest.mark.parametrize(
-    ("site", "leader", "remark"), [("b", "b1", "site a to site b"), ("a", "a2", "a1 to a2")]
+    ("site", "leader", "remark"),
+    [("b", "b1", "site a, and ended it in site b"), ("a", "a2", "a1, and ended it with a2")],
 )
 def test_failover_during_the_load_is_named(run, tmp_path, site, leader, remark):
     before = ClusterState(active_site="a", leader="a1")
