@@ -152,7 +152,7 @@ def demo(
         raise click.UsageError("--before and --after need --compare")
     drill = find("demo")
     console = plain_console(stderr=as_json)
-    console.print(f"{localize_title(drill)}\n{drill.about}\n", soft_wrap=True)
+    console.print(f"{localize_title(drill)}\n{drill.about}", soft_wrap=True)
     result = run_and_print(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
     if as_json:
         click.echo(runs_as_json(drill, [result], result.verdict.ruling))

@@ -107,7 +107,8 @@ def test_degraded_cluster_is_stated_everywhere_and_fails_only_on_request(
     assert remark in result.degradation
     rate, _, health = load_verdict_lines(result)[-1].partition(" ms. ")
     assert rate.startswith("PASS: The system served")
-    assert health.lower() == (f"{result.degradation}." if remark else "")
+    expected = f"the longest downtime was 0.05 s. {result.degradation}."
+    assert health.lower() == (expected if remark else "")
     assert (result.degradation in recheck(tmp_path).notes) is bool(remark)
     load_test.write(load_test.read(tmp_path), out := tmp_path / "report.html")
     assert result.cluster.describe() in out.read_text().lower()
