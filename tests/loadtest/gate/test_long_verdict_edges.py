@@ -110,7 +110,7 @@ def test_verdict_can_be_finished_from_the_moment_at_which_it_is_announced(shop):
         if text == "computing the verdict":
             _terminate()
 
-    _, run = _load(shop, "loadtest.cli.load._printer", lambda as_json: say)
+    _, run = _load(shop, "loadtest.cli.load.load_printer", lambda as_json: say)
     assert unfinished.lacks_only_verdict(run)
 
 

@@ -130,7 +130,7 @@ def test_new_leader_is_marked_at_its_first_approval(run, lost_entries):
     judge_load(run, requests)
     assert load_test.read(run).leader_changes == (LeaderChange(5.02, "a1", "b1", 100),)
     assert "from a1 to b1 at 5.0 s, with 0.10 s of downtime" in to_english(render(run))
-    assert "The longest downtime was 0.10 s." in to_english(render(run))
+    assert "The longest downtime was 0.12 s." in to_english(render(run))  # at the late request
 
 
 def test_servers_that_share_the_load_are_not_marked(run):
