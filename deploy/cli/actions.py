@@ -39,6 +39,13 @@ def confirm(preview: Sequence[str], *, skip: bool = False) -> None:
         click.confirm("\n".join([*preview, "Continue?"]), abort=True, err=True)
 
 
+def require_confirmation(warning: str) -> None:
+    """Ask as `confirm` does, but refuse a script, which must pass `--yes`."""
+    if not is_interactive():
+        raise click.UsageError(f"{warning} Confirm with --yes.")
+    confirm([warning])
+
+
 def operator() -> str:
     """The `user@host` that runs this command."""
     try:

@@ -11,7 +11,11 @@ from click.core import ParameterSource
 
 from coordinator.tls.connections import CertificateError, Role
 from deploy.cli import extras, options
-from deploy.cli.actions import confirm, is_interactive, record_action, yes_option
+from deploy.cli.actions import (
+    record_action,
+    require_confirmation,
+    yes_option,
+)
 from deploy.cli.identity import (
     Consent,
     after_reference_option,
@@ -352,9 +356,7 @@ def down(topology: Topology | None, yes: bool, as_json: bool) -> None:
     if topology.hosts and not yes:
         hosts = ", ".join(host.name for host in topology.hosts)
         warning = f"This stops all payments of {topology.cluster} on {hosts}."
-        if not is_interactive():
-            raise click.UsageError(f"{warning} Confirm with --yes.")
-        confirm([warning])
+        require_confirmation(warning)
     if started.is_temporary(topology, options.CLUSTERS):
         raise click.ClickException(
             f"{topology.cluster} belongs to a running drill or demo: press Ctrl-C in its terminal"

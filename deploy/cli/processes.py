@@ -9,7 +9,13 @@ import click
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.cli import options
-from deploy.cli.actions import confirm, dry_run_option, is_interactive, record_action, yes_option
+from deploy.cli.actions import (
+    confirm,
+    dry_run_option,
+    record_action,
+    require_confirmation,
+    yes_option,
+)
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, cluster_of, given_option, topology_option
 from deploy.cli.status import await_recovery
@@ -78,9 +84,7 @@ def _confirm_group(
     is_group = len(names) > len(typed) or any(name.startswith(SITE) for name in names)
     if topology.hosts and is_group:
         warning = f"This {verb} {', '.join(list_processes(topology, names))} of {topology.cluster}."
-        if not is_interactive():
-            raise click.UsageError(f"{warning} Confirm with --yes.")
-        confirm([warning])
+        require_confirmation(warning)
 
 
 def _require_local(topology: Topology, targets: Sequence[str], *, freeze: bool) -> None:
@@ -101,10 +105,15 @@ def _require_local(topology: Topology, targets: Sequence[str], *, freeze: bool) 
     )
 
 
+def _filter_running(cluster: Cluster, names: Sequence[str]) -> list[str]:
+    running = cluster.running()  # once, because it may ask every host
+    return [name for name in names if name in running]
+
+
 def _stop_gracefully(cluster: Cluster, names: Sequence[str], as_json: bool) -> list[str]:
     """Stop the processes one at a time, and return those that were running."""
     processes = list_processes(cluster.topology, names, to_stop=True)
-    running = [name for name in processes if name in cluster.running()]
+    running = _filter_running(cluster, processes)
     if running:
         record_action(cluster.topology, "stop-requested", ", ".join(running))
     for name in processes:
@@ -118,7 +127,7 @@ def _inject_fault(
 ) -> list[str]:
     """Kill or freeze the processes at the same moment, and return those that were running."""
     processes = list_processes(cluster.topology, names)
-    running = [name for name in processes if name in cluster.running()]
+    running = _filter_running(cluster, processes)
     if running:
         listed = ", ".join(running)
         record_action(cluster.topology, "freeze-requested" if freeze else "kill-requested", listed)
@@ -176,8 +185,7 @@ def restart(
         if isinstance(cluster, ProcessCluster):
             cluster.choose_etcd(names)
         record_action(topology, "restart-requested", ", ".join(names))
-        running = cluster.running()
-        working = [name for name in names if name in running and not cluster.is_paused(name)]
+        working = [name for name in _filter_running(cluster, names) if not cluster.is_paused(name)]
         members = [name for name in working if _is_member(cluster, name)]
         for name in _when_safe(topology, names) if rolling else names:
             was_running = name in cluster.running()
