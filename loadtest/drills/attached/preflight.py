@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from deploy.clusters import ClusterError, roles
-from deploy.clusters.interface import Ability, Cluster, NotAble
+from deploy.clusters.interface import SITE, Ability, Cluster, NotAble
 from deploy.clusters.node_client import leader_of
 from deploy.hosts.agent import node_faults
 from deploy.hosts.agent.system import AgentError
@@ -118,7 +118,7 @@ def _assumes_configured_site(step: Step | Fault, topology: Topology) -> bool:
     """Whether a step hard-codes which site is active, by naming one or cutting a link one way."""
     match step:
         case ExpectNoCommits(place=site) | Await(active=site):
-            return any(site == each.name for each in topology.sites)
+            return any(site.removeprefix(SITE) == each.name for each in topology.sites)
         case Cut(target=roles.BETWEEN_SITES, way=way):
             return way != "both"
     return False

@@ -11,6 +11,7 @@ from deploy.clusters import roles
 from deploy.inputs.values import InputError
 from deploy.topology import find
 from kessai import main
+from loadtest.drills.attached.preflight import _assumes_configured_site
 from loadtest.drills.definition.aliases import parse_step_name
 from loadtest.drills.definition.drill import STEPS
 from loadtest.drills.faults import FAULTS
@@ -79,3 +80,10 @@ def test_load_suggests_only_options_in_its_help(typed, has_suggestion):
     suggested = re.findall(r"--[\w-]+", error.partition("Did you mean")[2])
     assert suggested or not has_suggestion
     assert set(suggested) <= set(re.findall(r"--[\w-]+", shown))
+
+
+@pytest.mark.parametrize(
+    ("site", "is_named"), [("b", True), ("site:b", True), ("initial-standby-site", False)]
+)
+def test_preflight_on_hosts_recognises_both_spellings_of_a_site(site, is_named):
+    assert _assumes_configured_site(Await(active=site), find("renewed-3node")) is is_named
