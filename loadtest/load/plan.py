@@ -91,6 +91,9 @@ class SystemPlan(msgspec.Struct, frozen=True):
     needs_trial: bool = False
     """Set by a remote worker, whose secrets and network the command has not tried."""
 
+    allowed_wait_s: float = 0.0
+    """How long the user allows a payment to go without an answer. Open calls get that long."""
+
     def describe_connections(self) -> str:
         """Return what follows the number of terminals. A pool opens as many as it needs."""
         if self.file.connection == "terminal":
@@ -145,7 +148,8 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.system is None:
             return 0.0
         calls = 2 + self.system.file.retries + (_CALLS_TO_PROVOKE if self.system.situations else 0)
-        return _BACKOFF_S + calls * self.system.file.timeout_s
+        usual_s = _BACKOFF_S + calls * self.system.file.timeout_s
+        return max(usual_s, self.system.allowed_wait_s - self.drain_s)
 
     @property
     def connection_count(self) -> int:
