@@ -133,7 +133,10 @@ class System:
     """How long a booking can take to appear in `charges`."""
 
     recover_s: ClassVar[float] = 60.0
-    """How long a fault's command can take, and then the system to become healthy."""
+    """How long a fault's command can take, and then the system to become healthy.
+
+    It is also how long Kessai waits for a missing booking, or for an answer to a repeat.
+    """
 
     faults: ClassVar[Mapping[str, Commands]] = {}
     """The faults and planned operations that a drill can name."""

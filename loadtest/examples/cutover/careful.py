@@ -12,6 +12,7 @@ class Careful(New):
     """The `postgres` example's client, in new.py, connected to the database that serves."""
 
     dsn_file = Path("state/service.dsn")  # stands for a DNS name or a virtual address
+    recover_s = 20
 
     # Without `repair`, these are planned operations.
     faults: ClassVar[Mapping[str, Commands]] = {

@@ -25,6 +25,9 @@ class PaymentApi(System):
     on_unknown = "retry"
     timeout_s = 2  # how long a terminal waits for a reply
     settle_s = 1  # how long a booking can take to appear in `charges`
+    # How long a command can take, and then the recovery. It is also how long Kessai waits for a
+    # missing booking, or for an answer to a repeat.
+    recover_s = 60
 
     # The faults that a drill can name. Only drills run these shell commands, in this file's folder.
     faults: ClassVar[Mapping[str, Commands]] = {
