@@ -7,19 +7,26 @@ code runs in a child of Locust, and needs the opposite of both.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
 _PREFIX: Final = "KESSAI_CALLER_"
+_DIRECTORY: Final = "KESSAI_WORKING_DIRECTORY"
 
 
 def wrap_environment() -> dict[str, str]:
-    """Return this process's variables under names that no other program reads."""
-    return {_PREFIX + name: value for name, value in os.environ.items()}
+    """Return this process's variables and directory, under names that no other program reads."""
+    wrapped = {_PREFIX + name: value for name, value in os.environ.items()}
+    with suppress(FileNotFoundError):  # the directory was deleted
+        wrapped[_DIRECTORY] = os.getcwd()
+    return wrapped
 
 
 def unwrap_environment() -> None:
-    """Replace this process's variables with the wrapped ones, if there are any."""
+    """Replace this process's variables and directory with the wrapped ones, if there are any."""
+    with suppress(KeyError, OSError):
+        os.chdir(os.environ[_DIRECTORY])
     names = [name for name in os.environ if name.startswith(_PREFIX)]
     if original := {name.removeprefix(_PREFIX): os.environ[name] for name in names}:
         os.environ.clear()

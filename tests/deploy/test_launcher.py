@@ -24,6 +24,7 @@ case "$*" in
     "-c import ensurepip, venv") test ! -e "$FAKE/no-venv" ;;
     *base_prefix*) tail -n 1 "$0" ;;
     *"kessai.py locale") echo "$LC_ALL" ;;
+    *"kessai.py path") echo "${PYTHONPATH-unset} $KESSAI_PYTHONPATH" ;;
     *"(3, 15)"*) test ! -e "$FAKE/untested" ;;
     -c*) test ! -e "$FAKE/too-old" ;;
     "-m venv "*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
@@ -327,3 +328,8 @@ def test_failed_installation_under_sudo_is_handed_back(checkout):
     (checkout.fake / "broken-network").touch()
     assert checkout.run("demo")[0] == 1
     assert "-m deploy.ownership" in checkout.calls()
+
+
+def test_python_path_is_kept_only_for_the_users_files(checkout: Checkout) -> None:
+    checkout.env["PYTHONPATH"] = "src:lib"
+    assert checkout.run("path")[1] == "unset src:lib\n"

@@ -12,6 +12,7 @@ import os
 import shlex
 import sys
 import traceback
+import unicodedata
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -24,12 +25,16 @@ from deploy.inputs.files import naming, read_text
 from deploy.inputs.values import InputError
 from kessai_client.system import Outcome, Reply, System, WithAccounts, WithPreparation, WithTotals
 from loadtest.evidence.charges import SystemFile
+from loadtest.load.user_imports import allow_imports, list_import_folders
 from loadtest.own_system.sending.declarations import MIXED, read_declarations
 
 _MODULE: Final = "kessai_system"
 _MAX_REFERENCE_LENGTH: Final = 255
 _MAX_NOTE_LENGTH: Final = 200
 _PLAIN_REPLIES: Final = {outcome: Reply(outcome) for outcome in Outcome}
+
+_import_folders: Final[list[str]] = []
+"""Where the file that this process has loaded finds the user's own modules."""
 
 
 def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]:
@@ -44,9 +49,10 @@ def load_system(path: Path, sha256: str = "") -> tuple[SystemFile, type[System]]
         raise InputError(f"{path}: the file has changed since the run began")
     # The file may share a module with a locustfile. Locust's patches would hang this process.
     os.environ["LOCUST_SKIP_MONKEY_PATCH"] = "1"
-    os.chdir(path.parent)
     # Last, so that a file that is named after its client library can still import that library.
-    sys.path.append(str(path.parent))
+    _import_folders[:] = list_import_folders(path)
+    allow_imports(_import_folders, before_libraries=False)
+    os.chdir(path.parent)
     module = sys.modules[_MODULE] = ModuleType(_MODULE)
     module.__file__ = str(path)
     with running_user_code(path, "loading the file"):
@@ -131,7 +137,7 @@ def check_reply(path: Path, method: str, returned: object) -> Reply:
         )
     reference = to_reference(returned.reference)
     # Cutting it short could make two references one, and would break a refund.
-    if reference is None or len(reference) > _MAX_REFERENCE_LENGTH or not reference.isprintable():
+    if reference is None or len(reference) > _MAX_REFERENCE_LENGTH or not is_one_line(reference):
         raise InputError(
             f"{path}: {method} returned a reference that is not one line of at most "
             f"{_MAX_REFERENCE_LENGTH} characters"
@@ -148,6 +154,13 @@ def to_reference(value: object) -> str | None:
         return ""
     is_id = isinstance(value, str | int | UUID) and not isinstance(value, bool)
     return str(value).strip() if is_id else None
+
+
+def is_one_line(text: str) -> bool:
+    """Whether text has only printable characters and spaces, such as the full-width one."""
+    return text.isprintable() or all(
+        character.isprintable() or unicodedata.category(character) == "Zs" for character in text
+    )
 
 
 def describe_type(value: object) -> str:
@@ -171,21 +184,28 @@ def running_user_code(path: Path, activity: str) -> Iterator[None]:
         if hidden := _find_hidden_neighbour(path, problem):
             message += f"; another module is called {hidden.stem}, so rename {hidden.name}"
         elif isinstance(problem, ModuleNotFoundError):
-            message += f"; install the library with: {install_command('PACKAGE')}"
+            message += (
+                "; if that module is your own, run Kessai in the folder that contains it, or add "
+                "that folder to PYTHONPATH; otherwise install the library with: "
+                f"{install_command('PACKAGE')}"
+            )
         raise UserCodeFailed(message) from None
 
 
 def _find_hidden_neighbour(path: Path, problem: BaseException) -> Path | None:
-    """Return the file or package beside `path` that a failed import or lookup has missed."""
+    """Return the user's file or package that a failed import or lookup has missed."""
     name = problem.name if isinstance(problem, ImportError) else None
     if isinstance(problem, AttributeError) and isinstance(problem.obj, ModuleType):
         name = problem.obj.__name__
     package = (name or "").partition(".")[0]
     imported = getattr(sys.modules.get(package), "__file__", None)
-    for neighbour in (path.parent / f"{package}.py", path.parent / package):
-        if imported and neighbour.exists() and not Path(imported).is_relative_to(neighbour):
-            return None if neighbour == path else neighbour
-    return None
+    candidates = (
+        Path(folder, entry) for folder in _import_folders for entry in (f"{package}.py", package)
+    )
+    neighbour = next((each for each in candidates if each.exists()), path)
+    if not imported or neighbour == path or Path(imported).is_relative_to(neighbour):
+        return None
+    return neighbour
 
 
 def _find_line(path: Path, problem: BaseException) -> str:

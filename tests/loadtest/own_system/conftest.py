@@ -18,4 +18,5 @@ def in_process(monkeypatch, tmp_path):
     """Undo what loading a file does to this process."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
     monkeypatch.setitem(sys.modules, "kessai_system", None)
