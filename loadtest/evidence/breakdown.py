@@ -14,6 +14,7 @@ from loadtest.evidence.attribution import AttributedRequest, Cause, Stage, attri
 from loadtest.evidence.books import AcquirerBooks
 from loadtest.evidence.charges import payment_id
 from loadtest.evidence.replay_rows import FileRow
+from loadtest.evidence.usage import describe_blocking_scenario, sum_blocked_ms
 
 SLOW_SHARE: Final = 0.1
 """The slowest requests from which the dominant stage is determined."""
@@ -97,8 +98,8 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
     ),
     Cause.CONNECTING: (
         "waiting for a connection: a slow `__init__`, or too few --connections. If your client "
-        "library has a pool or a TLS context, create it once, outside the class",
-        "接続待ち（`__init__` の遅延、または --connections の不足）。クライアントのプールや "
+        "library has a TLS context, create it once, outside the class",
+        "接続待ち（`__init__` の遅延、または --connections の不足）。クライアントの "
         "TLS コンテキストは、クラスの外で 1 回だけ作成してください",
     ),
 }
@@ -192,9 +193,15 @@ class LatencyBreakdown:
     is_own_system: bool = False
     """A user's own system reports no stages, so its whole response time is UNREPORTED."""
 
+    blocked_ms: dict[str, float] = field(default_factory=dict)
+    """As in `Usage`. A scenario that blocks delays the generator without using its CPU."""
+
     @property
     def explanations(self) -> tuple[str, str]:
         """The cause in words: English, then Japanese."""
+        scenario = describe_blocking_scenario(self.blocked_ms)
+        if scenario and self.cause is Cause.GENERATOR:
+            return scenario.en, scenario.ja
         if self.is_own_system and self.cause in _OWN_SYSTEM:
             return _OWN_SYSTEM[self.cause]
         return _explain(self.cause, self.slow)
@@ -298,10 +305,10 @@ def break_down(
     by_size = sorted(slow.causes.items(), key=lambda each: -each[1])
     queues = (Stage.GENERATOR, Stage.RETRIES, Stage.QUEUE)
     unix_at_zero_ms = history.headers[0].unix_at_zero_ms if history.headers else None
-    return LatencyBreakdown(
+    breakdown = LatencyBreakdown(
         dominant_stage=stage,
         cause=cause,
-        explanation=_explain(cause, means)[0],
+        explanation="",
         cause_share=share,
         is_knock_on=any(slow.stages[each] > slow.stages[stage] for each in queues),
         overall=overall.means(),
@@ -311,7 +318,9 @@ def break_down(
             for *_, request in sorted(slowest, reverse=True)
         ),
         causes_ms={each: round(ms / slow.requests, 2) for each, ms in by_size if ms},
+        blocked_ms=sum_blocked_ms(history.generator),
     )
+    return replace(breakdown, explanation=breakdown.explanations[0])
 
 
 def _explain(cause: Cause | None, slow: StageMeans) -> tuple[str, str]:

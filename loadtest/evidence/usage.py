@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Final
 
+from deploy.bilingual import BilingualText
 from loadtest.client.history import GeneratorSample, History, MachineSample
 
 FULL_SHARE: Final = 0.85
@@ -46,6 +47,9 @@ REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
 BLOCKING_REMEDY: Final = "await an asynchronous library there, or make every method a plain `def`"
 
 QUEUEING_REMEDY: Final = "give its executor more threads, or make every method a plain `def`"
+
+SCENARIO: Final = "scenario "
+"""In `blocked_ms`, this and the name of a scenario's file take the place of a method's name."""
 
 _BLOCKING_MS: Final = 100.0
 _BLOCKING_SHARE: Final = 0.01
@@ -109,9 +113,25 @@ def summarise_usage(history: History, from_ms: float, to_ms: float) -> Usage | N
         cluster_cores={name: round(total / len(machine), 3) for name, total in cluster.items()},
         quota_cores=machine[0].quota_cores if machine else None,
         throttled_share=_mean([each.throttled_share for each in machine]) or 0.0,
-        blocked_ms=_sum_blocked_ms(history.generator),
+        blocked_ms=sum_blocked_ms(history.generator),
         queued_ms=_sum_queued_ms(history.generator),
     )
+
+
+def describe_blocking_scenario(blocked_ms: Mapping[str, float]) -> BilingualText | None:
+    """Name a scenario that has held up the terminals, with the remedy; None if none has."""
+    for name, ms in blocked_ms.items():
+        if name.startswith(SCENARIO):
+            file = name.removeprefix(SCENARIO)
+            return BilingualText(
+                f"the scenario {file} held up every terminal for {ms / 1000:,.1f} s in all, in "
+                "calls that block, such as HTTP requests; make them before the load, or use more "
+                "--processes",
+                f"シナリオ {file} が、HTTP 要求などのブロックする呼び出しで全端末を合計 "
+                f"{ms / 1000:,.1f} 秒止めました。負荷の開始前に済ませるか、"
+                "--processes を増やしてください",
+            )
+    return None
 
 
 def _sum_queued_ms(samples: Sequence[GeneratorSample]) -> float:
@@ -120,7 +140,8 @@ def _sum_queued_ms(samples: Sequence[GeneratorSample]) -> float:
     return round(total_ms) if any(sample.queued_ms >= 1000 for sample in samples) else 0.0
 
 
-def _sum_blocked_ms(samples: Sequence[GeneratorSample]) -> dict[str, float]:
+def sum_blocked_ms(samples: Sequence[GeneratorSample]) -> dict[str, float]:
+    """Return what blocked the terminals' event loop for more than a trifle, the worst first."""
     totals_ms: Counter[str] = Counter()
     for sample in samples:
         totals_ms.update(sample.blocked_ms)

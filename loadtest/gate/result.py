@@ -27,7 +27,7 @@ from loadtest.evidence.metrics import Figures, NothingMeasured, tally
 from loadtest.evidence.notes import list_scenario_notes
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import RunTarget
-from loadtest.evidence.usage import Limit, Usage, summarise_usage
+from loadtest.evidence.usage import Limit, Usage, describe_blocking_scenario, summarise_usage
 from loadtest.gate import delays, old_formats, ramp, unfinished
 from loadtest.gate.advice import advise_workers
 from loadtest.gate.baseline import Workload
@@ -242,12 +242,17 @@ def _evaluate_history(
         reason=_explain(checks, checked.findings, limit, usage) if is_inconclusive else "",
         limited_by=limit,
         advice=advise_workers(history, usage, limit, criteria.profile.rate),
-        warnings=(*target.warnings, *list_scenario_notes(history)),
+        warnings=(*target.warnings, *list_scenario_notes(history), *_warn_of_blocking(usage)),
         usage=usage,
         measured_checks=tuple(checks),
         latency_ranges=measured.ranges or {},
     )
     return with_claims(result, target, history)
+
+
+def _warn_of_blocking(usage: Usage | None) -> tuple[str, ...]:
+    scenario = describe_blocking_scenario(usage.blocked_ms) if usage else None
+    return (scenario.en,) if scenario else ()
 
 
 def _allow_for_early_end(checks: list[MeasuredCheck], criteria: Criteria) -> list[MeasuredCheck]:

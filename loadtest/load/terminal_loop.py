@@ -211,7 +211,7 @@ class TerminalLoop:
         return self._meter.take_progress(
             waiting=len(self._calls),
             unknown=sum(each.last is not None for each in self._calls),
-            blocked_ms=self._connections.take_blocked_ms(),
+            blocked_ms=(self._driver or self._connections).take_blocked_ms(),
         )
 
     @cached_property

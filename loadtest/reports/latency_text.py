@@ -12,7 +12,7 @@ from deploy.text_table import align_columns
 from loadtest.evidence.attribution import Cause, Stage
 from loadtest.evidence.breakdown import UNREMARKABLE_MS, LatencyBreakdown, SlowRequest
 from loadtest.evidence.errors import format_utc
-from loadtest.evidence.usage import Usage
+from loadtest.evidence.usage import SCENARIO, Usage
 from loadtest.reports.replayed_file import add_row_columns
 from loadtest.reports.words import filled, word
 
@@ -75,7 +75,11 @@ def describe_usage(usage: Usage) -> BilingualText:
             filled("usage_quota", f"{usage.quota_cores:g}", f"{usage.throttled_share:.0%}")
         )
     lines = [BilingualText("; ".join(e.en for e in parts), "。".join(e.ja for e in parts))]
-    lines += [filled("usage_blocked", name, f"{ms:,.0f}") for name, ms in usage.blocked_ms.items()]
+    lines += [
+        filled("usage_blocked", name, f"{ms:,.0f}")
+        for name, ms in usage.blocked_ms.items()
+        if not name.startswith(SCENARIO)  # which the result's warnings name
+    ]
     if usage.queued_ms:
         lines.append(filled("usage_queued", f"{usage.queued_ms:,.0f}"))
     return BilingualText(".\n".join(e.en for e in lines), "。\n".join(e.ja for e in lines))

@@ -8,7 +8,14 @@ from typing import Final
 from deploy.bilingual import BilingualText, same
 from loadtest.checkers import Finding, Harm, count_harm, harm_of
 from loadtest.evidence.charges import Listing
-from loadtest.evidence.usage import BLOCKING_REMEDY, QUEUEING_REMEDY, REMEDIES, Limit, Usage
+from loadtest.evidence.usage import (
+    BLOCKING_REMEDY,
+    QUEUEING_REMEDY,
+    REMEDIES,
+    Limit,
+    Usage,
+    describe_blocking_scenario,
+)
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.metrics import Metric, Trait
 from loadtest.verdicts.words import phrase
@@ -169,7 +176,8 @@ def word_source(source: Limit, usage: Usage | None) -> BilingualText:
     if source is Limit.MACHINE and usage and usage.throttled_share >= _THROTTLED_SHARE:
         return phrase("source_quota", usage.quota_cores)
     if source is not Limit.TERMINALS and usage and usage.blocked_ms:
-        return phrase("source_blocked", next(iter(usage.blocked_ms)), BLOCKING_REMEDY)
+        scenario = describe_blocking_scenario(usage.blocked_ms)
+        return scenario or phrase("source_blocked", next(iter(usage.blocked_ms)), BLOCKING_REMEDY)
     if source is not Limit.TERMINALS and usage and usage.queued_ms:
         return phrase("source_queued", QUEUEING_REMEDY)
     return BilingualText(*REMEDIES[source])

@@ -6,4 +6,5 @@ The entry point is `loader.Scenario`. Read the modules in this order:
 2. `driver` gives each turn of the timetable to a `terminal`, which runs one Locust user.
 3. `runner` and `threads` provide the environment that the file would have under Locust.
 4. `failures` keeps the first failure, with the line of the user's code that caused it.
+5. `blocking` measures for how long the scenario holds up all terminals.
 """

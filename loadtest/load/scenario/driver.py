@@ -39,8 +39,8 @@ _SETTLE_S: Final = 1.0
 """How long the start waits for another terminal to get ready. Some need the others' payments."""
 
 _HOLD_MS: Final = 500.0
-"""How long blocked tasks may keep a turn. It covers a call to another service, and leaves the
-request within the second by which a served request may be late."""
+"""How long tasks that wait, as for a lock or a queue, may keep a turn. It leaves the request within
+the second by which a served request may be late."""
 
 _LEAD_MS: Final = 1000.0
 """How far requests may run ahead of the profile. The silence that follows could hide an outage."""
@@ -124,7 +124,13 @@ class ScenarioDriver:
             for terminal in starting:  # it may poll for something with `sleep`
                 self._run_scenario(terminal.resume)
             await asyncio.sleep(_POLL_WAITING_S)
+        self.take_blocked_ms()  # it has delayed no request
         self._set_poll_timer()
+
+    def take_blocked_ms(self) -> dict[str, float]:
+        """Return how long the scenario has held up the load since the previous call."""
+        blocked_ms = self._scenario.blocking.take_ms()
+        return {} if self._is_over else blocked_ms
 
     def start_turn(self, index: int, due_ms: float) -> None:
         """Use a turn that was taken from the timetable."""
@@ -280,7 +286,7 @@ class ScenarioDriver:
         if self._has_failed and not after_failure:
             return
         try:
-            step()
+            self._scenario.blocking.run(step)
         except ScenarioError as problem:
             self._has_failed = True
             self._on_failure(str(problem))

@@ -31,11 +31,13 @@ from kessai_client.transport import monotonic_ms
 from loadtest.client.history import Line, Mark
 from loadtest.evidence.notes import SCENARIO_NOTE
 from loadtest.load.plan import LoadPlan, ScenarioFile
+from loadtest.load.scenario.blocking import ScenarioBlocking
 from loadtest.load.scenario.failures import BLOCKED_S, Blocked, Failures
 from loadtest.load.scenario.failures import ScenarioError as ScenarioError
 from loadtest.load.scenario.processes import MasterCheck, read_users_modules
 from loadtest.load.scenario.terminal import ScriptedTerminal, TerminalStates, run_with_alarm
 from loadtest.load.traffic import TrafficGenerator
+from loadtest.load.user_imports import allow_imports, list_import_folders
 
 
 class Scenario:
@@ -53,6 +55,7 @@ class Scenario:
         write: Callable[[Line], None],
     ) -> None:
         self.may_stop_users = file.may_stop_users
+        self.blocking = ScenarioBlocking(file.path)
         self.states = TerminalStates(self._note_wait_inside)
         self._failures = failures = Failures(file.path)
         self._write = write
@@ -66,7 +69,8 @@ class Scenario:
         workers = plan.workers
         master_check = MasterCheck(failures, workers.count, self._note) if workers else None
         runner.install_events(failures, master_check)
-        sys.path[:0] = [str(Path(file.path).parent), os.getcwd()]  # as under plain Locust
+        # First, as under plain Locust.
+        allow_imports(list_import_folders(Path(file.path)), before_libraries=True)
         self._exit_handlers = ExitStack()
         imported = set(sys.modules)
         with failures.guard(), _collect_exit_handlers(self._exit_handlers):

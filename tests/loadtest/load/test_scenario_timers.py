@@ -54,7 +54,7 @@ def check():
 
 @pytest.fixture
 def run(cli_harness):
-    def run(source, *options):
+    def run(source, *options, statuses=(0,)):
         path = cli_harness.home / "shop.py"
         path.write_text(HEAD + source)
         (cli_harness.home / "stopwatch.py").write_text(
@@ -63,7 +63,7 @@ def run(cli_harness):
         plan = ["--rate=20", "--terminals=4", "--duration=0.99", "--json", "--pattern=constant"]
         command = load_command(cli_harness, "-f", path, *plan, *options)
         done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
-        assert done.returncode == 0, done.stderr
+        assert done.returncode in statuses, done.stderr
         (history,) = cli_harness.histories()
         return json.loads(done.stdout), history
 
@@ -128,3 +128,15 @@ def serve(self):
     first, *_, last = history.heard
     assert first.intended_ms >= began_ms + 100
     assert last.sent_ms - last.intended_ms >= 400
+
+
+@pytest.mark.parametrize(
+    ("wait", "is_named"),
+    [("select.select([], [], [], 0.1)", True), ("time.sleep(0.1)", False)],
+    ids=["network call", "think time"],
+)
+def test_scenario_that_blocks_is_named_as_the_cause(run, wait, is_named):
+    source = f"import select\ndef serve(self):\n    {wait}\n    self.sale()"
+    result, _ = run(source, "--rate=12", "--duration=3", statuses=(0, 2))
+    assert ["scenario shop.py" in each for each in result["warnings"]] == [True] * is_named
+    assert not (is_named and "short of CPU" in result["latency_breakdown"]["explanation"])
