@@ -12,8 +12,13 @@ from deploy.inputs.values import InputError
 from kessai_client.system import Outcome, Reply
 from loadtest.evidence.accounts import Account
 from loadtest.own_system.books.instance import Instance
-from loadtest.own_system.books.rows import to_minor_units
-from loadtest.own_system.sending.loader import check_reply, describe_type, running_user_code
+from loadtest.own_system.books.rows import describe_amount, to_minor_units
+from loadtest.own_system.sending.loader import (
+    check_reply,
+    describe_type,
+    is_one_line,
+    running_user_code,
+)
 
 _MAX_TOTALS: Final = 100
 _MAX_NAME_LENGTH: Final = 64
@@ -61,7 +66,7 @@ def read_totals(system: Instance, path: Path) -> dict[str, int]:
             f'{_MAX_TOTALS} sums, such as {{"merchant": 1234}}'
         )
     for name in totals:
-        if not (isinstance(name, str) and name.isprintable() and 0 < len(name) <= _MAX_NAME_LENGTH):
+        if not (isinstance(name, str) and is_one_line(name) and 0 < len(name) <= _MAX_NAME_LENGTH):
             raise InputError(
                 f"{path}: totals must name each sum with one line of at most {_MAX_NAME_LENGTH} "
                 "characters"
@@ -73,7 +78,9 @@ def read_totals(system: Instance, path: Path) -> dict[str, int]:
 
 def _to_amount(value: object, subject: str) -> int:
     if (amount := to_minor_units(value)) is None:
+        hint = ". SQL's sum of no rows is NULL, so write coalesce(sum(amount), 0)"
         raise InputError(
-            f"{subject} {describe_type(value)}; expected a whole number of minor units"
+            f"{subject} {describe_amount(value)}; expected a whole number of minor units"
+            + (hint if value is None else "")
         )
     return amount

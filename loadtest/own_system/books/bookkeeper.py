@@ -36,6 +36,10 @@ _MAX_CASES: Final = 30  # of each situation that needs an account of its own
 _MAX_FAILURES: Final = 3
 _START_S: Final = 60.0
 
+_NAMING_ADVICE: Final = (
+    "if your system names its accounts, let open_account return Reply(Outcome.APPROVED, name)"
+)
+
 
 class Pace(NamedTuple):
     """The time between two readings, and for which a wrong one must stay the same."""
@@ -165,14 +169,18 @@ class Bookkeeper:
     def _await_opened(self, accounts: Sequence[Account], pace: Pace, *, totals: bool) -> Reading:
         """Wait until new accounts have their opening balances."""
         due = {account.name: account.opening for account in accounts}
-        reading = self._await(accounts, lambda each: each.balances == due, pace, totals=totals)
+        try:
+            reading = self._await(accounts, lambda each: each.balances == due, pace, totals=totals)
+        except UserCodeFailed as problem:
+            if not accounts:
+                raise
+            raise UserCodeFailed(f"{problem}; {_NAMING_ADVICE}") from None
         for name, balance in reading.balances.items():
             if balance != due[name]:
                 raise InputError(
                     f"{self._file.path}: {pace.quiet_period_s:.0f} s after open_account with "
                     f"{due[name]:,}, balance({name!r}) returns {balance:,}. Correct its unit, or "
-                    "raise settle_s. Each method may run in a process of its own; if your system "
-                    "names its accounts, let open_account return Reply(Outcome.APPROVED, name)"
+                    f"raise settle_s. Each method may run in a process of its own; {_NAMING_ADVICE}"
                 )
         return reading
 

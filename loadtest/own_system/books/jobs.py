@@ -44,6 +44,9 @@ from loadtest.own_system.sending.preparations import Preparations
 _MAIN: Final = f"import sys; sys.path.append(sys.argv.pop()); import {__name__} as m; m.main()"
 _SERVER: Final[ContextVar[ForkServer]] = ContextVar("fork server")
 
+_MAX_STRANGERS: Final = 1_000_000
+"""Each is kept by its name, to tell whether it is new. So many take about 500 MiB."""
+
 
 class Job(msgspec.Struct, frozen=True, tag_field="job", tag=True):
     """Load the file, which must have the hash `sha256` if that is given."""
@@ -305,6 +308,12 @@ def _write_charges(reader: RowReader, file: SystemFile, job: ListCharges) -> Ans
                 if job.names_strangers:
                     strangers[name.strip()] = abs(to_minor_units(amount) or 0)
                 ignored += 1
+                if len(strangers) > _MAX_STRANGERS:
+                    raise InputError(
+                        f"{job.path}: charges listed over {_MAX_STRANGERS:,} rows of other "
+                        "payments; select the rows by prefix, or else leave out those from "
+                        "before the test"
+                    )
             if rows - ignored > job.max_rows:
                 raise InputError(
                     f"{job.path}: charges listed over {job.max_rows:,} bookings, far more than "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import numbers
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -18,8 +17,12 @@ from loadtest.own_system.sending.loader import UserCodeFailed, describe_type, ru
 
 _MAX_ID_LENGTH: Final = 64
 _MAX_AMOUNT: Final = 2**63
+_MAX_SHOWN_LENGTH: Final = 40
 _BATCH_ROWS: Final = 1_000
 _NUMBERS: Final = (int, numbers.Real, Decimal)  # `int` spares most rows the slow abstract check
+
+_FLOAT_ERROR: Final = 0.001
+"""How far a float may be from a whole number. For example, 19.99 * 100 is 1998.9999999999998."""
 
 _MAX_BOOKINGS_OF_ONE_ID: Final = 1_000
 """Far more than a terminal's retries can cause in a drill."""
@@ -95,11 +98,28 @@ class RowReader:
 
 def to_minor_units(amount: object) -> int | None:
     """Return an amount as an `int`; None if it is no whole number."""
-    if isinstance(amount, _NUMBERS) and not isinstance(amount, bool):
-        with suppress(ArithmeticError, TypeError, ValueError):  # infinite, or not a number
-            whole = int(math.trunc(amount))  # noqa: RUF046 - numpy returns its own type
-            return whole if whole == amount and abs(whole) < _MAX_AMOUNT else None
-    return None
+    if not isinstance(amount, _NUMBERS) or isinstance(amount, bool):
+        return None
+    try:
+        whole = cast(int, round(amount))
+    except (ArithmeticError, TypeError, ValueError):  # infinite, or not a number
+        return None
+    if abs(whole) >= _MAX_AMOUNT:
+        return None
+    if whole == amount:
+        return whole
+    is_exact_type = isinstance(amount, Decimal | numbers.Rational)
+    return None if is_exact_type or abs(float(amount) - whole) > _FLOAT_ERROR else whole
+
+
+def describe_amount(value: object) -> str:
+    """Show a number that `to_minor_units` has refused. Anything else may be a secret."""
+    if isinstance(value, _NUMBERS) and not isinstance(value, bool):
+        with suppress(ValueError):  # Python refuses to print thousands of digits
+            if len(text := str(value)) <= _MAX_SHOWN_LENGTH:
+                return text
+        return "a number with too many digits"
+    return describe_type(value)
 
 
 def _to_fields(row: object) -> object:
@@ -133,5 +153,8 @@ def parse_booking(row: object, path: str, prefix: str) -> Booking | None:
     if isinstance(amount, bool) or not isinstance(amount, _NUMBERS):
         raise InputError(f"{expected}, but an amount is {describe_type(amount)}; use int()")
     if (whole := to_minor_units(amount)) is None:
-        raise InputError(f"{expected}, but the amount of {id_} is no whole number of minor units")
+        raise InputError(
+            f"{expected}, but the amount of {id_} is {describe_amount(amount)}, which is no whole "
+            "number of minor units"
+        )
     return id_, whole

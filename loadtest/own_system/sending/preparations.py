@@ -11,23 +11,32 @@ import pickle
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Self
+from typing import Final, Self
 
 import apsw
 
 from deploy.inputs.values import InputError
 from kessai_client.system import Payment
 
+_MAX_BYTES: Final = 1_000_000
+"""Every payment's result is written to disk, and read again for each attempt."""
+
 
 def encode(path: Path, prepared: object) -> bytes:
     """Return a result of `prepare` in the file at `path`, as it is kept. Raises `InputError`."""
     try:
-        return pickle.dumps(prepared)
+        encoded = pickle.dumps(prepared)
     except Exception:
         raise InputError(
             f"{path}: prepare returned a {type(prepared).__name__} that cannot be pickled. Other "
             "instances and processes get it too, so return plain data, such as an id or a token"
         ) from None
+    if len(encoded) > _MAX_BYTES:
+        raise InputError(
+            f"{path}: prepare returned {len(encoded):,} bytes, and the limit is {_MAX_BYTES:,}. "
+            "Kessai stores the result of every payment, so return only an id or a token"
+        )
+    return encoded
 
 
 class Preparations:
