@@ -7,7 +7,7 @@ from typing import Final
 from loadtest.client.history import History
 
 SCENARIO_NOTE: Final = "note: "
-"""Starts the name of a `Mark` that has a remark about a scenario."""
+"""Starts the name of a `Mark` that has a remark about a scenario or a system file."""
 
 
 def list_scenario_notes(history: History) -> tuple[str, ...]:

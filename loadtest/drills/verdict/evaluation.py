@@ -30,6 +30,7 @@ from loadtest.evidence.errors import count_errors
 from loadtest.evidence.events import AnyEvent
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import NothingMeasured
+from loadtest.evidence.notes import list_scenario_notes
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.evidence.usage import summarise_usage
@@ -142,6 +143,7 @@ def evaluate_evidence(
         judged = replace(judged, by_type=by_type)
     return replace(
         judged,
+        warnings=(*judged.warnings, *list_scenario_notes(evidence.history)),
         errors=count_errors(evidence.history, figures.began_ms),
         examples=list_examples(evidence.history, evidence.charges, measured.findings),
     )

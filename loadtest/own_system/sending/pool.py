@@ -36,6 +36,7 @@ from loadtest.own_system.sending.calls import (
 )
 from loadtest.own_system.sending.declarations import is_asynchronous
 from loadtest.own_system.sending.executors import watch_executors
+from loadtest.own_system.sending.leftovers import LeftoverSockets
 from loadtest.own_system.sending.tasks import TaskConnection
 from loadtest.own_system.sending.threads import ThreadConnection
 
@@ -151,6 +152,7 @@ class ConnectionPool:
         self._has_failed = False
         self._blocked_at_start_s = 0.0
         self._can_connect = False
+        self.leftovers = LeftoverSockets(self._count_instances)
 
     async def warm_up(self, terminals: range) -> None:
         """Connect each terminal, or open one shared connection, so that no payment waits."""
@@ -163,6 +165,7 @@ class ConnectionPool:
 
         await asyncio.gather(*map(connect, terminals[:1] if self._shared else terminals))
         self._blocked_at_start_s = self.code.blocking.total_s  # as by a lazy import
+        self.leftovers.accept_current()
 
     async def acquire(
         self,
@@ -293,9 +296,12 @@ class ConnectionPool:
             for group in [self._shared] if self._shared else self._groups.values():
                 while group.idle:
                     self.discard(group.idle.pop())
-            if not any(count for state, count in self._counts.items() if state is not _State.ENDED):
+            if not self._count_instances():
                 return
             await asyncio.sleep(_POLL_INTERVAL_S)
+
+    def _count_instances(self) -> int:
+        return sum(count for state, count in self._counts.items() if state is not _State.ENDED)
 
     def _move(self, pooled: PooledConnection, state: _State) -> None:
         """Change a connection's state, and limit how long it may take to open or close."""
@@ -389,6 +395,7 @@ class ConnectionPool:
 
     def _on_ended(self, pooled: PooledConnection) -> None:
         self._move(pooled, _State.ENDED)
+        self.leftovers.note_drop()
         self._open_for(pooled.group)
 
 

@@ -27,6 +27,7 @@ from loadtest.evidence.charges import (
     ORIGINALS,
     PREFIX_LENGTH,
 )
+from loadtest.evidence.notes import SCENARIO_NOTE
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
 from loadtest.evidence.situations import ABOUT_ACCOUNTS, situation_of
 from loadtest.load.meter import Meter, time_held_ms
@@ -155,6 +156,8 @@ class SystemConnections:
         if self._trial_amount:  # only now, because the first mark is the start of the load
             self._write(Mark(f"{WORKERS_TRIAL}{self._trial_amount}", monotonic_ms()))
         await self._pool.close()
+        if warning := await self._pool.leftovers.describe():
+            self._write(Mark(SCENARIO_NOTE + warning, monotonic_ms()))
         if self.prepare:
             self._preparer.kept.close()
 
