@@ -38,6 +38,11 @@ def _load(module: str) -> ModuleType:
 
 def _run_command() -> None:
     """Run the `kessai` command, even if an application's `node` or `deploy` is on the path."""
+    if (system := sys.platform) != "linux":
+        name = {"darwin": "macOS", "win32": "Windows"}.get(system, system)
+        remedy = "run it in a Linux container or VM, or under WSL on Windows"
+        print(f"Error: Kessai needs Linux, not {name}: {remedy}.", file=sys.stderr)
+        sys.exit(2)
     if not _location("kessai_client"):
         print(f"Error: {_CLIENT_MISSING}", file=sys.stderr)
         sys.exit(2)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import re
+import sys
 import tomllib
 from pathlib import Path
 
 import pytest
 
-from deploy.state import state_folder
+import kessai
+from deploy.state import describe_error, state_folder
 
 PROJECT = Path(__file__).resolve().parents[1]
 LEFT_OUT = (".git", ".venv", ".kessai", ".*cache", "__pycache__", "dist", "tests", "*.png")
@@ -46,3 +49,31 @@ def test_state_folder_is_per_user_when_installed_and_local_in_a_checkout(
     assert state_folder(tmp_path, {"XDG_STATE_HOME": "not/absolute"}) == usual
     (tmp_path / "pyproject.toml").touch()
     assert state_folder(tmp_path, {"XDG_STATE_HOME": "/elsewhere"}) == tmp_path / ".kessai"
+    # In site-packages, that file is a stray one of another wheel.
+    (tmp_path / "kessai_client").mkdir()
+    assert state_folder(tmp_path, {}) == usual
+
+
+@pytest.mark.parametrize(
+    ("number", "path", "has_remedy"),
+    [
+        (errno.EACCES, "/.local", True),
+        (errno.EROFS, "/.local/state/kessai/load", True),
+        (errno.EACCES, "/etc/drill.toml", False),
+        (errno.ENOENT, "/.local/state/kessai/load", False),
+    ],
+)
+def test_unwritable_state_directory_names_its_variable(monkeypatch, number, path, has_remedy):
+    monkeypatch.setattr("deploy.state.IS_CHECKOUT", False)
+    monkeypatch.setattr("deploy.state.STATE", Path("/.local/state/kessai"))
+    assert ("XDG_STATE_HOME" in describe_error(OSError(number, "no", path))) == has_remedy
+
+
+@pytest.mark.parametrize(("platform", "name"), [("darwin", "macOS"), ("win32", "Windows")])
+def test_command_refuses_another_operating_system(monkeypatch, capsys, platform, name):
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", platform)
+        with pytest.raises(SystemExit, match=r"^2$"):
+            kessai._run_command()
+    message = capsys.readouterr().err
+    assert all(word in message for word in (name, "container", "WSL"))

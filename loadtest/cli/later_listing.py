@@ -15,7 +15,7 @@ from deploy.cli.json_output import print_json, progress_printer
 from deploy.cli.terminal import plain_console
 from deploy.inputs.values import InputError
 from deploy.signals import interrupt_on_signals
-from deploy.state import COMMAND, STATE
+from deploy.state import COMMAND, STATE, describe_error
 from loadtest.checkers import Verdict
 from loadtest.cli.output import COLOURS, print_claims, print_finding_with_problems
 from loadtest.cli.verdict_status import EXIT_CODES
@@ -54,7 +54,7 @@ def verify_system(run: Path, path: Path, junit: Path | None, *, resend: bool, as
         done = "some payments may have been sent again" if resend else "nothing was changed"
         raise Interrupted(f"interrupted; {done}") from None
     except (EvidenceError, InputError, OSError) as problem:
-        raise CannotRunError(str(problem)) from problem
+        raise CannotRunError(describe_error(problem)) from problem
     conclusion = describe_listing(result).en
     if junit:
         checks = [display(check_finding(each)) for each in result.findings]

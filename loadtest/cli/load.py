@@ -30,7 +30,7 @@ from deploy.cli.options import (
 from deploy.cli.params import Integer
 from deploy.inputs.values import InputError
 from deploy.signals import hang_up_on_error
-from deploy.state import COMMAND, IS_CHECKOUT, STATE
+from deploy.state import COMMAND, IS_CHECKOUT, STATE, describe_error
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
 from loadtest.cli.load_options import (
@@ -388,7 +388,7 @@ def _errors_as_exit_2(junit: Path | None) -> Iterator[None]:
         with cli_errors():
             yield
     except (click.ClickException, EvidenceError, GeneratorFailed, InputError, OSError) as problem:
-        _write_not_run(junit, str(problem))
-        raise CannotRunError(str(problem)) from problem
+        _write_not_run(junit, reason := describe_error(problem))
+        raise CannotRunError(reason) from problem
     except KeyboardInterrupt:
         raise Interrupted("interrupted") from None

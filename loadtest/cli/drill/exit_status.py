@@ -12,6 +12,7 @@ from deploy.cli.errors import Interrupted
 from deploy.cli.options import cli_errors
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
+from deploy.state import describe_error
 from deploy.topology import TopologyError
 from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN, JunitCommand
 from loadtest.drills.definition.drill import DrillError
@@ -60,4 +61,4 @@ def as_not_run() -> Iterator[None]:
         OSError,
         TopologyError,
     ) as problem:
-        raise NotRunError(str(problem)) from problem
+        raise NotRunError(describe_error(problem)) from problem
