@@ -14,6 +14,7 @@ from loadtest.drills.verdict.rows import Row, name_harms
 from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.situations import Situation
 from loadtest.load.verdict import Check
 from loadtest.reports.conclusion import describe_error
 from loadtest.verdicts.claims import Claim, describe_claims
@@ -34,7 +35,7 @@ def junit_xml(drills: Sequence[Document]) -> str:
     root = Element("testsuites", name="kessai")
     for drill in drills:
         name = drill["drill"]
-        suite = SubElement(root, "testsuite", name=name)
+        suite = SubElement(root, "testsuite", name=name, time=f"{drill.get('elapsed_s', 0):.3f}")
         if "error" in drill:
             case = SubElement(suite, "testcase", classname="drills", name=name, time="0")
             _add_problem(case, "not-run", [drill["error"]["message"]])
@@ -55,6 +56,10 @@ def junit_xml(drills: Sequence[Document]) -> str:
             results = list(filter(None, (run.get("ordinary"), *run.get("situations", ()))))
             for result in msgspec.convert(results, tuple[SituationResult, ...]):
                 _add_situation(suite, title, result)
+            for situation in run.get("course", {}).get("skipped", ()):
+                skipped = LESSONS[Situation(situation)].title.en
+                case = SubElement(suite, "testcase", classname=title, name=skipped, time="0")
+                SubElement(case, "skipped", message=f"{situation} was left out of the drill")
     return _serialise(root)
 
 
@@ -112,6 +117,8 @@ def _serialise(root: Element) -> str:
     for element in (root, *root):
         for key, tag in (("tests", "testcase"), ("failures", "failure"), ("errors", "error")):
             element.set(key, str(len(element.findall(f".//{tag}"))))
+    for suite in root:
+        suite.set("skipped", str(len(suite.findall(".//skipped"))))
     indent(root)
     body = _ILLEGAL_IN_XML.sub("?", tostring(root, encoding="unicode"))
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{body}\n'

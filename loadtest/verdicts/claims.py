@@ -283,8 +283,8 @@ def _about_outages(scope: Scope) -> Iterator[Claim]:
 def _about_books(scope: Scope) -> Iterator[Claim]:
     system, findings = scope.system, scope.findings
     if not (system.has_accounts or system.has_totals):
-        en = "balances and other books (see WithAccounts and WithTotals)"
-        yield _unchecked(Topic.BALANCES, en, "残高とその他の帳簿（WithAccounts、WithTotals）")
+        en = "balances and other books, which this test did not read"
+        yield _unchecked(Topic.BALANCES, en, "残高とその他の帳簿（この試験では読み取っていません）")
         return
     for topic, harm, noun, en, ja in (
         (Topic.BALANCES, Harm.WRONG_BALANCE, "account", "the balances of {}", "口座の残高"),

@@ -16,6 +16,7 @@ class Api:
 
     def __init__(self):
         self.bug = ""
+        self.gate = None  # a barrier at which every POST waits
         self.bookings = []
         self.balances = {}
         self.baskets = []
@@ -99,6 +100,8 @@ def serving(api):
 
         def do_POST(self):
             content = self.rfile.read(int(self.headers["Content-Length"]))
+            if api.gate:
+                api.gate.wait()
             self.answer(api.post, self.headers, content)
 
         def answer(self, method, *arguments):
