@@ -10,7 +10,6 @@ import tarfile
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
-import tomlkit
 from msgspec.structs import replace
 
 from coordinator.runtime.addresses import split_address
@@ -27,6 +26,7 @@ from deploy.tls.certificates import SERVER_ROLES
 from deploy.topology import EtcdMember, Host, HostService, Node, Topology
 from deploy.topology.acquirers import check_files
 from deploy.topology.installed import encode_installed
+from deploy.topology.toml_file import topology_toml
 from node.settings import topology_beside
 
 Files = Iterator[tuple[str, bytes]]
@@ -43,15 +43,6 @@ def kind_of(topology: Topology, name: str) -> str:
 def ports_of(server: Node | EtcdMember) -> list[int]:
     """The TCP ports on which a server listens."""
     return [split_address(address)[1] for _, address in server.addresses()]
-
-
-def topology_toml(topology: Topology) -> bytes:
-    """Serialises `topology` as the text of a TOML topology file."""
-    tables = json.loads(
-        dump(topology),
-        object_hook=lambda table: {key: each for key, each in table.items() if each is not None},
-    )
-    return tomlkit.dumps(tables).encode()
 
 
 def host_archive(topology: Topology, host: Host) -> bytes:

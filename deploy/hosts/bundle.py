@@ -31,7 +31,7 @@ from deploy.hosts import package
 from deploy.hosts.agent import trust
 from deploy.hosts.agent.configure import read_archive
 from deploy.hosts.agent.system import CONFIG
-from deploy.hosts.archive import host_archive, topology_toml
+from deploy.hosts.archive import host_archive
 from deploy.local import etcd
 from deploy.local.etcd_record import EtcdBinary
 from deploy.monitoring import config as monitoring
@@ -39,6 +39,7 @@ from deploy.state import PROJECT
 from deploy.tls.certificates import add_new_servers
 from deploy.tls.checks import require_usable
 from deploy.topology import Topology
+from deploy.topology.toml_file import topology_toml
 
 _INDEX: Final = "bundle.json"
 _PACKAGE: Final = "kessai.deb"

@@ -23,10 +23,10 @@ from deploy.backup.repository import Repository
 from deploy.backup.source import ClusterSource
 from deploy.backup.target import DirectoryTarget, target_url
 from deploy.environment import child_environment
-from deploy.hosts.archive import topology_toml
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from deploy.topology import Retention, Topology
+from deploy.topology.toml_file import topology_toml
 from loadtest.bench.rounds import Case, Measurement, Mode, Ready, interleave, measure
 from loadtest.runs.memory import peak_memory_mib
 from loadtest.runs.preload import OLD_DATE

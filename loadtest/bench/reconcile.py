@@ -16,13 +16,13 @@ import uvloop
 from msgspec.structs import replace
 
 from deploy.environment import child_environment
-from deploy.hosts.archive import topology_toml
 from deploy.japan_time import format_iso
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from deploy.topology import find
 from deploy.topology.loader import decode
+from deploy.topology.toml_file import topology_toml
 from loadtest.bench import rounds
 from loadtest.bench.clusters import cluster_target
 from loadtest.bench.usage import cpu_time

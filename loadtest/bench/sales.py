@@ -17,10 +17,10 @@ import uvloop
 
 from coordinator.tls.connections import dial
 from deploy.environment import child_environment
-from deploy.hosts.archive import topology_toml
 from deploy.local.processes import ProcessCluster
 from deploy.sales.certificates import client_context
 from deploy.state import PROJECT
+from deploy.topology.toml_file import topology_toml
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from loadtest.bench.rounds import Case, Mode, Ready, Server, measure
 from loadtest.stress.closed_loop import BUSINESS_DATE, DEADLINE_S, BenchError, requests

@@ -13,8 +13,8 @@ from deploy.backup import BackupError, archiver, scratch
 from deploy.backup.archive import FORMAT, Archive, ArchiveObject
 from deploy.backup.archive_reader import ArchiveReader
 from deploy.backup.layout import LABEL
-from deploy.hosts.archive import topology_toml
 from deploy.topology import TopologyError, load
+from deploy.topology.toml_file import topology_toml
 from node.engine import StorageDown
 from node.ledger.commands import Service, Type
 from node.ledger.horizon import add_days

@@ -14,7 +14,7 @@ from coordinator.runtime.clocks import wall_ms
 from coordinator.tls.revocations import read_revocations, save_revocations
 from deploy.backup import install
 from deploy.backup.restore import format_time
-from deploy.hosts.archive import topology_toml
+from deploy.topology.toml_file import topology_toml
 from node.audit import unapplied_command_lines
 from node.ledger.commands import encode_batch
 from node.ledger.retention import Order, order_command

@@ -22,10 +22,10 @@ from deploy.backup.archive_reader import ArchiveReader
 from deploy.backup.archiver import Archiver
 from deploy.backup.repository import Repository
 from deploy.backup.target import DirectoryTarget
-from deploy.hosts.archive import topology_toml
 from deploy.local.open import Kind, opened
 from deploy.operations.alarms import alarms, faults
 from deploy.topology import Retention, Simulation, find, standard_acquirers, with_test_acquirers
+from deploy.topology.toml_file import topology_toml
 from kessai import Client, DeclinedError, RejectedError, RetryPolicy, Service, Type
 from node.ledger.horizon import add_days
 from node.storage.database import DATABASE

@@ -14,12 +14,12 @@ import deploy.cli.options
 from coordinator.bootstrap import EXIT_LEDGER_LOST, BootstrapRequest
 from coordinator.runtime.settings import dump
 from deploy.clusters import ClusterError
-from deploy.hosts.archive import topology_toml
 from deploy.local import etcd
 from deploy.local.folder import Folder
 from deploy.local.program import end_all
 from deploy.operations.initialisation import plan_of
 from deploy.topology import Site
+from deploy.topology.toml_file import topology_toml
 from tests.compatibility.command_line import kessai
 from tests.deploy import small
 

@@ -13,11 +13,11 @@ import pytest
 from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, Credentials, Role
 from deploy import topology
 from deploy.clusters.cluster_status import fetch_status
-from deploy.hosts.archive import topology_toml
 from deploy.operations.alarms import alarms
 from deploy.state import PROJECT
 from deploy.tls import authority, certificates
 from deploy.topology import EtcdMember, Node, Site, Topology
+from deploy.topology.toml_file import topology_toml
 from kessai_wire import control_pb2_grpc
 from tests.deploy.fakes import FakeNode, status
 from tests.ports import free_port

@@ -19,7 +19,6 @@ from deploy.clusters.node_client import node_status
 from deploy.hosts import package
 from deploy.hosts.agent.configure import read_archive
 from deploy.hosts.agent.system import CONFIG, AgentError, Manifest
-from deploy.hosts.archive import topology_toml
 from deploy.hosts.bundle import host_archives, read_bundle, write_bundle
 from deploy.hosts.upgrade import check_log_format, host_order
 from deploy.inputs import schema
@@ -29,6 +28,7 @@ from deploy.local.tools import wheels
 from deploy.operations import cutover
 from deploy.state import PROJECT
 from deploy.tls import certificates
+from deploy.topology.toml_file import topology_toml
 from deploy.topology.values import Address
 from node.settings import Settings
 from tests.deploy import fakes

@@ -14,13 +14,13 @@ from click.testing import CliRunner, Result
 
 import deploy.cli.options
 from deploy.cli.options import topology_option, topology_or_default
-from deploy.hosts.archive import topology_toml
 from deploy.local import started
 from deploy.local.folder import Folder
 from deploy.local.open import Kind, opened
 from deploy.local.program import Program
 from deploy.local.source_file import remember_source
 from deploy.topology import Topology, with_certificates
+from deploy.topology.toml_file import topology_toml
 from kessai import main
 from loadtest.runs.folders import reserve_cluster_folder
 from tests.deploy import small

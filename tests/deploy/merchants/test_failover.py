@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.clusters.node_client import Control
-from deploy.hosts.archive import topology_toml
 from deploy.local import open as local
 from deploy.local.processes import ProcessCluster
 from deploy.merchants import registry
@@ -25,6 +24,7 @@ from deploy.operations import service_windows
 from deploy.operations.audit import audit
 from deploy.state import PROJECT
 from deploy.topology import find
+from deploy.topology.toml_file import topology_toml
 from kessai import Client
 from kessai_client.exceptions import RejectedError
 from loadtest.bench.merchants import generate

@@ -14,7 +14,7 @@ from coordinator.runtime.settings import dump
 from deploy import topology
 from deploy.acquirer import settings as acquirer_settings
 from deploy.clusters import ClusterError
-from deploy.hosts.archive import host_archive, topology_toml
+from deploy.hosts.archive import host_archive
 from deploy.inputs.values import InputError
 from deploy.local.docker import compose
 from deploy.local.folder import Folder
@@ -24,6 +24,7 @@ from deploy.tls import authority, certificates
 from deploy.tls.checks import check_acquirers
 from deploy.topology import TopologyError, find, with_certificates
 from deploy.topology.acquirers import Acquirer, SiteAddresses, check_files, simulate_all
+from deploy.topology.toml_file import topology_toml
 from kessai_wire.control_pb2 import AcquirerStatus
 from node import settings
 from node.acquirers.certificates import LinkExpiry
