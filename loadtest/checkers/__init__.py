@@ -42,6 +42,7 @@ class Harm(enum.StrEnum):
     OVERDRAFT = "overdraft"
     WRONG_BALANCE = "wrong-balance"
     WRONG_TOTAL = "wrong-total"
+    DECLINED_REPEAT = "declined-repeat"
 
 
 @dataclass(frozen=True, slots=True)

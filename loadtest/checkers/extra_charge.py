@@ -28,14 +28,4 @@ def applies_to(evidence: Evidence) -> bool:
 def check(evidence: Evidence) -> CheckResult:
     """Compare each payment's net charge with what is due."""
     charges = evidence.listed_charges()
-    found = find_wrong(evidence.history, charges, CHARGING, is_short=False)
-    listing = charges.listing
-    notes = []
-    if listing.repeated and found.affected:
-        balances = charges.compare(evidence.history).balances
-        if doubled := sum(each.excess > 0 and each.id in listing.repeated for each in balances):
-            notes.append(
-                f"{doubled} of {len(listing.repeated)} payments were charged again when they were "
-                "sent once more; has the system lost their idempotency keys?"
-            )
-    return CheckResult(*found, tuple(notes))
+    return CheckResult(*find_wrong(evidence.history, charges, CHARGING, is_short=False))

@@ -193,6 +193,8 @@ class SystemTarget:
         check_disk_space(folder, criteria.profile, 0, log)
         requests = criteria.profile.requests / plan.terminals
         planned = system.plan(log_path(folder), requests, self._connections)
+        limit_s = (criteria.thresholds.max_gap_ms or 0.0) / 1000
+        planned = msgspec.structs.replace(planned, allowed_wait_s=limit_s)
         # Terminals that retry rely on idempotency, and a run without faults would never test it.
         if system.file.sends_again:
             # A host may allow a terminal only one line.
@@ -220,7 +222,7 @@ class SystemTarget:
         folder = Path(plan.history).parent
         if criteria.verify:
             log = EventLog(folder / EVENTS, reporter.log)
-            return save_charges(self._system, plan, log)
+            return save_charges(self._system, plan, log, repeats=True)
         write_json(folder / LISTING, Listing(problem="add --verify"))
         return None
 

@@ -63,6 +63,8 @@ class Problem(enum.StrEnum):
     OVERDRAFT = "overdrawn"
     WRONG_BALANCE = "wrong balance"
     WRONG_TOTAL = "wrong total"
+    DECLINED_REPEAT = "repeat declined"
+    UNKNOWN = "outcome unknown"
 
 
 KINDS: Final[dict[int, Kind]] = {
@@ -87,6 +89,9 @@ METHODS: Final[dict[int, str]] = {
     Type.CAPTURE: "capture",
 }
 """The method of the user's class that sends each type of request."""
+
+BOOKING_METHODS: Final = frozenset({"pay", "refund", "capture"})
+"""Those whose approval leaves a net charge."""
 
 
 class SystemFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,7 +140,9 @@ class Checkpoint(msgspec.Struct, frozen=True):
     until_ms: float
 
     repeated: dict[str, str] = {}
-    """As in `Listing`, which includes them."""
+    declined: tuple[str, ...] = ()
+    unanswered: tuple[str, ...] = ()
+    """These three are as in `Listing`, which includes them."""
 
     def judges(self, balance: Balance) -> bool:
         """Whether a payment had ended. An authorisation may be captured while the list is read."""
@@ -186,7 +193,7 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     ignores_prefix: bool = False
 
     unknown_charges: int = 0
-    """The strangers that are new since the trial, and have the amount of one of the payments."""
+    """The strangers that are new since the trial, with the amount of a doubtful payment."""
 
     shared_references: int = 0
     """The sales that were given a reference which an earlier one had."""
@@ -202,6 +209,15 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
 
     unconfirmed: tuple[str, ...] = ()
     """The payments in `repeated` whose repeat was declined, or got no answer."""
+
+    declined: tuple[str, ...] = ()
+    """The charged payments of which any repeat was declined, under load or afterwards."""
+
+    unanswered: tuple[str, ...] = ()
+    """The payments whose repeat got no answer, although their terminals retry until it has one."""
+
+    lag_s: float = 0.0
+    """The longest that a booking may have taken to be listed."""
 
 
 NOT_LISTED: Final = Listing(problem="the charges were not listed")

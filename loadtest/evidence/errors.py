@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 import datetime
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
-from loadtest.client.history import History
+from loadtest.client.history import History, Result, ResultRecord
+from loadtest.evidence.losses import CommandSpan
 from loadtest.evidence.metrics import tally
+
+_END_MS: Final = 3_000.0
+"""A drill's load goes on for at least this long once the system has recovered."""
+
+_MIN_FAILED: Final = 3
+_DEVIATIONS: Final = 3.0
+"""Stray errors seldom strike so many more payments at the end than before the first command."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +42,57 @@ def count_errors(history: History, began_ms: float) -> tuple[ErrorCount, ...]:
         for name, (attempts, payments, at_ms) in tally(history).errors.items()
     )
     return tuple(sorted(errors, key=lambda error: (-error.attempts, error.name)))
+
+
+@dataclass(slots=True)
+class _Sample:
+    """The payments of one period. Of these, so many `struck` ones met any error."""
+
+    payments: int = 0
+    struck: int = 0
+    attempts: int = 0
+    errors: int = 0
+
+    def add(self, record: ResultRecord) -> None:
+        errors = sum(count for _, count, _ in record.exchange.errors) if record.exchange else 0
+        self.payments += 1
+        self.struck += errors > 0
+        self.attempts += errors + (not errors or record.result is Result.OK)
+        self.errors += errors
+
+    def is_worse_than(self, other: _Sample) -> bool:
+        """Compare the shares of struck payments, with a two-proportion z-test."""
+        if self.struck < _MIN_FAILED or not other.payments:
+            return False
+        share = (self.struck + other.struck) / (self.payments + other.payments)
+        deviation = math.sqrt(share * (1 - share) * (1 / self.payments + 1 / other.payments))
+        return self.struck / self.payments - other.struck / other.payments > _DEVIATIONS * deviation
+
+
+def warn_of_lasting_errors(
+    history: History, commands: Sequence[CommandSpan], stopped_ms: float
+) -> tuple[str, ...]:
+    """Return a warning if errors that began with a drill's commands lasted until its load ended.
+
+    Retries may hide them from every customer, as when one server of three stays broken.
+    """
+    if not commands:
+        return ()
+    first, last = commands[0], commands[-1]
+    before, end = _Sample(), _Sample()
+    for _, record in history.calls():
+        if record and record.heard_ms < first.from_ms:
+            before.add(record)
+        elif record and record.sent_ms >= max(last.to_ms, stopped_ms - _END_MS):
+            end.add(record)
+    if not end.is_worse_than(before):
+        return ()
+    after = last.name if last.is_operation else f"the repair of {last.name}"
+    now, then = (f"{round(100 * each.errors / each.attempts, 1):g}%" for each in (end, before))
+    return (
+        f"{now} of the attempts still failed at the end of the load, after {after}, against "
+        f"{then} before {first.name}",
+    )
 
 
 def find_unix_at_zero_ms(history: History) -> float:

@@ -6,7 +6,6 @@ which ran between the last list of charges that showed it right and the first th
 
 from __future__ import annotations
 
-import enum
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,18 +20,6 @@ WRONG_PAYMENTS: Final = "wrong-payments.csv"
 
 _NEARLY_ALL: Final = 0.9
 _MAX_NOTES: Final = 1_000  # beyond that they are trace ids, and no server's name
-
-_IN_FLIGHT_MS: Final = 200.0
-
-
-class Cause(enum.StrEnum):
-    """What the times and attempts of a group of wrong payments point to."""
-
-    LAGGED = "lagged"
-    DISCARDED = "discarded"
-    LEFT_BEHIND = "left-behind"
-    NOT_COPIED = "not-copied"
-    UNKNOWN_ID = "unknown-id"
 
 
 class CommandSpan(NamedTuple):
@@ -59,7 +46,8 @@ class Loss:
     wrong amount. `from_s` and `to_s` are when the first and the last customer were told, from the
     start of `command`, or of the load if there was none. They are None if no customer was told.
     `note` is the one that nearly all of their replies had. `problems` divides `payments` by what is
-    wrong with them. Evidence before format 9 has neither that nor a `cause`.
+    wrong with them, from format 9 on. `after_repeat` of them were still right when Kessai sent them
+    again. Only evidence of format 9 has a `cause`, which was a guess.
     """
 
     is_short: bool
@@ -77,7 +65,8 @@ class Loss:
     note: str = ""
     with_note: int = 0
     problems: dict[Problem, int] = field(default_factory=dict, compare=False)
-    cause: Cause | None = field(default=None, compare=False)
+    cause: str | None = field(default=None, compare=False)
+    after_repeat: int = field(default=0, compare=False)
 
     @property
     def usual_problem(self) -> Problem:
@@ -124,7 +113,7 @@ class _Tally:
     payments: int = 0
     total: int = 0
     problems: Counter[Problem] = field(default_factory=Counter)
-    were_all_resent: bool = True
+    after_repeat: int = 0
     is_approved: bool = True
     from_ms: float = math.inf
     to_ms: float = -math.inf
@@ -134,7 +123,7 @@ class _Tally:
         self.payments += 1
         self.total += abs(balance.excess)
         self.problems[balance.problem] += 1
-        self.were_all_resent &= balance.attempts > 1 or balance.was_repeated
+        self.after_repeat += balance.was_repeated
         self.is_approved &= balance.told == "approved"
         if balance.told_ms is not None:
             self.from_ms = min(self.from_ms, balance.told_ms)
@@ -151,7 +140,6 @@ def explain(
     for balance, number in wrong:
         key = number, balance.excess < 0, balance.kind is Kind.REFUND
         tallies.setdefault(key, _Tally()).add(balance)
-    calm_ms = (began_ms + commands[0].from_ms) / 2 if commands else began_ms
     losses = []
     for (number, is_short, is_refund), tally in tallies.items():
         command = CommandSpan("", began_ms, math.inf, False) if number is None else commands[number]
@@ -164,9 +152,7 @@ def explain(
             total=tally.total,
             is_whole=tally.problems.keys() <= {Problem.LOST, Problem.DUPLICATE},
             problems=dict(tally.problems),
-            cause=None
-            if number is None
-            else _find_cause(tally, command, tallies.values(), calm_ms),
+            after_repeat=tally.after_repeat,
             is_approved=tally.is_approved,
             from_s=_count_seconds(command.from_ms, tally.from_ms),
             to_s=_count_seconds(command.from_ms, tally.to_ms),
@@ -180,34 +166,6 @@ def explain(
         losses.append(loss)
     losses.sort(key=lambda e: (e.command_number or 0, e.is_refund, not e.is_short))
     return tuple(losses)
-
-
-def _find_cause(
-    tally: _Tally, command: CommandSpan, tallies: Iterable[_Tally], calm_ms: float
-) -> Cause | None:
-    """Blame a command only for what a flaw that strikes at random would not explain as well.
-
-    Such a flaw also loses payments before `calm_ms`, and doubles some that were sent only once.
-    """
-    problem, count = tally.problems.most_common(1)[0]
-    alike = [other for other in tallies if problem in other.problems]
-    if count < _NEARLY_ALL * tally.payments:
-        return None
-    if problem is Problem.DUPLICATE:
-        return Cause.UNKNOWN_ID if all(other.were_all_resent for other in alike) else None
-    if problem is not Problem.LOST:
-        return None
-    last_ms = max(other.to_ms for other in alike)
-    if any(other.from_ms < calm_ms for other in alike):
-        if last_ms > command.to_ms + _IN_FLIGHT_MS:
-            return None
-        if command.is_operation:
-            return Cause.NOT_COPIED
-    if command.is_operation:
-        return Cause.LEFT_BEHIND if tally.to_ms > command.from_ms - _IN_FLIGHT_MS else None
-    if tally.to_ms <= command.from_ms + _IN_FLIGHT_MS:
-        return Cause.LAGGED
-    return Cause.DISCARDED if tally.from_ms < command.to_ms else None
 
 
 def _count_seconds(from_ms: float, to_ms: float) -> float | None:

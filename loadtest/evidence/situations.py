@@ -50,7 +50,7 @@ class Situation(enum.StrEnum):
     CAPTURES_AT_ONCE = "captures-at-once"
 
     OVERLAPPING_REPEAT = "overlapping-repeat"
-    """A load test's repeat, which has no row. Unlike a retry's, its reply is not judged."""
+    """A load test's repeat, which has no row. Unlike a retry, it is not retried after an error."""
 
     @property
     def memo(self) -> str:
@@ -95,11 +95,10 @@ def situation_of(request: Request) -> Situation | None:
 
 
 def lacks_answer(request: Request, last: ResultRecord, file: SystemFile) -> bool:
-    """Whether a provoked retry ended without an answer, where a real terminal would go on."""
+    """Whether a provoked retry or a repeat got no answer, where a real terminal would go on."""
     story = last.exchange.story if last.exchange else ()
     is_unanswered = NO_RETRY_ANSWERED in story or last.code == UNANSWERED_REPEAT
-    is_provoked = situation_of(request) is not None and last.result is Result.OK
-    return is_unanswered and is_provoked and file.retries_until_answered(request.type)
+    return is_unanswered and last.result is Result.OK and file.retries_until_answered(request.type)
 
 
 def is_abandoned(request: Request) -> bool:

@@ -342,6 +342,7 @@ def _check_ledgers(
         findings = run_checkers(evidence)
         if rules.judges_customers and combine_verdicts(findings) is Verdict.FAIL:
             losses = explain_run(history, evidence.charges, (), began_ms)
+        if rules.judges_customers:
             examples = list_examples(history, evidence.charges, findings)
         if examples and with_csv:
             write_csv(folder, history, evidence.charges, (), findings)

@@ -30,7 +30,7 @@ from loadtest.reports.usage_panels import build_panels
 from loadtest.reports.words import as_heading, fault_label, filled, word
 from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.harms import count_harms
-from loadtest.verdicts.loss_text import describe_loss, suggest_cause
+from loadtest.verdicts.loss_text import describe_loss, point_to_causes
 from loadtest.verdicts.situation_text import LESSONS
 
 FORMAT: Final = 1
@@ -144,7 +144,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         affected=describe_affected,
         lessons=LESSONS,
         describe_loss=describe_loss,
-        suggest_cause=suggest_cause,
+        point_to_causes=point_to_causes,
         csv_name=WRONG_PAYMENTS,
         same=same,
         asked=_checker_description,

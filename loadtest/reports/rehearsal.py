@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Final
 
-from deploy.bilingual import BilingualText, same
+from deploy.bilingual import BilingualText
 from loadtest.checkers import Harm, harm_of
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.operations import OperationResult, State
@@ -19,7 +19,7 @@ from loadtest.own_system.books.listing import TRIAL_LOST
 from loadtest.reports.model import Comparison, DrillReport, ListingRow, Rehearsal, RehearsalRow
 from loadtest.reports.words import filled, paragraph, word
 from loadtest.verdicts.checks import Status
-from loadtest.verdicts.loss_text import describe_loss, suggest_cause
+from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.metrics import Metric
 
 ROLLBACK: Final = "rollback"
@@ -108,8 +108,7 @@ def _describe(report: DrillReport, operation: OperationResult, ruling: Ruling) -
             key = "operation_slow" if operation.state is State.DONE else "operations_unfinished"
             return filled(key, operation.name, (operation.downtime_ms or 0.0) / 1000)
         return word("operation_unclear") if is_spared else report.sentence
-    largest = max(losses, key=lambda loss: loss.payments)
-    return paragraph([*map(describe_loss, losses), suggest_cause(largest) or same("")])
+    return paragraph([describe_loss(loss) for loss in losses])
 
 
 def _find_step(

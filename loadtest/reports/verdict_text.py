@@ -18,7 +18,7 @@ from loadtest.reports.conclusion import conclude, describe_error, describe_harms
 from loadtest.reports.words import describe_limit, filled, join_words, paragraph
 from loadtest.verdicts.claims import count_judged
 from loadtest.verdicts.customer_text import describe_affected
-from loadtest.verdicts.loss_text import describe_loss, suggest_cause
+from loadtest.verdicts.loss_text import describe_loss, point_to_causes
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.words import phrase
@@ -62,9 +62,8 @@ def list_details(verdict: DrillVerdict) -> Iterator[BilingualText]:
         yield filled("failed_steps", verdict.course.broken)
     yield from map(describe_error, verdict.errors)
     if not verdict.is_only_provoked:
-        for loss in verdict.losses:
-            yield describe_loss(loss)
-            yield from filter(None, [suggest_cause(loss)])
+        yield from map(describe_loss, verdict.losses)
+        yield from filter(None, [point_to_causes(verdict.losses)])
     # A situation's row has told a payment's story already, but not that of a balance or a total.
     is_told = any(result.wrong for result in verdict.situation_rows)
     yield from list_stories(e for e in verdict.examples if not (is_told and e.calls))
@@ -80,11 +79,12 @@ def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
     """Yield what happened to the money, and then the worst of everything else."""
     harms = describe_harms(verdict.findings, verdict.losses)
     wrong = sorted((e for e in verdict.situation_rows if e.wrong), key=lambda result: -result.wrong)
+    is_provoked = verdict.is_only_provoked
     if wrong and not harms:
         harms = phrase("situation_wrong", LESSONS[wrong[0].situation].title)
     elif any(result.situation is Situation.ORDINARY for result in wrong):
         harms = phrase("in_ordinary", harms)
-    elif blamed := [result for result in wrong if result.cause != ""]:
+    elif blamed := [e for e in wrong if e.cause != "" or (len(wrong) == 1 and is_provoked)]:
         harms = phrase("in_situation", harms, LESSONS[blamed[0].situation].title)
     yield harms
     limit_ms = next((e.limit for e in verdict.measured_checks if e.metric is Metric.DOWNTIME), 0)

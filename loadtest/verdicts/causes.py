@@ -1,13 +1,14 @@
 """Decides whether the evidence supports a situation's advice. None is better than a wrong one.
 
 A flaw that strikes payments at random also strikes those of a situation. So a cause is named only
-if the ordinary payments are right, the bookings fit that cause, and chance does not explain them.
+if the ordinary payments are right, the bookings fit that cause, it fits at least half of its row,
+and no other row contradicts it.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from loadtest.evidence.charges import Balance, Problem
@@ -16,8 +17,14 @@ from loadtest.evidence.situations import ABOUT_REVERSALS, AT_ONCE, IN_TURN, Situ
 DECLINED_RETRY: Final = "declined-retry"
 """Every other cause has the name of the situation that shows it."""
 
-_BY_CHANCE: Final = 0.02
-"""Three wrong cases reach this in a situation that has a quarter of the payments."""
+_IMPLIES: Final[dict[str, Situation]] = {
+    Situation.LOST_REPLY: Situation.LATE_RETRY,
+    Situation.LATE_RETRY: Situation.LATE_RETRY,
+    Situation.LOST_REFUND_REPLY: Situation.OVERLAPPING_REFUND_RETRY,
+    Situation.LOST_CAPTURE_REPLY: Situation.OVERLAPPING_CAPTURE_RETRY,
+    **dict(zip(IN_TURN, AT_ONCE, strict=True)),
+}
+"""A row that must go wrong if a cause is true. A system without keys knows no late retry."""
 
 
 def find_cause(
@@ -42,11 +49,11 @@ def find_cause(
     return situation if fits else ""
 
 
-def choose_cause(causes: Iterable[str], ran: int, right_elsewhere: int) -> str:
-    """Return the cause that fits most of a situation's wrong cases, or ""."""
+def choose_cause(causes: Iterable[str], ran: int, right_rows: Container[Situation]) -> str:
+    """Return the cause of a row that `ran` so often and has wrong cases with these, or ""."""
     counts = Counter(causes)
     if not counts:
         return ""
     ((cause, count),) = counts.most_common(1)
-    chance = (ran / (ran + right_elsewhere)) ** count
-    return cause if 2 * count >= ran or chance < _BY_CHANCE else ""
+    is_contradicted = cause in _IMPLIES and _IMPLIES[cause] in right_rows
+    return cause if 2 * count >= ran and not is_contradicted else ""

@@ -8,22 +8,26 @@ from __future__ import annotations
 
 import enum
 import math
+import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import PurePath
 from typing import Final
 
 from deploy.bilingual import BilingualText
 from deploy.plurals import count_of
+from deploy.state import COMMAND
 from loadtest.checkers import Finding, Harm, Verdict, harm_of
 from loadtest.evidence.charges import Kind, Listing, SystemFile
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.events import OPERATION, Observed
-from loadtest.evidence.situations import Situation
+from loadtest.evidence.situations import ABOUT_RETRIES, OVERLAPPING_RETRIES, Situation
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import describe_listing
 
 _INDENT: Final = " " * len("not checked  ")
+_RETRIED: Final = {*ABOUT_RETRIES, *OVERLAPPING_RETRIES, Situation.REPEATED_REVERSAL}
 
 
 class Topic(enum.StrEnum):
@@ -131,13 +135,11 @@ def _about_charges(scope: Scope) -> Iterator[Claim]:
         f"the charges of {count_of(payments, 'payment')}, {listed.en}",
         f"決済 {payments:,} 件の計上（{listed.ja}）",
     )
-    yield _unchecked(
-        Topic.CHARGES, "charges that change after they were listed", "一覧の取得後の計上の変化"
-    )
-    if listing.since == "run" and listing.strangers:
+    yield _unchecked(Topic.CHARGES, *_describe_later_changes(scope))
+    if listing.strangers:
         yield _unchecked(
             Topic.CHARGES,
-            f"{count_of(listing.strangers, 'listed row')} that name no payment of this run",
+            f"{count_of(listing.strangers, 'listed row')} without a payment of this run",
             f"この実行の決済に対応しない {listing.strangers:,} 行",
         )
     for topic, harm, kind, ja in (
@@ -149,6 +151,21 @@ def _about_charges(scope: Scope) -> Iterator[Claim]:
             yield from _checked(topic, originals, en, f"決済 {originals:,} 件の{ja}")
         elif kind is Kind.REFUND or kind in (*listing.kinds, *scope.system.methods):
             yield _unchecked(topic, topic, ja)
+
+
+def _describe_later_changes(scope: Scope) -> BilingualText:
+    en, ja = "charges that change after they were listed", "一覧の取得後の計上の変化"
+    if scope.listing.since == "run":
+        return BilingualText(en, ja)
+    after_s, since = math.floor(scope.listing.after_s), scope.listing.since
+    since_ja = "復旧" if since == "repair" else "負荷終了"
+    command = f"{COMMAND} verify latest --system {shlex.quote(PurePath(scope.system.path).name)}"
+    return BilingualText(
+        f"{en} (if a queue or a recovery job can act later than {after_s} s after the {since}, "
+        f"run `{command}` then)",
+        f"{ja}（キューや復旧処理が{since_ja}の {after_s} 秒後より遅く動く場合は、その後に "
+        f"`{command}` を実行）",
+    )
 
 
 def _about_situations(scope: Scope) -> Iterator[Claim]:
@@ -164,6 +181,10 @@ def _about_situations(scope: Scope) -> Iterator[Claim]:
         f"{count_of(len(exercised), 'situation')}, {count_of(cases, 'time')} in all",
         f"{len(exercised)} 種類の状況、計 {cases:,} 回",
     )
+    if any(result.situation in _RETRIED for result in exercised):
+        # A load balancer, a sticky session or a client's shared channel decides that unseen.
+        en, ja = "that a retry reached another server", "再送が別のサーバーに届いたかどうか"
+        yield _unchecked(Topic.SITUATIONS, en, ja)
     for title in (LESSONS[each.situation].title for each in results if each not in exercised):
         yield _unchecked(Topic.SITUATIONS, f'the situation "{title.en}"', f"状況「{title.ja}」")
     for name in scope.skipped:

@@ -59,6 +59,10 @@ _NAMES: Final = {
         OTHER_HARMS[Harm.WRONG_TOTAL],
         "total{s} did not match the charges",
     ),
+    (Problem.DECLINED_REPEAT, False): (
+        OTHER_HARMS[Harm.DECLINED_REPEAT],
+        "charged payment{s} {was} declined when sent again",
+    ),
 }
 
 PROBLEMS: Final = {
@@ -71,6 +75,7 @@ PROBLEMS: Final = {
     Harm.OVERDRAFT: (Problem.OVERDRAFT, False),
     Harm.WRONG_BALANCE: (Problem.WRONG_BALANCE, False),
     Harm.WRONG_TOTAL: (Problem.WRONG_TOTAL, False),
+    Harm.DECLINED_REPEAT: (Problem.DECLINED_REPEAT, False),
 }
 """The problem after which each checker's count is named."""
 

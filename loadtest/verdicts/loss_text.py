@@ -1,6 +1,9 @@
-"""Says when a user's own system got payments wrong, for how much, and what usually causes that."""
+"""Says when a user's own system got payments wrong, for how much, and by which server."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
 
 from deploy.bilingual import BilingualText
 from loadtest.evidence.charges import Problem
@@ -8,9 +11,19 @@ from loadtest.evidence.losses import Loss
 from loadtest.verdicts.harms import HarmCount
 from loadtest.verdicts.words import phrase
 
+USUAL_CAUSES: Final = "docs/own-system-drills.md#usual-causes"
+
 
 def describe_loss(loss: Loss) -> BilingualText:
-    """Give a group's size and sum, and then its window and server."""
+    """Give a group's size and sum, its window and server, and whether it followed a repeat."""
+    facts = _describe_group(loss)
+    if not loss.after_repeat:
+        return facts
+    later = phrase("after_repeat", loss.after_repeat, loss.payments)
+    return BilingualText("{} {}", "{}{}").fill(facts, later)
+
+
+def _describe_group(loss: Loss) -> BilingualText:
     problem = loss.usual_problem if loss.is_whole else Problem.WRONG_AMOUNT
     problems = sorted((loss.problems or {problem: loss.payments}).items())
     clauses = [HarmCount(each, loss.is_refund, count).clause for each, count in problems]
@@ -52,6 +65,9 @@ def _describe_window(loss: Loss, from_s: float, to_s: float) -> BilingualText:
     return BilingualText(en, ja)
 
 
-def suggest_cause(loss: Loss) -> BilingualText | None:
-    """Return what usually causes such a group; None if the evidence points to nothing."""
-    return phrase(f"cause_{loss.cause}") if loss.cause else None
+def point_to_causes(losses: Iterable[Loss]) -> BilingualText | None:
+    """Name the manual's table of usual causes, if any of these belongs to a command.
+
+    The same facts fit several flaws, and Kessai sees none of the system's insides.
+    """
+    return phrase("usual_causes", USUAL_CAUSES) if any(loss.command for loss in losses) else None

@@ -240,16 +240,15 @@ def _add_causes(
         yield replace(results[0], cause=Situation.ORDINARY)
         yield from results[1:]
         return
-    right_elsewhere = sum(result.ran for result in results if not result.wrong)
-    causes: dict[Situation, str] = {}
+    right_rows = {result.situation for result in results if result.ran and not result.wrong}
+    wrong_rows = {result.situation for result in results if result.wrong}
     for result in results:
-        situation, simpler = result.situation, _SIMPLER.get(result.situation)
-        wrong = (case for case in cases[situation] if case.is_wrong)
-        causes[situation] = choose_cause(map(_find_cause, wrong), result.ran, right_elsewhere)
-        if result.wrong and simpler and causes.get(simpler):
+        simpler = _SIMPLER.get(result.situation)
+        if result.wrong and simpler in wrong_rows:
             yield replace(result, follows=simpler)
         else:
-            yield replace(result, cause=causes[situation])
+            causes = (_find_cause(case) for case in cases[result.situation] if case.is_wrong)
+            yield replace(result, cause=choose_cause(causes, result.ran, right_rows))
 
 
 def _find_cause(case: _Case) -> str:

@@ -95,6 +95,11 @@ def tell_charge(balance: Balance) -> BilingualText:
     return phrase("owes" if sign > 0 else "is_owed", _tell_amount(due), charged)
 
 
+def tell_unknown(balance: Balance) -> BilingualText:
+    """Say what was booked for a payment without an outcome."""
+    return phrase("still_unknown", phrase(balance.kind), _tell_amount(abs(sum(balance.booked))))
+
+
 def _tell_amount(amount: int) -> BilingualText:
     return same(str(amount)) if amount else phrase("nothing")
 

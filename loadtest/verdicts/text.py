@@ -35,6 +35,7 @@ OTHER_HARMS: Final = FOLLOW_UP_HARMS | {
     Harm.OVERDRAFT: BilingualText("overdrawn accounts", "残高を超過した口座"),
     Harm.WRONG_BALANCE: BilingualText("wrong balances", "誤った残高"),
     Harm.WRONG_TOTAL: BilingualText("wrong totals", "誤った合計"),
+    Harm.DECLINED_REPEAT: BilingualText("declined repeats", "再送を拒否された計上済みの決済"),
 }
 """The harms that only some runs check."""
 

@@ -13,14 +13,22 @@ from deploy.bilingual import BilingualText, same
 from deploy.inputs.spreadsheet import as_text
 from kessai_client.records import SentCall
 from loadtest.checkers import Finding, Harm, harm_of
-from loadtest.client.history import History
+from loadtest.client.history import History, Result
 from loadtest.evidence.charges import Balance, Charges, Kind, Problem, to_id
 from loadtest.evidence.errors import find_unix_at_zero_ms, format_utc
 from loadtest.evidence.events import AnyEvent
 from loadtest.evidence.losses import WRONG_PAYMENTS, list_commands, list_wrong
+from loadtest.evidence.metrics import tally
 from loadtest.evidence.wrong_charges import list_followed_up
 from loadtest.verdicts.harms import PROBLEMS
-from loadtest.verdicts.stories import list_sent, tell_charge, tell_excess, tell_payment
+from loadtest.verdicts.stories import (
+    list_sent,
+    tell_charge,
+    tell_excess,
+    tell_payment,
+    tell_unknown,
+)
+from loadtest.verdicts.words import phrase
 
 _EXAMPLES: Final = 3  # of each harm
 _EXCEEDING: Final = {Harm.EXCESS_REFUND: Kind.REFUND, Harm.EXCESS_CAPTURE: Kind.CAPTURE}
@@ -42,7 +50,7 @@ class Example:
 
 
 class _Wrong(NamedTuple):
-    """`balance` is set if the payment's own charge is wrong, and otherwise `cells` has its row."""
+    """`balance` is set for a single payment, and otherwise `cells` has its row."""
 
     id: str
     problem: Problem
@@ -50,6 +58,11 @@ class _Wrong(NamedTuple):
     cells: dict[str, object]
     balance: Balance | None = None
     payments: Sequence[Balance] = ()
+
+    @property
+    def charge(self) -> Balance | None:
+        """Its `balance`, if the payment's own charge is what is wrong."""
+        return None if self.problem in (Problem.DECLINED_REPEAT, Problem.UNKNOWN) else self.balance
 
     @property
     def order(self) -> tuple[float, str]:
@@ -64,6 +77,7 @@ def _list_all(
     for balance, number in list_wrong(history, charges, commands):
         cells: dict[str, object] = {"command": "" if number is None else commands[number].name}
         yield _Wrong(balance.id, balance.problem, tell_charge(balance), cells, balance, [balance])
+    yield from _list_wrong_answers(history, charges)
     for finding in findings:
         harm = harm_of(finding.checker) if finding.affected else None
         if harm in _EXCEEDING:
@@ -73,6 +87,25 @@ def _list_all(
             for name, _, text in (problem.rpartition(": ") for problem in finding.problems):
                 story = same(f"{text.capitalize()}.")
                 yield _Wrong(name, PROBLEMS[harm][0], story, {"kind": kind})
+
+
+def _has_unknown_outcomes(history: History, charges: Charges) -> bool:
+    """A later listing does not judge them again."""
+    is_judged = not charges.listing.problem and charges.listing.since != "run"
+    return is_judged and tally(history).results[Result.UNKNOWN] > 0
+
+
+def _list_wrong_answers(history: History, charges: Charges) -> Iterator[_Wrong]:
+    """Yield the payments that fail a run by their answer, and not by their charge."""
+    declined, has_unknown = set(charges.listing.declined), _has_unknown_outcomes(history, charges)
+    if not (declined or has_unknown):
+        return
+    for each in charges.compare(history).balances:
+        if each.id in declined:
+            story = phrase("repeat_declined", phrase(each.kind))
+            yield _Wrong(each.id, Problem.DECLINED_REPEAT, story, {}, each, [each])
+        elif has_unknown and each.told == "unknown" and not each.excess:
+            yield _Wrong(each.id, Problem.UNKNOWN, tell_unknown(each), {}, each, [each])
 
 
 def _list_exceeded(history: History, charges: Charges, harm: Harm) -> Iterator[_Wrong]:
@@ -99,11 +132,15 @@ def list_examples(
     history: History, charges: Charges | None, findings: Sequence[Finding]
 ) -> tuple[Example, ...]:
     """Return the first few cases of each harm."""
-    if charges is None or not any(finding.affected for finding in findings):
+    if charges is None:
+        return ()
+    if not (
+        any(finding.affected for finding in findings) or _has_unknown_outcomes(history, charges)
+    ):
         return ()
     chosen: defaultdict[tuple[Problem, bool], list[_Wrong]] = defaultdict(list)
     for wrong in _list_all(history, charges, findings, ()):
-        key = wrong.problem, wrong.balance is not None and wrong.balance.kind is Kind.REFUND
+        key = wrong.problem, wrong.charge is not None and wrong.charge.kind is Kind.REFUND
         chosen[key] = sorted([*chosen[key], wrong], key=lambda each: each.order)[:_EXAMPLES]
     keys = {e.key for group in chosen.values() for wrong in group for e in wrong.payments if e.key}
     intents = [e for e in history.intents if e.key in keys or e.request.original_key in keys]
@@ -115,7 +152,7 @@ def list_examples(
         return list_sent(calls, find_unix_at_zero_ms(history))
 
     def to_example(wrong: _Wrong, is_refund: bool) -> Example:
-        story = tell_payment(wrong.balance, list_calls(wrong.id)) if wrong.balance else wrong.story
+        story = tell_payment(wrong.charge, list_calls(wrong.id)) if wrong.charge else wrong.story
         calls = tuple((each.id, call) for each in wrong.payments for call in list_calls(each.id))
         return Example(wrong.id, wrong.problem, is_refund, story, calls)
 

@@ -26,9 +26,10 @@ from loadtest.drills.verdict.record import (
 from loadtest.drills.verdict.result import DrillVerdict, RunSummary, summarise_events
 from loadtest.evidence import bundle, latency, metrics
 from loadtest.evidence.bundle import EvidenceError
-from loadtest.evidence.errors import count_errors
+from loadtest.evidence.errors import count_errors, warn_of_lasting_errors
 from loadtest.evidence.events import AnyEvent
 from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.losses import list_commands
 from loadtest.evidence.metrics import NothingMeasured
 from loadtest.evidence.notes import list_scenario_notes
 from loadtest.evidence.ruling import Ruling
@@ -141,6 +142,11 @@ def evaluate_evidence(
     if drill.rules.has_request_figures:
         by_type = measure_by_type(evidence.history, figures, drill.rules, summary.steady_ms)
         judged = replace(judged, by_type=by_type)
+    if target.system:
+        lasting = warn_of_lasting_errors(
+            evidence.history, list_commands(logged), figures.stopped_ms
+        )
+        judged = replace(judged, warnings=(*judged.warnings, *lasting))
     return replace(
         judged,
         warnings=(*judged.warnings, *list_scenario_notes(evidence.history)),

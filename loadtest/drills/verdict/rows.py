@@ -23,6 +23,7 @@ HARM_ROWS: Final = {
     Harm.OVERDRAFT: "overdrawn accounts",
     Harm.WRONG_BALANCE: "wrong balances",
     Harm.WRONG_TOTAL: "wrong totals",
+    Harm.DECLINED_REPEAT: "declined repeats",
 }
 """The released `what` of each harm's row."""
 

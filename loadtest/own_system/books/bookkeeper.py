@@ -1,7 +1,7 @@
 """Opens a run's accounts in a user's own system, and reads its balances and totals.
 
 Both may lag behind the charges. A reading therefore counts only once the next one agrees with it,
-and a wrong one only once it has stayed the same for the quiet period.
+and a wrong one only once it has stayed the same for the quiet period, and may not be late any more.
 """
 
 from __future__ import annotations
@@ -120,8 +120,14 @@ class Bookkeeper:
         before = {name: value - charged for name, value in totals.items()}
         self.opening = replace(self.opening, totals=before)
 
-    def read_settled(self, is_right: Callable[[Reading], bool], pace: Pace) -> Reading:
-        """Return the reading that the verdict uses. It has a problem in place of an error."""
+    def read_settled(
+        self, check: Callable[[Reading], bool], pace: Pace, patience_s: float = 0.0
+    ) -> Reading:
+        """Return the reading that the verdict uses. It has a problem in place of an error.
+
+        `check` says of each reading whether it is right. That is awaited for `patience_s`.
+        """
+        patient_until_s = time.monotonic() + patience_s
         accounts, totals = self.opening.accounts, bool(self.opening.totals)
         waits_left_s = self._file.recover_s + 3 * pace.quiet_period_s
         previous, changed_s = None, 0.0
@@ -131,9 +137,10 @@ class Bookkeeper:
                 reading = self._read_with_retries(accounts, totals, pace)
             except InputError as problem:
                 return Reading(problem=str(problem))
+            is_right = check(reading)
             if reading != previous:
                 previous, changed_s = reading, time.monotonic()
-            elif is_right(reading) or began_s - changed_s >= pace.quiet_period_s:
+            elif is_right or began_s >= max(changed_s + pace.quiet_period_s, patient_until_s):
                 return reading
             waits_left_s -= pace.settle_s
             time.sleep(pace.settle_s)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from loadtest.client import history_file
 from loadtest.evidence.charges import PREFIX_LENGTH, Checkpoint
 from loadtest.evidence.events import CheckFailed, EventLog, Injected, now_ms
@@ -27,15 +29,19 @@ def save_checkpoint(
     checkpoint = Checkpoint(len(commands), round(now_ms(), 3))
     out = folder / checkpoint.file_name
     try:
-        reader = ChargeReader(system, history_file.scan(folder), plan.tag[:PREFIX_LENGTH], out)
+        history = history_file.scan(folder)
+        reader = ChargeReader(system, history, plan.tag[:PREFIX_LENGTH], out, log.note)
         if earlier:
-            reader.repeated |= earlier[-1].repeated
+            reader.continue_from(earlier[-1])
         reader.read_until_settled()
-        reader.repeat_payments(plan, list_command_times(log, earlier), log.note)
-        reader.save_reading(folder / checkpoint.reading_name, log.note, checkpoint.until_ms)
+        reader.repeat_payments(plan, list_command_times(log, earlier))
+        reader.save_reading(folder / checkpoint.reading_name, checkpoint.until_ms)
     except BaseException:
         out.unlink(missing_ok=True)
         raise
-    if not reader.is_wrong and system.has_lost_trial():
+    if reader.has_lost_trial():
         log.add(CheckFailed(f"after {commands[-1].targets[0]}, {TRIAL_LOST}"))
-    return Checkpoint(checkpoint.commands, checkpoint.until_ms, reader.repeated)
+    listed = reader.describe()
+    return replace(
+        checkpoint, repeated=listed.repeated, declined=listed.declined, unanswered=listed.unanswered
+    )

@@ -21,13 +21,22 @@ from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.request import JST
 from loadtest.evidence import bundle, events, losses
-from loadtest.evidence.accounts import Opening
+from loadtest.evidence.accounts import READING, Opening
 from loadtest.evidence.bundle import EvidenceError, Manifest
-from loadtest.evidence.charges import LISTING, METHODS, SYSTEM, Listing
+from loadtest.evidence.charges import (
+    CHARGES,
+    LISTING,
+    METHODS,
+    PREFIX_LENGTH,
+    SYSTEM,
+    Listing,
+    payment_id,
+)
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.wrong_balances import add_up
 from loadtest.load.plan import LoadPlan, SystemPlan
-from loadtest.own_system.books.listing import list_again
+from loadtest.own_system.books.listing import ChargeReader, require_every_worker
 from loadtest.own_system.books.system import OwnSystem, log_path
 from loadtest.own_system.sending.capabilities import require_methods
 from loadtest.runs.folders import create_evidence_folder
@@ -131,6 +140,57 @@ def list_later(
         shutil.rmtree(folder, ignore_errors=True)
         raise
     return result, folder
+
+
+def list_again(
+    system: OwnSystem,
+    history: History,
+    earlier: Listing,
+    folder: Path,
+    workers: int = 0,
+    *,
+    resend: LoadPlan | None = None,
+    say: Callable[[str], None] = lambda text: None,
+) -> Listing:
+    """Do steps 1 to 3 of `listing` for an earlier run, and step 4 with a plan to `resend` with.
+
+    Raises `InputError`.
+    """
+    prefix = payment_id(history.intents[0].key)[:PREFIX_LENGTH]
+    system.note_lag(earlier.lag_s)
+    reader = ChargeReader(system, history, prefix, folder / CHARGES, say, earlier)
+    reader.read_until_settled()
+    # If the run has a list of its own, that has shown every worker's account to be right.
+    if workers and reader.is_wrong and earlier.problem:
+        require_every_worker(reader.compare().balances, workers)
+    strangers = system.strangers
+    if resend:
+        if system.file.has_totals:
+            system.bookkeeper.reopen_totals(add_up(history, reader.compare().balances).total.least)
+            system.save_opening(folder)
+        reader.repeat_payments(resend, [history.intents[0].written_ms])
+        has_result = reader.describe().confirmed or reader.declined or reader.unanswered
+        if not (has_result or reader.is_wrong):
+            raise InputError(_explain_no_repeat(system, reader.describe()))
+    reader.save_reading(folder / READING)
+    # The rows that have come since the run may be other runs', so only the run's own count holds.
+    has_gained = system.strangers > (0 if earlier.unseen else earlier.strangers)
+    return msgspec.structs.replace(
+        reader.describe(),
+        since="run",
+        unseen=reader.count_unanswered() if has_gained else 0,
+        unknown_charges=min(earlier.unknown_charges, reader.count_unknown_charges())
+        + max(0, system.strangers - strangers),
+    )
+
+
+def _explain_no_repeat(system: OwnSystem, listing: Listing) -> str:
+    if listing.repeatable:
+        return (
+            f"none of the {listing.repeatable:,} payments was approved when it was sent again, so "
+            "no key was tested; none was charged again"
+        )
+    return f"there is nothing to send again: the terminals of {system.file.name} never retry a sale"
 
 
 def _plan_repeats(run: Path, plan: LoadPlan, system: OwnSystem, history: History) -> LoadPlan:

@@ -4,13 +4,14 @@ A system may still be catching up when the load ends. One list could then lack p
 not lost, or duplicates that are on their way. So:
 
 1. Lists are read `settle_s` apart until two in a row agree.
-2. That list must also stay unchanged for `quiet_period_s` if it breaks the rule, or if an attempt
-   went unanswered, because the system may still book that attempt.
+2. A missing booking is awaited for up to `recover_s` (`late_bookings`). The list must also stay
+   unchanged for `quiet_period_s` if it breaks the rule, or if an attempt went unanswered, because
+   the system may still book that attempt.
 3. A list that lacks payments may be cut at one page, and then proves nothing. It is cut if asking
    for a missing payment's own id finds it. If `charges` ignores its prefix, it is cut if a new
    payment does not make it longer.
-4. In a drill, the approved payments are then sent again (`repeats`), and the charges are listed
-   once more. A standby that lacks their idempotency keys charges them twice.
+4. Approved payments are then sent again (`repeats`). A standby that lacks their idempotency keys
+   charges them twice, so the charges are listed once more, after the lag that the run has seen.
 5. If the list is right, the trial payment is looked for again. It stands for every payment from
    before the run, which a migration may have dropped.
 """
@@ -21,7 +22,7 @@ import io
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -29,14 +30,15 @@ from msgspec.structs import replace
 
 from coordinator.runtime.garbage import tune_garbage_collector
 from deploy.inputs.values import InputError
+from deploy.plurals import count_of
 from kessai_client.system import Reply
 from loadtest.client import history_file
-from loadtest.client.history import History, Result, ResultRecord, list_types, once_per_history
-from loadtest.client.request import Type
+from loadtest.client.history import History, list_types
 from loadtest.client.system import Outcome
 from loadtest.evidence.accounts import READING, Opening, Reading
 from loadtest.evidence.bundle import read_bookings
 from loadtest.evidence.charges import (
+    BOOKING_METHODS,
     CHARGES,
     KINDS,
     LISTING,
@@ -49,24 +51,29 @@ from loadtest.evidence.charges import (
     Listing,
     payment_id,
     terminal_of,
-    to_id,
 )
 from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, now_ms
-from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
+from loadtest.evidence.metrics import tally
 from loadtest.evidence.references import find_shared_references
 from loadtest.evidence.wrong_balances import add_up
 from loadtest.load.plan import LoadPlan
 from loadtest.own_system.books.jobs import sharing_start_up
-from loadtest.own_system.books.repeats import choose_repeats
+from loadtest.own_system.books.late_bookings import LateBookings
+from loadtest.own_system.books.repeats import Repeat, choose_repeats, list_unanswered
+from loadtest.own_system.books.sent import (
+    list_doubtful_amounts,
+    order_references,
+    summarise_answers,
+)
 from loadtest.own_system.books.system import OwnSystem
 from loadtest.own_system.sending.loader import UserCodeFailed
-from loadtest.own_system.sending.provoker import LOST
 from loadtest.own_system.sending.terminals import WORKERS_TRIAL_AMOUNTS
 from loadtest.runs.seal import write_json
 
 TRIAL_LOST: Final = "the trial payment from before the drill has lost its right charge"
 
 _MAX_FAILURES: Final = 3
+_SAY_EVERY_MS: Final = 10_000.0
 
 _Digest = tuple[int, int]
 """The number of a list's rows and the sum of their hashes, which ignore the order."""
@@ -95,19 +102,19 @@ def save_charges(
     log.note("listing the charges until two lists agree")
     try:
         history = history_file.scan(folder)
-        reader = ChargeReader(system, history, plan.tag[:PREFIX_LENGTH], folder / CHARGES)
+        reader = ChargeReader(system, history, plan.tag[:PREFIX_LENGTH], folder / CHARGES, log.note)
         if checkpoints:
-            reader.repeated |= checkpoints[-1].repeated
+            reader.continue_from(checkpoints[-1])
         reader.read_until_settled()
         if workers and reader.is_wrong:
-            _require_every_worker(reader.compare().balances, workers)
+            require_every_worker(reader.compare().balances, workers)
         if repeats:
-            reader.repeat_payments(plan, list_command_times(log, checkpoints), log.note)
+            reader.repeat_payments(plan, list_command_times(log, checkpoints))
     except (InputError, history_file.HistoryError) as problem:
         (folder / CHARGES).unlink(missing_ok=True)
         skip_charges(folder, str(problem), log)
         return None
-    reader.save_reading(folder / READING, log.note)
+    reader.save_reading(folder / READING)
     unknown = reader.count_unknown_charges(WORKERS_TRIAL_AMOUNTS if workers else ())
     listing = replace(
         reader.describe(),
@@ -120,12 +127,12 @@ def save_charges(
     write_json(folder / LISTING, listing)
     log.note(f"listed {listing.bookings:,} bookings")
     has_commands = any(isinstance(event, Injected) for event in log.events)
-    if repeats and has_commands and not reader.is_wrong and system.has_lost_trial():
+    if repeats and has_commands and reader.has_lost_trial():
         log.add(CheckFailed(TRIAL_LOST))
     return history
 
 
-def _require_every_worker(balances: Iterable[Balance], workers: int) -> None:
+def require_every_worker(balances: Iterable[Balance], workers: int) -> None:
     """Raise `InputError` if a worker's own settings may have sent its payments elsewhere."""
     missing: set[int] = set()
     listed: set[int] = set()
@@ -137,55 +144,6 @@ def _require_every_worker(balances: Iterable[Balance], workers: int) -> None:
             f"no payment of {len(absent)} of the {workers} workers is listed; check that their "
             "secrets and addresses lead to the same system and account as the master's"
         )
-
-
-def list_again(
-    system: OwnSystem,
-    history: History,
-    earlier: Listing,
-    folder: Path,
-    workers: int = 0,
-    *,
-    resend: LoadPlan | None = None,
-    say: Callable[[str], None] = lambda text: None,
-) -> Listing:
-    """Do steps 1 to 3 for an earlier run, and step 4 if it has a plan to `resend` with.
-
-    Raises `InputError`.
-    """
-    prefix = payment_id(history.intents[0].key)[:PREFIX_LENGTH]
-    reader = ChargeReader(system, history, prefix, folder / CHARGES, earlier)
-    reader.read_until_settled()
-    # If the run has a list of its own, that has shown every worker's account to be right.
-    if workers and reader.is_wrong and earlier.problem:
-        _require_every_worker(reader.compare().balances, workers)
-    strangers = system.strangers
-    if resend:
-        if system.file.has_totals:
-            system.bookkeeper.reopen_totals(add_up(history, reader.compare().balances).total.least)
-            system.save_opening(folder)
-        reader.repeat_payments(resend, [history.intents[0].written_ms], say)
-        if not (reader.describe().confirmed or reader.is_wrong):
-            raise InputError(_explain_no_repeat(system, reader.describe()))
-    reader.save_reading(folder / READING, say)
-    # The rows that have come since the run may be other runs', so only the run's own count holds.
-    has_gained = system.strangers > (0 if earlier.unseen else earlier.strangers)
-    return replace(
-        reader.describe(),
-        since="run",
-        unseen=reader.count_unanswered() if has_gained else 0,
-        unknown_charges=min(earlier.unknown_charges, reader.count_unknown_charges())
-        + max(0, system.strangers - strangers),
-    )
-
-
-def _explain_no_repeat(system: OwnSystem, listing: Listing) -> str:
-    if listing.repeatable:
-        return (
-            f"none of the {listing.repeatable:,} payments was approved when it was sent again, so "
-            "no key was tested; none was charged again"
-        )
-    return f"there is nothing to send again: the terminals of {system.file.name} never retry a sale"
 
 
 def list_command_times(log: EventLog, earlier: Sequence[Checkpoint]) -> list[float]:
@@ -205,8 +163,8 @@ def skip_charges(folder: Path, problem: str, log: EventLog, *, repair_failed: bo
 class ChargeReader:
     """Reads lists into the file `out`. Its methods raise `InputError`.
 
-    `earlier` is the run's own listing, if the run is over. No trial is sent then. `repeated` has
-    the reference of each repeat, by its id.
+    `earlier` is the run's own listing, if the run is over. No trial is sent then, and no booking
+    is awaited. `repeated`, `declined` and `unanswered` are as in `Listing`.
     """
 
     def __init__(
@@ -215,6 +173,7 @@ class ChargeReader:
         history: History,
         prefix: str,
         out: Path,
+        say: Callable[[str], None],
         earlier: Listing | None = None,
     ) -> None:
         self._may_send = earlier is None
@@ -222,14 +181,41 @@ class ChargeReader:
         self._history = history
         self._prefix = prefix
         self._out = out
+        self._say = say
         self.digest: _Digest = (-1, 0)
         self.lists = 0
         self.read_at_ms = self._changed_at_ms = now_ms()
-        self._is_repeat_unanswered = self.is_wrong = False
+        self._is_repeat_unanswered = False
+        self._faults: Sequence[Balance] = ()
         self.repeated = dict(earlier.repeated) if earlier else {}
-        self._repeats = Listing()  # only its fields about repeats
+        self._answers = summarise_answers(history)
+        self.declined = set() if earlier else set(self._answers.declined_repeats)
+        self.unanswered: set[str] = set()
+        self._repeats = Listing()  # only its counts of repeats
+        self._late = LateBookings(system.file, self._answers.last_approval_ms)
+        self._patient_until_ms = now_ms() + (0.0 if earlier else 1000 * system.patience_s)
+        self._said_at_ms = -math.inf
         self._waits_left_s = 0.0
         self._shared = find_shared_references(history, system.earlier_names)
+
+    @property
+    def is_wrong(self) -> bool:
+        """Whether the latest list breaks the rule."""
+        return bool(self._faults)
+
+    @property
+    def _patience_left_s(self) -> float:
+        return max(0.0, self._patient_until_ms - now_ms()) / 1000
+
+    def continue_from(self, checkpoint: Checkpoint) -> None:
+        """Take over the repeats that were sent earlier in the drill."""
+        self.repeated |= checkpoint.repeated
+        self.declined.update(checkpoint.declined)
+        self.unanswered.update(checkpoint.unanswered)
+
+    def has_lost_trial(self) -> bool:
+        """Do step 5."""
+        return not self.is_wrong and self._system.has_lost_trial(self._patience_left_s, self._say)
 
     def read_until_settled(self) -> None:
         """Leave the list that the verdict uses in `out`."""
@@ -245,7 +231,10 @@ class ChargeReader:
             self._repeats,
             bookings=self.digest[0],
             lists=self.lists,
+            lag_s=self._system.lag_s,
             repeated=self.repeated,
+            declined=tuple(sorted(self.declined)),
+            unanswered=tuple(sorted(self.unanswered)),
             kinds=tuple(sorted(KINDS[each] for each in KINDS.keys() & list_types(self._history))),
             strangers=self._system.strangers,
             ignores_prefix=self._system.ignores_prefix,
@@ -253,68 +242,91 @@ class ChargeReader:
             shared_since_s=self._shared.since_s,
         )
 
-    def repeat_payments(
-        self, plan: LoadPlan, commands_ms: Sequence[float], say: Callable[[str], None]
-    ) -> None:
+    def repeat_payments(self, plan: LoadPlan, commands_ms: Sequence[float]) -> None:
         """Do step 4 for the commands that began at these times."""
-        wrong = {balance.id for balance in self.compare().faults}
+        is_provoked = plan.system is not None and plan.system.situations
+        if not (commands_ms or is_provoked or tally(self._history).unanswered_repeats):
+            return  # which saves a long load test one pass over its history
+        wrong = {balance.id for balance in self._faults}
         chosen, repeatable = choose_repeats(self._history, self._system.file, wrong, commands_ms)
         if not chosen:
             return
-        say(f"sending {len(chosen):,} of {repeatable:,} approved payments again")
+        if self._may_send:  # the balances may lag by more than the charges
+            self._read_books()
+        self._say(
+            f"sending {len(chosen):,} of {repeatable:,} approved payments again, which takes "
+            f"{len(chosen) / plan.rate:.0f} s at the run's rate"
+        )
         first = self._out.read_bytes(), self.digest, self.read_at_ms, dict(self.repeated)
-        is_first_wrong = self.is_wrong
+        first_faults = self._faults
         try:
-            self._note_replies(self._system.send_again(chosen, plan), repeatable)
+            self._note_replies(chosen, self._system.send_again(chosen, plan, self._say), repeatable)
             self._read_after_repeats()
         except InputError as problem:
-            if not is_first_wrong:
+            if not first_faults:
                 raise
-            say(f"keeping the first list, which already breaks the rule: {problem}")
+            self._say(f"keeping the first list, which already breaks the rule: {problem}")
             content, self.digest, self.read_at_ms, self.repeated = first
-            self._repeats = Listing()
+            self._repeats, self._faults = Listing(), first_faults
             self._out.write_bytes(content)
 
-    def _note_replies(self, replies: Mapping[str, Reply], repeatable: int) -> None:
-        self._is_repeat_unanswered = Outcome.UNKNOWN in {each.outcome for each in replies.values()}
-        approved = {id_ for id_, reply in replies.items() if reply.outcome is Outcome.APPROVED}
+    def _note_replies(
+        self, chosen: Sequence[Repeat], replies: Mapping[str, Reply], repeatable: int
+    ) -> None:
+        outcomes = {id_: reply.outcome for id_, reply in replies.items()}
+        self._is_repeat_unanswered = Outcome.UNKNOWN in outcomes.values()
+        approved = {id_ for id_, outcome in outcomes.items() if outcome is Outcome.APPROVED}
         for id_, reply in replies.items():
             self.repeated[id_] = reply.reference if id_ in approved else self.repeated.get(id_, "")
+        charged = (each.payment.id for each in chosen if each.method in BOOKING_METHODS)
+        self.declined.update(id_ for id_ in charged if outcomes.get(id_) is Outcome.DECLINED)
+        unanswered = list_unanswered(chosen, replies, self._system.file)
+        self.unanswered.update(each.payment.id for each in unanswered)
         unconfirmed = tuple(sorted(replies.keys() - approved))
         self._repeats = Listing(
             repeatable=repeatable, confirmed=len(approved), unconfirmed=unconfirmed
         )
 
     def _read_after_repeats(self) -> None:
-        if not self._may_send:  # so no trial has measured by how much the books lag
-            time.sleep(self._system.quiet_period_s)
+        """Wait in full, because no list shows that a second charge is still on its way."""
+        system = self._system
         self._changed_at_ms = now_ms()
-        self._waits_left_s = math.inf
-        # If an approved repeat has changed nothing by now, there is nothing to wait for.
-        if self._is_repeat_unanswered or not (self._read_again() and self._read_again()):
-            self.read_until_settled()
+        self._say(f"waiting {system.booking_s:.0f} s for any charge that the repeats have caused")
+        time.sleep(system.booking_s - system.settle_s)  # each list waits for `settle_s` too
+        self.read_until_settled()
 
-    def save_reading(
-        self, out: Path, say: Callable[[str], None], until_ms: float = math.inf
-    ) -> None:
+    def save_reading(self, out: Path, until_ms: float = math.inf) -> None:
         """Write the balances and totals that go with the latest list, if the run has any."""
-        opening = self._system.bookkeeper.opening
+        if reading := self._read_books(until_ms):
+            write_json(out, reading)
+
+    def _read_books(self, until_ms: float = math.inf) -> Reading | None:
+        system, opening = self._system, self._system.bookkeeper.opening
         if opening == Opening():
-            return
-        say("reading the balances and totals until they agree twice")
+            return None
+        self._say("reading the balances and totals until they agree twice")
         spending = add_up(self._history, self.compare(self.repeated).balances, until_ms)
+        was_wrong = False
 
-        def is_right(reading: Reading) -> bool:
+        def check(reading: Reading) -> bool:
+            nonlocal was_wrong
             wrong = spending.list_wrong_balances(opening, reading)
-            return not (wrong or spending.list_wrong_totals(opening, reading))
+            is_right = not (wrong or spending.list_wrong_totals(opening, reading))
+            if not is_right:
+                self._say_awaited("the balances and totals to match the charges")
+            elif was_wrong and self._may_send:
+                self._late.note_arrival(now_ms())
+                system.note_lag(self._late.lag_s)
+            was_wrong = not is_right
+            return is_right
 
-        write_json(out, self._system.bookkeeper.read_settled(is_right, self._system.pace))
+        return system.bookkeeper.read_settled(check, system.pace, self._patience_left_s)
 
     def count_unknown_charges(self, other_amounts: Iterable[int] = ()) -> int:
         """Count the new rows that name no payment, and may be a second charge for one."""
         if not self._system.strangers:
             return 0
-        amounts = {intent.request.amount_minor for intent in self._history.intents}
+        amounts = list_doubtful_amounts(self._history, self.repeated)
         return self._system.count_new_strangers(amounts.difference(other_amounts))
 
     def count_unanswered(self) -> int:
@@ -329,7 +341,7 @@ class ChargeReader:
         if self._may_send and not self._system.lists_references:  # the trial has shown it
             return
         yield from ((reference, id_) for id_, reference in self.repeated.items() if reference)
-        yield from ((reference, id_) for _, reference, id_ in _order_references(self._history))
+        yield from ((reference, id_) for _, reference, id_ in order_references(self._history))
 
     def compare(self, repeated: dict[str, str] | None = None) -> Compared:
         """Compare the latest list with the history, and with the references of any repeats."""
@@ -337,29 +349,29 @@ class ChargeReader:
         return Charges(Listing(repeated=repeated or {}), bookings).compare(self._history)
 
     def _confirm_list(self) -> bool:
-        """Wait out the quiet period if the list is in doubt. Return False if it then changes."""
+        """Do steps 2 and 3. Return False as soon as the list changes."""
         if self._system.lists_references and self._shared.sales:
             raise InputError(
                 f"{self._system.file.path}: charges lists references, but {self._shared.describe()}"
                 ". Their rows cannot be told apart, so list payment.id instead"
             )
-        faults = self.compare().faults
-        self.is_wrong = bool(faults)
-        short = (each for each in faults if each.excess < 0)
-        by_id = self._history.scratch.sort(short, Balance, attrgetter("id"))
-        # A page is cut at one end or the other.
-        missing = {each.id: sum(each.booked) for each in (*by_id[:1], *by_id[-1:])}
-        is_doubtful = self.is_wrong or self._is_repeat_unanswered
-        if not (is_doubtful or any(map(_had_unanswered_attempt, self._history.heard))):
+        if not (self.is_wrong or self._is_repeat_unanswered or self._answers.has_unanswered):
             return True
-        # Asked first: if a payment has only now been booked, the full list changes too.
+        quiet_ms = 1000 * self._system.quiet_period_s
+        while self._is_awaiting or self.read_at_ms - self._changed_at_ms < quiet_ms:
+            if not self._read_again():
+                return False
+        short = (each for each in self._faults if each.excess < 0)
+        if not (by_id := self._history.scratch.sort(short, Balance, attrgetter("id"))):
+            return True
+        # A page is cut at one end or the other.
+        missing = {each.id: sum(each.booked) for each in (by_id[0], by_id[-1])}
         found = [id_ for id_, net in missing.items() if self._is_listed_alone(id_, net)]
-        while self._read_again():
-            if self.read_at_ms - self._changed_at_ms >= 1000 * self._system.quiet_period_s:
-                if missing:
-                    self._require_whole_list(found)
-                return True
-        return False
+        # If a payment has only now been booked, the full list changes too.
+        if found and not self._read_again():
+            return False
+        self._require_whole_list(found)
+        return True
 
     def _is_listed_alone(self, id_: str, net: int) -> bool:
         """Whether a payment has more booked when only its own id is asked for."""
@@ -409,33 +421,28 @@ class ChargeReader:
                 f"or recover_s in {self._system.file.path}"
             )
         self._waits_left_s -= self._system.settle_s
+        if self._is_awaiting:
+            self._say_awaited(f"the bookings of {count_of(self._late.count, 'payment')}")
         time.sleep(self._system.settle_s)
         self._read()
         self.lists += 1
         previous, self.digest = self.digest, _digest(self._out)
         if self.digest != previous:
             self._changed_at_ms = self.read_at_ms
+            self._faults = self.compare().faults
+            if self._may_send:  # otherwise the history's times are from another clock
+                self._late.note_list(self._faults, self.read_at_ms)
+                self._system.note_lag(self._late.lag_s)
         return self.digest == previous
 
+    @property
+    def _is_awaiting(self) -> bool:
+        return self._late.count > 0 and self.read_at_ms < self._patient_until_ms
 
-@once_per_history
-def _order_references(history: History) -> Sequence[tuple[bool, str, str]]:
-    """Put authorisations first: a later pair wins, and a capture may have the same reference."""
-    rows = (
-        (intent.request.type != Type.AUTHORISE, reference, to_id(intent.request))
-        for intent, last in history.calls()
-        if last and last.exchange
-        for reference in last.exchange.references
-    )
-    return history.scratch.sort(rows, tuple[bool, str, str], itemgetter(0))
-
-
-def _had_unanswered_attempt(record: ResultRecord) -> bool:
-    """Whether the system may still book an attempt. A reply that was withheld had arrived."""
-    if record.exchange and record.exchange.unanswered:
-        return True
-    is_answered = record.result is Result.OK or record.code == DECLINED_BY_SYSTEM
-    return not is_answered and record.detail != LOST.cause
+    def _say_awaited(self, what: str) -> None:
+        if self._patience_left_s >= 1 and now_ms() >= self._said_at_ms + _SAY_EVERY_MS:
+            self._said_at_ms = now_ms()
+            self._say(f"waiting up to {self._patience_left_s:.0f} s more (recover_s) for {what}")
 
 
 def _digest(path: Path) -> _Digest:

@@ -10,15 +10,14 @@ from __future__ import annotations
 import asyncio
 import bisect
 import math
-import time
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 from kessai_client.system import Outcome, Payment, Reply
 from loadtest.client.history import History, Result
 from loadtest.evidence.charges import METHODS, ORIGINALS, SystemFile
-from loadtest.evidence.situations import lacks_answer
+from loadtest.evidence.situations import lacks_answer, situation_of
 from loadtest.own_system.sending.attempt import Attempt
 from loadtest.own_system.sending.pool import ConnectionPool
 from loadtest.own_system.sending.traffic import to_payment
@@ -26,12 +25,11 @@ from loadtest.own_system.sending.traffic import to_payment
 MAX_REPEATS: Final = 2_000
 """That covers a drill of 40 s at 50 payments/s. The evidence lists each repeat."""
 
-ROUNDS: Final = 5
-PAUSE_S: Final = 1.0  # between two rounds, for a rate limit to pass
-
 LOOK_BACK_MS: Final = 10_000.0
 """How long before a command the repeats begin. The keys of much older payments may have expired
 by design."""
+
+_CATCH_UP_S: Final = 0.01
 
 _BEFORE_EVENT: Final = 100
 """Of a larger run, so many from just before each command and the longest silence are always sent.
@@ -50,11 +48,12 @@ def choose_repeats(
 ) -> tuple[list[Repeat], int]:
     """Return what to send again after commands that began at these times, and of how many.
 
-    Without commands, that is only the provoked payments whose retry got no answer. The `wrong`
+    Without commands, that is only the payments whose retry or repeat got no answer. The `wrong`
     ones are left out, because a repeat could book a lost payment again, and hide the loss.
     """
-    approved: list[tuple[float, Repeat]] = []
-    chosen: set[Repeat] = set()
+    from_ms = min(commands_ms, default=math.inf) - LOOK_BACK_MS
+    recent: list[tuple[float, Repeat]] = []
+    chosen: dict[Repeat, float] = {}
     for intent, last in history.calls():
         request = intent.request
         is_retried = request.type not in ORIGINALS or file.sends_again
@@ -63,17 +62,28 @@ def choose_repeats(
         repeat = Repeat(METHODS[request.type], to_payment(request, is_repeat=True))
         if repeat.payment.id in wrong:
             continue
-        if lacks_answer(request, last, file):
-            chosen.add(repeat)
-        if not intent.again:
-            approved.append((last.heard_ms, repeat))
-    approved.sort(key=lambda pair: pair[0])
-    from_ms = min(commands_ms, default=math.inf) - LOOK_BACK_MS
-    if recent := [pair for pair in approved if pair[0] >= from_ms]:
-        times_ms = [heard_ms for heard_ms, _ in recent]
-        chosen.update(recent[place][1] for place in _spread(times_ms, commands_ms))
-    eligible = chosen.union(repeat for _, repeat in recent)
-    return [repeat for _, repeat in approved if repeat in chosen], len(eligible)
+        # A situation needs each of its retries, but a sample of a load test's repeats is enough.
+        if lacks_answer(request, last, file) and (
+            situation_of(request) or len(chosen) < MAX_REPEATS
+        ):
+            chosen[repeat] = last.heard_ms
+        if not intent.again and last.heard_ms >= from_ms:
+            recent.append((last.heard_ms, repeat))
+    recent.sort(key=lambda pair: pair[0])
+    times_ms = [heard_ms for heard_ms, _ in recent]
+    for place in _spread(times_ms, commands_ms):
+        chosen[recent[place][1]] = times_ms[place]
+    eligible = chosen.keys() | (repeat for _, repeat in recent)
+    return sorted(chosen, key=chosen.__getitem__), len(eligible)
+
+
+def list_unanswered(
+    sent: Sequence[Repeat], replies: Mapping[str, Reply], file: SystemFile
+) -> list[Repeat]:
+    """Return the repeats without an answer that a real terminal would go on retrying."""
+    retried = {method for kind, method in METHODS.items() if file.retries_until_answered(kind)}
+    unknown = {id_ for id_, reply in replies.items() if reply.outcome is Outcome.UNKNOWN}
+    return [each for each in sent if each.method in retried and each.payment.id in unknown]
 
 
 def _spread(times_ms: Sequence[float], commands_ms: Sequence[float]) -> set[int]:
@@ -91,44 +101,23 @@ def _spread(times_ms: Sequence[float], commands_ms: Sequence[float]) -> set[int]
 async def send_repeats(
     pool: ConnectionPool, repeats: Sequence[Repeat], rate: float
 ) -> dict[str, Reply]:
-    """Return the reply to each repeat that was sent, by its id. Raises `InputError`.
+    """Send each repeat once, at the run's rate, and return its reply by its id.
 
-    Those without an answer are tried again, for as long as a round answers any.
+    Raises `InputError`.
     """
-    replies: dict[str, Reply] = {}
-    for round_ in range(ROUNDS):
-        await asyncio.sleep(PAUSE_S if round_ else 0.0)
-        unanswered = await _send_round(pool, repeats, rate, replies)
-        if len(unanswered) in (0, len(repeats)):
-            break
-        repeats = unanswered
+
+    async def send(repeat: Repeat) -> tuple[str, Reply]:
+        result = await Attempt(pool).call(*repeat)
+        return repeat.payment.id, Reply(result.outcome or Outcome.UNKNOWN, result.reference)
+
+    loop = asyncio.get_running_loop()
+    tasks: list[asyncio.Task[tuple[str, Reply]]] = []
+    due_s = loop.time()
+    for repeat in repeats:
+        await asyncio.sleep(due_s - loop.time())
+        tasks.append(asyncio.create_task(send(repeat)))
+        # A timer's coarseness is made up for, but a stall is not: that would be a burst.
+        due_s = max(due_s, loop.time() - _CATCH_UP_S) + 1 / rate
+    replies = dict(await asyncio.gather(*tasks))
     await pool.close()
     return replies
-
-
-async def _send_round(
-    pool: ConnectionPool, repeats: Sequence[Repeat], rate: float, replies: dict[str, Reply]
-) -> list[Repeat]:
-    """Send at the run's rate, and return the repeats that got no answer.
-
-    One starts sooner if all before it have been answered, so a quick system is not kept waiting.
-    """
-    unanswered: list[Repeat] = []
-
-    async def send(repeat: Repeat) -> None:
-        result = await Attempt(pool).call(*repeat)
-        if result.outcome:
-            replies[repeat.payment.id] = Reply(result.outcome, result.reference)
-        if result.outcome not in (Outcome.APPROVED, Outcome.DECLINED):
-            unanswered.append(repeat)
-
-    tasks: list[asyncio.Task[None]] = []
-    running: set[asyncio.Task[None]] = set()
-    for repeat in repeats:
-        next_s = time.monotonic() + 1 / rate
-        tasks.append(asyncio.create_task(send(repeat)))
-        _, running = await asyncio.wait({*running, tasks[-1]}, timeout=1 / rate)
-        if unanswered:
-            await asyncio.sleep(next_s - time.monotonic())
-    await asyncio.gather(*tasks)
-    return unanswered

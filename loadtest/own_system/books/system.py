@@ -16,6 +16,7 @@ from typing import Final, Self
 import msgspec
 
 from deploy.inputs.values import InputError
+from deploy.plurals import count_of
 from loadtest.client.request import STAN_MAX
 from loadtest.client.system import Commands, Reply
 from loadtest.evidence.accounts import OPENING, Opening
@@ -35,6 +36,10 @@ _PAYMENT_ID: Final = re.compile(r"(?!\d+$)[0-9A-Z]{12}")
 _MAX_BOOKINGS_PER_REQUEST: Final = 100
 _MIN_INTERVAL_S: Final = 0.5
 _QUIET_PERIOD_S: Final = 10.0
+"""The margin beyond any lag that was declared or seen, for a system that books in batches."""
+
+_PAUSES_S: Final = (1.0, 8.0)
+"""The first and the longest pause between two rounds of repeats, for a rate limit to pass."""
 
 
 @dataclass(slots=True)
@@ -46,6 +51,9 @@ class OwnSystem:
 
     settle_s: float
     """The time between two lists: as declared, or as long as the trial payment took to appear."""
+
+    lag_s: float = 0.0
+    """The longest that one of the run's bookings may have taken to appear."""
 
     ignores_prefix: bool = False
     """Whether `charges` has listed payments that it was not asked for."""
@@ -80,8 +88,22 @@ class OwnSystem:
 
     @property
     def quiet_period_s(self) -> float:
-        """How long a doubtful list must stay unchanged, in case the system books in batches."""
+        """How long a doubtful list must stay unchanged."""
         return self.settle_s + _QUIET_PERIOD_S
+
+    @property
+    def booking_s(self) -> float:
+        """How long after a request its booking is looked for."""
+        return max(self.settle_s, self.lag_s) + _QUIET_PERIOD_S
+
+    @property
+    def patience_s(self) -> float:
+        """How long Kessai waits for a booking that is due, or for the answer to a repeat."""
+        return self.file.recover_s
+
+    def note_lag(self, lag_s: float) -> None:
+        """Expect later bookings to take as long as this."""
+        self.lag_s = max(self.lag_s, lag_s)
 
     @property
     def pace(self) -> Pace:
@@ -129,7 +151,9 @@ class OwnSystem:
             return
         if not self.file.can_list:
             say(f"warning: {self.file.path} has no method charges, so this run cannot pass")
-        elif (found := self._await_charges(prefix, expected, is_probe=False)) != expected:
+            return
+        found, waited_s = self._await_charges(prefix, expected, self.quiet_period_s, is_probe=False)
+        if found != expected:
             raise InputError(
                 f"{self.file.path}: {self.quiet_period_s:.0f} s after the trial, "
                 f"charges({prefix!r}) lists {_describe(found)}, but should list "
@@ -137,6 +161,7 @@ class OwnSystem:
                 "runs in a process of its own, and sees no variable that pay has set; to be given "
                 "each id, write look_up instead"
             )
+        self.settle_s = max(self.settle_s, waited_s)
         if latest := self._latest_list:
             self.earlier_names = self.earlier_names.union(latest.strangers)
 
@@ -167,13 +192,18 @@ class OwnSystem:
             if self.lists_references or not _PAYMENT_ID.fullmatch(name)
         )
 
-    def has_lost_trial(self) -> bool:
-        """Whether the trial's charges, which were once listed rightly, are wrong now."""
-        expected = _drop_zeros(self._trial_due)
+    def has_lost_trial(self, patience_s: float, say: Callable[[str], None]) -> bool:
+        """Whether the trial's charges, which were once listed rightly, are wrong and stay so."""
+        prefix, expected = self._trial_prefix, _drop_zeros(self._trial_due)
+        within_s = max(patience_s, self.quiet_period_s)
         try:
-            return bool(expected) and self._await_charges(self._trial_prefix, expected) != expected
+            if not expected or self.read_net_charges(prefix) == expected:
+                return False
+            say(f"waiting up to {within_s:.0f} s for the trial payment to be listed again")
+            found, _ = self._await_charges(prefix, expected, within_s)
         except InputError:
             return False
+        return found != expected
 
     def stays_at_one_page(self) -> bool:
         """Whether a further trial is left out of the list, or pushes another row out of it.
@@ -185,8 +215,8 @@ class OwnSystem:
             prefix, expected = self._send_trial()
         except InputError:
             return False
-        is_listed = bool(self._await_charges(prefix, expected))
-        return not is_listed or self._listed_rows == before
+        found, _ = self._await_charges(prefix, expected, self.booking_s)
+        return not found or self._listed_rows == before
 
     def _send_trial(
         self, methods: tuple[str, ...] = (), *, exceeds: bool = False, only_sale: bool = False
@@ -204,18 +234,17 @@ class OwnSystem:
         return prefix, _drop_zeros(answer.due)
 
     def _await_charges(
-        self, prefix: str, expected: Mapping[str, int], *, is_probe: bool = True
-    ) -> dict[str, int]:
-        """List until the charges are as expected or the quiet period ends, and return the last."""
+        self, prefix: str, expected: Mapping[str, int], within_s: float, *, is_probe: bool = True
+    ) -> tuple[dict[str, int], float]:
+        """List until the charges are as expected, and return the last with the time waited."""
         paid_s = time.monotonic()
         waited_s = 0.0
         while (found := self.read_net_charges(prefix, is_probe=is_probe)) != expected:
-            if waited_s >= self.quiet_period_s:
-                return found
+            if waited_s >= within_s:
+                break
             time.sleep(self.settle_s / 2)
             waited_s = time.monotonic() - paid_s
-        self.settle_s = max(self.settle_s, waited_s)
-        return found
+        return found, waited_s
 
     def read_net_charges(
         self, prefix: str, requests: int = 0, *, is_probe: bool = True
@@ -230,16 +259,33 @@ class OwnSystem:
                 net[id_] += amount
         return _drop_zeros(net)
 
-    def send_again(self, chosen: Sequence[repeats.Repeat], plan: LoadPlan) -> dict[str, Reply]:
-        """Send each payment once more, and return the reply to each one that was sent, by id.
+    def send_again(
+        self, chosen: Sequence[repeats.Repeat], plan: LoadPlan, say: Callable[[str], None]
+    ) -> dict[str, Reply]:
+        """Send each payment once more, and return the last reply to each one, by id.
 
-        Raises `InputError`.
+        Those without an answer are retried as their terminals would. Raises `InputError`.
         """
+        replies = self._send_round(chosen, plan)
+        until_s = time.monotonic() + self.patience_s
+        pause_s, longest_pause_s = _PAUSES_S
+        while unanswered := repeats.list_unanswered(chosen, replies, self.file):
+            if (left_s := until_s - time.monotonic()) <= 0:
+                break
+            count = count_of(len(unanswered), "repeat")
+            say(f"retrying {count} without an answer, for up to {left_s:.0f} s more (recover_s)")
+            time.sleep(min(pause_s, left_s))
+            pause_s = min(2 * pause_s, longest_pause_s)
+            replies |= self._send_round(unanswered, plan)
+        return replies
+
+    def _send_round(self, chosen: Sequence[repeats.Repeat], plan: LoadPlan) -> dict[str, Reply]:
         assert plan.system is not None
         file, limit, log = self.file, plan.system.max_connections, plan.system.log
         job = jobs.SendAgain(file.path, file.sha256, tuple(chosen), plan.rate, limit, log)
-        round_s = 2 * len(chosen) / plan.rate + 2 * self.file.timeout_s + repeats.PAUSE_S
-        return jobs.run(job, _START_S + repeats.ROUNDS * round_s).replies
+        # A call may wait for a connection, and then for its reply.
+        within_s = _START_S + 2 * len(chosen) / plan.rate + 2 * file.timeout_s
+        return jobs.run(job, within_s).replies
 
     def write_charges(
         self,

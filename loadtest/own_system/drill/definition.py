@@ -97,7 +97,8 @@ def load(
                 with problems.catching(), files.naming("load.mix"):
                     check_mix(drill.load.mix)
             if "longest_s" not in raw:
-                drill = replace(drill, longest_s=fit_timeout(drill, recover_s))
+                longest_s = fit_timeout(drill, recover_s, has_operations=bool(operations))
+                drill = replace(drill, longest_s=longest_s)
             for conflict in list_conflicts(drill, operations):
                 problems.add(conflict)
             problems.raise_if_any()

@@ -114,6 +114,7 @@ class SystemDrillRunner(DrillRunner):
         )
         self._nemesis.before_command = self._check_between
         self._commands = [step.target for step in drill.steps if isinstance(step, Command)]
+        self._allowed_wait_s = (self._limit_s or system.patience_s) if self._commands else 0.0
         self._checkpoints: list[Checkpoint] = []
         self._load_began_s = 0.0
 
@@ -181,7 +182,7 @@ class SystemDrillRunner(DrillRunner):
             return
         self._load.hold(max(0.0, _OBSERVED_S - (self._clock.now_ms() - ended_ms) / 1000))
         self._log.note(f"pausing the load, to check every charge before {name}")
-        with self._load.paused(_DRAIN_S):
+        with self._load.paused(max(_DRAIN_S, self._allowed_wait_s)):
             try:
                 checkpoint = save_checkpoint(system, self._plan, self._log, self._checkpoints)
                 self._checkpoints.append(checkpoint)
@@ -201,6 +202,7 @@ class SystemDrillRunner(DrillRunner):
         drill, file = self._drill, self._system.file
         requests = plan.rate * drill.max_rate_multiple * plan.duration_s / plan.terminals
         system = self._system.plan(log_path(self.folder), requests, drill.load.connections or None)
+        system = replace_fields(system, allowed_wait_s=self._allowed_wait_s)
         if percent := drill.load.provoke_percent:
             situations = list_provoked(drill, file)
             skipped = tuple(each for each in list_situations(file) if each not in situations)

@@ -40,14 +40,17 @@ def list_holds(drill: Drill, operations: Collection[str]) -> list[float]:
     return holds_s
 
 
-def fit_timeout(drill: Drill, recover_s: float) -> float:
+def fit_timeout(drill: Drill, recover_s: float, *, has_operations: bool = False) -> float:
     """Return a `longest_s` that leaves time for the waits, and for each fault's commands."""
     waits_s = sum(step.for_s for step in drill.steps if isinstance(step, Hold | Steady))
     commands = sum(isinstance(step, Command) for step in drill.steps)
     # `inject`, `repair` and the recovery may each take `recover_s`.
-    return max(
-        drill.longest_s, waits_s + 3 * recover_s * commands + _TO_STEADY_S * max(1, commands)
-    )
+    needed_s = waits_s + 3 * recover_s * commands + _TO_STEADY_S * max(1, commands)
+    if has_operations and commands > 1:
+        # A listing between two commands repeats the load so far. It may wait `recover_s` for open
+        # calls, for missing bookings, for answers to its repeats, and for their charges.
+        needed_s += waits_s + (4 * recover_s + _TO_STEADY_S) * (commands - 1)
+    return max(drill.longest_s, needed_s)
 
 
 def list_conflicts(drill: Drill, operations: Collection[str]) -> Iterator[str]:

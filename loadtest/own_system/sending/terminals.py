@@ -10,10 +10,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from coordinator.runtime.open_files import raise_file_limit
 from deploy.inputs.values import InputError
 from kessai_client.call import RecordedCall
 from kessai_client.endpoints import Directory
+from kessai_client.records import Exchange
 from kessai_client.retry import AttemptFailed, GiveUp, Refused, Responded, RetryPolicy, Send
 from kessai_client.transport import monotonic_ms
 from kessai_client.wire import AttemptResult
@@ -88,6 +91,7 @@ class SystemConnections:
         self._worker = plan.worker_index
         self._write = meter.write
         self._trial_amount = 0
+        self._retrying: dict[RecordedCall, Exchange] = {}
         self.prepare = self._prepare if system.file.prepares else None
 
     @cached_property
@@ -153,6 +157,7 @@ class SystemConnections:
 
     async def close(self) -> None:
         """Let the user's code release what it holds."""
+        self._record_abandoned()
         if self._trial_amount:  # only now, because the first mark is the start of the load
             self._write(Mark(f"{WORKERS_TRIAL}{self._trial_amount}", monotonic_ms()))
         await self._pool.close()
@@ -160,6 +165,13 @@ class SystemConnections:
             self._write(Mark(SCENARIO_NOTE + warning, monotonic_ms()))
         if self.prepare:
             self._preparer.kept.close()
+
+    def _record_abandoned(self) -> None:
+        """Record the calls that were retried until the end. They have only their first timeout."""
+        now_ms = round(monotonic_ms(), 3)
+        for call, exchange in self._retrying.items():
+            if call.last and call.last.result is Result.UNKNOWN:
+                self._write(msgspec.structs.replace(call.last, heard_ms=now_ms, exchange=exchange))
 
     def allow_for_lag(self, policy: RetryPolicy, lag_ms: Callable[[float], float]) -> RetryPolicy:
         """Return the policy of a call that never hedges, whatever the lag.
@@ -179,6 +191,7 @@ class SystemConnections:
         """
         request, earlier, is_repeat = call.request, call.attempt.exchange, call.is_repeat
         if call.last is not None and (overdue := self._end_overdue_call(call)):
+            self._retrying.pop(call, None)
             return replace(overdue, exchange=earlier)
         method, payment = METHODS[request.type], to_payment(request, is_repeat)
         attempt = Attempt(self._pool, earlier)
@@ -204,6 +217,10 @@ class SystemConnections:
             self._traffic[payment.terminal].record_giving_up()
         exchange = attempt.to_exchange()
         translated = self._translate(call, result, exchange.unanswered if exchange else 0)
+        if exchange and isinstance(translated.event, AttemptFailed):
+            self._retrying[call] = exchange
+        elif earlier:
+            self._retrying.pop(call, None)
         return replace(translated, exchange=exchange) if exchange else translated
 
     def _end_overdue_call(self, call: RecordedCall) -> AttemptResult | None:
@@ -222,8 +239,8 @@ class SystemConnections:
             not_sent = AttemptFailed(outcome_unknown=False)
             return AttemptResult(not_sent, code=_NOT_SENT, detail=result.cause)
         if _is_deliberate_repeat(call):
-            # Some APIs answer a known id with an error. The first approval stands, and only the
-            # charges judge the repeat.
+            # No customer waits for it, so the first approval stands. The listing judges a decline,
+            # and retries a repeat without an answer.
             code = DECLINED_BY_SYSTEM if result.outcome is Outcome.DECLINED else UNANSWERED_REPEAT
             return replace(_APPROVED, code=code, detail=result.cause)
         if result.outcome is Outcome.DECLINED:

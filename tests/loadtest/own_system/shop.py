@@ -10,6 +10,7 @@ import msgspec
 import psutil
 import pytest
 
+from deploy.state import PROJECT
 from kessai_client.records import Exchange
 from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, gathered
 from loadtest.client.request import Request, Type
@@ -17,6 +18,7 @@ from loadtest.client.services import Service
 from loadtest.evidence.charges import payment_id
 from loadtest.load.plan import NO_NODES, LoadPlan
 from tests.compatibility.command_line import run_in_process
+from tests.loadtest.own_system.short_waits import shorten_waits
 
 TAG = "ABCDEFGH"
 PREFIX = TAG[:5]
@@ -76,6 +78,10 @@ thresholds = { max_downtime_ms = 30000 }
 """
 
 _SET_STATE = "import sys, pathlib, deploy.state; deploy.state.STATE = pathlib.Path(sys.argv[1])"
+_SHORTEN_WAITS = (
+    f"import sys; sys.path.append({str(PROJECT)!r}); "
+    f"import {shorten_waits.__module__} as waits; waits.shorten_waits()"
+)
 _MAIN = "import kessai; kessai.main(sys.argv[2:])"
 
 
@@ -87,6 +93,7 @@ class Shop:
         self.state = folder / "state"
         self.path = self.write()
         self.drill = self.write_drill()
+        self.has_short_waits = False
         self._patches = {
             "loadtest.cli.drill.execution.STATE": self.state,
             "loadtest.cli.later_listing.LISTINGS": self.state / "listings",
@@ -95,8 +102,8 @@ class Shop:
         }
 
     def shorten_quiet_period(self):
-        """Make `run` wait only briefly for late bookings, which a shop never makes."""
-        self._patches["loadtest.own_system.books.system._QUIET_PERIOD_S"] = 1
+        """Make its commands wait only briefly for late bookings, which a shop never makes."""
+        self.has_short_waits = True
 
     def write(self, members="", name="shop"):
         """Write the file, with `members` added to the end of its class."""
@@ -112,6 +119,8 @@ class Shop:
 
     def command(self, *arguments):
         program = f"{_SET_STATE}; {_MAIN}"
+        if self.has_short_waits:
+            program = f"{_SHORTEN_WAITS}; {program}"
         return [sys.executable, "-c", program, str(self.state), *map(str, arguments)]
 
     def run(self, *arguments):
@@ -119,6 +128,8 @@ class Shop:
         with pytest.MonkeyPatch.context() as patch:
             for name, value in self._patches.items():
                 patch.setattr(name, value)
+            if self.has_short_waits:
+                shorten_waits(patch)
             return run_in_process(*arguments)
 
     def spawn(self, *arguments, **options):

@@ -17,6 +17,7 @@ from tests.loadtest.own_system.results import (
 
 @pytest.mark.soak(ci=True)
 def test_drill_counts_duplicates_as_the_system_does_and_seals_no_secret(shop):
+    shop.shorten_quiet_period()
     shop.write(LEAKS)
     done = shop.spawn(*shop.drill_arguments, "--json", **WITH_TOKEN)
     (result,) = json.loads(done.stdout)["runs"]
@@ -37,6 +38,7 @@ def test_drill_counts_duplicates_as_the_system_does_and_seals_no_secret(shop):
 
 @pytest.mark.soak(ci=True)
 def test_drill_of_the_guide_has_a_verdict_for_a_system_that_takes_250_ms(shop):
+    shop.shorten_quiet_period()
     shop.write(
         "usual = pay\ndef pay(self, payment): return time.sleep(0.25) or self.usual(payment)"
     )

@@ -52,8 +52,13 @@ def answer_if(condition, reply):
             "    if payment.is_repeat and payment.id in dict(read_book()):\n"
             "        return Outcome.UNKNOWN\n"
             "    return self.usual(payment)",
-            0,
-            "have the right charge",
+            2,
+            "would still be retrying",
+        ),
+        (
+            answer_if("payment.is_repeat and payment.id in dict(read_book())", "Outcome.DECLINED"),
+            1,
+            "declined when sent again",
         ),
         (KEYS_STAY_BEHIND, 1, "charged twice"),
         ("def __init__(self): __import__('signal').signal(1, 1)", 3, "connecting raised"),
@@ -66,8 +71,8 @@ def answer_if(condition, reply):
     ids=[
         *("correct", "no list", "empty list", "one page", "list breaks", "returns None later"),
         *("loses payments", "outage as declines", "fault does nothing"),
-        *("known id gets an error", "standby lacks the keys", "needs the main thread"),
-        "repair fails",
+        *("known id gets an error", "known id is declined", "standby lacks the keys"),
+        *("needs the main thread", "repair fails"),
     ],
 )
 def test_only_a_correct_system_and_file_pass_a_drill(shop, members, status, words):

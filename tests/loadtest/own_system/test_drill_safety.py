@@ -89,6 +89,7 @@ def test_repeated_ctrl_c_does_not_claim_a_repair_that_is_still_running(shop):
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("edited", ["system", "drill"])
 def test_batch_runs_only_what_was_confirmed(shop, edited):
+    shop.shorten_quiet_period()
     edit = {"system": "echo >>shop.py", "drill": "sed -i s/down/other/ second.toml"}[edited]
     other = 'Commands("touch unconfirmed", "true", "true")'
     down = f'Commands("touch down; {edit}", "rm down", "test ! -e down")'

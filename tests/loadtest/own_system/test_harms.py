@@ -12,7 +12,7 @@ from loadtest.client.request import Type
 from loadtest.evidence import losses
 from loadtest.evidence.charges import Balance, Charges, Kind, Listing
 from loadtest.evidence.customers import Conditions, measure_impact
-from loadtest.evidence.errors import count_errors
+from loadtest.evidence.errors import count_errors, warn_of_lasting_errors
 from loadtest.evidence.ledger import Evidence
 from loadtest.reports.conclusion import conclude, describe_harms
 from loadtest.verdicts.causes import choose_cause
@@ -76,11 +76,55 @@ def test_story_follows_the_recorded_calls(first, retry_ms, opening):
 
 
 @pytest.mark.parametrize(
-    ("wrong", "ran", "others", "is_advised"),
-    [(1, 150, 600, False), (4, 150, 600, True), (9, 150, 0, False), (3, 4, 0, True)],
+    ("cause", "wrong", "right_rows", "is_advised"),
+    [
+        ("lost-reply", 17, (), True),
+        ("lost-reply", 33, ("same-amount",), True),
+        ("lost-refund-reply", 2, ("same-amount", "lost-reply"), False),
+        ("lost-reply", 33, ("late-retry",), False),
+        ("lost-refund-reply", 33, ("overlapping-refund-retry",), False),
+        ("refunds-in-turn", 33, ("refunds-at-once",), False),
+        ("refunds-at-once", 33, ("refunds-in-turn",), True),
+    ],
 )
-def test_advice_needs_more_wrong_cases_than_chance_explains(wrong, ran, others, is_advised):
-    assert bool(choose_cause(["lost-reply"] * wrong, ran, others)) == is_advised
+def test_advice_must_fit_half_of_its_row_and_the_other_rows(cause, wrong, right_rows, is_advised):
+    assert bool(choose_cause([cause] * wrong, 33, right_rows)) == is_advised
+
+
+def test_payments_with_a_wrong_answer_have_rows_and_stories(tmp_path):
+    history = history_of([Result.OK, Result.OK, Result.UNKNOWN])
+    charges = Charges(Listing(declined=(id_of(1),)), [(id_of(0), 100), (id_of(1), 100)])
+    findings = run_checkers(Evidence(history, (), (), charges=charges))
+    write_csv(tmp_path, history, charges, (), findings)
+    with (tmp_path / losses.WRONG_PAYMENTS).open(encoding="utf-8-sig") as file:
+        rows = {row["id"]: row["problem"] for row in csv.DictReader(file)}
+    assert rows == {id_of(1): "repeat declined", id_of(2): "outcome unknown"}
+    assert {each.id: each.problem for each in list_examples(history, charges, findings)} == rows
+    assert describe_harms(findings, ()).en == "1 charged payment was declined when sent again"
+
+
+@pytest.mark.parametrize(
+    ("before", "at_end", "until_s", "warning"),
+    [
+        (0, 3, 20, "25% of the attempts still failed at the end of the load, after the repair of"),
+        (0, 3, 12, None),
+        (0, 100, 20, None),
+        (3, 3, 20, None),
+        (0, 0, 20, None),
+    ],
+    ids=["lasting", "only the failover's", "stray", "as before the fault", "none"],
+)
+def test_errors_that_last_until_the_end_get_a_warning(before, at_end, until_s, warning):
+    lines = []
+    for number in range(600):
+        every = before if number < 150 else at_end
+        has_failed = every and number % every == 0 and number < 30 * until_s
+        errors = (("ReadOnly", 1, 0.0),) if has_failed else ()
+        lines += approved(number, at_ms=1000 * number / 30, errors=errors)
+    commands = [losses.CommandSpan("primary", 5_000, 10_000, False)]
+    found = warn_of_lasting_errors(gathered(lines), commands, 20_000)
+    assert found == ((f"{warning} primary, against 0% before primary",) if warning else ())
+    assert warn_of_lasting_errors(gathered([]), commands, 20_000) == ()
 
 
 def test_errors_are_counted_by_type_and_the_conclusion_names_the_commonest():

@@ -6,16 +6,30 @@ import msgspec
 import pytest
 
 from deploy.inputs.values import InputError
+from kessai import Outcome, Reply
+from kessai_client.records import SentCall
+from loadtest.checkers import run_checkers
 from loadtest.client.history import Result
-from loadtest.client.history_file import Recorder
+from loadtest.client.history_file import Recorder, scan
 from loadtest.evidence import bundle
-from loadtest.evidence.charges import CHARGES, LISTING, Kind, Listing, SystemFile
-from loadtest.evidence.events import EventLog, Healed
+from loadtest.evidence.charges import CHARGES, LISTING, SYSTEM, Kind, Listing, SystemFile
+from loadtest.evidence.events import EventLog, Healed, Injected
+from loadtest.evidence.outcomes import UNANSWERED_REPEAT
+from loadtest.load.plan import SystemPlan
 from loadtest.own_system.books import jobs, listing
 from loadtest.own_system.books import system as own_system
 from loadtest.own_system.books.system import OwnSystem
 from loadtest.own_system.sending.loader import UserCodeFailed
-from tests.loadtest.own_system.shop import PREFIX, history_lines, id_of, plan_in
+from loadtest.runs.seal import write_json
+from tests.loadtest.own_system.shop import (
+    PREFIX,
+    approved,
+    call_lines,
+    history_lines,
+    id_of,
+    plan_in,
+    sale,
+)
 
 ALL = [(id_of(number), 100) for number in range(20)]
 FILE = SystemFile(
@@ -28,6 +42,7 @@ FILE = SystemFile(
     recover_s=60,
     can_list=True,
 )
+FAULT = Injected(0, "command", ("down",), at_ms=100.0)
 
 
 class ScriptedSystem:
@@ -43,14 +58,17 @@ class ScriptedSystem:
         monkeypatch.setattr(own_system, "time", clock)
         monkeypatch.setattr(listing, "now_ms", lambda: 1000 * self.now_s)
         monkeypatch.setattr(jobs, "run", self._run)
+        write_json(folder / SYSTEM, FILE)
         self.trials = []
+        self.repeats = []
+        self.answer = lambda at_s, id_: Outcome.APPROVED
         self.write_history([Result.OK] * len(ALL))
 
-    def write_history(self, results):
+    def write_history(self, results, more=()):
         path = self.folder / "history-load.ndjson"
         path.unlink(missing_ok=True)
         with Recorder(path) as recorder:
-            for line in history_lines(results):
+            for line in (*history_lines(results), *more):
                 recorder.write(line)
 
     def _sleep(self, seconds):
@@ -60,6 +78,12 @@ class ScriptedSystem:
         if isinstance(job, jobs.Trial):
             self.trials.append((f"{job.prefix}1", 1234))
             return jobs.Answer(FILE, {}, {f"{job.prefix}1": 1234})
+        if isinstance(job, jobs.SendAgain):
+            ids = [repeat.payment.id for repeat in job.repeats]
+            self.repeats += ((self.now_s, id_) for id_ in ids)
+            return jobs.Answer(
+                FILE, {}, replies={e: Reply(self.answer(self.now_s, e)) for e in ids}
+            )
         listed = self.rows(self.now_s, job.prefix)
         rows = [row for row in listed if row[0].startswith(job.prefix)]
         with open(job.out, "wb") as out:
@@ -71,10 +95,15 @@ class ScriptedSystem:
     def save(self, rows):
         """Return the listing and, if there is one, the list."""
         self.rows = rows
-        listing.save_charges(self.system, plan_in(self.folder), self.log)
+        plan = msgspec.structs.replace(plan_in(self.folder), system=SystemPlan(FILE, ""))
+        listing.save_charges(self.system, plan, self.log, repeats=True)
         path = self.folder / CHARGES
         bookings = sorted(bundle.read_bookings(path)) if path.exists() else None
         return bundle.read_json(self.folder / LISTING, Listing), bookings
+
+    def list_rulings(self):
+        findings = run_checkers(bundle.scan(self.folder, scan(self.folder)))
+        return {each.checker: (each.verdict, each.affected) for each in findings}
 
     def try_out(self, rows):
         self.rows = rows
@@ -88,7 +117,8 @@ def scripted(tmp_path, monkeypatch):
 
 def test_right_list_is_read_twice_in_any_order(scripted):
     found = scripted.save(lambda at_s, _: ALL if at_s < 2 else ALL[::-1])
-    assert found == (Listing(bookings=20, lists=2, after_s=2.0, kinds=(Kind.SALE,)), sorted(ALL))
+    listed = Listing(bookings=20, lists=2, after_s=2.0, kinds=(Kind.SALE,), lag_s=0.8)
+    assert found == (listed, sorted(ALL))
 
 
 def test_time_of_the_list_counts_from_the_repair(scripted):
@@ -116,9 +146,81 @@ def test_duplicate_that_arrives_between_two_lists_is_seen(scripted):
     assert len(scripted.save(lambda at_s, _: ALL + ALL[:1] * (at_s > 1))[1]) == 21
 
 
-def test_real_loss_is_listed_after_the_quiet_period(scripted):
+def test_real_loss_is_listed_after_recover_s(scripted):
     found, bookings = scripted.save(lambda _, p: [e for e in ALL[3:] if e[0].startswith(p)])
-    assert (found.problem, found.after_s, bookings) == ("", 12.0, sorted(ALL[3:]))
+    assert (found.problem, found.after_s, bookings) == ("", 60.0, sorted(ALL[3:]))
+
+
+@pytest.mark.parametrize("late_s", [13, 30, 59])
+def test_late_booking_is_awaited_until_it_arrives(scripted, late_s):
+    found, bookings = scripted.save(lambda at_s, _: ALL if at_s >= late_s else ALL[3:])
+    assert (bookings, found.after_s, found.lag_s) == (sorted(ALL), late_s + 1, late_s)
+    assert any("for the bookings of 3 payments" in str(each) for each in scripted.log.events)
+
+
+def test_late_reversal_is_awaited(scripted):
+    scripted.system.file = msgspec.structs.replace(FILE, on_unknown="reverse")
+    scripted.write_history([Result.OK] * len(ALL) + [Result.REVERSED])
+    sold, reversal = (id_of(20), 100), (id_of(20), -100)
+    assert reversal in scripted.save(lambda at_s, _: [*ALL, sold] + [reversal] * (at_s > 40))[1]
+
+
+def test_duplicate_is_reported_without_waiting_for_recover_s(scripted):
+    assert scripted.save(lambda *_: ALL + ALL[:1])[0].after_s == 12
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+@pytest.mark.parametrize("lag_s", [0, 6, 25, 55])
+def test_charge_of_a_repeat_is_seen_if_it_lags_as_the_load_did(scripted, lag_s, lost):
+    def rows(at_s, prefix):
+        again = [(id_, 100) for sent_s, id_ in scripted.repeats if at_s >= sent_s + lag_s]
+        return [row for row in ALL[lost:] + again if at_s >= lag_s and row[0].startswith(prefix)]
+
+    scripted.log.add(FAULT)
+    scripted.save(rows)
+    assert scripted.list_rulings()["extra_charge"] == ("fail", 20 - lost)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "until_s", "expected"),
+    [
+        (Outcome.DECLINED, 999, ("fail", 1)),
+        (Outcome.UNKNOWN, 999, ("unknown", 0)),
+        (Outcome.UNKNOWN, 55, None),
+        (Outcome.APPROVED, 999, None),
+    ],
+)
+def test_repeat_must_be_approved_within_recover_s(scripted, outcome, until_s, expected):
+    scripted.answer = lambda at_s, id_: (
+        outcome if id_ == id_of(3) and at_s < until_s else Outcome.APPROVED
+    )
+    scripted.log.add(FAULT)
+    found, _ = scripted.save(lambda *_: ALL)
+    assert scripted.list_rulings().get("declined_repeat") == expected
+    assert found.confirmed == (19 if expected else 20)
+
+
+@pytest.mark.parametrize(
+    ("under_load", "afterwards", "expected"),
+    [
+        ("declined", Outcome.APPROVED, ("fail", 1)),
+        ("Conflict", Outcome.DECLINED, ("fail", 1)),
+        ("Conflict", Outcome.UNKNOWN, ("unknown", 0)),
+        ("Conflict", Outcome.APPROVED, None),
+        ("approved", Outcome.DECLINED, None),
+    ],
+)
+def test_load_tests_repeat_has_the_same_rule(scripted, under_load, afterwards, expected):
+    intent, result = approved(3, resent=1, calls=(SentCall("pay", True, 0, 1, under_load),))
+    code = UNANSWERED_REPEAT if under_load == "Conflict" else ""
+    repeat = (
+        msgspec.structs.replace(intent, ask="T/again", again=True),
+        msgspec.structs.replace(result, ask="T/again", code=code),
+    )
+    scripted.write_history([Result.OK] * len(ALL), repeat)
+    scripted.answer = lambda *_: afterwards
+    scripted.save(lambda *_: ALL)
+    assert scripted.list_rulings().get("declined_repeat") == expected
 
 
 def test_list_that_never_settles_is_unknown(scripted):
@@ -210,13 +312,34 @@ def test_loss_is_counted_if_one_id_cannot_be_asked_for(scripted):
     ],
     ids=["from before the run", "another amount", "the run's amount", "another run", "an RRN"],
 )
-def test_new_row_with_an_amount_of_the_run_is_an_unknown_charge(scripted, later, unknown):
+def test_new_row_with_the_amount_of_a_repeat_is_an_unknown_charge(scripted, later, unknown):
+    scripted.log.add(FAULT)
     scripted.try_out(lambda *_: [("ch_1", 100), *scripted.trials])
     found, _ = scripted.save(lambda *_: [("ch_1", 100), *scripted.trials, *ALL, *later])
     assert found.unknown_charges == unknown
 
 
+@pytest.mark.parametrize(
+    ("other", "unknown"),
+    [
+        (approved(20), 0),
+        (approved(20, resent=1), 1),
+        (call_lines("T/20", sale(20), Result.UNKNOWN), 1),
+        (call_lines("T/20", sale(20), Result.REFUSED), 1),
+    ],
+    ids=["sent once", "retried", "unanswered", "declined"],
+)
+def test_other_customers_row_is_in_doubt_only_if_a_payment_of_its_amount_is(
+    scripted, other, unknown
+):
+    scripted.write_history([Result.OK] * len(ALL), other)
+    scripted.try_out(lambda *_: scripted.trials)
+    found, _ = scripted.save(lambda *_: [*scripted.trials, *ALL, (id_of(20), 100), ("ch_2", 100)])
+    assert (found.unknown_charges, found.strangers) == (unknown, 2)
+
+
 def test_search_for_a_lost_payment_takes_no_row_of_the_run_for_an_unknown_charge(scripted):
+    scripted.log.add(FAULT)
     scripted.try_out(lambda *_: [("ch_1", 100), *scripted.trials])
     found, _ = scripted.save(lambda *_: [("ch_1", 100), *scripted.trials, *ALL[1:], ("ch_2", 100)])
     assert (found.problem, found.unknown_charges) == ("", 1)

@@ -55,6 +55,7 @@ def test_load_option_that_needs_a_cluster_is_refused_by_name(shop, option):
 
 @pytest.mark.soak(ci=True)
 def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
+    shop.shorten_quiet_period()
     shop.write(LEAKS)
     reports = shop.folder / "reports"
     outputs = [f"--{kind}={reports / kind}" for kind in ("junit", "html", "csv")]
@@ -71,6 +72,7 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
 
 @pytest.mark.soak(ci=True)
 def test_old_system_is_a_baseline_and_an_unchecked_pass_says_so(shop):
+    shop.shorten_quiet_period()
     done, result = shop.load("--duration", 5)
     assert done.stderr.splitlines()[-1].endswith("The charges were not checked (add --verify).")
     shop.write(
@@ -151,7 +153,7 @@ def test_users_code_runs_in_the_load_as_in_the_trial_and_leaves_no_process(shop)
 
 
 @pytest.mark.soak(ci=True)
-def test_load_test_passes_a_system_that_rejects_a_known_id_and_obeys_its_connections(shop):
+def test_load_test_fails_a_system_that_declines_a_known_id_and_obeys_its_connections(shop):
     shop.write(
         """
         def __init__(self):
@@ -167,7 +169,10 @@ def test_load_test_passes_a_system_that_rejects_a_known_id_and_obeys_its_connect
         """
     )
     done, result = shop.load("--verify", "--connections=2", "--duration=4")
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 1, done.stderr
+    failed = {e["checker"]: e["affected"] for e in result["findings"] if e["verdict"] == "fail"}
     counts = shop.bookings()
+    assert failed.keys() == {"declined_repeat"}
+    assert 0 < failed["declined_repeat"] <= counts["repeat"]  # a payment may be repeated twice
     assert counts["repeat"] == result["figures"]["repeats"] + result["impact"]["retried"] > 0
     assert sum(name.startswith("line-") for name in counts) == 2 + 1  # with the trial's

@@ -7,13 +7,13 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from deploy.state import PROJECT
 from kessai_client.records import Exchange
 from loadtest.client.history import Result, ResultRecord, gathered
 from loadtest.client.request import Type
 from loadtest.evidence import events, losses
 from loadtest.evidence.charges import Charges, Checkpoint, Listing
-from loadtest.verdicts.loss_text import describe_loss, suggest_cause
-from loadtest.verdicts.words import phrase
+from loadtest.verdicts.loss_text import USUAL_CAUSES, describe_loss, point_to_causes
 from loadtest.verdicts.wrong_payments import write_csv
 from tests.loadtest.own_system.shop import approved, history_lines, history_of, id_of
 from tests.loadtest.own_system.simulated import Simulated
@@ -49,22 +49,36 @@ def explain(bookings, logged=(), **more):
 
 
 @pytest.mark.parametrize(
-    ("lost", "window", "cause"),
+    ("lost", "window"),
     [
-        (range(300, 500), "1.0 to 3.0 s after fault-0 began", "discarded"),
-        (range(100, 190), "1.0 to 0.1 s before fault-0 began", "lagged"),
-        (range(150, 300), "from 0.5 s before to 1.0 s after fault-0 began", "discarded"),
-        (range(900, 950), "7.0 to 7.5 s after fault-0 began", None),
-        (range(0, SALES, 50), "from 2.0 s before to 7.5 s after fault-0 began", None),
+        (range(300, 500), "1.0 to 3.0 s after fault-0 began"),
+        (range(100, 190), "1.0 to 0.1 s before fault-0 began"),
+        (range(150, 300), "from 0.5 s before to 1.0 s after fault-0 began"),
+        (range(900, 950), "7.0 to 7.5 s after fault-0 began"),
+        (range(0, SALES, 50), "from 2.0 s before to 7.5 s after fault-0 began"),
     ],
 )
-def test_sentence_has_the_window_the_sum_and_the_server(lost, window, cause):
+def test_sentence_has_the_window_the_sum_and_the_server(lost, window):
     (loss,) = explain(book(without=lost), fault(0, 2, 6))
     assert describe_loss(loss).en == (
         f"{len(lost)} approved payments were lost ({100 * len(lost):,} short in total). They "
         f'were approved by "db-1" {window} (it lasted 4.0 s).'
     )
-    assert suggest_cause(loss) == (cause and phrase(f"cause_{cause}"))
+    assert loss.cause is None
+
+
+def test_duplicates_that_came_after_the_repeats_are_counted_and_not_explained():
+    charges = Charges(Listing(repeated={id_of(300): "", id_of(301): ""}), book(twice=(300, 302)))
+    (loss,) = losses.explain_run(history(), charges, fault(0, 2, 6), 0.0)
+    assert (loss.payments, loss.after_repeat, loss.cause) == (2, 1, None)
+    assert "1 of the 2" in describe_loss(loss).en
+
+
+def test_only_a_commands_losses_point_to_the_manuals_usual_causes():
+    page, heading = USUAL_CAUSES.split("#")
+    assert f"# {heading.replace('-', ' ')}\n" in (PROJECT / page).read_text().lower()
+    assert USUAL_CAUSES in point_to_causes(explain(book(without=[5]), fault(0, 2, 6))).en
+    assert point_to_causes(explain(book(without=[5]))) is None
 
 
 @pytest.mark.parametrize(("every", "named"), [(20, "db-1"), (3, "")])

@@ -13,7 +13,7 @@ def wallet(shop):
 
 
 def restore_quiet_period(wallet):
-    wallet.shop._patches.pop("loadtest.own_system.books.system._QUIET_PERIOD_S")
+    wallet.shop.has_short_waits = False
 
 
 def load(wallet):

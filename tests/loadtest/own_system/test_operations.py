@@ -51,6 +51,7 @@ thresholds = { max_downtime_ms = 60000 }
 
 
 def rehearse(shop, cutover="touch moved", rollback="rm moved"):
+    shop.shorten_quiet_period()
     shop.write(TWO_BOOKS % (cutover, rollback))
     shop.drill.write_text(DRILL)
     done = shop.run(*shop.drill_arguments, "--json")
@@ -82,7 +83,7 @@ def test_rollback_does_not_hide_what_the_cutover_left_behind(shop):
     assert summarise(run, "name", "lost") == [("cutover", len(rows)), ("rollback", 0)]
     assert 'approved by "=old"' in done.stderr
     assert shop.run("report", "latest", "--out", shop.folder / "page.html").returncode == 0
-    assert "after its last copy" in (shop.folder / "page.html").read_text()
+    assert "#usual-causes" in (shop.folder / "page.html").read_text()
 
 
 @pytest.mark.soak(ci=True)
@@ -194,6 +195,7 @@ def test_commands_of_earlier_releases_keep_their_order():
 
 @pytest.mark.soak(ci=True)
 def test_drill_fails_if_its_fault_drops_every_earlier_payment(shop):
+    shop.shorten_quiet_period()
     shop.write(
         """
         def charges(self, prefix):

@@ -75,6 +75,7 @@ def result_of(shop):
 
 @pytest.mark.parametrize("options", [(), ("--profile=ramp", "--peak=90", "--processes=1")])
 def test_planted_losses_and_duplicates_are_counted_exactly(shop, options):
+    shop.shorten_quiet_period()
     with distributed(shop, *options, mistypes=not options) as (master, _):
         assert master.wait(2 * LIMIT_S) == 1, said(shop)
     result = result_of(shop)
@@ -102,6 +103,7 @@ def test_worker_with_a_wrong_secret_stops_the_run_and_keeps_the_secret(shop):
 
 
 def test_worker_that_pays_into_another_account_causes_no_loss(shop):
+    shop.shorten_quiet_period()
     with distributed(shop, variables=[f"ACCOUNT={shop.folder}/w2"]) as (master, _):
         assert master.wait(2 * LIMIT_S) == 2
     assert "no payment of 1 of the 2 workers is listed" in result_of(shop)["reason"]

@@ -1,6 +1,7 @@
 """After a command, every recent payment that a terminal could retry is sent again."""
 
 import random
+import time
 
 import pytest
 
@@ -9,7 +10,7 @@ from loadtest.client.history import Result, gathered
 from loadtest.client.request import Type
 from loadtest.evidence.references import find_shared_references
 from loadtest.own_system.books import repeats
-from loadtest.own_system.books.repeats import Repeat, choose_repeats, send_repeats
+from loadtest.own_system.books.repeats import Repeat, choose_repeats, list_unanswered, send_repeats
 from tests.loadtest.own_system.clients import pool_for
 from tests.loadtest.own_system.shop import approved, id_of, reversed_lines, sale
 from tests.loadtest.own_system.simulated import system_file
@@ -62,22 +63,30 @@ def test_large_run_is_spread_evenly_and_whole_before_each_event(seed):
     assert max(map(int.__sub__, ordered[1:], ordered)) <= count / 1_800 + 2
 
 
-@pytest.mark.parametrize(("errors", "sent", "approvals"), [(0, 10, 10), (4, 14, 10), (99, 10, 0)])
-async def test_repeat_is_tried_again_while_the_system_answers_any(
-    monkeypatch, errors, sent, approvals
-):
-    monkeypatch.setattr(repeats, "PAUSE_S", 0)
-    calls = []
-
+async def test_repeats_keep_to_the_rate_however_fast_they_are_answered():
     class Client(System):
         async def pay(self, payment):
-            calls.append(payment.id)
-            return Outcome.UNKNOWN if len(calls) <= errors else Outcome.APPROVED
+            return Outcome.APPROVED
 
-    chosen = [Repeat("pay", Payment(id_of(number), 100, 0, True)) for number in range(10)]
-    replies = await send_repeats(pool_for(Client), chosen, rate=1_000)
-    outcomes = [reply.outcome for reply in replies.values()]
-    assert (len(calls), len(outcomes), outcomes.count(Outcome.APPROVED)) == (sent, 10, approvals)
+    chosen = [Repeat("pay", Payment(id_of(number), 100, 0, True)) for number in range(21)]
+    began_s = time.monotonic()
+    replies = await send_repeats(pool_for(Client), chosen, rate=100)
+    assert time.monotonic() - began_s >= 0.19
+    assert [reply.outcome for reply in replies.values()] == [Outcome.APPROVED] * 21
+
+
+async def test_repeat_that_cannot_connect_has_no_answer():
+    class Client(System):
+        def __init__(self):
+            raise ConnectionRefusedError
+
+        async def pay(self, payment):
+            return Outcome.APPROVED
+
+    chosen = [Repeat("pay", Payment(id_of(0), 100, 0, True))]
+    replies = await send_repeats(pool_for(Client), chosen, rate=100)
+    assert list_unanswered(chosen, replies, system_file("retry")) == chosen
+    assert list_unanswered(chosen, replies, system_file("reverse")) == []
 
 
 @pytest.mark.parametrize(
