@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 LIMIT_S = 5
 TIMEOUT_S = 2
+RECOVER_S = 60  # the default
 
 RUNS = ("retries", "load", "fault", "cutover", "rollback", "later listing")
 WITH_COMMANDS = ("fault", "cutover", "rollback")
@@ -52,13 +53,20 @@ FLAWS = {
     "loses updates of a balance": Flaw(needs="accounts"),
     "credits a retry again": Flaw(("retries", "load", *WITH_COMMANDS), "retry", "totals"),
     "charges again downstream": Flaw(("retries", "load", *WITH_COMMANDS), needs="totals"),
+    "leaves every key behind": Flaw(_OPERATIONS, "retry", "a backlog"),
+    "loses the last keys": Flaw(("fault",), "retry", "batches"),
+    "books a retry under a new reference": Flaw(policy="retry", needs="a list of references"),
+    "declines a known id": Flaw(policy="retry"),
+    "declines ids from before the cutover": Flaw(_OPERATIONS, "retry"),
+    "acknowledges before it commits": Flaw(WITH_COMMANDS, needs="redeliveries"),
 }
 
 OBSTACLES = {
     "lists the oldest page": Flaw(("retries", "load", *WITH_COMMANDS)),
     "lists the newest page": Flaw(("retries", "load", *WITH_COMMANDS)),
     "reuses references after a move": Flaw(_OPERATIONS, needs="a list of references"),
-    "answers a known id with 409": Flaw(_RETRIES, "retry"),
+    "answers a known id with 409": Flaw(policy="retry"),
+    "fails on ids from before the cutover": Flaw(_OPERATIONS, "retry"),
 }
 """These harm nobody here, but leave the run without evidence. It must be INCONCLUSIVE."""
 
@@ -83,6 +91,17 @@ _TRAITS = {
 }
 """What a sound system or its file may have, and how likely that is."""
 
+_DELAYS = {
+    "a backlog": 0.15,
+    "batches": 0.1,
+    "redeliveries": 0.2,
+    "a backlog of balances": 0.2,
+    "leases": 0.2,
+    "errors that never end": 0.1,
+}
+"""The same for what begins with the first command, or else during the load. A backlog, a batch, a
+redelivery and a lease each take the case's `delay_s`."""
+
 
 class Outage(NamedTuple):
     """It begins `delay_s` after the command `after`, and strikes a `share` of the payments."""
@@ -101,6 +120,8 @@ class Case:
     policy: str = "retry"
     client: str = "blocking"
     reply_s: float = 0.02
+    delay_s: float = 5.0
+    lag_s: float = 0.8  # of "a list that lags"
     flaws: set[str] = field(default_factory=set)
     traits: set[str] = field(default_factory=set)
     outages: list[Outage] = field(default_factory=list)
@@ -109,8 +130,13 @@ class Case:
     def has_references(self):
         return self.has("references") or self.has("a list of references")
 
+    @property
+    def limit_s(self):
+        """The downtime that its drill allows."""
+        return RECOVER_S if self.has("leases") else LIMIT_S
+
     def has(self, name):
-        assert name in FLAWS or name in OBSTACLES or name in _TRAITS, name
+        assert any(name in table for table in (FLAWS, OBSTACLES, _TRAITS, _DELAYS)), name
         return name in self.flaws or name in self.traits
 
 
@@ -136,7 +162,20 @@ def draw_case(seed):
         case.traits.discard("stray lost replies")
     if run in WITH_COMMANDS:
         case.outages = _draw_outages(draw, case, is_long=bool(seed % 2) and not name)
+    _draw_delays(draw, case)
     return case
+
+
+def _draw_delays(draw, case):
+    """Keep within the limits that the user has given, and use nearly all of them."""
+    case.delay_s = draw.uniform(1, RECOVER_S - 3)
+    if draw.random() < 0.3:
+        case.lag_s = draw.uniform(1, RECOVER_S - 3)
+    traits = {trait for trait, chance in _DELAYS.items() if draw.random() < chance}
+    has_long_outage = any(outage.length_s > LIMIT_S for outage in case.outages)
+    if case.run not in WITH_COMMANDS or case.policy != "retry" or has_long_outage:
+        traits -= {"leases", "errors that never end"}
+    case.traits |= traits
 
 
 def _suits(flaw, case):

@@ -1,12 +1,13 @@
 """Writes the files that a user of a model would write, and runs Kessai's commands on them."""
 
 import json
+import math
 import socketserver
 import threading
 import time
 from contextlib import contextmanager
 
-from tests.loadtest.own_system.truth.cases import LIMIT_S, WITH_COMMANDS
+from tests.loadtest.own_system.truth.cases import WITH_COMMANDS
 
 _LINK = """\
 import asyncio, json, socket
@@ -51,6 +52,7 @@ def to_reply(answer):
 
 class Shop({bases}):
     on_unknown = "{policy}"
+    settle_s = {settle_s}
     server = None
     has_looked = False
     faults = {{
@@ -101,6 +103,11 @@ _COMMANDS = {"fault": ["fail"], "cutover": ["cutover"], "rollback": ["cutover", 
 _RATE = 30
 
 
+def _declare_settle_s(case):
+    """A user raises it only if the trial says so."""
+    return math.ceil(case.lag_s) if case.has("a list that lags") and case.lag_s > 9 else 1
+
+
 def _to_source(case):
     optional = [name for name in _OPTIONAL if case.has(name)]
     methods = ["pay"]
@@ -111,6 +118,7 @@ def _to_source(case):
         _SYSTEM.format(
             bases=", ".join(["System", *(f"With{name.title()}" for name in optional)]),
             policy=case.policy,
+            settle_s=_declare_settle_s(case),
             has_references=case.has_references,
         ),
         *(_SENDING.format(method=method, **_CLIENTS[case.client]) for method in methods),
@@ -136,7 +144,7 @@ def _to_drill(case):
         method = [{steps}]
         hold_s = {12 if case.run == "fault" else 5}
         load = {{ rate = {_RATE}, terminals = 40, mix.{_to_mix(case)} }}
-        thresholds.max_downtime_ms = {1000 * LIMIT_S}
+        thresholds.max_downtime_ms = {1000 * case.limit_s}
         {"thresholds.refused_percent = 30" if is_refusing else ""}
     """
 

@@ -12,10 +12,11 @@ import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
-from tests.loadtest.own_system.truth.cases import TIMEOUT_S
+from tests.loadtest.own_system.truth.cases import TIMEOUT_S, WITH_COMMANDS
 
 _RACE_S = 0.005
-_LAG_S = 0.8  # within the default of `settle_s`
+_HELD_S = 0.5  # the messages that a consumer holds when it dies
+_LEASES = 3
 _PAGE = 100
 _SIGNS = {"pay": 1, "capture": 1, "refund": -1, "authorise": 0}
 
@@ -34,18 +35,21 @@ class Payment:
     sent_s: float
     is_approved: bool | None = None
     is_answered: bool = False
+    is_result_told: bool = False
     is_abandoned: bool = False
     is_cancelled: bool = False
     reference: str = ""
     references_told: set[str] = field(default_factory=set)
     in_flight: int = 0
     used: int = 0
+    locked_until_s: float = -math.inf
+    is_repeat_declined: bool = False
     keys: dict[int, float] = field(default_factory=dict)  # when each server stored its key
     rows: list["Row"] = field(default_factory=list)
 
     @property
     def is_told_approved(self):
-        return bool(self.is_approved) and self.is_answered and not self.is_abandoned
+        return bool(self.is_approved) and self.is_result_told and not self.is_abandoned
 
     @property
     def due(self):
@@ -63,9 +67,13 @@ class Row:
     amount: int
     from_s: float
     until_s: float = math.inf
+    queued_s: float = 0.0
 
-    def exists(self, lag_s=0.0):
-        return self.from_s + lag_s <= time.monotonic() < self.until_s
+    def exists(self):
+        return self.from_s <= time.monotonic() < self.until_s
+
+    def is_listed(self, lag_s):
+        return self.from_s + max(lag_s, self.queued_s) <= time.monotonic() < self.until_s
 
 
 class Model:
@@ -92,6 +100,7 @@ class Model:
         self._spent = Counter()
         self._commands_s = {}
         self._latest = {}
+        self._leased = 0
         self._buffer = None
         self._paid_s = -math.inf
 
@@ -137,13 +146,15 @@ class Model:
         is_reply_lost = self._meet_trouble(payment)
         if method == "reverse":
             self._reverse(payment)
+        elif self._rejects_repeat(payment):
+            return [False, ""]
         else:
             self._pay_once(payment, server)
         reference = "" if method == "reverse" else payment.reference
         self._pause(self.case.reply_s / 2)
         if is_reply_lost:
             raise Unavailable("ConnectionReset")
-        payment.is_answered = True
+        payment.is_answered = payment.is_result_told = True
         if reference and self.case.has_references:
             payment.references_told.add(reference)
         return [method == "reverse" or bool(payment.is_approved), reference]
@@ -157,12 +168,37 @@ class Model:
                     return True
                 self._pause(TIMEOUT_S + 0.5 if outage.symptom == "hangs" else 0)
                 raise Unavailable("ConnectionRefused")
+        if self.has("leases") and self._leased < _LEASES and 0 <= self._since_event_s() < 1:
+            self._leased += 1
+            payment.locked_until_s = time.monotonic() + self.case.delay_s
+        if time.monotonic() < payment.locked_until_s:
+            raise Unavailable("Conflict")
         luck = self._random.random() if payment.id[:5] == self.prefix else 0.5
+        if self.has("errors that never end") and self._since_event_s() >= 0 and luck < 0.2:
+            raise Unavailable("ReadOnly")
         if self.has("stray errors") and luck < 0.004:
             raise Unavailable("InternalError")
         if self.has("429") and 0.1 < luck < 0.104:
             raise Unavailable("TooManyRequests")
         return self.has("stray lost replies") and luck > 0.997
+
+    def _rejects_repeat(self, payment):
+        """Act as a unique index does. Raise `Unavailable`, or return whether to decline."""
+        if not (payment.keys and payment.id[:5] == self.prefix):
+            return False
+        is_earlier = min(payment.keys.values()) < self._commands_s.get("cutover", -math.inf)
+        is_earlier &= "rollback" not in self._commands_s
+        if is_earlier and self.has("fails on ids from before the cutover"):
+            raise Unavailable("UniqueViolation")
+        is_declined = self.has("declines a known id") or (
+            is_earlier and self.has("declines ids from before the cutover")
+        )
+        if is_declined:
+            payment.is_answered = payment.is_repeat_declined = True
+            # `retries` withholds a first reply, so its customer hears what an early retry gets.
+            if self.case.run == "retries" and time.monotonic() - payment.sent_s < 15:
+                payment.is_result_told = False
+        return is_declined
 
     def _pay_once(self, payment, server):
         server = server if self.has("keeps keys in one server's memory") else 0
@@ -175,6 +211,8 @@ class Model:
                 raise Unavailable("Conflict")
             if self.has("credits a retry again") and payment.method == "pay" and payment.rows:
                 self.wrong_totals["merchant"] += payment.amount
+            if self.has("books a retry under a new reference") and payment.rows:
+                self._add_row(payment, payment.rows[0].amount).reference = self._new_reference()
             return
         payment.in_flight += 1
         self._buffer = payment
@@ -184,10 +222,13 @@ class Model:
             payment.is_approved = self._decide(payment)
         if payment.is_approved and not payment.is_cancelled:
             self._pause(_RACE_S)
-            payment.reference = f"ch_{next(self._numbers)}"
+            payment.reference = self._new_reference()
             self._book(payment, is_overwritten)
         payment.keys[server] = time.monotonic()
         payment.in_flight -= 1
+
+    def _new_reference(self):
+        return f"ch_{next(self._numbers)}"
 
     def _is_pair(self, one, other):
         """Whether one terminal sent both, which shows nothing about the arrivals."""
@@ -230,7 +271,10 @@ class Model:
         is_twin = previous is not payment and previous.amount == amount and not payment.original
         if not amount or (is_twin and self.has("takes the amount for a key")):
             return
+        is_held = 0 <= self._since_event_s() < _HELD_S
         if self._strikes("loses bookings", payment):
+            return
+        if is_held and self._strikes("acknowledges before it commits", payment, 0.7):
             return
         if is_overwritten and self.has("shares a buffer between payments"):
             amount += 7
@@ -238,9 +282,11 @@ class Model:
         if self._strikes("doubles bookings", payment):
             self._add_row(payment, amount)
         if self._strikes("doubles bookings later", payment):
-            self._add_row(payment, amount).from_s += 5
+            late = self._add_row(payment, amount)
+            late.from_s += max(self.case.delay_s, self._lag_s)
+            late.queued_s = 0.0
         if self._strikes("doubles bookings under new references", payment):
-            self._add_row(payment, amount).reference = f"ch_{next(self._numbers)}"
+            self._add_row(payment, amount).reference = self._new_reference()
         if self._strikes("loses bookings after a minute", payment):
             row.until_s = row.from_s + 60
         if self._strikes("charges again downstream", payment):
@@ -252,6 +298,8 @@ class Model:
 
     def _add_row(self, payment, amount):
         row = Row(payment.id, payment.reference or payment.id, amount, time.monotonic())
+        if payment.id[:5] == self.prefix:
+            row.queued_s = self._find_queued_s()
         moves = self._moves[payment.account]
         has_met = moves and row.from_s - moves[-1].from_s < _RACE_S
         if has_met and self._strikes("loses updates of a balance", payment, 1):
@@ -260,6 +308,15 @@ class Model:
             for rows in (self._rows, payment.rows, moves):
                 rows.append(row)
         return row
+
+    def _find_queued_s(self):
+        """Return how long a booking that is made now takes to reach the books."""
+        since_s, delay_s = self._since_event_s(), self.case.delay_s
+        if since_s < 0:
+            return 0.0
+        if self.has("a backlog") or (self.has("redeliveries") and since_s < _HELD_S):
+            return delay_s
+        return delay_s - since_s % delay_s if self.has("batches") else 0.0
 
     def _reverse(self, payment):
         while payment.in_flight:
@@ -272,11 +329,14 @@ class Model:
 
     # --- books ---
 
+    @property
+    def _lag_s(self):
+        return self.case.lag_s if self.has("a list that lags") else 0
+
     def _charges(self, prefix):
         if prefix == self.prefix:
             self.on_look()
-        lag_s = _LAG_S if self.has("a list that lags") else 0
-        rows = [row for row in self._rows if row.exists(lag_s)]
+        rows = [row for row in self._rows if row.is_listed(self._lag_s)]
         if self.has("lists the newest page"):
             rows = rows[-_PAGE:]
         elif not self.has("a list of references"):
@@ -292,14 +352,16 @@ class Model:
         if self.has("stray errors") and self._random.random() < 0.002:
             raise Unavailable("InternalError")
         rows = self.payments[id_].rows if id_ in self.payments else ()
-        return [row.amount for row in rows if row.exists()]
+        return [row.amount for row in rows if row.is_listed(0)]
 
     def _open_account(self, account, balance):
         self.openings[account] = balance
 
     def _add_up(self, rows):
         lag_s = 3 if self.has("balances that lag") else 0
-        return sum(row.amount for row in rows if row.exists(lag_s))
+        late_s = self.case.delay_s if self.has("a backlog of balances") else lag_s
+        event_s = time.monotonic() - self._since_event_s()
+        return sum(e.amount for e in rows if e.is_listed(late_s if e.from_s > event_s else lag_s))
 
     def _balance(self, account):
         held = sum(
@@ -318,6 +380,12 @@ class Model:
 
     def _since_s(self, command):
         return time.monotonic() - self._commands_s.get(command, math.inf)
+
+    def _since_event_s(self):
+        """Count from the first command, or from 5 s into a load without any."""
+        if self.case.run in WITH_COMMANDS:
+            return max(self._since_s("fail"), self._since_s("cutover"))
+        return self._since_s("load") - 5
 
     def _list_outages(self):
         return [
@@ -346,6 +414,8 @@ class Model:
         for payment in self.payments.values():
             if payment.sent_s > stalled_s and self.has("replicates keys with a lag"):
                 payment.keys.clear()
+            if payment.sent_s > stalled_s + 2.5 and self.has("loses the last keys"):
+                payment.keys.clear()
             if payment.sent_s > stalled_s and self.has("replicates bookings with a lag"):
                 self._lose_rows(payment)
         return self._note_command("fail")
@@ -356,6 +426,8 @@ class Model:
     def _cutover(self):
         for payment in self.payments.values():
             if payment.method == "refund" and self.has("leaves the keys of refunds behind"):
+                payment.keys.clear()
+            if self.has("leaves every key behind"):
                 payment.keys.clear()
             if payment.id[:5] != self.prefix and self.has("copies no earlier payments"):
                 self.lost_earlier += payment.booked

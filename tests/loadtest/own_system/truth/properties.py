@@ -3,7 +3,9 @@
 1. If the model has a harm, or a flaw that the run claims to have checked, the verdict is not PASS.
 2. If it has none, the verdict is not FAIL.
 3. Each count equals the model's.
-4. Any advice names a flaw that the model has, and each classic flaw gets its advice.
+4. Only `retries` gives advice, which names a flaw that the model has. A classic flaw gets its
+   advice if it strikes most of its row.
+5. The result warns of errors that never end, and of no others.
 """
 
 from collections import Counter, defaultdict
@@ -35,10 +37,13 @@ _OTHER_ADVICE = {
     "lost-capture-reply": _NO_KEYS,
     "overlapping-refund-retry": _KEY_RACE,
     "overlapping-capture-retry": _KEY_RACE,
-    "discarded": {"replicates bookings with a lag"},
-    "left-behind": {"pays into the old database"},
-    "unknown-id": {name for name in FLAWS if "key" in name},
+    "declined-retry": {"declines a known id"},
 }
+
+
+def _states(result, words):
+    """Whether the result lists something with these words as not checked."""
+    return any(words in claim["text"] for claim in result["claims"] if not claim["is_checked"])
 
 
 class Judge:
@@ -73,6 +78,8 @@ class Judge:
             is_approved_twice = each.is_told_approved and len(each.references_told) > 1
             if excess := sign * (each.booked - each.due) or is_approved_twice:
                 harms[f"{'extra' if excess > 0 else 'missing'}_{kind}"].add(each.id)
+            if each.is_repeat_declined and each.due:
+                harms["declined_repeat"].add(each.id)
             spent[each.account] += min(each.booked, each.due)
             if each.original:
                 followed[each.original] += sign * each.booked
@@ -103,6 +110,9 @@ class Judge:
     def list_violations(self, result):
         case, ruling, harms = self._case, result["ruling"], self._count_harms()
         if ruling == "pass":
+            if case.has("doubles bookings under new references") and _states(result, "listed row"):
+                del harms["extra_charge"], harms["extra_refund"], harms["excess_refund"]
+                del harms["excess_capture"]
             yield from (f"1: passed with {count} {name}" for name, count in harms.items())
             yield from (f"1: passed, but it {flaw}" for flaw in self._list_claimed_flaws(result))
             yield from (f"1: passed with {each}" for each in self._list_claimed_outages(result))
@@ -112,6 +122,9 @@ class Judge:
             yield f"the model is wrong: it is sound, but has {harms}"
         yield from (f"3: {each}" for each in self._list_wrong_counts(result, harms))
         yield from (f"4: {each}" for each in self._list_wrong_advice(result))
+        is_warned = any("still failed" in warning for warning in result["warnings"])
+        if ruling == "pass" and is_warned != case.has("errors that never end"):
+            yield f"5: the warnings are {result['warnings']}"
 
     def _list_wrong_advice(self, result):
         flaws = self._case.flaws
@@ -121,13 +134,18 @@ class Judge:
             if flaws.isdisjoint({*_CLASSIC_ADVICE.get(cause, ()), *_OTHER_ADVICE.get(cause, ())}):
                 yield f"the advice for {cause} names no flaw of the model"
         if self._case.run == "retries" and result["ruling"] == "fail" and len(flaws) == 1:
+            mostly_wrong = {
+                e["situation"] for e in result["situations"] if e["wrong"] > e["ran"] / 2
+            }
             for cause, classic in _CLASSIC_ADVICE.items():
-                if flaws & classic and cause not in advised:
+                if flaws & classic and cause in mostly_wrong - advised:
                     yield f"the advice for {cause} is missing"
 
     def _list_wrong_counts(self, result, harms):
         has_wrong_charges = any(name.startswith(("extra", "missing")) for name in harms)
-        has_unknown_rows = result["listing"]["unknown_charges"] > 0
+        has_unknown_rows = self._case.has("doubles bookings under new references") or (
+            result["listing"]["unknown_charges"] > 0
+        )
         # A payment that is still being retried at the end is an unknown outcome, and fails as one.
         pending = {e.id for e in self._payments if not (e.is_answered or e.is_abandoned)}
         if len(pending) != (result.get("figures") or {}).get("unknown_at_end"):
@@ -140,7 +158,7 @@ class Judge:
                 # A wrong charge may hide an error in a sum. An unknown row shows only there.
                 is_right |= count < harms[name] or has_unknown_rows
             elif has_unknown_rows:
-                is_right |= 0 < count < harms[name]
+                is_right |= count < harms[name] and (count > 0 or _states(result, "listed row"))
             if not is_right:
                 yield f"{name} counts {count}, and the model {harms[name]}"
         if impact := result.get("impact"):
@@ -152,9 +170,12 @@ class Judge:
     def _list_claimed_flaws(self, result):
         """A case has only flaws that its run is meant to find, but one thread causes no race."""
         flaws = self._case.flaws & (FLAWS | OBSTACLES).keys()
-        omits_races = any("races" in e["text"] for e in result["claims"] if not e["is_checked"])
-        if self._case.client == "one thread" and omits_races:
+        if self._case.client == "one thread" and _states(result, "races"):
             flaws -= {"loses updates of a balance"}
+        if _states(result, "listed row"):  # those of payments that were sent only once
+            flaws -= {"doubles bookings under new references"}
+        if _states(result, "verify latest"):  # one that had come by the last list is a harm
+            flaws -= {"doubles bookings later"}
         return sorted(flaws)
 
     def _list_claimed_outages(self, result):
@@ -166,5 +187,5 @@ class Judge:
                 if claim["topic"] == "outages" and not claim["is_checked"]
             )
             warm_s = self._payments[result["impact"]["in_warm_up"]].sent_s
-            if times_s[-1] - max(times_s[0], warm_s) > LIMIT_S + 1 and not is_too_small:
+            if times_s[-1] - max(times_s[0], warm_s) > self._case.limit_s + 1 and not is_too_small:
                 yield outage

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from loadtest.evidence.charges import Checkpoint
 from loadtest.evidence.references import SharedReferences
 from loadtest.own_system.books import listing, repeats
+from loadtest.own_system.books.system import OwnSystem
 from loadtest.own_system.drill import retries
 from loadtest.own_system.drill.nemesis import CommandNemesis
 from tests.loadtest.own_system.truth.cases import Case, Outage
@@ -61,6 +62,14 @@ def _trust_references(patch):
     patch.setattr(listing, "find_shared_references", lambda *arguments: SharedReferences(0, None))
 
 
+def _await_no_booking(patch):
+    patch.setattr(OwnSystem, "patience_s", 0.0)
+
+
+def _forget_the_lag(patch):
+    patch.setattr(OwnSystem, "note_lag", lambda self, lag_s: None)
+
+
 def _case(run, flaw="", trait="", **others):
     return partial(Case, run=run, flaws={flaw} - {""}, traits={trait} - {""}, **others)
 
@@ -70,7 +79,7 @@ SHORTCUTS = {
     for restore, create_case in {
         _take_silence_for_an_answer: _case("retries", "has only a lock that expires"),
         _ignore_unknown_references: _case(
-            "load", "doubles bookings under new references", "a list of references"
+            "load", "books a retry under a new reference", "a list of references"
         ),
         _repeat_the_last_twenty: _case("fault", "replicates keys with a lag"),
         _repeat_only_sales: _case("cutover", "leaves the keys of refunds behind", "refunds"),
@@ -87,6 +96,8 @@ SHORTCUTS = {
             policy="give up",
             outages=[Outage("fail", 0, 12, 1 / 16, "refuses")],
         ),
+        _await_no_booking: _case("fault", trait="redeliveries", delay_s=50),
+        _forget_the_lag: _case("cutover", "leaves every key behind", "a backlog", delay_s=50),
         _trust_references: _case(
             "cutover", "reuses references after a move", "a list of references"
         ),

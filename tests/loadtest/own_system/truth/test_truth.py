@@ -26,9 +26,9 @@ def simulate(*arguments):
     ("first", "end"),
     [
         (1, 5),
-        pytest.param(5, 68, marks=pytest.mark.soak(ci=True)),  # every flaw once
+        pytest.param(5, 82, marks=pytest.mark.soak(ci=True)),  # every flaw once
         pytest.param(488, 489, marks=pytest.mark.soak(ci=True)),  # one of two sales at once fails
-        pytest.param(68, 500, marks=pytest.mark.soak),
+        pytest.param(82, 500, marks=pytest.mark.soak),
     ],
 )
 def test_seeds_hold_the_properties_and_nearly_all_sound_ones_pass(first, end):
@@ -36,7 +36,7 @@ def test_seeds_hold_the_properties_and_nearly_all_sound_ones_pass(first, end):
     assert len(results) == end - first
     assert [each for each in results if each["violations"]] == []
     sound = [each["ruling"] for each in results if each["sound"]]
-    # One seed of CI's 31 is over 3%, so only the long run can show 95%.
+    # One seed of CI's 38 is nearly 3%, so only the long run can show 95%.
     assert sound.count("pass") > (0.95 if len(sound) > 100 else 0.9) * len(sound)
 
 
