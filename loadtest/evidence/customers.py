@@ -61,6 +61,7 @@ class Period:
     affected: int
     outage_ms: float
     is_outage_over: bool
+    turned_away: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -224,8 +225,10 @@ def _list_periods(
 ) -> Iterator[Period]:
     for from_ms, to_ms in pairwise([*(at_ms for at_ms, _ in conditions.commands), math.inf]):
         lengths_ms = (min(e.to_ms, to_ms, end_ms) - max(e.from_ms, from_ms) for e in outages)
+        own = [sale for sale in affected if from_ms < sale.to_ms and sale.from_ms < to_ms]
         yield Period(
-            affected=sum(from_ms < sale.to_ms and sale.from_ms < to_ms for sale in affected),
+            affected=len(own),
+            turned_away=sum(sale.is_turned_away for sale in own),
             outage_ms=round(max([0.0, *lengths_ms]), 3),
             is_outage_over=to_ms == math.inf
             or not any(_lasted_until(outage, to_ms, conditions) for outage in outages),

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from loadtest.evidence.customers import Period
 from loadtest.evidence.downtime import longest_downtime
+from loadtest.evidence.earlier_payments import EarlierPayments, FollowUpAnswers
 from loadtest.evidence.events import OPERATION, AnyEvent, Injected, Observed, OperationsPlanned
 from loadtest.evidence.losses import Loss, list_commands
 from loadtest.evidence.payments import Payment
@@ -26,7 +27,8 @@ class OperationResult:
     """`took_ms` is the time of its `inject`. `lost` and `duplicate` include refunds.
 
     `downtime_ms` is the longest outage of any customer, and `is_outage_over` whether that ended
-    before the next command. The counts are None if the charges are unknown.
+    before the next command. The counts are None if the charges are unknown. `turned_away` is a part
+    of `affected`. Evidence before format 10 has neither that nor `earlier_payments`.
     """
 
     name: str
@@ -37,6 +39,13 @@ class OperationResult:
     affected: int | None = None
     lost: int | None = None
     duplicate: int | None = None
+    turned_away: int | None = field(default=None, compare=False)
+    earlier_payments: tuple[EarlierPayments, ...] | None = None
+
+    @property
+    def has_failed_earlier_payments(self) -> bool:
+        """Whether it has made the system decline refunds or captures of earlier payments."""
+        return any(each.has_failed for each in self.earlier_payments or ())
 
 
 def list_states(events: Sequence[AnyEvent]) -> list[tuple[str, State]]:
@@ -58,6 +67,7 @@ def measure_operations(
     periods: Sequence[Period],
     losses: Sequence[Loss] | None,
     until_ms: float,
+    follow_ups: FollowUpAnswers | None = None,
 ) -> Iterator[OperationResult]:
     """Yield a result for each planned operation. `periods` has one for each command."""
     commands = list_commands(events)
@@ -79,4 +89,6 @@ def measure_operations(
             affected=period.affected,
             lost=None if losses is None else sum(e.payments for e in own if e.is_short),
             duplicate=None if losses is None else sum(e.payments for e in own if not e.is_short),
+            turned_away=period.turned_away,
+            earlier_payments=tuple(follow_ups.judge(number)) if follow_ups else None,
         )

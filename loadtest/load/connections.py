@@ -69,6 +69,9 @@ class Connections:
     async def close(self) -> None:
         """Leave the connections to the process's exit, because gRPC's teardown has no limit."""
 
+    def note_operation(self, *, is_done: bool) -> None:
+        """Do nothing: only a user's own system has planned operations."""
+
     def take_blocked_ms(self) -> dict[str, float]:
         """Return nothing, as no method of the user's sends the requests."""
         return {}

@@ -42,6 +42,9 @@ class Destination(Protocol):
     def take_blocked_ms(self) -> dict[str, float]:
         """Return how long each of the user's methods has blocked the loop since the last call."""
 
+    def note_operation(self, *, is_done: bool) -> None:
+        """Adapt the traffic to a planned operation that begins, or is done."""
+
     async def open(self, inquiry: Request, policy: RetryPolicy) -> str:
         """Connect before the load, and return the leader's address if one is known."""
 

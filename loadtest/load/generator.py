@@ -24,6 +24,7 @@ from loadtest.load.plan import (
     ChangeRate,
     Failure,
     LoadPlan,
+    NoteOperation,
     Order,
     Progress,
     RollOver,
@@ -195,6 +196,10 @@ class Generator:
     def roll_over(self) -> None:
         """Make every simulated terminal close its business date and start the next."""
         self._send_command(RollOver())
+
+    def note_operation(self, is_done: bool) -> None:
+        """Tell the terminals that a planned operation begins, or is done."""
+        self._send_command(NoteOperation(is_done))
 
     def ask(self, requests: Sequence[Request], history: Path, within_s: float) -> None:
         """Have Locust send these requests once, and wait until their results are recorded.

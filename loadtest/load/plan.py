@@ -240,7 +240,13 @@ class SendBatch(msgspec.Struct, frozen=True, tag_field="order", tag="ask"):
     within_s: float
 
 
-Order = Stop | ChangeRate | RollOver | SendBatch
+class NoteOperation(msgspec.Struct, frozen=True, tag_field="order", tag="operation"):
+    """Generator command: a planned operation on a user's own system begins, or is done."""
+
+    is_done: bool
+
+
+Order = Stop | ChangeRate | RollOver | SendBatch | NoteOperation
 
 
 # Names from earlier releases.

@@ -37,7 +37,16 @@ from loadtest.client.request import Request
 from loadtest.load.background_calls import RetryTurns
 from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
-from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
+from loadtest.load.plan import (
+    ChangeRate,
+    LoadPlan,
+    NoteOperation,
+    Order,
+    Progress,
+    RollOver,
+    SendBatch,
+    Stop,
+)
 from loadtest.load.precise_timer import PreciseTimer
 from loadtest.load.scenario.driver import ScenarioDriver
 from loadtest.load.scenario.loader import Scenario
@@ -197,6 +206,8 @@ class TerminalLoop:
                 self._reschedule()
             case RollOver():
                 self._dates_closed += 1
+            case NoteOperation(is_done):
+                self._connections.note_operation(is_done=is_done)
         self._write(Mark(str(order), monotonic_ms()))
 
     def abandon(self) -> None:

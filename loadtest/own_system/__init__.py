@@ -11,7 +11,8 @@ A run is judged from its evidence, by code that lives with the rest of its kind:
 
 - In `loadtest.evidence`, `charges`, `wrong_charges` and `wrong_balances` compare the history with
   the bookings and balances. `customers` and `bursts` measure outages. `losses` and `operations`
-  attribute wrong payments and outages to commands.
+  attribute wrong payments and outages to commands. `earlier_payments` judges the refunds and
+  captures that cross an operation.
 - In `loadtest.checkers`, `missing_charge`, `extra_charge` and others check one rule each.
 - In `loadtest.verdicts`, `situations` and `causes` judge each situation and choose its advice.
   `claims` lists what was checked, and `decide` gives the verdict.

@@ -16,9 +16,11 @@ from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.operations import OperationResult, State
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.own_system.books.listing import TRIAL_LOST
+from loadtest.reports.conclusion import conclude
 from loadtest.reports.model import Comparison, DrillReport, ListingRow, Rehearsal, RehearsalRow
 from loadtest.reports.words import filled, paragraph, word
 from loadtest.verdicts.checks import Status
+from loadtest.verdicts.earlier_text import describe_declines
 from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.metrics import Metric
 
@@ -37,7 +39,7 @@ def rule_operations(verdict: DrillVerdict, limit_ms: float | None) -> tuple[Ruli
     is_explained = all(
         check.status is Status.MISSED
         and (
-            check.metric in (Metric.DOWNTIME, Metric.OUTAGE)
+            check.metric in (Metric.DOWNTIME, Metric.OUTAGE, Metric.EARLIER_DECLINED)
             or harm_of(check.subject) in _OF_ONE_OPERATION
         )
         for check in verdict.measured_checks
@@ -50,7 +52,8 @@ def rule_operations(verdict: DrillVerdict, limit_ms: float | None) -> tuple[Ruli
 def _has_failed(operation: OperationResult, limit_ms: float | None) -> bool:
     is_too_long = limit_ms is not None and (operation.downtime_ms or 0.0) > limit_ms
     is_stuck = operation.state is State.UNFINISHED or not operation.is_outage_over
-    return bool(operation.lost or operation.duplicate or is_too_long or is_stuck)
+    is_wrong = operation.lost or operation.duplicate or operation.has_failed_earlier_payments
+    return bool(is_wrong or is_too_long or is_stuck)
 
 
 def summarise_rehearsal(comparison: Comparison, rollback: str = ROLLBACK) -> Rehearsal | None:
@@ -85,7 +88,11 @@ def _list_drill_rows(report: DrillReport, rollback: str) -> Iterator[RehearsalRo
                 text = filled("operations_not_started", operation.name)
                 yield RehearsalRow(step, Ruling.INCONCLUSIVE, text, report.folder)
             continue
-        yield RehearsalRow(step, ruling, _describe(report, operation, ruling), report.folder)
+        sentences = [_describe(report, operation, ruling), *_describe_customers(operation)]
+        yield RehearsalRow(step, ruling, paragraph(sentences), report.folder)
+        if declines := describe_declines([operation]):
+            moved = "later_payments" if step == "rollback" else "earlier_payments"
+            yield RehearsalRow(moved, Ruling.FAIL, conclude(declines, ()), report.folder)
         # The last list of such a drill also has the payments that the new system took.
         wrong = (operation.lost or 0) + (operation.duplicate or 0)
         if step == "rollback" and has_cut_over and (wrong or ruling is Ruling.PASS):
@@ -102,6 +109,8 @@ def _describe(report: DrillReport, operation: OperationResult, ruling: Ruling) -
         times_s = (operation.took_ms or 0.0) / 1000, (operation.downtime_ms or 0.0) / 1000
         return filled("operation_passed", operation.name, *times_s)
     losses = [loss for loss in report.losses if loss.command == operation.name]
+    if not losses and (declines := describe_declines([operation])):
+        return conclude(declines, ())
     if not losses:
         is_spared = ruling is not report.ruling
         if report.losses and not is_spared:  # the drill's sentence is about another operation
@@ -109,6 +118,16 @@ def _describe(report: DrillReport, operation: OperationResult, ruling: Ruling) -
             return filled(key, operation.name, (operation.downtime_ms or 0.0) / 1000)
         return word("operation_unclear") if is_spared else report.sentence
     return paragraph([describe_loss(loss) for loss in losses])
+
+
+def _describe_customers(operation: OperationResult) -> Iterator[BilingualText]:
+    if not operation.affected:
+        return
+    if operation.turned_away is None:
+        yield filled("operation_affected", operation.affected)
+    else:
+        waited = operation.affected - operation.turned_away
+        yield filled("operation_turned_away", operation.turned_away, waited)
 
 
 def _find_step(

@@ -18,6 +18,7 @@ from loadtest.reports.conclusion import conclude, describe_error, describe_harms
 from loadtest.reports.words import describe_limit, filled, join_words, paragraph
 from loadtest.verdicts.claims import count_judged
 from loadtest.verdicts.customer_text import describe_affected
+from loadtest.verdicts.earlier_text import describe_declines
 from loadtest.verdicts.loss_text import describe_loss, point_to_causes
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.situation_text import LESSONS
@@ -87,6 +88,8 @@ def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
     elif blamed := [e for e in wrong if e.cause != "" or (len(wrong) == 1 and is_provoked)]:
         harms = phrase("in_situation", harms, LESSONS[blamed[0].situation].title)
     yield harms
+    if not verdict.losses:  # a lost payment's refund is declined too, which tells nothing new
+        yield from describe_declines(verdict.operations)[:1]
     limit_ms = next((e.limit for e in verdict.measured_checks if e.metric is Metric.DOWNTIME), 0)
     slow = [e.name for e in verdict.operations if (e.downtime_ms or 0.0) > (limit_ms or 0.0)]
     operation = slow[0] if len(slow) == 1 else ""
@@ -104,7 +107,7 @@ def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
             filled("with_threshold", row.value, row.limit),
         )
         for row in verdict.rows
-        if row.good is False and not row.harm
+        if row.good is False and not row.harm and row.metric is not Metric.EARLIER_DECLINED
     ]
     if missed:
         others.append(join_words(missed, "; "))

@@ -21,7 +21,9 @@ from loadtest.checkers import Finding, Harm, Verdict, harm_of
 from loadtest.evidence.charges import Kind, Listing, SystemFile
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.events import OPERATION, Observed
+from loadtest.evidence.operations import OperationResult, State
 from loadtest.evidence.situations import ABOUT_RETRIES, OVERLAPPING_RETRIES, Situation
+from loadtest.verdicts.earlier_text import FOLLOW_UP_NAMES
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import describe_listing
@@ -42,6 +44,7 @@ class Topic(enum.StrEnum):
     KEYS = "keys"
     FAULTS = "faults"
     OPERATIONS = "operations"
+    EARLIER_PAYMENTS = "earlier-payments"
     OUTAGES = "outages"
     BALANCES = "balances"
     OVERSPENDING = "overspending"
@@ -78,14 +81,23 @@ class Scope:
     situations: Sequence[SituationResult] = ()
     skipped: Sequence[Situation] = ()
     observed: Sequence[Observed] = ()
+    operations: Sequence[OperationResult] = ()
     answered_repeats: int = 0
     has_downtime_limit: bool = False
 
 
 def list_claims(scope: Scope) -> tuple[Claim, ...]:
     """Return a run's claims, those that it has checked first."""
-    parts = _about_charges, _about_situations, _about_repeats, _about_commands, _about_outages
-    claims = [claim for part in (*parts, _about_books) for claim in part(scope)]
+    parts = (
+        _about_charges,
+        _about_situations,
+        _about_repeats,
+        _about_commands,
+        _about_earlier_payments,
+        _about_outages,
+        _about_books,
+    )
+    claims = [claim for part in parts for claim in part(scope)]
     return tuple(sorted(claims, key=lambda claim: not claim.is_checked))
 
 
@@ -273,6 +285,38 @@ def _about_commands(scope: Scope) -> Iterator[Claim]:
             "a loss in the last second before a command, if that command brings it back",
             "次のコマンドの直前 1 秒間に失われ、そのコマンドで戻った決済",
         )
+
+
+def _about_earlier_payments(scope: Scope) -> Iterator[Claim]:
+    topic = Topic.EARLIER_PAYMENTS
+    for operation in scope.operations:
+        if operation.earlier_payments is None or operation.state is not State.DONE:
+            continue
+        results = {result.kind: result for result in operation.earlier_payments}
+        for kind, name in FOLLOW_UP_NAMES.items():
+            en = f"{name.en} of earlier payments after {operation.name}"
+            ja = f"作業 {operation.name} の後の、それ以前の決済の{name.ja}"
+            if result := results.get(kind):
+                unexplained = 0 if result.has_failed else result.declined
+                count = result.approved + result.declined - unexplained
+                yield from _checked(topic, count, f"{count:,} {en}", f"{ja} {count:,} 件")
+                if unexplained:
+                    en = f"{unexplained:,} {en} (declined, as other requests may be)"
+                    yield _unchecked(topic, en, f"{ja}のうち、拒否された {unexplained:,} 件")
+            elif kind is Kind.REFUND or kind in scope.system.methods:
+                advice = _advise_follow_ups(kind, scope)
+                yield _unchecked(topic, f"{en} ({advice.en})", f"{ja}（{advice.ja}）")
+
+
+def _advise_follow_ups(kind: Kind, scope: Scope) -> BilingualText:
+    """Say how a drill can send refunds or captures after its operation."""
+    en = f'add a payment with type = "{kind}" to the drill\'s load.mix'
+    ja = f'訓練の load.mix に type = "{kind}" の決済を追加してください'
+    if kind not in scope.system.methods:
+        return BilingualText(f"write a method {kind}, and {en}", f"メソッド {kind} を書き、{ja}")
+    if kind in scope.listing.kinds:
+        return BilingualText(f"{en}, or raise hold_s", f"hold_s を延ばすか、{ja}")
+    return BilingualText(en, ja)
 
 
 def _about_outages(scope: Scope) -> Iterator[Claim]:

@@ -377,6 +377,13 @@ class Metric(enum.StrEnum):
     NEEDED_REPAIR = _named_by_row(
         "needed_repair", "payments resumed", "決済の再開", Trait.TIME | Trait.MAIN
     )
+    EARLIER_DECLINED = Definition(
+        "earlier_declined",
+        "declines for earlier payments",
+        "作業前の決済に対する拒否",
+        Trait.SUFFERED | Trait.MAIN | Trait.UNRELATED_TO_LATENCY,
+        first_format=10,
+    )
     STEADY_P50 = _named_by_row(
         "steady_p50_ms", "steady-state p50", "定常時の応答時間 p50", Trait.TIME | Trait.SUFFERED
     )

@@ -86,6 +86,7 @@ def list_checks(
             for number, operation in enumerate(measured.operations, 1)
             if not operation.is_outage_over  # the next command may be all that ended it
         )
+        checks += _check_earlier_payments(measured.operations)
         if thresholds.failover:
             has_waited = measured.summary.needed_repair or measured.figures.downtime_ongoing
             checks.append(compare(Metric.NEEDED_REPAIR, int(has_waited), 0))
@@ -146,6 +147,14 @@ def _check_course(measured: Measurements) -> Iterator[MeasuredCheck]:
         yield replace(checked, detail=why) if checked.status is Status.UNKNOWN else checked
     if measured.figures is None or not measured.findings:
         yield without_result(Metric.EVIDENCE, "no load was measured")
+
+
+def _check_earlier_payments(operations: Sequence[OperationResult]) -> Iterator[MeasuredCheck]:
+    """Count the declines that chance does not explain. The subject is the operation's number."""
+    for number, operation in enumerate(operations, 1):
+        if results := operation.earlier_payments:
+            declined = sum(each.declined for each in results if each.has_failed)
+            yield compare(Metric.EARLIER_DECLINED, declined, 0, str(number))
 
 
 def count_expected_refusals(thresholds: Thresholds, figures: Figures) -> int:

@@ -8,6 +8,7 @@ from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.rows import Row, RowMaker
 from loadtest.evidence.operations import State
 from loadtest.verdicts.customer_text import NOT_TESTED, describe_exercised, describe_outage
+from loadtest.verdicts.earlier_text import FOLLOW_UP_NAMES
 from loadtest.verdicts.metrics import Metric
 
 
@@ -51,3 +52,12 @@ def operation_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
         if each.lost is not None:
             value += f", {each.lost:,} {short}, {each.duplicate:,} {over}"
         yield rows.make(Metric.OUTAGE, value, "payments resume first", str(number), names)
+        if each.earlier_payments:
+            value = "; ".join(
+                f"{result.declined:,} of {result.approved + result.declined:,} "
+                f"{FOLLOW_UP_NAMES[result.kind].en} declined"
+                for result in each.earlier_payments
+            )
+            names = f"earlier payments, operation {number}", f"以前の決済、作業 {number}"
+            limit = "0, apart from chance"
+            yield rows.make(Metric.EARLIER_DECLINED, value, limit, str(number), names)

@@ -20,11 +20,12 @@ from loadtest.evidence.backlog import Backlog, find_late_threshold_ms, measure_b
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.customers import Conditions, Impact, measure_impact
 from loadtest.evidence.downtime import DowntimeEnd, downtime_horizon, ended_by
+from loadtest.evidence.earlier_payments import FollowUpAnswers
 from loadtest.evidence.events import AnyEvent, Healed, SituationsPlanned
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.losses import Loss, explain_run, list_commands
 from loadtest.evidence.metrics import Figures, payments_of
-from loadtest.evidence.operations import measure_operations
+from loadtest.evidence.operations import list_states, measure_operations
 from loadtest.evidence.repairs import split_downtime
 from loadtest.evidence.situations import Situation
 from loadtest.evidence.target import CLUSTER, RunTarget
@@ -93,6 +94,10 @@ class RecordedDrill:
             losses = explain_run(history, evidence.charges, self.events, figures.began_ms)
         known = None if count_harm(findings, Harm.LOST) is None else losses
         periods = impact.periods if impact else ()
+        follow_ups = None
+        if self.rules.has(Metric.EARLIER_DECLINED) and list_states(self.events):
+            follow_ups = FollowUpAnswers(history, self.events)
+        operations = measure_operations(self.events, payments, periods, known, until_ms, follow_ups)
         return Measurements(
             figures,
             summary,
@@ -107,7 +112,7 @@ class RecordedDrill:
                 system=self.target.system if self.rules.needs_answered_retries else None,
             ),
             losses=losses,
-            operations=tuple(measure_operations(self.events, payments, periods, known, until_ms)),
+            operations=tuple(operations),
             limited_types=self.measure_limited_types(history, figures),
             backlog=self.measure_backlog(history, figures),
         )

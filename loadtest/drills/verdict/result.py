@@ -152,6 +152,7 @@ def with_claims(verdict: DrillVerdict, thresholds: Thresholds, target: RunTarget
         situations=verdict.situations,
         skipped=verdict.course.skipped,
         observed=verdict.course.observed,
+        operations=verdict.operations,
         has_downtime_limit=thresholds.longest_gap_ms is not None,
     )
     return replace(verdict, claims=list_claims(scope))

@@ -73,8 +73,9 @@ def is_healthy(_: str) -> bool:
 
 
 def count(_: str) -> Counts:
-    """Count the payments that only one of the two databases has."""
-    old, new = (Counter(Database(name).run("SELECT id FROM charges")) for name in SYSTEMS)
+    """Count the sales that only one of the two databases has."""
+    sales = "SELECT id FROM charges WHERE sale IS NULL"
+    old, new = (Counter(Database(name).run(sales)) for name in SYSTEMS)
     return Counts(len(old.keys() ^ new.keys()), sum(rows > 1 for rows in (old | new).values()))
 
 

@@ -17,7 +17,6 @@ class New(System):
     port_file = Path("state/new.port")  # written by `./ctl up`
     on_unknown = "retry"
     timeout_s = 1
-    recover_s = 15
     faults: ClassVar[Mapping[str, Commands]] = {
         "freeze": Commands("./ctl freeze new", "./ctl thaw new", healthy="./ctl healthy new"),
         "partition": Commands("./ctl cut new", "./ctl reconnect new", healthy="./ctl healthy new"),

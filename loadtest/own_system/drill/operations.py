@@ -7,6 +7,7 @@ drill lets a running `inject` finish.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from kessai_client.system import Commands
@@ -27,13 +28,17 @@ class _Running:
 
 
 class Operations:
-    """`unfinished` says what is known about an operation that has begun and is not done."""
+    """`unfinished` says what is known about an operation that has begun and is not done.
+
+    The runner sets `announce`, which gets False when an operation begins, and True once it is done.
+    """
 
     def __init__(self, commands: UserCommands, log: EventLog) -> None:
         self._commands = commands
         self._log = log
         self._running: _Running | None = None
         self.unfinished = ""
+        self.announce: Callable[[bool], None] = lambda is_done: None
 
     def run(self, number: int, name: str, texts: Commands, healthy: Check) -> None:
         """Run an operation on a healthy system. Raises `DrillFailed`."""
@@ -41,6 +46,7 @@ class Operations:
         active = commands.create_check(texts.active) if texts.active else None
         if active and not active.settles(succeeds=False, within_s=0):
             raise DrillFailed(describe_done_already(name))
+        self.announce(False)
         self._log.add(Injected(number, OPERATION, (name,), lasts=False))
         self.unfinished = f"{name} continues in the background; check that it succeeds"
         guardian = commands.shell.operate(texts.inject, within_s=within_s)
@@ -58,6 +64,7 @@ class Operations:
             )
         self._log.add(Observed(OPERATION, name, True if active else None))
         self.unfinished = ""
+        self.announce(True)
 
     def let_finish(self) -> None:
         """Wait for an `inject` that was running when the drill was cut short."""

@@ -113,6 +113,7 @@ class SystemDrillRunner(DrillRunner):
             system, clock, self._log, self._output, reporter.log, limits.repair_after_s
         )
         self._nemesis.before_command = self._check_between
+        self._nemesis.operations.announce = self._announce_operation
         self._commands = [step.target for step in drill.steps if isinstance(step, Command)]
         self._allowed_wait_s = (self._limit_s or system.patience_s) if self._commands else 0.0
         self._checkpoints: list[Checkpoint] = []
@@ -189,6 +190,11 @@ class SystemDrillRunner(DrillRunner):
             except (InputError, HistoryError) as problem:  # no reason to leave out a rollback
                 self._log.add(Stopped(f"the charges before {name} are unknown: {problem}"))
         self._load.hold(_RUN_UP_S)
+
+    def _announce_operation(self, is_done: bool) -> None:
+        """Let the terminals refund and capture earlier payments, if their mix has such requests."""
+        assert self._generator is not None
+        self._generator.note_operation(is_done)
 
     def _before_load_ends(self) -> None:
         """Keep the load on through an outage that has begun since the last command returned."""

@@ -32,13 +32,14 @@ from loadtest.evidence.charges import (
 )
 from loadtest.evidence.notes import SCENARIO_NOTE
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
-from loadtest.evidence.situations import ABOUT_ACCOUNTS, situation_of
+from loadtest.evidence.situations import ABOUT_ACCOUNTS, MAX_FOLLOW_UP_WAIT_S, situation_of
 from loadtest.load.meter import Meter, time_held_ms
 from loadtest.load.plan import LoadPlan, SystemPlan, new_tag
 from loadtest.load.traffic import Action
 from loadtest.load.user_environment import redirect_streams, unwrap_environment
 from loadtest.own_system.sending.attempt import Attempt
 from loadtest.own_system.sending.calls import CallResult, UserCode
+from loadtest.own_system.sending.follow_up_sample import FollowUpSample
 from loadtest.own_system.sending.pool import NO_TURN, ConnectionPool
 from loadtest.own_system.sending.preparations import Preparations
 from loadtest.own_system.sending.preparer import Preparer
@@ -88,6 +89,8 @@ class SystemConnections:
         self._policies = RetryPolicy(), RetryPolicy()  # the latest that was given, and its copy
         self.take_blocked_ms = self._code.blocking.take_ms
         self._accounts = AccountPicker(system.accounts)
+        self._sample = FollowUpSample(min(MAX_FOLLOW_UP_WAIT_S, system.file.settle_s), plan.seed)
+        self.note_operation = self._sample.note_operation
         self._worker = plan.worker_index
         self._write = meter.write
         self._trial_amount = 0
@@ -123,6 +126,7 @@ class SystemConnections:
             self._system, self._mix, seed=seed, number=number, tag=tag, business_date=business_date
         )
         traffic.accounts = self._accounts
+        traffic.join_sample(self._sample)
         self._traffic.setdefault(number, traffic)
         return traffic
 

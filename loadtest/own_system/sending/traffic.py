@@ -33,10 +33,12 @@ from loadtest.evidence.situations import (
 from loadtest.load.mix import Mix, Share
 from loadtest.load.plan import SystemPlan
 from loadtest.load.traffic import FOLLOWS, Action, Amounts, TrafficGenerator
+from loadtest.own_system.sending.follow_up_sample import FollowUpSample, Original
 
 SALES: Final = Mix((Share(Service.CREDIT, Type.SALE, 1.0, *Service.CREDIT.facts.amounts),))
 
 _REMEMBERED: Final = 60
+_FOLLOWED_BY: Final[dict[int, Type]] = {Type.SALE: Type.REFUND, Type.AUTHORISE: Type.CAPTURE}
 
 _FULL_EVERY: Final = 3
 """One round in so many follows up with the whole amount, as some systems allow no part."""
@@ -92,11 +94,12 @@ class SystemTraffic(TrafficGenerator):
         self._kinds = [Type(share.type) for share in mix.payments]
         self._share: Share | None = None
         self._latest: tuple[Request, str] | None = None
-        self._originals: dict[int, deque[tuple[float, Request, str]]] = {
+        self._originals: dict[int, deque[Original]] = {
             FOLLOWS[Type(share.type)]: deque(maxlen=_REMEMBERED)
             for share in mix.payments
-            if share.type in FOLLOW_UPS
+            if share.type in FOLLOW_UPS and share.weight
         }
+        self._sample: FollowUpSample | None = None
         self._settle_s = min(MAX_FOLLOW_UP_WAIT_S, plan.file.settle_s)
         self._later: list[tuple[float, int, Iterator[Action]]] = []  # a heap
         self._has_given_up = False
@@ -106,12 +109,19 @@ class SystemTraffic(TrafficGenerator):
         # Apart from the amounts' generator, so that a seed gives the same sales in every release.
         self._mix_random = random.Random(f"choices/{seed}/{number}")
 
+    def join_sample(self, sample: FollowUpSample) -> None:
+        """Send this terminal's part of the follow-ups after a planned operation."""
+        self._sample = sample
+        sample.add_terminal(self._number, self._originals)
+
     def next(self) -> Action:
         """Return the next step of a situation, one that has become due, or a new request."""
         if action := next(self._actions, None):
             return action
         if self._repeat:
             return self._pay()
+        if self._sample and (original := self._sample.take(self._number)):
+            return self._refund_or_capture(original)
         if self._later and self._later[0][0] <= time.monotonic():
             self._actions = heapq.heappop(self._later)[2]
         elif self._plan.situations and self._random.random() < self._plan.provoked_share:
@@ -122,7 +132,8 @@ class SystemTraffic(TrafficGenerator):
         """Note an approved sale or authorisation. One that was declined is not followed up."""
         self._latest = request, reference
         if request.type in self._originals and not request.memo:
-            self._originals[request.type].append((time.monotonic() + self._settle_s, *self._latest))
+            settled_s = time.monotonic() + self._settle_s
+            self._originals[request.type].append(Original(settled_s, request, reference))
 
     def record_giving_up(self) -> None:
         """Note that the terminal has given up a sale whose approval was withheld."""
@@ -162,17 +173,21 @@ class SystemTraffic(TrafficGenerator):
         kind = self._kinds[place]
         if kind in FOLLOWS:
             originals, now_s = self._originals[FOLLOWS[kind]], time.monotonic()
-            if settled := [entry for entry in originals if entry[0] <= now_s]:
-                _, original, reference = chosen = self._random.choice(settled)
+            if settled := [entry for entry in originals if entry.settled_s <= now_s]:
+                chosen = self._random.choice(settled)
                 originals.remove(chosen)
-                follow_up = self.follow(original, kind, original.amount_minor)
-                return Action(replace(follow_up, target=reference))
+                return self._refund_or_capture(chosen)
             kind = FOLLOWS[kind]
         overlaps = self._mix_random.random() < self._plan.overlapped_share
         request = self._create(kind, Situation.OVERLAPPING_REPEAT.memo if overlaps else "")
         if self._mix_random.random() < self._plan.repeated_share:
             self._repeat = request
         return Action(request)
+
+    def _refund_or_capture(self, original: Original) -> Action:
+        request = original.request
+        follow_up = self.follow(request, _FOLLOWED_BY[request.type], request.amount_minor)
+        return Action(replace(follow_up, target=original.reference))
 
     def _list_situations(self) -> Iterator[tuple[Situation, int]]:
         """Yield the situations in turn, each with the number of its round.

@@ -114,12 +114,16 @@ def test_hasty_cutover_loses_what_only_one_database_has_and_the_careful_one_pass
     with copy.up():
         assert copy.drill("rehearsal.toml", "careful") == PASSED
         assert copy.count("service") == (0, 0)
+        assert all(each["earlier_payments"][0]["approved"] for each in copy.run["operations"])
         hasty = copy.drill("rehearsal.toml", "hasty")
         assert hasty == Result("fail", *copy.count("service"))
         old, new = read_ids("old"), read_ids("new")
     with open(f"{copy.run['evidence']}/wrong-payments.csv", encoding="utf-8-sig") as file:
-        rows = {(row["id"], row["command"], row["note"]) for row in csv.DictReader(file)}
-    assert rows == {(id_, "cutover", "old") for id_ in old - new} | {
-        (id_, "rollback", "new") for id_ in new - old
+        rows = list(csv.DictReader(file))
+    assert {(row["id"], row["command"]) for row in rows} == {
+        *((id_, "cutover") for id_ in old - new),
+        *((id_, "rollback") for id_ in new - old),
     }
+    notes = {(row["command"], row["note"]) for row in rows if row["note"]}  # only sales have one
+    assert notes == {("cutover", "old"), ("rollback", "new")}
     assert min(each["lost"] for each in copy.run["operations"]) > 0

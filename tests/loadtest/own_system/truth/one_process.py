@@ -16,7 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from loadtest.client.history_file import Recorder
-from loadtest.load.plan import ChangeRate, Stop
+from loadtest.load.plan import ChangeRate, NoteOperation, Stop
 from loadtest.load.terminal_loop import TerminalLoop
 from loadtest.load.user_environment import open_log
 from loadtest.own_system.books import jobs
@@ -62,6 +62,9 @@ class _Generator:
 
     def change_rate(self, times):
         self._loop.call_soon_threadsafe(self._terminals.apply, ChangeRate(times))
+
+    def note_operation(self, is_done):
+        self._loop.call_soon_threadsafe(self._terminals.apply, NoteOperation(is_done))
 
     def stop(self):
         self._loop.call_soon_threadsafe(self._terminals.apply, Stop())
