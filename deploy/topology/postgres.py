@@ -58,6 +58,10 @@ class Patroni(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.loop_wait_s + 2 * self.retry_timeout_s > self.ttl_s:
             raise ValueError("expected ttl_s of at least loop_wait_s + 2 * retry_timeout_s")
 
+    def __hash__(self) -> int:
+        """Leave out the `parameters`, which are a dictionary, so that a topology can be a key."""
+        return hash((self.ttl_s, self.loop_wait_s, self.retry_timeout_s, self.passfile))
+
 
 class Postgres(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The user's database or, without `dsn`, a Patroni cluster with a server beside each node."""

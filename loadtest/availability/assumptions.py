@@ -119,6 +119,12 @@ class Targets(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         schema.move_alias(self, "max_downtime_ms", "rto_s", divisor=1000)
 
+    @property
+    def is_set(self) -> bool:
+        """Whether anything is required."""
+        limits = (self.rto_s, self.rpo_s, self.availability_percent, self.p99_ms, self.peak_per_s)
+        return any(each is not None for each in limits)
+
 
 class Prices(_AssumptionTable, frozen=True):
     """Yearly prices in the currency of `Business`. None means unknown."""

@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from coordinator.monitor.settings import Mode
 from deploy.topology import Topology
 from loadtest.availability.assumptions import (
     MISSING_SHARE,
@@ -24,7 +23,7 @@ from loadtest.availability.assumptions import (
 from loadtest.availability.chain import Chain, Values, Vector
 from loadtest.availability.majority import MajorityRules, is_majority_layout
 from loadtest.availability.measurements import SILENT, Measurement
-from loadtest.availability.rules import Rules, rules_for
+from loadtest.availability.rules import Rules, fails_over_by_itself, rules_for
 from loadtest.availability.state import Fault, State
 from loadtest.availability.transitions import MAINTENANCE
 from node.ledger.services import WORDINGS
@@ -113,14 +112,6 @@ def estimate(
     name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
 ) -> Estimate:
     """Solve the Markov model for a topology's yearly downtime and lost payments."""
-    _, add_ranges = estimate_in_stages(name, topology, assumptions, measured)
-    return add_ranges()
-
-
-def estimate_in_stages(
-    name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
-) -> tuple[Estimate, Callable[[], Estimate]]:
-    """Return an estimate without its ranges, which are slow, and a function that adds them."""
     inputs = assumptions.inputs()
     rules = _rules(topology)
     scenarios: dict[str, tuple[str, ...]] = {f"failover.{kind}_s": (kind,) for kind in measured}
@@ -165,24 +156,13 @@ def estimate_in_stages(
         modelled_only=is_majority_layout(topology),
         unprotected_site_losses=model.unprotected_site_losses(counts),
     )
-
-    def add_ranges() -> Estimate:
-        if not result.usable:  # its sensitivities would be meaningless, and take minutes to solve
-            return result
-        variations = model.vary(values)
-        reversals = [_reverse_network_failover(rules, values)] if NETWORK_FAILOVER in inputs else []
-        return msgspec.structs.replace(
-            result, sensitivity=_rank(variations), variations=variations, reversals=reversals
-        )
-
-    return result, add_ranges
-
-
-def fails_over_by_itself(topology: Topology) -> bool:
-    """Whether a topology's standby can take over without an operator."""
-    is_automatic = bool(topology.coordinators) and topology.switching.mode is Mode.AUTOMATIC
-    is_in_sync = len(topology.sites) > 1 and not any(site.batch_every_ms for site in topology.sites)
-    return is_in_sync and (is_automatic or bool(topology.postgres))
+    if not result.usable:  # its sensitivities would be meaningless, and take minutes to solve
+        return result
+    variations = model.vary(values)
+    reversals = [_reverse_network_failover(rules, values)] if NETWORK_FAILOVER in inputs else []
+    return msgspec.structs.replace(
+        result, sensitivity=_rank(variations), variations=variations, reversals=reversals
+    )
 
 
 def _reverse_network_failover(rules: Rules, values: Values) -> Variation:

@@ -301,3 +301,10 @@ def rules_for(topology: Topology) -> Rules:
             "remove postgres.dsn to model Patroni with a server beside each node"
         )
     return QuorumLogRules(topology)
+
+
+def fails_over_by_itself(topology: Topology) -> bool:
+    """Whether a topology's standby can take over without an operator."""
+    is_automatic = bool(topology.coordinators) and topology.switching.mode is Mode.AUTOMATIC
+    is_in_sync = len(topology.sites) > 1 and not any(site.batch_every_ms for site in topology.sites)
+    return is_in_sync and (is_automatic or bool(topology.postgres))

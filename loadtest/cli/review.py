@@ -79,7 +79,7 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
     "use_published",
     is_flag=True,
     help="Start no cluster, and decide from the published measurements. Your runs in --out "
-    "replace them, scenario by scenario, and a TOPOLOGY is estimated.",
+    "replace them, scenario by scenario, and a TOPOLOGY or another size is estimated.",
 )
 @click.option(
     "--design",
@@ -181,7 +181,9 @@ def review(
             _refuse_measuring_options(settings)
             interrupted = False
             own = store.plan, store.runs
-            results = combine(published.load(), own, settings["rtt_ms"], settings["topologies"])
+            _, sizes = published.load(published.SIZES)
+            added = settings["topologies"], settings["nodes"] or ()
+            results = combine(published.load(), own, settings["rtt_ms"], *added, further=sizes)
             out.mkdir(parents=True, exist_ok=True)
         else:
             if no_run and not store.runs:
@@ -212,7 +214,7 @@ def review(
 def _refuse_measuring_options(settings: dict[str, Any]) -> None:
     """Raise `ReviewError` if `--published` comes with an option that chooses what is measured."""
     given = {name for name, value in settings.items() if value not in (None, ())}
-    given -= {"rtt_ms", "topologies"}
+    given -= {"rtt_ms", "topologies", "nodes"}
     names = ["/".join(e.opts + e.secondary_opts) for e in review.params if e.name in given]
     if names:
         raise ReviewError(
@@ -277,7 +279,7 @@ def _report(
     results: Review, assumed: Assumptions, folder: Path, *, show: bool, as_json: bool
 ) -> None:
     """Write the review's HTML and JSON, and print its decision, or with `--verbose` all of it."""
-    from loadtest.review import modelled, page, terminal  # they need the `review` extra
+    from loadtest.review import choice_file, modelled, page, terminal  # they need the extra
 
     for warning in unused_overrides(modelled.subjects(results), assumed):
         click.echo(f"warning: {warning}", err=True)
@@ -289,6 +291,10 @@ def _report(
         terminal.show(results, estimates, decision, verbose=is_verbose())
     copies = f"{folder / page.MARKDOWN}, {folder / page.SPREADSHEET}"
     click.echo(f"The decision to take away: {copies}", err=as_json)
+    if path := choice_file.find_path(decision):
+        click.echo(f"The choice as a topology: {folder / path}", err=as_json)
+    if command := choice_file.format_command(results, decision, folder):
+        click.echo(f"To measure it: {command}", err=as_json)
     click.echo(f"Open the review: {html} (data: {document})", err=as_json)
 
 
@@ -323,5 +329,5 @@ def _update_generated_files(assumed: Assumptions) -> None:
     manual.PAGE.write_text(manual.fill(manual.PAGE.read_text("utf-8")), encoding="utf-8")
     with tempfile.TemporaryDirectory() as folder:
         page.write(results, assumed, Path(folder))
-        save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1530")
+        save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1900")
     click.echo(f"Updated {SHIPPED}, {manual.PAGE} and {_PICTURE}", err=True)

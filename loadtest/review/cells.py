@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from deploy.bilingual import BilingualText, same
 from loadtest.review import words
-from loadtest.review.inheritance import with_inherited
+from loadtest.review.completion import with_borrowed
 from loadtest.review.summary import Review, System
 from loadtest.review.targets import TargetStatus
 from loadtest.review.words import text
@@ -105,12 +105,11 @@ class Table:
 def design_first(review: Review, names: Iterable[str]) -> list[System]:
     """Return the systems in the order of display, so that a narrow screen shows the design."""
     ordered = dict.fromkeys((review.design, *names))
-    return [with_inherited(review, name) for name in ordered]
+    return [with_borrowed(review, name) for name in ordered]
 
 
-def comparison_mark(review: Review, *names: str) -> str:
+def comparison_mark(review: Review, *systems: System) -> str:
     """Return the footnote marks of a figure that compares these systems."""
-    systems = (with_inherited(review, name) for name in names)
     return words.origin_marks(review, (each for one in systems for each in one.origins.values()))
 
 

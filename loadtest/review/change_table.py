@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import pairwise
 
 from deploy.bilingual import BilingualText, same
 from loadtest.availability import labels
 from loadtest.review import words
 from loadtest.review.cells import Amount, Cell, Row, Table, comparison_mark, modelled_cell
 from loadtest.review.changes import BreakEven, Change
-from loadtest.review.conclusion import subject
+from loadtest.review.combinations import AUTOMATIC_FAILOVER, REPLACEMENT, STANDBY, has_change
+from loadtest.review.completion import with_borrowed
 from loadtest.review.cost_table import round_costs
 from loadtest.review.costs import Cost
 from loadtest.review.decision import Decision
-from loadtest.review.purchases import AUTOMATIC_FAILOVER, REPLACEMENT, STANDBY
 from loadtest.review.summary import Review
-from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
 from loadtest.review.worth import CostBenefit
 from loadtest.review.yearly_cells import (
@@ -38,11 +36,12 @@ def changes(review: Review, decision: Decision, *, for_spreadsheet: bool = False
     value_head = "net_gain" if decision.business.has_costs else "price_per_hour"
     savings = ("saved_downtime", "saved_reduced", "saved_payments")
     heads = ("row_cost", *savings, value_head, "needed_for", "break_even")
-    mark = comparison_mark(review, review.design, decision.old_system or review.design)
+    compared = filter(None, (review.design, decision.old_system))
+    mark = comparison_mark(review, *(with_borrowed(review, name) for name in compared))
     blank = [modelled_cell("")] * 2
     needs = {
         each.change: [Cell(_needed_for(each), each.change), _break_even_cell(each.break_even)]
-        for each in (decision.changes if for_spreadsheet else _with_choice(review, decision))
+        for each in decision.changes
     }
     worths = dict(decision.purchases)
     if for_spreadsheet:  # programs look these rows up by name, even if there is nothing to buy
@@ -51,7 +50,7 @@ def changes(review: Review, decision: Decision, *, for_spreadsheet: bool = False
     has_total = for_spreadsheet or not decision.chosen
     if not has_total:
         worths.pop(REPLACEMENT, None)
-    rounded = None if has_total else round_costs(decision, subject(review, decision))
+    rounded = None if has_total else round_costs(decision)
     rows = []
     for change, worth in worths.items():
         cells = [*_worth_cells(worth, decision, mark), *needs.get(change, blank)]
@@ -64,8 +63,8 @@ def changes(review: Review, decision: Decision, *, for_spreadsheet: bool = False
     if rows and has_total and (total := decision.designs[review.design].worth):
         cells = [*_worth_cells(total, decision, mark), *blank]
         rows.append(Row(text("total"), cells, text("against", review.design, decision.old_system)))
-    note = _explain(review, decision)
-    if for_spreadsheet and not _has_targets(decision):
+    note = _explain(decision)
+    if for_spreadsheet and not decision.targets.is_set:
         keys = ("rto", "rpo", "availability")
         limits = (words.format_target(key, decision.change_targets) for key in keys)
         note = words.paragraph([note, text("default_targets", *limits)])
@@ -73,34 +72,10 @@ def changes(review: Review, decision: Decision, *, for_spreadsheet: bool = False
     is_priced = any(each.cost.yearly_yen is not None for each in decision.purchases.values())
     is_shown = {
         value_head: is_priced,
-        "needed_for": for_spreadsheet or _has_targets(decision),
+        "needed_for": for_spreadsheet or decision.targets.is_set,
         "break_even": for_spreadsheet,
     }
     return table.select(*(at for at, head in enumerate(heads) if is_shown.get(head, True)))
-
-
-def _with_choice(review: Review, decision: Decision) -> list[Change]:
-    """Return the changes. A chosen purchase is also needed for each target that it brings in reach.
-
-    The whole design may do without it, where another change prevents the same outage.
-    """
-    found = {each.change: each for each in decision.changes}
-    bought = decision.candidates[subject(review, decision)].purchases
-    if not bought:
-        return list(decision.changes)
-    steps = [e for e in decision.partial_renewals.values() if len(e.purchases) <= len(bought)]
-    for before, after in pairwise([decision.designs[decision.old_system], *steps]):
-        change = found[after.purchases[-1]]
-        missed = before.list_targets(TargetStatus.MISSED)
-        reached = [key for key in after.list_targets(TargetStatus.MET) if key in missed]
-        needed_for = tuple(dict.fromkeys((*change.needed_for, *reached)))
-        found[change.change] = replace(change, needed_for=needed_for)
-    return list(found.values())
-
-
-def _has_targets(decision: Decision) -> bool:
-    """Whether the changes were judged by the centre's own targets."""
-    return decision.targets.rto_s == decision.change_targets.rto_s
 
 
 def break_evens(decision: Decision) -> list[Table]:
@@ -112,22 +87,24 @@ def break_evens(decision: Decision) -> list[Table]:
     return [table] if rows else []
 
 
-def _explain(review: Review, decision: Decision) -> BilingualText:
-    """Say how the rows add up, and which targets need a change that does not pay for itself."""
+def _explain(decision: Decision) -> BilingualText:
+    """Say how the rows add up, and why the choice has a change that does not pay for itself."""
     sentences = [text("in_order", text("the_present_system" if decision.old_system else "bare"))]
     if {STANDBY, AUTOMATIC_FAILOVER} <= decision.purchases.keys():
         sentences.append(text("needs_standby"))
-    left_out = decision.not_recommended
-    if bought := decision.candidates[subject(review, decision)].purchases:
-        left_out = tuple(each for each in decision.purchases if each not in (*bought, REPLACEMENT))
-    if left_out:
+    topology = decision.candidates[decision.subject].topology
+    changes = [each for each in decision.changes if each.change in decision.purchases]
+    left_out = [each.change for each in changes if not has_change(topology, each.change)]
+    if left_out and decision.chosen:
         sentences.append(text("not_recommended", joined(text(f"change_{e}") for e in left_out)))
-    needed = _with_choice(review, decision) if _has_targets(decision) else []
-    for change in needed:
-        if change.needed_for and change.worth.net_gain and change.worth.net_gain.value < 0:
-            sentences.append(
-                text("unprofitable", text(f"change_{change.change}"), _needed_for(change))
-            )
+    for each in changes:
+        if not each.worth.net_gain or each.worth.net_gain.value >= 0:
+            continue
+        name = text(f"change_{each.change}")
+        if each.needed_for and decision.targets.is_set:
+            sentences.append(text("unprofitable", name, _needed_for(each)))
+        elif each.change in decision.bought:
+            sentences.append(text("unprofitable_alone", name))
     return words.paragraph(sentences)
 
 
@@ -139,12 +116,26 @@ def _worth_cells(worth: CostBenefit, decision: Decision, mark: str) -> list[Cell
         value = replace(money_cell(worth.net_gain, currency), bad=worth.net_gain.value < 0)
     elif worth.price_per_hour and not decision.business.has_costs:
         value = money_cell(worth.price_per_hour, currency, "/h")
-    times = map(duration_cell, (worth.saved_downtime_s, worth.saved_reduced_service_s))
-    savings = (*times, count_cell(worth.saved_payments), value)
+    savings = (*_saving_cells(worth), value)
     return [
         price_cell(worth.cost, currency, "method", _list_items(worth.cost)),
         *(replace(each, mark=mark) if each.amount else each for each in savings),
     ]
+
+
+def _saving_cells(worth: CostBenefit) -> list[Cell]:
+    """Build the cells of the three savings. A negative one has its cause in place of its range."""
+    downtime = duration_cell(worth.saved_downtime_s)
+    if worth.more_downtime_from is not None and round(worth.saved_downtime_s.value, 2):
+        cause = labels.causes_label(worth.more_downtime_from)
+        downtime = replace(downtime, detail=text("more_downtime_from", cause))
+    reduced = duration_cell(worth.saved_reduced_service_s)
+    if round(worth.saved_reduced_service_s.value, 2) < 0:
+        reduced = replace(reduced, detail=text("more_reduced"))
+    payments = count_cell(worth.saved_payments)
+    if round(worth.saved_payments.value, 1) < 0:
+        payments = replace(payments, detail=text(f"more_losses_from_{worth.more_losses_from}"))
+    return [downtime, reduced, payments]
 
 
 def _list_items(cost: Cost) -> BilingualText:

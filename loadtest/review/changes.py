@@ -3,30 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from msgspec.structs import replace
 
-from deploy.inputs.values import InputError, parse_choice
-from deploy.topology import Topology, find
-from deploy.topology.derived import OLD_SYSTEM
-from loadtest.availability.assumptions import YEAR_S, Business, Input, Targets
+from deploy.topology import Topology
+from loadtest.availability.assumptions import YEAR_S, Input, Targets
 from loadtest.availability.estimate import Estimate, downtime_function
+from loadtest.review.candidates import Candidate, systems_without
+from loadtest.review.combinations import AUTOMATIC_FAILOVER, SECOND_SWITCH, STANDBY, THIRD_NODE
+from loadtest.review.completion import with_borrowed
 from loadtest.review.costs import Cost
-from loadtest.review.purchases import (
-    AUTOMATIC_FAILOVER,
-    REPLACEMENT,
-    SECOND_SWITCH,
-    STANDBY,
-    THIRD_NODE,
-    Design,
-    Purchase,
-    Renewal,
-)
 from loadtest.review.summary import MAX_DOWNTIME_MS, Review
-from loadtest.review.targets import TargetStatus, judge
+from loadtest.review.targets import Figure, TargetStatus, judge
 from loadtest.review.worth import CostBenefit
 
 _INPUTS: Final = {
@@ -65,9 +56,9 @@ class BreakEven:
 class Change:
     """A change's `cost` and `worth` as a purchase, and savings against the design `without` it.
 
-    `needed_for` lists the targets that the design misses only without it, and `undetermined` those
-    for which that is unknown. The design misses the `unattainable` ones even with it. `break_even`
-    is that of the system without it.
+    `needed_for` lists the targets that no candidate meets without it. They are `undetermined`
+    instead if that is unknown for the candidate with all the other changes. The design misses the
+    `unattainable` ones even with it. `break_even` is that of the system without it.
     """
 
     change: str
@@ -84,7 +75,7 @@ class Change:
 
 def change_targets(targets: Targets) -> Targets:
     """Return the targets that a change can be needed for: the centre's, or else usual ones."""
-    if (targets.rto_s, targets.rpo_s, targets.availability_percent) != (None, None, None):
+    if targets.is_set:
         return replace(targets, p99_ms=None, peak_per_s=None)
     return Targets(
         rto_s=MAX_DOWNTIME_MS / 1000,
@@ -94,77 +85,36 @@ def change_targets(targets: Targets) -> Targets:
     )
 
 
-def systems_without(review: Review) -> dict[str, str]:
-    """Name the system that lacks each change. A third node must beat a pair that may run alone."""
-    names = {each.change: each.without for each in review.attribution}
-    if pair := names.get("third_node_one_copy"):
-        names[THIRD_NODE] = pair
-    return {change: names[change] for change in _INPUTS if change in names}
-
-
-def list_designs(review: Review) -> list[str]:
-    """List the review's columns, and the design without its third node."""
-    pair = systems_without(review).get(THIRD_NODE, review.design)
-    return list(dict.fromkeys((*review.columns, pair)))
-
-
-def find_old_system(review: Review, business: Business) -> str:
-    """Return the design from which gains are counted; "" if there is none. Raises `InputError`."""
-    if business.old_system:
-        others = (name for name in list_designs(review) if name != review.design)
-        try:
-            return parse_choice(business.old_system, others)
-        except InputError as problem:
-            raise InputError(f"business.old_system: {problem}") from problem
-    first = review.columns[0]
-    return "" if first in (review.design, *review.derived) else first
-
-
-def list_candidates(review: Review, old: str) -> list[str]:
-    """List the designs to choose from, the old one first. A user's own replaces the published."""
-    others = sorted(list_designs(review), key=lambda name: name in review.derived)
-    names = dict.fromkeys(filter(None, (old, review.design, *reversed(others))))
-    if review.published_rtt_ms is not None and old not in (OLD_SYSTEM, *review.derived):
-        names.pop(OLD_SYSTEM, None)
-    return list(names)
-
-
-def rank_purchases(
-    review: Review, designs: Mapping[str, Design], old: str, unwanted: Container[str]
-) -> dict[str, Purchase]:
-    """Rank the purchases. Without an old system, start from the design without its changes."""
-    if not (changes := systems_without(review)):
-        return {}
-    new = designs[review.design]
-    if old:
-        return Renewal(designs[old], new, changes).rank(unwanted)
-    pair = designs[changes.get(THIRD_NODE, review.design)]
-    usual = Design(find(OLD_SYSTEM), new.assumptions, pair.measured)
-    bare = Renewal(usual, new, changes).build({REPLACEMENT})
-    if AUTOMATIC_FAILOVER in changes and new.assumptions.prices.witness:  # which then pays for it
-        without_witness = bare.assumptions.with_tables({"prices": {"witness": 0}})
-        bare = Design(bare.topology, without_witness, bare.measured)
-    return Renewal(bare, new, changes).rank(unwanted)
-
-
 def assess_changes(
     review: Review,
     estimates: Mapping[str, Estimate],
+    candidates: Iterable[Candidate],
     targets: Targets,
     worths: Mapping[str, CostBenefit],
 ) -> Iterator[Change]:
-    """Judge the design without each of its changes."""
+    """Find the targets that need each change, from the figures of the candidates that lack it."""
+
+    def judge_variant(name: str) -> dict[str, Figure]:
+        return judge(review, with_borrowed(review, name), estimates[name], targets)
+
     percent = targets.availability_percent or _DEFAULT_PERCENT
-    design = judge(review, review.design, estimates[review.design], targets)
+    design = judge_variant(review.design)
     unattainable = tuple(key for key, each in design.items() if each.status is TargetStatus.MISSED)
     names = systems_without(review)
     manual = names.get(AUTOMATIC_FAILOVER, review.design)
+    fullest_first = sorted(candidates, key=lambda each: -len(each.changes))
+    judged = [(e.changes, judge(review, e.system, e.estimate, targets)) for e in fullest_first]
     for change, name in names.items():
         before = estimates[name]
         # A lagging standby also rules out automatic failover, whose savings are not the standby's.
         after = estimates[manual if change == STANDBY else review.design]
-        figures = judge(review, name, before, targets)
-        statuses = [(key, each.status) for key, each in figures.items() if key not in unattainable]
+        # If the present system has the change, only the design's variant shows what it is for.
+        lacking = [each for has, each in judged if change not in has] or [judge_variant(name)]
+        statuses = [
+            (key, figure.status)
+            for key, figure in lacking[0].items()
+            if key not in unattainable and not any(each[key].is_acceptable for each in lacking)
+        ]
         yield Change(
             change=change,
             without=name,

@@ -9,17 +9,16 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 
 from msgspec.structs import replace
 
 from deploy.topology import Topology
 from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms, can_adjust
-from loadtest.review.estimated import estimate_runs
+from loadtest.review.borrowing import borrow, list_other_settings
 from loadtest.review.observations import Impact, Observation, Run, SteadyState
 from loadtest.review.plan import Plan, ReviewError
-from loadtest.review.scenarios import SCENARIOS, STEADY
-from loadtest.review.summary import Origin, Review, UnusedRuns, summarise, summarise_system
+from loadtest.review.scenarios import STEADY
+from loadtest.review.summary import Origin, Review, UnusedRuns, summarise
 
 
 def combine(
@@ -27,10 +26,13 @@ def combine(
     own: tuple[Plan, Sequence[Run]] = (Plan(), ()),
     rtt_ms: float | None = None,
     unmeasured: Sequence[str] = (),
+    nodes: Sequence[int] = (),
+    further: Sequence[Run] = (),
 ) -> Review:
     """Summarise the published and the own plan and runs, at `rtt_ms` or the published round trip.
 
-    The `unmeasured` topologies, given as built-in names or files, become columns of estimates.
+    The `unmeasured` topologies, given as built-in names or files, become columns of estimates, and
+    so does the design with other numbers of `nodes`. These can also borrow the `further` runs.
     Raises `ReviewError` or `TopologyError`.
     """
     plan, published_runs = published
@@ -42,10 +44,12 @@ def combine(
         )
     published_rtt_ms = plan.columns()[plan.design].rtt_ms
     # A published size or variant keeps the design's prices and rates, even if the user names it.
-    derived = [name for name in plan.all_topologies() if name not in plan.topologies]
+    derived = summarise(plan, ()).derived
     # One own run is enough to replace a published figure.
     plan = replace(plan, repeat=1, rtt_ms=published_rtt_ms if rtt_ms is None else rtt_ms)
-    plan, estimated = _with_estimated_columns(plan, unmeasured, published_runs)
+    lent = [*published_runs, *(run for run in further if run.name not in plan.all_topologies())]
+    plan, added = _with_estimated_columns(plan, unmeasured, nodes)
+    estimated = [each for name in added for each in _estimate(plan, name, lent)]
     plan = _with_own_columns(plan, own_plan, own_runs)
     topologies = plan.all_topologies()
     reasons = [_other_setting(run, plan) or _other_topology(run, topologies) for run in own_runs]
@@ -56,10 +60,12 @@ def combine(
         runs.append(run if is_as_measured else _at_round_trip(run, topologies[run.name].rtt_ms))
         origin = Origin.PUBLISHED if is_as_measured else Origin.ESTIMATED
         origins[run.name] |= dict.fromkeys(runs[-1].observations, origin)
-    guessed = list(_not_replaced(estimated, tuple(runs)))
-    for run in guessed:
-        runs.append(_at_round_trip(run, topologies[run.name].rtt_ms))
-        origins[run.name] |= dict.fromkeys(run.observations, Origin.ESTIMATED)
+    measured = tuple(runs)
+    for run, origin in estimated:
+        if any(_not_replaced([run], measured)):
+            runs.append(_at_round_trip(run, topologies[run.name].rtt_ms))
+            origins[run.name] |= dict.fromkeys(run.observations, origin)
+    guessed = tuple(dict.fromkeys(run.name for run in runs[len(measured) :]))
     review = summarise(plan, runs)
     unused = Counter(filter(None, reasons))
     return dataclasses.replace(
@@ -70,24 +76,10 @@ def combine(
         },
         derived=tuple(dict.fromkeys((*derived, *review.derived))),
         published_rtt_ms=published_rtt_ms,
-        estimated_columns=tuple(dict.fromkeys(run.name for run in guessed)),
+        estimated_columns=guessed,
+        # Nobody asked to measure an estimated column, so its gaps leave the review complete.
+        missing=sum(len(job.batch) for job in plan.missing(runs) if job.name not in added),
         unused_runs=tuple(dataclasses.replace(each, count=n) for each, n in unused.items()),
-    )
-
-
-def with_estimate(review: Review, name: str, topology: Topology) -> Review:
-    """Add a column that is estimated from a review's runs. Without similar runs, it is empty."""
-    scenarios = [STEADY, *(SCENARIOS[each] for each in review.failures)]
-    donors = [run for run in review.runs if run.name not in review.estimated_columns]
-    runs: list[Run] = []
-    if any(run.observations for run in donors):
-        with suppress(ReviewError):
-            runs = list(estimate_runs(name, topology, scenarios, donors))
-    return dataclasses.replace(
-        review,
-        systems=review.systems | {name: summarise_system(name, topology, scenarios, runs)},
-        columns=(*review.columns, name),
-        estimated_columns=(*review.estimated_columns, name),
     )
 
 
@@ -98,20 +90,34 @@ def merge(published: Sequence[Run], own: Sequence[Run]) -> list[Run]:
 
 
 def _with_estimated_columns(
-    plan: Plan, sources: Sequence[str], published: Sequence[Run]
-) -> tuple[Plan, list[Run]]:
-    """Add topologies to the published plan, and estimate all of their runs."""
-    if not sources:
+    plan: Plan, sources: Sequence[str], nodes: Sequence[int]
+) -> tuple[Plan, list[str]]:
+    """Add topologies and sizes of the design to the published plan, and return their names."""
+    if not (sources or nodes):
         return plan, []
-    before = plan.all_topologies()
-    plan = plan.with_topologies(sources, None)
-    runs: list[Run] = []
+    before, columns = plan.all_topologies(), plan.columns()
+    plan = replace(plan, nodes=(*plan.nodes, *nodes)).with_topologies(sources, None)
     for name, topology in plan.columns().items():
         if before.get(name, topology) != topology:
             raise ReviewError(f"a published topology is named {name!r} too; rename the file")
-        if name in plan.topologies and plan.sources[name] in sources:
-            runs += estimate_runs(name, topology, plan.scenarios(name), published)
-    return plan, runs
+    return plan, [name for name in plan.columns() if name not in columns]
+
+
+def _estimate(plan: Plan, name: str, published: Sequence[Run]) -> Iterator[tuple[Run, Origin]]:
+    """Yield the runs that a column can borrow, at the published round trip. Raises `ReviewError`.
+
+    A run counts as published if it was measured on this very topology.
+    """
+    topology, first = plan.columns()[name], published[0].topology
+    if causes := " or ".join(list_other_settings(topology, first)):
+        raise ReviewError(
+            f"{name} cannot be estimated, because no published run has {causes}; "
+            "measure it without --published first"
+        )
+    measured = {run.name: run.topology for run in published}
+    for run in borrow(replace(topology, rtt_ms=first.rtt_ms), plan.scenarios(name), published):
+        origin = Origin.PUBLISHED if measured[run.name] == topology else Origin.ESTIMATED
+        yield replace(run, name=name, problem=""), origin
 
 
 def _with_own_columns(plan: Plan, own: Plan, runs: Sequence[Run]) -> Plan:

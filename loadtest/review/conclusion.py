@@ -1,46 +1,50 @@
-"""The review's answer in three sentences: the choice, its condition, and what was not assessed."""
+"""The review's answer in plain sentences: what to buy, its price, and what it leaves open."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial, reduce
+from typing import Final
 
 from deploy.bilingual import BilingualText
 from loadtest.availability.assumptions import NETWORK_FAILOVER
 from loadtest.availability.estimate import Estimate
 from loadtest.evidence.ruling import Ruling
-from loadtest.review import words
-from loadtest.review.changes import list_candidates
+from loadtest.review import third_node, words
+from loadtest.review.candidates import list_candidates
+from loadtest.review.completion import with_borrowed
 from loadtest.review.cost_table import round_costs
 from loadtest.review.decision import Decision
 from loadtest.review.ranges import SensitivityCase
+from loadtest.review.scenarios import UNPLANNED_SINGLE_FAILURES
 from loadtest.review.summary import Review
 from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
 from loadtest.review.yearly_cells import abbreviate_money, format_modelled_money, format_money
 
+_MAX_NAMED_FAILURES: Final = 4
+
 
 def conclusion(
     review: Review, estimates: Mapping[str, Estimate], decision: Decision
 ) -> list[BilingualText]:
-    """Return the review's answer, in at most three sentences."""
-    sentences = [_choice(review, decision)]
-    if conditions := list(_conditions(review, estimates, decision)):
-        sentences.append(text("sentence", reduce(partial(text, "two_clauses"), conditions)))
+    """Return the review's answer. Each item is a short paragraph, and the first is the choice."""
+    paragraphs: list[Iterable[BilingualText]] = [
+        _choice(review, decision),
+        _price(decision),
+        _remaining_risks(review, decision),
+        third_node.explain(decision),
+        _conditions(review, estimates, decision),
+    ]
     if gaps := list(_gaps(review, decision)):
-        sentences.append(text("not_assessed", joined(gaps)))
-    return [BilingualText(en[0].upper() + en[1:], ja) for en, ja in sentences]
-
-
-def subject(review: Review, decision: Decision) -> str:
-    """Return what the conclusion is about: the design under review, unless another one wins."""
-    chosen = decision.chosen or (review.design,)
-    return review.design if review.design in chosen else chosen[0]
+        paragraphs.append([text("not_assessed", joined(gaps))])
+    found = ([BilingualText(en[0].upper() + en[1:], ja) for en, ja in each] for each in paragraphs)
+    return [words.paragraph(sentences) for sentences in found if sentences]
 
 
 def tone(review: Review, decision: Decision) -> Ruling:
     """Return the colour of the conclusion: by the targets if there are any, else by the verdict."""
-    design = decision.candidates[subject(review, decision)]
+    design = decision.candidates[decision.subject]
     if design.targets and not review.check_failed:
         met = Ruling.INCONCLUSIVE if review.missing else Ruling.PASS
         rulings = {TargetStatus.MET: met, TargetStatus.MISSED: Ruling.FAIL}
@@ -50,61 +54,90 @@ def tone(review: Review, decision: Decision) -> Ruling:
     return Ruling.INCONCLUSIVE if is_qualified else review.ruling
 
 
-def _describe(review: Review, decision: Decision, names: Sequence[str]) -> BilingualText:
-    """Call designs by their servers, and add a name only where that is ambiguous."""
+def _describe(review: Review, decision: Decision, name: str) -> BilingualText:
+    """Call a design by its servers, and add its name only if that is ambiguous."""
     plain = {
-        name: words.describe_design(review.systems[name].topology)
-        for name in list_candidates(review, decision.old_system)
+        each: words.describe_design(review.systems[each].topology)
+        for each in list_candidates(review, decision.old_system)
+        if each != decision.old_system
     }
-    plain[decision.old_system] = text("the_present_system")
-    # A longer run of purchases is named only without a shorter one, which it includes.
-    shortest = next((name for name in names if name in decision.partial_renewals), "")
-    names = [name for name in names if name in plain]
-    if shortest and decision.old_system not in names:
-        plain[shortest] = text("present_with", _list_purchases(decision, shortest))
-        names.insert(0, shortest)
-    known = list(plain.values())
-    shown = (text("because", plain[n], n) if known.count(plain[n]) > 1 else plain[n] for n in names)
-    return reduce(partial(text, "either"), shown)
+    is_ambiguous = list(plain.values()).count(plain[name]) > 1
+    return text("because", plain[name], name) if is_ambiguous else plain[name]
 
 
-def _list_purchases(decision: Decision, name: str) -> BilingualText:
-    changes = decision.candidates[name].purchases
-    return joined(text("quoted", text(f"change_{change}")) for change in changes)
+def _advise(review: Review, decision: Decision, names: Sequence[str]) -> BilingualText:
+    """Say how to get any of these candidates, without those that only add to another one."""
+    combinations = {n: set(decision.combinations[n]) for n in names if n in decision.combinations}
+    if decision.old_system in names:
+        combinations[decision.old_system] = set()
+    options = []
+    for bought in sorted(combinations.values(), key=len):
+        if not bought:
+            options.append(text("keep"))
+        elif not any(other < bought for other in combinations.values()):
+            purchases = [text(f"a_{change}") for change in decision.purchases if change in bought]
+            options.append(text("buy", words.listed(purchases)))
+    if designs := [_describe(review, decision, n) for n in names if n not in combinations]:
+        options.append(text("choose", reduce(partial(text, "either"), designs)))
+    return reduce(partial(text, "or_else"), options)
 
 
-def _choice(review: Review, decision: Decision) -> BilingualText:
-    """Say what to choose, with its price and gain, or else why there is no choice."""
-    name = subject(review, decision)
-    design = decision.candidates[name]
-    called = _describe(review, decision, decision.chosen or [name])
-    if not (decision.chosen or design.targets):
-        return words.headline(review.systems[name], called)
-    if not decision.chosen:
-        if not (missed := design.list_targets(TargetStatus.MISSED)):
-            return text("sentence", text("none_shown"))
-        is_certain = all(
-            each.status is TargetStatus.MISSED for each in decision.candidates.values()
-        )
+def _choice(review: Review, decision: Decision) -> Iterator[BilingualText]:
+    """Yield what to buy, or else why there is no choice."""
+    design = decision.candidates[decision.subject]
+    is_certain = all(each.status is TargetStatus.MISSED for each in decision.candidates.values())
+    if decision.single_failure_choice:
+        yield text("none_in_overlap" if is_certain else "none_shown_in_overlap")
+        yield text("for_single", _advise(review, decision, decision.chosen))
+    elif decision.chosen:
+        advice = _advise(review, decision, decision.chosen)
+        yield text("sentence", text("for_targets", advice) if design.targets else advice)
+    elif not design.targets:
+        called = _describe(review, decision, review.design)
+        yield words.headline(review.systems[review.design], called)
+    elif missed := design.list_targets(TargetStatus.MISSED):
         verdict = text("none_meets" if is_certain else "none_shown")
-        return text("misses", verdict, called, words.name_targets(missed))
-    currency = decision.business.currency
-    choice = text("choose", called)
-    if called == text("the_present_system"):
-        choice = text("keep")
-    elif design.purchases:
-        choice = text("buy_only", _list_purchases(decision, name))
-    if design.targets:
-        choice = text("for_targets", choice)
-    if any(decision.candidates[each].cost.unpriced for each in decision.chosen):
-        return text("sentence", choice)
+        called = _describe(review, decision, review.design)
+        yield text("misses", verdict, called, words.name_targets(missed))
+    else:
+        yield text("sentence", text("none_shown"))
+
+
+def _price(decision: Decision) -> Iterator[BilingualText]:
+    """Yield what the choice costs, and what it saves in outages."""
+    design, currency = decision.candidates[decision.subject], decision.business.currency
+    if not decision.chosen or any(decision.candidates[n].cost.unpriced for n in decision.chosen):
+        return
     if not design.worth or (extra := design.worth.cost.yearly_yen) is None:
-        return text("price_only", choice, format_money(design.cost.yearly_yen or 0, currency))
-    price = text("to_approve" if extra >= 0 else "saves", format_money(abs(extra), currency))
-    if costs := round_costs(decision, name):
+        yield text("price_only", format_money(design.cost.yearly_yen or 0, currency))
+        return
+    yield text("to_approve" if extra >= 0 else "saves", format_money(abs(extra), currency))
+    if costs := round_costs(decision):
+        before, after = costs.outages
+        change = abbreviate_money(abs(before - after), currency)
         gain = _gain(costs.net_gain, abbreviate_money(abs(costs.net_gain), currency))
-        return text("price_and_gain", choice, price, gain)
-    return text("extra_price", choice, price)
+        yield text("outages_fall" if after <= before else "outages_rise", change, gain)
+        if costs.net_gain < 0 and design.targets:
+            yield text("price_of_targets")
+
+
+def _remaining_risks(review: Review, decision: Decision) -> Iterator[BilingualText]:
+    """Yield the single failures that the choice does not tolerate, though the design does."""
+    if not decision.chosen:
+        return
+    topology = decision.candidates[decision.subject].topology
+    ours = with_borrowed(review, decision.subject, topology).failures
+    designs = review.systems[review.design].failures
+    titles = [
+        text("quoted", each.title)
+        for each in UNPLANNED_SINGLE_FAILURES
+        if each.name in ours and not ours[each.name].tolerated
+        if each.name in designs and designs[each.name].tolerated
+    ]
+    if len(titles) > _MAX_NAMED_FAILURES:
+        titles[_MAX_NAMED_FAILURES - 1 :] = [text("others", len(titles) - _MAX_NAMED_FAILURES + 1)]
+    if titles:
+        yield text("still_disrupt", review.design, words.listed(titles))
 
 
 def _gain(amount: float, shown: BilingualText) -> BilingualText:
@@ -114,16 +147,11 @@ def _gain(amount: float, shown: BilingualText) -> BilingualText:
 def _conditions(
     review: Review, estimates: Mapping[str, Estimate], decision: Decision
 ) -> Iterator[BilingualText]:
-    """Yield what would change the choice or reverse its gain, or else what matters most."""
-    name = subject(review, decision)
+    """Yield what would change the choice or reverse its gain, or else what the gain rests on."""
     old = decision.old_system
-    missed = decision.candidates[name].list_targets(TargetStatus.MISSED)
-    if missed and all(key.endswith("_overlapping") for key in missed):
-        yield text("only_overlapping_missed")
-        return
 
     def assumption(key: str) -> BilingualText:
-        compared = [estimates[each] for each in (name, old) if each in estimates]
+        compared = [estimates[each] for each in (decision.subject, old) if each in estimates]
         return words.describe_assumption(key, compared, estimates.values())
 
     def suppose(case: SensitivityCase) -> BilingualText:
@@ -131,38 +159,38 @@ def _conditions(
             return text("if_failover" if case.factor else "if_no_failover")
         return text("if_doubled" if case.factor > 1 else "if_halved", assumption(case.input))
 
-    found = decision.choice
+    found = decision.advice
     changing = None
     if found and not found.holds:
         changing = SensitivityCase(found.input, found.factor)
-        other = text("none_meets")
-        if found.becomes:
-            other = text("choose", _describe(review, decision, found.becomes))
+        other = _advise(review, decision, found.becomes) if found.becomes else text("none_meets")
         yield text("then", suppose(changing), other)
-    if decision.chosen and (worth := decision.candidates[name].worth) and worth.reversal:
+    worth = decision.candidates[decision.subject].worth
+    if decision.chosen and worth and worth.reversal:
         case, gain = worth.reversal
         condition = text("in_that_case") if case == changing else suppose(case)
         shown = format_modelled_money(abs(gain), decision.business.currency)
-        yield text("reverses", condition, text("the_choice"), _gain(gain, shown))
+        yield text("reverses", condition, _gain(gain, shown))
     elif decision.largest_influence and not changing:
         if decision.chosen:
             yield text("holds")
-        yield text("largest_influence", assumption(decision.largest_influence))
+        key = "saving_depends_on" if old else "downtime_depends_on"
+        yield text(key, assumption(decision.largest_influence))
+    if decision.single_failure_choice:
+        yield text("only_overlapping_missed")
 
 
 def _gaps(review: Review, decision: Decision) -> Iterator[BilingualText]:
     """Yield what the choice leaves open."""
-    designs = [decision.candidates[name] for name in decision.chosen or [review.design]]
-    keys = [key for design in designs for key in design.list_targets(TargetStatus.NOT_MEASURED)]
+    design = decision.candidates[decision.subject]
+    keys = design.list_targets(TargetStatus.NOT_MEASURED)
     if decision.targets.peak_per_s is None:
         keys.append("capacity")
-    if any(design.purchases for design in designs) and decision.old_system not in decision.chosen:
-        yield text("only_modelled")
-    elif subject(review, decision) in review.estimated_columns:
-        yield text("only_estimated")
+    if design.borrowed or decision.subject in review.estimated_columns:
+        yield text("only_borrowed")
     if keys:
-        yield words.name_targets(dict.fromkeys(keys))
-    if not decision.targets.overlapping_failures and designs[0].targets.keys() & {"rto", "rpo"}:
+        yield words.name_targets(keys)
+    if not decision.targets.overlapping_failures and design.targets.keys() & {"rto", "rpo"}:
         yield text("two_failures")
-    if any(design.cost.unpriced for design in designs):
+    if design.cost.unpriced:
         yield text("full_price")

@@ -14,7 +14,7 @@ from loadtest.review.yearly_cells import abbreviate_money, availability_cell
 
 @dataclass(frozen=True, slots=True)
 class YearlyCosts:
-    """The costs before and after the choice, and the `gains` of a partial renewal's purchases."""
+    """The costs before and after the choice, and the `gains` of its purchases."""
 
     equipment: tuple[int, int]
     outages: tuple[float, float]
@@ -26,24 +26,24 @@ class YearlyCosts:
         return self.equipment[0] + self.outages[0] - self.equipment[1] - self.outages[1]
 
 
-def round_costs(decision: Decision, name: str) -> YearlyCosts | None:
-    """Return the costs of choosing `name`; None without a present system, prices or outage costs.
+def round_costs(decision: Decision) -> YearlyCosts | None:
+    """Return the costs of the subject; None without a present system, prices or outage costs.
 
     Only outages are rounded, and every sum is taken afterwards. The unit leaves each gain at least
     two digits, so that rounding cannot reverse one.
     """
-    choice = decision.candidates[name]
+    choice = decision.candidates[decision.subject]
     if not (choice.worth and choice.worth.net_gain):
         return None
     old = decision.designs[decision.old_system]
-    bought = [decision.purchases[change] for change in choice.purchases] or [choice.worth]
+    bought = [decision.purchases[change] for change in decision.bought] or [choice.worth]
     prices = [each.cost.yearly_yen or 0 for each in bought]
     gains = [each.net_gain.value for each in bought if each.net_gain]
     savings = (-gain - price for gain, price in zip(gains, prices, strict=True))
     exact = list(accumulate(savings, initial=old.outage_cost or 0))
     least = min((abs(e) for e in (*gains, sum(gains), *exact) if abs(e) >= 10), default=10)
     outages = [round(each, 1 - math.floor(math.log10(least))) for each in exact]
-    steps = zip(choice.purchases, prices, pairwise(outages), strict=False)
+    steps = zip(decision.bought, prices, pairwise(outages), strict=False)
     return YearlyCosts(
         (old.cost.yearly_yen or 0, choice.cost.yearly_yen or 0),
         (outages[0], outages[-1]),
@@ -51,8 +51,8 @@ def round_costs(decision: Decision, name: str) -> YearlyCosts | None:
     )
 
 
-def costs(decision: Decision, name: str) -> Table:
-    """Build the table for the choice `name`. It has no rows unless the costs are known."""
+def costs(decision: Decision) -> Table:
+    """Build the table for the choice. It has no rows unless the costs are known."""
 
     def build_row(title: str, first: Cell, equipment: float, outages: float) -> Row:
         currency = decision.business.currency
@@ -68,8 +68,9 @@ def costs(decision: Decision, name: str) -> Table:
         return Cell(cell.value, cell.source, amount=cell.amount)
 
     rows = []
+    name = decision.subject
     choice = decision.candidates[name]
-    if decision.chosen and (found := round_costs(decision, name)):
+    if decision.chosen and (found := round_costs(decision)):
         before, after = zip(found.equipment, found.outages, strict=True)
         rows = [
             build_row("row_present", show_availability(decision.old_system), *before),

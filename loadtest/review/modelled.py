@@ -17,8 +17,8 @@ from loadtest.availability.comparison import (
 )
 from loadtest.availability.estimate import Estimate, estimate
 from loadtest.availability.measurements import MeasuredTopology
-from loadtest.review.changes import find_old_system, systems_without
-from loadtest.review.purchases import STANDBY
+from loadtest.review.candidates import find_old_system, systems_without
+from loadtest.review.combinations import STANDBY
 from loadtest.review.summary import Review
 from loadtest.review.yearly import measurements
 

@@ -10,6 +10,7 @@ from loadtest.availability import labels
 from loadtest.availability.assumptions import MISSING_SHARE
 from loadtest.availability.estimate import Estimate
 from loadtest.review import words
+from loadtest.review.candidates import list_candidates
 from loadtest.review.cells import (
     Amount,
     Cell,
@@ -21,11 +22,9 @@ from loadtest.review.cells import (
     unmeasured_cell,
 )
 from loadtest.review.change_table import changes
-from loadtest.review.changes import list_candidates
-from loadtest.review.conclusion import subject
+from loadtest.review.completion import with_borrowed
 from loadtest.review.cost_table import costs
 from loadtest.review.decision import Decision
-from loadtest.review.inheritance import with_inherited
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import Origin, Review, System
 from loadtest.review.targets import Figure, TargetStatus
@@ -46,7 +45,7 @@ def list_tables(
     review: Review, estimates: Mapping[str, Estimate], decision: Decision
 ) -> list[Table]:
     """Build the tables of the first page, which leaves some of their columns to the spreadsheet."""
-    count = len(list_candidates(review, decision.old_system))
+    count = len(_list_columns(review, decision))
     compared = designs(review, estimates, decision).select(*range(count))
     # Directly above the price, one part of the outages' cost would read as a part of that price.
     rows = [
@@ -55,7 +54,7 @@ def list_tables(
         if row.title != text("row_reduced_cost")
     ]
     found = (
-        costs(decision, subject(review, decision)),
+        costs(decision),
         replace(compared, rows=rows),
         changes(review, decision),
     )
@@ -66,8 +65,10 @@ def list_tables(
 def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decision) -> Table:
     """Build the table of the figures by which each design is judged, and of its cost."""
     candidates = list_candidates(review, decision.old_system)
-    names = dict.fromkeys((*candidates, *decision.designs))
-    systems = [with_inherited(review, name) for name in names]
+    names = dict.fromkeys((*_list_columns(review, decision), *decision.designs))
+    systems = [with_borrowed(review, n, decision.candidates[n].topology) for n in names]
+    heads = [head_of(decision, name) for name in names]
+    listed = [each for each in systems if each.name in candidates]
     is_reduced = any(estimates[name].reduced_service_s for name in candidates)
     columns = [_cells(review, system, decision) for system in systems]
     targets = decision.designs[review.design].targets
@@ -91,19 +92,39 @@ def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decisio
     return Table(
         "designs",
         text("worst_case"),
-        [same(each.name) for each in systems],
+        heads,
         rows,
-        notes=list(_design_notes(review, systems[: len(candidates)], estimates, decision)),
+        notes=list(_design_notes(review, listed, estimates, decision)),
         background=list(_forced_failover_note(review, estimates)),
-        captions={each.name: list(_captions(review, each, decision)) for each in systems},
+        captions={
+            head.en: list(_captions(review, system, decision))
+            for head, system in zip(heads, systems, strict=True)
+        },
     )
+
+
+def head_of(decision: Decision, name: str) -> BilingualText:
+    """Return the heading of a candidate's column. A partial renewal has one only as the choice."""
+    return text("row_choice") if name in decision.partial_renewals else same(name)
+
+
+def _list_columns(review: Review, decision: Decision) -> list[str]:
+    """List the candidates of the first page: the present system, the choice and the designs."""
+    first = filter(None, (decision.old_system, decision.subject))
+    return list(dict.fromkeys((*first, *list_candidates(review, decision.old_system))))
 
 
 def _captions(review: Review, system: System, decision: Decision) -> Iterator[BilingualText]:
     """Yield what a design's name does not say."""
     if system.name == decision.old_system:
         yield text("present_system")
+    if system.name == decision.subject and decision.chosen and system.name in decision.designs:
+        yield text("the_choice")
+    if system.name in decision.partial_renewals:
+        yield text("keeps_equipment")
     yield words.count_servers(system.topology)
+    switches = system.topology.site(system.topology.active_site).switches
+    yield text("switches_each" if switches > 1 else "switch_each", switches)
     if system.topology.copies_min == 1:
         yield text("one_disk")
     if system.name in review.estimated_columns:
@@ -114,7 +135,7 @@ def _captions(review: Review, system: System, decision: Decision) -> Iterator[Bi
 
 def _cells(review: Review, system: System, decision: Decision) -> dict[str, Cell]:
     """Build one column of the table of designs, by the keys of its rows."""
-    assessment, currency = decision.designs[system.name], decision.business.currency
+    assessment, currency = decision.candidates[system.name], decision.business.currency
     figures = assessment.figures
     mark = words.origin_marks(review, system.origins.values())
     topology = anchor(system.name, "topology")
@@ -122,7 +143,11 @@ def _cells(review: Review, system: System, decision: Decision) -> dict[str, Cell
     if system.unplanned:
         count = text("count_of", system.tolerated, len(system.unplanned))
         amount = Amount(system.tolerated, "scenarios")
-        cells["tolerated"] = Cell(count, anchor(system.name, "evidence"), mark=mark, amount=amount)
+        gaps = (
+            text("others_not_measured", len(system.not_measured)) if system.not_measured else None
+        )
+        evidence = anchor(system.name, "evidence")
+        cells["tolerated"] = Cell(count, evidence, mark=mark, detail=gaps, amount=amount)
     for key in ("rto", "rpo", "rto_overlapping", "rpo_overlapping", "p99", "capacity"):
         cells[key] = _figure_cell(review, system, key, figures[key])
     yearly = {
@@ -139,7 +164,7 @@ def _cells(review: Review, system: System, decision: Decision) -> dict[str, Cell
     cells["cost"] = price_cell(assessment.cost, currency, topology, text("no_price"))
     cells["net_gain"] = modelled_cell("–")
     if assessment.worth and (gain := assessment.worth.net_gain):
-        mark = comparison_mark(review, system.name, decision.old_system)
+        mark = comparison_mark(review, system, with_borrowed(review, decision.old_system))
         cells["net_gain"] = replace(money_cell(gain, currency), mark=mark, bad=gain.value < 0)
     for key, status in assessment.targets.items():
         cells[key] = replace(cells[key], status=status, bad=status is TargetStatus.MISSED)
@@ -195,13 +220,13 @@ def _design_notes(
     if pairs := [name for name in design.failures if len(SCENARIOS[name].faults) > 1]:
         sentences.append(text("pairs", joined(text(f"pair_{name}") for name in pairs)))
     yield words.paragraph(sentences)
-    if unusable := [same(name) for name in review.systems if not estimates[name].usable]:
+    modelled = (name for name in review.systems if name not in review.combinations)
+    if unusable := [same(name) for name in modelled if not estimates[name].usable]:
         yield text("unusable", joined(unusable))
     if saturated := [same(each.name) for each in systems if each.is_latency_saturated]:
         yield text("latency_saturated", joined(saturated))
-    figures = [
-        figure for each in systems for figure in decision.designs[each.name].figures.values()
-    ]
+    columns = (decision.candidates[name] for name in _list_columns(review, decision))
+    figures = [figure for each in columns for figure in each.figures.values()]
     if doubts := dict.fromkeys(each.doubt for each in figures if each.doubt):
         yield text("undetermined_because", joined(text(f"doubt_{each}") for each in doubts))
     if about_money := list(_price_sentences(decision)):

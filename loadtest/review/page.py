@@ -17,6 +17,8 @@ from loadtest.reports.page import both, environment
 from loadtest.review import (
     change_table,
     chart,
+    choice_file,
+    combination_table,
     conclusion,
     cost_table,
     markdown,
@@ -54,7 +56,9 @@ def write(
         "review": review,
         "availability": estimates,
         "decision": decision,
+        "choice_file": str(choice_file.find_path(decision) or ""),
     }
+    choice_file.write(decision, folder)
     (folder / DOCUMENT).write_bytes(msgspec.json.format(msgspec.json.encode(document), indent=2))
     html = _render_html(review, estimates, decision, assumptions)
     (folder / PAGE).write_text(html, encoding="utf-8")
@@ -65,7 +69,7 @@ def write(
     notes = [*conclusion.conclusion(review, estimates, decision), words.provenance(review)]
     notes += [*words.warnings(review), *(note for each in first_tables for note in each.notes)]
     changes = change_table.changes(review, decision, for_spreadsheet=True)
-    costs = cost_table.costs(decision, conclusion.subject(review, decision))
+    costs = cost_table.costs(decision)
     whole = overview.designs(review, estimates, decision), changes, costs
     spreadsheet.write(folder / SPREADSHEET, whole, language, notes)
     return estimates, decision
@@ -83,6 +87,9 @@ def _render_html(
         decision=decision,
         scenarios=SCENARIOS,
         first_tables=overview.list_tables(review, estimates, decision),
+        chosen_head=overview.head_of(decision, decision.subject).en,
+        choice_path=choice_file.find_path(decision),
+        combinations=combination_table.combinations(decision),
         break_evens=change_table.break_evens(decision),
         tables=tables,
         words=words,

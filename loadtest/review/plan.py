@@ -16,6 +16,7 @@ from deploy.topology.acquirers import simulate_all
 from deploy.topology.derived import OLD_SYSTEM, resized
 from loadtest.drills.control.operators import OperatorPolicy
 from loadtest.drills.definition.built_in_topologies import is_unchanged_built_in
+from loadtest.review.combinations import Coverage, plan_runs
 from loadtest.review.observations import Impact, Run
 from loadtest.review.scenarios import (
     LOSSY_SWITCH,
@@ -60,6 +61,7 @@ class Plan(msgspec.Struct, frozen=True):
     A review that began in formats 1 to 4 keeps their `earlier_procedure`: operators fail over only
     where failover is manual, and `quick` leaves out two scenarios. `later_scenarios` did not exist
     when the review began. It is complete without them, until the user chooses one by name.
+    With `combinations`, it also runs what the combinations of the design's changes cannot borrow.
     """
 
     topologies: dict[str, Topology] = {}
@@ -78,6 +80,7 @@ class Plan(msgspec.Struct, frozen=True):
     settled: int = 0
     later_scenarios: tuple[str, ...] = ()
     latency_rate: float = DEFAULT_LATENCY_RATE
+    combinations: bool = True
 
     def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
         """Return a copy with topologies added from built-in names or files, and `design` chosen.
@@ -95,14 +98,15 @@ class Plan(msgspec.Struct, frozen=True):
         chosen = _topology_name(design) if design else self.design
         files = self.sources | {_topology_name(each): each for each in sources}
         plan = replace(self, topologies=self.topologies | added, sources=files, design=chosen)
-        for name, topology in plan.all_topologies().items():
-            check(topology, Path(name))
+        for name, topology in plan.columns().items():
             if topology.postgres and topology.postgres.dsn:
                 raise ReviewError(f"{name}: a review starts its own database; remove postgres.dsn")
             if topology.postgres and plan.settled:
                 raise ReviewError(f"{name}: --settled needs the embedded engine")
             if topology.external_etcd:
                 raise ReviewError(f"{name}: a review starts its own etcd; use [[etcd]] members")
+        for name, topology in plan.all_topologies().items():
+            check(topology, Path(name))
         return plan
 
     def command(self) -> str:
@@ -164,19 +168,43 @@ class Plan(msgspec.Struct, frozen=True):
             found = (each for each in found if each.change != ONE_SITE_APPROVALS)
         return tuple(each for each in found if any(map(self._includes_scenario, each.scenarios)))
 
+    def further_runs(self) -> tuple[Coverage, ...]:
+        """Return what to run on combinations of the design's changes, so that all can be judged.
+
+        They start from the first topology. Other columns cover nothing, so that adding one leaves
+        the plan of these runs as it is.
+        """
+        present = next(iter(self.topologies))
+        if not (self.combinations and self.attribution) or present == self.design:
+            return ()
+        columns, every = self.columns(), tuple(SCENARIOS.values())
+        design = columns[self.design]
+        sizes = [(self.design, design), *(resized(self.design, design, n) for n in self.nodes)]
+        others = [Coverage(name, topology, every) for name, topology in sizes]
+        weakened = list(variants(self.design, design))  # whichever scenarios are chosen
+        others += [Coverage(each.name, each.topology, each.scenarios) for each in weakened]
+        changes = tuple(each.change for each in weakened)
+        found = plan_runs(Coverage(present, columns[present], every), design, changes, (*others,))
+        return tuple(each for each in found if any(map(self._includes_scenario, each.scenarios)))
+
     def all_topologies(self) -> dict[str, Topology]:
-        """Return all topologies to run drills on, by name: those compared and weakened copies."""
+        """Return all topologies to run drills on, by name: columns, variants and combinations."""
         topologies = self.columns()
-        for variant in self.variants():
-            _add_topology(topologies, variant.name, variant.topology)
+        for each in self._list_partly_run():
+            _add_topology(topologies, each.name, each.topology)
         return topologies
 
     def scenarios(self, name: str) -> tuple[Scenario, ...]:
         """Return the failures and load tests to run on the topology `name`, after user filters."""
         wanted = tuple(SCENARIOS.values())
         if name not in self.columns():
-            wanted = next(each.scenarios for each in self.variants() if each.name == name)
+            wanted = next(each.scenarios for each in self._list_partly_run() if each.name == name)
         return tuple(filter(self._includes_scenario, wanted))
+
+    def _list_partly_run(self) -> Iterator[Variant | Coverage]:
+        """Yield the topologies that run only some scenarios."""
+        yield from self.variants()
+        yield from self.further_runs()
 
     def _includes_scenario(self, scenario: Scenario) -> bool:
         """Whether the user's options, such as `--scenario`, select this review scenario."""

@@ -40,7 +40,7 @@ class YearlyFigures:
 
     def __init__(self, estimates: Mapping[str, Estimate], business: Business) -> None:
         self.business = business
-        self._estimates = estimates
+        self.estimates = estimates
         self._varied = {
             name: {
                 SensitivityCase(each.input, each.factor): each
@@ -53,7 +53,7 @@ class YearlyFigures:
 
     def at(self, name: str, case: SensitivityCase) -> Estimate | Variation:
         """Return a design's figures in one case."""
-        return self._varied[name].get(case) or self._estimates[name]
+        return self._varied[name].get(case) or self.estimates[name]
 
     def outage_cost(self, name: str, case: SensitivityCase) -> float:
         """Return the cost of a design's outages, or their seconds if the centre gave no costs."""

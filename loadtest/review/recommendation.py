@@ -4,9 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cache
+from typing import Final
 
-from loadtest.review.costs import Cost
+from msgspec.structs import replace
+
+from loadtest.availability.assumptions import YEAR_S, Business, Targets
+from loadtest.review.candidates import Candidate
 from loadtest.review.ranges import SensitivityCase, YearlyFigures
+from loadtest.review.summary import Review
+from loadtest.review.targets import TargetStatus, can_meet_availability, judge
+
+_RESPONSE: Final = "operator.response_s"
+"""The one assumption that affects more than the yearly figures: it is part of a manual RTO."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,24 +34,27 @@ class Recommendation:
 
 
 def recommend(
-    costs: Mapping[str, Cost],
-    meets_targets: Callable[[str, SensitivityCase], bool],
-    yearly: YearlyFigures,
+    review: Review,
+    candidates: Mapping[str, Candidate],
+    targets: Targets,
+    business: Business,
     first_input: str,
 ) -> Recommendation:
-    """Choose the design that meets every target at the least cost, including that of its outages.
+    """Choose the candidate that meets every target at the least cost, including its outages.
 
-    Without all their prices, every such design is chosen.
+    Without all their prices, every such candidate is chosen.
     """
+    yearly = YearlyFigures({name: each.estimate for name, each in candidates.items()}, business)
+    meets_targets = _build_check(review, candidates, targets, yearly)
 
     def choose(case: SensitivityCase) -> tuple[str, ...]:
-        """Return the best designs in one case."""
+        """Return the best candidates in one case."""
         totals = {}
-        for name, cost in costs.items():
+        for name, each in candidates.items():
             if meets_targets(name, case):
-                outages = yearly.outage_cost(name, case) if yearly.business.has_costs else 0
-                totals[name] = (cost.yearly_yen or 0) + outages
-        if any(costs[name].unpriced for name in totals):
+                outages = yearly.outage_cost(name, case) if business.has_costs else 0
+                totals[name] = (each.cost.yearly_yen or 0) + outages
+        if any(candidates[name].cost.unpriced for name in totals):
             return tuple(totals)
         return tuple(name for name, total in totals.items() if total == min(totals.values()))
 
@@ -50,3 +63,46 @@ def recommend(
         if (other := choose(case)) != designs:
             return Recommendation(designs, False, case.input, case.factor, other)
     return Recommendation(designs)
+
+
+def _build_check(
+    review: Review, candidates: Mapping[str, Candidate], targets: Targets, yearly: YearlyFigures
+) -> Callable[[str, SensitivityCase], bool]:
+    """Return a function that says whether a candidate meets every target in one case."""
+    percent = targets.availability_percent
+    others = replace(targets, availability_percent=None)
+    if _is_peak_open(review, candidates, targets):
+        others = replace(others, peak_per_s=None)
+    eligible = {
+        name
+        for name, each in candidates.items()
+        if percent is None or can_meet_availability(review, each.system, each.estimate)
+        if each.estimate.usable or not yearly.business.has_costs
+    }
+
+    @cache
+    def meets_other_targets(name: str, response_factor: float) -> bool:
+        """Whether a candidate meets every target but availability, at another response time."""
+        candidate = candidates[name]
+        figures = judge(review, candidate.system, candidate.estimate, others, response_factor)
+        return all(each.is_acceptable for each in figures.values())
+
+    def meets_targets(name: str, case: SensitivityCase) -> bool:
+        available = 100 * (1 - yearly.at(name, case).downtime_s / YEAR_S)
+        is_available = name in eligible and available >= (percent or 0)
+        response = candidates[name].estimate.inputs[_RESPONSE]
+        is_varied = case.input == _RESPONSE and not response.measured
+        return is_available and meets_other_targets(name, case.factor if is_varied else 1.0)
+
+    return meets_targets
+
+
+def _is_peak_open(review: Review, candidates: Mapping[str, Candidate], targets: Targets) -> bool:
+    """Whether a peak is undetermined for every candidate, and other targets can decide instead."""
+    if targets.peak_per_s is None or not replace(targets, peak_per_s=None).is_set:
+        return False
+    return all(
+        judge(review, each.system, each.estimate, targets)["capacity"].status
+        is TargetStatus.NOT_MEASURED
+        for each in candidates.values()
+    )

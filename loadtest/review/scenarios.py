@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from deploy.bilingual import BilingualText
@@ -24,6 +24,7 @@ from loadtest.drills.steps.repair import Heal, Operators
 from loadtest.drills.steps.replication import AwaitInSync
 from loadtest.drills.steps.service import Services
 from loadtest.load.schedule import MAX_TERMINALS
+from loadtest.review import traits
 
 STANDBY_OUTAGE_S: Final = 10.0
 """How long the standby is cut off before the active site is lost; a forced failover loses that."""
@@ -46,7 +47,7 @@ class Scenario:
     A `crashes_only` review has only the `basic` scenarios. If `outage_expected`, no design can
     continue without losing payments, so the right result is to stop until the repair. A `planned`
     event is shown, but does not count as a failure. A fault that only slows payments down is kept
-    in place for `degraded_s`.
+    in place for `degraded_s`. Topologies share its runs only if they agree in `depends_on`.
     """
 
     name: str
@@ -56,6 +57,7 @@ class Scenario:
     outage_expected: bool = False
     planned: bool = False
     degraded_s: float = 0.0
+    depends_on: Callable[[traits.Traits], Hashable] = field(kw_only=True)
 
     @property
     def loses_site(self) -> bool:
@@ -81,40 +83,62 @@ class Scenario:
         return targets.missing(needed, topology, topology.active_site)
 
 
-STEADY: Final = Scenario("steady", BilingualText("Steady state", "定常状態"))
-CAPACITY: Final = Scenario("capacity", BilingualText("Capacity", "処理能力"))
-LEADER: Final = Scenario("leader", BilingualText("Leader fails", "リーダー停止"), (Kill("leader"),))
+STEADY: Final = Scenario(
+    "steady", BilingualText("Steady state", "定常状態"), depends_on=traits.size
+)
+CAPACITY: Final = Scenario(
+    "capacity", BilingualText("Capacity", "処理能力"), depends_on=traits.size
+)
+LEADER: Final = Scenario(
+    "leader",
+    BilingualText("Leader fails", "リーダー停止"),
+    (Kill("leader"),),
+    depends_on=traits.quorum,
+)
 FOLLOWER: Final = Scenario(
-    "follower", BilingualText("Follower fails", "フォロワー停止"), (Kill("follower"),)
+    "follower",
+    BilingualText("Follower fails", "フォロワー停止"),
+    (Kill("follower"),),
+    depends_on=traits.quorum,
 )
 HANDOVER: Final = Scenario(
     "handover",
     BilingualText("Planned handover", "計画的なリーダー交代"),
     (HandOver("leader"),),
     planned=True,
+    depends_on=traits.quorum,
 )
 SWITCH: Final = Scenario(
-    "switch", BilingualText("Network switch fails", "スイッチ停止"), (SwitchDown("switch-1"),)
+    "switch",
+    BilingualText("Network switch fails", "スイッチ停止"),
+    (SwitchDown("switch-1"),),
+    depends_on=traits.switches,
 )
 LOSSY_SWITCH: Final = Scenario(
     "switch-lossy",
     BilingualText("Network switch drops packets", "スイッチのパケット損失"),
     (LossySwitch("switch-1", 0.3),),
     degraded_s=5.0,
+    depends_on=traits.packet_loss,
 )
 STANDBY: Final = Scenario(
     "standby",
     BilingualText("Link to the standby is cut", "サイト間回線の切断"),
     (Cut("between-sites"),),
+    depends_on=traits.replication,
 )
 SITE: Final = Scenario(
-    "site", BilingualText("Active site is lost", "稼働系サイトの全損"), (Kill("active-site"),)
+    "site",
+    BilingualText("Active site is lost", "稼働系サイトの全損"),
+    (Kill("active-site"),),
+    depends_on=traits.ending_only,
 )
 WITNESS: Final = Scenario(
     "witness",
     BilingualText("Witness is lost", "第三拠点の全損"),
     (Kill("site:witness"),),
     basic=False,
+    depends_on=traits.ending_only,
 )
 SITE_WITHOUT_WITNESS: Final = Scenario(
     "site-without-witness",
@@ -122,6 +146,7 @@ SITE_WITHOUT_WITNESS: Final = Scenario(
     (*WITNESS.faults, *SITE.faults),
     basic=False,
     outage_expected=True,
+    depends_on=traits.ending_only,
 )
 SITE_FLEET: Final = Scenario(
     "site-fleet",
@@ -130,16 +155,19 @@ SITE_FLEET: Final = Scenario(
     ),
     SITE.faults,
     basic=False,
+    depends_on=traits.ending_only,
 )
 DURING_MAINTENANCE: Final = Scenario(
     "leader-during-maintenance",
     BilingualText("Leader fails during a follower's maintenance", "フォロワー保守中のリーダー停止"),
     (Stop("follower"), Kill("leader")),
+    depends_on=traits.quorum,
 )
 DURING_OUTAGE: Final = Scenario(
     "leader-during-standby-outage",
     BilingualText("Leader fails during a standby outage", "待機サイト停止中のリーダー停止"),
     (Kill("standby-site"), Kill("leader")),
+    depends_on=traits.quorum,
 )
 SITE_DURING_MAINTENANCE: Final = Scenario(
     "site-during-maintenance",
@@ -147,6 +175,7 @@ SITE_DURING_MAINTENANCE: Final = Scenario(
         "Active site is lost during standby maintenance", "待機系保守中の稼働系サイト全損"
     ),
     (Stop("standby-node"), Kill("active-site")),
+    depends_on=traits.ending_only,
 )
 SITE_DURING_OUTAGE: Final = Scenario(
     "site-during-standby-outage",
@@ -156,18 +185,21 @@ SITE_DURING_OUTAGE: Final = Scenario(
     (Cut("between-sites"), Kill("active-site")),
     basic=False,
     outage_expected=True,
+    depends_on=traits.replication,
 )
 LEADER_HANGS: Final = Scenario(
     "leader-hangs",
     BilingualText("Leader hangs", "リーダーのハング"),
     (Pause("leader"),),
     basic=False,
+    depends_on=traits.quorum_and_takeover,
 )
 LEADER_VANISHES: Final = Scenario(
     "leader-vanishes",
     BilingualText("Leader's host vanishes", "リーダーのホスト消失"),
     (Isolate("leader"),),
     basic=False,
+    depends_on=traits.quorum_and_takeover,
 )
 SLOW_DISK: Final = Scenario(
     "leader-slow-disk",
@@ -175,6 +207,7 @@ SLOW_DISK: Final = Scenario(
     (SlowDisk("leader", 300),),
     basic=False,
     degraded_s=5.0,
+    depends_on=traits.quorum_and_takeover,
 )
 SLOW_SITE: Final = Scenario(
     "site-slow-disks",
@@ -182,18 +215,21 @@ SLOW_SITE: Final = Scenario(
     (SlowDisk("active-site", 100),),
     basic=False,
     degraded_s=20.0,
+    depends_on=traits.takeover,
 )
 SITE_HANGS: Final = Scenario(
     "site-hangs",
     BilingualText("Active site hangs", "稼働系サイトのハング"),
     (Pause("active-site"),),
     basic=False,
+    depends_on=traits.ending_only,
 )
 SITE_VANISHES: Final = Scenario(
     "site-vanishes",
     BilingualText("Active site vanishes", "稼働系サイトの消失"),
     (Isolate("active-site"),),
     basic=False,
+    depends_on=traits.ending_only,
 )
 
 SINGLE_FAILURES: Final = (LEADER, FOLLOWER, HANDOVER, SWITCH, STANDBY, SITE)
@@ -218,6 +254,12 @@ FAILURES: Final = (
     SITE_WITHOUT_WITNESS,
 )
 SCENARIOS: Final = {each.name: each for each in (STEADY, CAPACITY, *FAILURES)}
+
+UNPLANNED_SINGLE_FAILURES: Final = tuple(
+    each for each in FAILURES if len(each.faults) == 1 and not each.planned
+)
+OVERLAPPING_FAILURES: Final = tuple(each for each in FAILURES if len(each.faults) > 1)
+"""RTO and RPO are judged separately for these two groups."""
 
 # A site failover must be the last event on its cluster: it swaps the sites' roles and starts the
 # coordinators' cooldown. Network faults come first, because the scripted operator treats an outage

@@ -24,7 +24,7 @@ from loadtest.review.scenarios import (
     WITNESS,
 )
 
-FORMAT: Final = 7
+FORMAT: Final = 8
 RESULTS: Final = "results.json"
 EVIDENCE: Final = "evidence"
 REPORTS: Final = "reports"
@@ -91,6 +91,8 @@ def _read_results(path: Path) -> _Results:
         if found < 7 and (has_all or not chosen):
             later = (*results.plan.later_scenarios, WITNESS.name, SITE_WITHOUT_WITNESS.name)
             results.plan = msgspec.structs.replace(results.plan, later_scenarios=later)
+        if found < 8:
+            results.plan = msgspec.structs.replace(results.plan, combinations=False)
         if found < 4:
             for run in results.runs:
                 _mark_capacity_as_lower_bound(run)

@@ -149,6 +149,12 @@ class Outcome:
         return all(spread is None or spread.greatest <= limit for spread, limit in limits)
 
     @property
+    def is_still_slow(self) -> bool:
+        """Whether, in any run, latency had not returned to normal by the time of the repair."""
+        added_ms = self.added_latency_ms
+        return added_ms is not None and added_ms.greatest > MAX_ADDED_LATENCY_MS
+
+    @property
     def resumed_safely(self) -> bool:
         """Whether payments resumed by themselves, however late, and none was harmed."""
         return self.ended_by is DowntimeEnd.ITSELF and self.services > 0 and self.safe
@@ -253,12 +259,13 @@ class Attribution:
 
 @dataclass(frozen=True, slots=True)
 class Review:
-    """`systems` holds the `columns` and the variants. `missing` counts measurements.
+    """`systems` holds the `columns`, variants and `combinations`. `missing` counts measurements.
 
     `derived` names the sizes and variants of the design. The time limits count in every system's
     tolerated failures, but decide the ruling only if the design `is_built_in` and unchanged.
     `published_rtt_ms`, the round trip of the published runs, is set only with `--published`.
-    The `estimated_columns` have figures from similar published topologies.
+    The `estimated_columns` have figures from similar published topologies. The `combinations` of
+    the design's changes ran only the scenarios that they cannot borrow.
     """
 
     design: str
@@ -278,6 +285,7 @@ class Review:
     published_rtt_ms: float | None = None
     unused_runs: tuple[UnusedRuns, ...] = ()
     estimated_columns: tuple[str, ...] = ()
+    combinations: tuple[str, ...] = ()
 
     @property
     def runs(self) -> list[Run]:
@@ -333,6 +341,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
     design = systems[plan.design]
     failures = tuple(each.name for each in plan.scenarios(plan.design) if each.faults)
     is_partial = any(name not in plan.later_scenarios for name in left_out(plan))
+    combinations = tuple(e.name for e in plan.further_runs() if e.name not in plan.columns())
     return Review(
         design=plan.design,
         rate=plan.rate,
@@ -345,11 +354,12 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         missing=sum(len(job.batch) for job in plan.missing(runs)),
         crashes_only=plan.crashes_only and not plan.chosen_scenarios,
         chosen_scenarios=plan.chosen_scenarios if is_partial else (),
-        derived=tuple(name for name in systems if name not in plan.topologies),
+        derived=tuple(name for name in systems if name not in (*plan.topologies, *combinations)),
         earlier_procedure=plan.earlier_procedure,
         is_built_in=plan.is_design_built_in,
         later_scenarios=plan.later_scenarios,
         latency_rate=plan.latency_rate,
+        combinations=combinations,
     )
 
 

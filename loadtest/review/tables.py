@@ -24,6 +24,7 @@ from loadtest.review.cells import (
     modelled_cell,
     unmeasured_cell,
 )
+from loadtest.review.endings import model_recovers
 from loadtest.review.scenarios import (
     CAPACITY,
     DOUBLE_FAILURES,
@@ -45,7 +46,7 @@ from loadtest.review.summary import (
 )
 from loadtest.review.targets import is_loss_untested
 from loadtest.review.words import joined, text
-from loadtest.review.yearly import anchor, model_recovers
+from loadtest.review.yearly import anchor
 from loadtest.review.yearly_cells import format_time
 
 _AGAINST_MAJORITY: Final = (SITE, *DOUBLE_FAILURES, SITE_DURING_OUTAGE)

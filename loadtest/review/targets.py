@@ -12,16 +12,23 @@ from loadtest.availability.assumptions import Targets
 from loadtest.availability.estimate import Estimate
 from loadtest.client.services import OFFERED
 from loadtest.reports.model import DowntimeEnd
-from loadtest.review.inheritance import with_inherited
 from loadtest.review.observations import Impact, Run, SteadyState
-from loadtest.review.scenarios import CAPACITY, FAILURES, SCENARIOS, STEADY, Scenario
+from loadtest.review.scenarios import (
+    CAPACITY,
+    LOSSY_SWITCH,
+    OVERLAPPING_FAILURES,
+    SCENARIOS,
+    SITE,
+    SITE_VANISHES,
+    STEADY,
+    UNPLANNED_SINGLE_FAILURES,
+    Scenario,
+)
 from loadtest.review.summary import NOISE_MS, Review, System
 from loadtest.review.variants import needs_both_sites
 from loadtest.review.yearly import contradictions
 
 _NOISE_S: Final = NOISE_MS / 1000
-_SINGLE: Final = tuple(each for each in FAILURES if len(each.faults) == 1 and not each.planned)
-_OVERLAPPING: Final = tuple(each for each in FAILURES if len(each.faults) > 1)
 
 
 class TargetStatus(enum.StrEnum):
@@ -65,6 +72,11 @@ class Figure:
     doubt: Doubt | None = None
     least: float | None = None
 
+    @property
+    def is_acceptable(self) -> bool:
+        """Whether a candidate with this figure can be chosen."""
+        return self.status in (None, TargetStatus.MET) or self.doubt in NOISE
+
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
@@ -86,19 +98,22 @@ class _Sample:
 
 
 def judge(
-    review: Review, name: str, estimate: Estimate, targets: Targets, response_factor: float = 1.0
+    review: Review,
+    system: System,
+    estimate: Estimate,
+    targets: Targets,
+    response_factor: float = 1.0,
 ) -> dict[str, Figure]:
     """Return a system's figure for every kind of target, with a status for those that are set.
 
     The operator's assumed response time is multiplied by `response_factor`.
     """
-    system = with_inherited(review, name)
     response_s = estimate.inputs["operator.response_s"].value * response_factor
     overlapping = targets if targets.overlapping_failures else Targets()
     figures = {}
     for suffix, group, limits in (
-        ("", _SINGLE, targets),
-        ("_overlapping", _OVERLAPPING, overlapping),
+        ("", UNPLANNED_SINGLE_FAILURES, targets),
+        ("_overlapping", OVERLAPPING_FAILURES, overlapping),
     ):
         measured = [each.name for each in group if each.name in system.failures]
         gaps = [_Sample(each, doubt=Doubt.INCOMPLETE) for each in _missing(review, system, group)]
@@ -121,9 +136,8 @@ def judge(
     return figures
 
 
-def can_meet_availability(review: Review, name: str, estimate: Estimate) -> bool:
+def can_meet_availability(review: Review, system: System, estimate: Estimate) -> bool:
     """Whether a system's yearly estimate is sound enough to meet a target."""
-    system = with_inherited(review, name)
     return _availability(review, system, estimate, 0).status is TargetStatus.MET
 
 
@@ -216,7 +230,9 @@ def _downtimes_s(system: System, name: str, response_s: float) -> Iterator[_Samp
     """
     outcome = system.failures[name]
     is_restored = outcome.recovered and outcome.services == len(OFFERED)
-    if outcome.ended_by is DowntimeEnd.REPAIR or not is_restored:
+    # While a site still loses packets, it is chance whether a service answers its probe in time.
+    is_still_lossy = name == LOSSY_SWITCH.name and outcome.is_still_slow
+    if outcome.ended_by is DowntimeEnd.REPAIR or is_still_lossy or not is_restored:
         yield _Sample(name, math.inf)
         return
     for run in system.runs:
@@ -244,6 +260,9 @@ def _latencies_ms(system: System) -> Iterator[_Sample]:
 def _lost_s(system: System, name: str, rate: float) -> _Sample:
     """Return how many seconds of approved payments a failure can lose."""
     outcome = system.failures[name]
+    if name == SITE_VANISHES.name and _is_left_to_repair(system) and SITE.name in system.failures:
+        # If that site never returns, the operator fails over as after a crash.
+        return replace(_lost_s(system, SITE.name, rate), scenario=name)
     if any(run.violations for run in system.runs):
         return _Sample(name, math.inf)
     if outcome.lost.greatest and SCENARIOS[name].outage_expected:
@@ -259,6 +278,13 @@ def _lost_s(system: System, name: str, rate: float) -> _Sample:
     return _Sample(name, 0.0)
 
 
+def _is_left_to_repair(system: System) -> bool:
+    """Whether operators, by their policy for network faults, safely waited for a vanished site."""
+    outcome = system.failures[SITE_VANISHES.name]
+    has_waited = outcome.ended_by is DowntimeEnd.REPAIR and outcome.safe and outcome.ledgers_checked
+    return has_waited and not system.topology.operators.network_failures
+
+
 def _availability(
     review: Review, system: System, estimate: Estimate, percent: float | None
 ) -> Figure:
@@ -266,10 +292,10 @@ def _availability(
     value = 100 * estimate.availability
     if percent is None:
         return Figure(value)
-    if not estimate.usable or any(contradictions(review.systems[system.name])):
+    if not estimate.usable or any(contradictions(system)):
         return Figure(value, status=TargetStatus.NOT_MEASURED, doubt=Doubt.MODEL)
     if value < percent:
         return Figure(value, status=TargetStatus.MISSED)
-    if _missing(review, system, _SINGLE):
+    if _missing(review, system, UNPLANNED_SINGLE_FAILURES):
         return Figure(value, status=TargetStatus.NOT_MEASURED, doubt=Doubt.INCOMPLETE)
     return Figure(value, status=TargetStatus.MET)

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from deploy.cli.terminal import plain_console
 from loadtest.availability.estimate import Estimate
-from loadtest.review import change_table, overview, tables, words
+from loadtest.review import change_table, combination_table, overview, tables, words
 from loadtest.review.cells import Cell, Table
 from loadtest.review.conclusion import conclusion
 from loadtest.review.decision import Decision
@@ -44,9 +44,8 @@ def show(
         for part in _split(table, console.width):
             _print_table(console, part, verbose=verbose)
     if verbose:
-        details = (
-            change_table.break_evens(decision) + tables.measured(review) + tables.variants(review)
-        )
+        details = combination_table.combinations(decision) + change_table.break_evens(decision)
+        details += tables.measured(review) + tables.variants(review)
         for table in details + tables.alternatives(review, estimates):
             console.print(f"\n{words.text(table.key).en}", style="bold")
             _print_table(console, table, verbose=True)

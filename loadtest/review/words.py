@@ -23,7 +23,6 @@ from loadtest.reports.words import paragraph as paragraph
 from loadtest.review.observations import AcquirerImpact, Capacity, Impact, Observation, SteadyState
 from loadtest.review.scenarios import FAILURES
 from loadtest.review.summary import (
-    MAX_ADDED_LATENCY_MS,
     MAX_DOWNTIME_MS,
     Origin,
     Outcome,
@@ -49,6 +48,12 @@ def joined(parts: Iterable[BilingualText]) -> BilingualText:
     """Join bilingual texts into a comma-separated list."""
     parts = list(parts)
     return BilingualText(", ".join(p.en for p in parts), "、".join(p.ja for p in parts))
+
+
+def listed(parts: Sequence[BilingualText]) -> BilingualText:
+    """Join bilingual texts as in a sentence: "a, b and c"."""
+    *others, last = parts
+    return text("both", joined(others), last) if others else last
 
 
 def span(spread: Spread, unit: float = 1, digits: int = 0) -> str:
@@ -98,7 +103,7 @@ def remarks(outcome: Outcome) -> Iterator[BilingualText]:
     elif outcome.site_failover:
         yield _in_runs(text("site_failover"), outcome.site_failovers, outcome)
     if outcome.ended_by is DowntimeEnd.ITSELF and not outcome.is_within_limits:
-        if (added := outcome.added_latency_ms) and added.greatest > MAX_ADDED_LATENCY_MS:
+        if outcome.is_still_slow and (added := outcome.added_latency_ms):
             yield text("still_slower", added.greatest)
         yield text("beyond_limits")
 

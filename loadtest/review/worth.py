@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
 from operator import attrgetter
+from typing import Literal
 
+from loadtest.availability.estimate import Estimate
 from loadtest.review.costs import Cost
 from loadtest.review.ranges import Range, SensitivityCase, YearlyFigures
 
@@ -17,6 +20,9 @@ class CostBenefit:
     of a lost payment. `price_per_hour` is the cost of each hour of downtime saved, if any is saved
     in every case. Both are None unless every item has a price. `reversal` is a case in which the
     net gain has the other sign, and its value then.
+
+    If a saving is negative, the last two fields say what rises most: the causes of the downtime,
+    and `forced_failover` or `disk_loss` for the lost payments.
     """
 
     cost: Cost
@@ -26,6 +32,8 @@ class CostBenefit:
     price_per_hour: Range | None
     saved_reduced_service_s: Range
     reversal: tuple[SensitivityCase, float] | None
+    more_downtime_from: tuple[str, ...] | None = None
+    more_losses_from: Literal["forced_failover", "disk_loss"] | None = None
 
 
 def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> CostBenefit:
@@ -55,4 +63,34 @@ def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> 
             price_per_hour = downtime.map(lambda seconds: price * 3600 / seconds)
     payments = saved("lost_payments")
     reduced = saved("reduced_service_s")
-    return CostBenefit(cost, downtime, payments, net_gain, price_per_hour, reduced, reversal)
+    estimates = yearly.estimates[before], yearly.estimates[after]
+    return CostBenefit(
+        cost=cost,
+        saved_downtime_s=downtime,
+        saved_payments=payments,
+        net_gain=net_gain,
+        price_per_hour=price_per_hour,
+        saved_reduced_service_s=reduced,
+        reversal=reversal,
+        more_downtime_from=_find_added_downtime(*estimates) if downtime.value < 0 else None,
+        more_losses_from=_find_added_losses(*estimates) if payments.value < 0 else None,
+    )
+
+
+def _find_added_downtime(before: Estimate, after: Estimate) -> tuple[str, ...]:
+    """Return the causes whose downtime rises most."""
+    added_s: dict[tuple[str, ...], float] = defaultdict(float)
+    for each in after.contributors:
+        added_s[each.causes] += each.downtime_s
+    for each in before.contributors:
+        added_s[each.causes] -= each.downtime_s
+    return max(added_s, key=added_s.__getitem__)
+
+
+def _find_added_losses(
+    before: Estimate, after: Estimate
+) -> Literal["forced_failover", "disk_loss"]:
+    """Return the way of losing payments that rises most."""
+    by_disks = after.lost_by_disk_loss - before.lost_by_disk_loss
+    by_failovers = after.lost_payments - before.lost_payments - by_disks
+    return "disk_loss" if by_disks > by_failovers else "forced_failover"

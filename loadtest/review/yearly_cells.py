@@ -29,7 +29,7 @@ def duration_cell(seconds: Range) -> Cell:
 
 def count_cell(payments: Range) -> Cell:
     """Build the cell of a yearly number of payments."""
-    return _range_cell(payments, lambda count: _format_rounded(round(count, 1)), "payments")
+    return _range_cell(payments, format_payments, "payments")
 
 
 def money_cell(money: Range, currency: str, per: str = "") -> Cell:
@@ -88,6 +88,11 @@ def format_time(seconds: float) -> str:
         if abs(seconds) >= 2 * size:
             return f"{_format_rounded(seconds / size)} {unit}"
     return f"{_format_rounded(round(seconds, 2))} s"
+
+
+def format_payments(count: float) -> str:
+    """Format a yearly number of payments to two significant digits, and at most one decimal."""
+    return _format_rounded(round(count, 1))
 
 
 def _range_cell(

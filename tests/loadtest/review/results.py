@@ -76,6 +76,9 @@ def run_of(job: Job) -> Run:
             "site-vanishes": OUTAGE,
             "site-during-maintenance": OUTAGE,
         }
+    if not job.topology.sites[-1].batch_every_ms and job.topology.switching.mode == "manual":
+        switched = replace(FORCED, lost=0, services=7, forced=False)
+        special |= dict.fromkeys(("site", "site-fleet", "site-hangs"), switched)
     if job.name == "renewed-2node":
         special |= {"leader-during-standby-outage": OUTAGE, "site-during-maintenance": OUTAGE}
     if job.waits:

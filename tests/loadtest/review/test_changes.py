@@ -11,8 +11,8 @@ from loadtest.availability.estimate import Model, estimate
 from loadtest.availability.labels import format_interval
 from loadtest.review import change_table, chart, markdown, modelled, overview, tables, terminal
 from loadtest.review.changes import _find_limit
+from loadtest.review.completion import with_borrowed
 from loadtest.review.decision import decide
-from loadtest.review.inheritance import with_inherited
 from loadtest.review.summary import summarise
 from loadtest.review.yearly import measurements
 from tests.loadtest.review.results import FORCED, OUTAGE, completed, plan_of
@@ -53,7 +53,6 @@ def priced():
 @pytest.fixture
 def no_search(monkeypatch):
     monkeypatch.setattr("loadtest.review.changes.downtime_function", lambda *_: lambda _: 0)
-    monkeypatch.setattr("loadtest.review.decision.rank_purchases", lambda *_: {})
 
 
 @pytest.mark.soak(ci=True)
@@ -76,9 +75,11 @@ def test_change_is_needed_for_the_targets_that_are_missed_only_without_it(priced
 @pytest.mark.soak(ci=True)
 def test_third_node_is_needed_if_the_pair_misses_a_default_target(priced, no_search):
     review = reviewed("renewed-2node", "leader-hangs", OUTAGE)
-    decision = decide(review, priced[1], replace(DEFAULTS, targets=Targets(p99_ms=1)))
+    decision = decide(review, priced[1], DEFAULTS)
     assert needed_for(review, decision, "Third node") == "RTO"
     assert "Needed for" not in str(change_table.changes(review, decision).heads)
+    with_own_target = decide(review, priced[1], replace(DEFAULTS, targets=Targets(p99_ms=1)))
+    assert needed_for(review, with_own_target, "Third node") == "no target"
 
 
 @pytest.mark.soak(ci=True)
@@ -112,8 +113,7 @@ def test_decision_warns_of_an_unusable_estimate(priced):
 
 
 @pytest.mark.soak(ci=True)
-def test_new_estimate_at_each_break_even_just_meets_the_target(priced, monkeypatch):
-    monkeypatch.setattr("loadtest.review.decision.rank_purchases", lambda *_: {})
+def test_new_estimate_at_each_break_even_just_meets_the_target(priced):
     decision = decide(*priced[:2], replace(DEFAULTS, targets=Targets(availability_percent=99.9993)))
     subjects = {each.name: each for each in measurements(priced[0])}
     for change in decision.changes:
@@ -134,14 +134,15 @@ def test_break_even_is_searched_in_both_directions(limit, value, is_found):
 
 
 @pytest.mark.soak(ci=True)
-def test_variant_inherits_only_the_scenarios_that_it_never_runs(priced):
+def test_variant_borrows_only_the_scenarios_in_which_it_agrees(priced):
     review = summarise(PLAN, [run for run in completed(PLAN) if run.name != PAIR])
-    failures = with_inherited(review, PAIR).failures
-    assert failures["leader"] is review.systems["renewed-2node"].failures["leader"]
-    assert "leader-during-standby-outage" not in failures
+    failures = with_borrowed(review, PAIR).failures
+    assert failures["leader"] == review.systems["renewed-2node"].failures["leader"]
+    assert "site-during-maintenance" in failures
+    assert failures["leader-during-standby-outage"].tolerated  # unlike in renewed-2node
     table = overview.designs(*priced)
-    assert table.heads[2].en == PAIR
-    assert table.rows[1].cells[2].source == "leader.renewed-2node"
+    column = [each.en for each in table.heads].index(PAIR)
+    assert table.rows[1].cells[column].source == "leader.renewed-2node"
 
 
 @pytest.mark.soak(ci=True)
@@ -169,7 +170,7 @@ def test_terminal_starts_with_the_conclusion_and_cuts_no_price(priced, capsys, m
     monkeypatch.setenv("COLUMNS", "80")
     terminal.show(review, estimates, dataclasses.replace(decision, designs=designs), verbose=False)
     output = capsys.readouterr().out
-    assert output.startswith("No design meets every target:")
+    assert output.startswith("No design meets your targets when two failures overlap.")
     assert output.count("¥56,800,000") == 4
     assert max(map(len, output.partition("Measured")[0].splitlines())) <= 80
 

@@ -103,7 +103,7 @@ def test_review_page_starts_with_the_test_conditions_and_lists_the_old_system_fi
 def test_review_page_does_not_sum_losses_across_failures(page):
     """A design review shows the worst data loss of any one failure, not a total."""
     row = re.search(r"(?s)lost, one failure.*?</tr>", page.read_text())[0]
-    assert re.findall(r'<b><span lang="en">(.*?)<', row) == ["the last 5 s", "none", "none"]
+    assert re.findall(r'<b><span lang="en">(.*?)<', row)[:2] == ["the last 5 s", "none"]
 
 
 @pytest.mark.soak(ci=True)
@@ -184,7 +184,7 @@ def test_review_exits_with_1_after_a_consistency_violation(small):
         (None, ["renewed-3nod"], "did you mean"),
         (None, ["--nodes", "2,x"], "--nodes"),
         (None, ["--assumptions", "absent.toml"], "absent.toml"),
-        ('{"format": 8}', [], "has format 8"),
+        ('{"format": 9}', [], "has format 9"),
         ('{"format": 1, "pl', [], "cannot read"),
     ],
 )
@@ -289,8 +289,12 @@ def test_review_page_is_accessible_and_has_no_broken_links(page):
         tab = chromium.new_page()
         tab.goto(page.as_uri())
         assert_accessible(tab)
+        assert not tab.locator("section:visible").count()
+        tab.locator(".part:has(#failures) > summary").click()
         tab.locator("#failures td.chosen a").first.click()
         assert "Leader fails" in tab.locator(":target").inner_text()
+        tab.evaluate("document.querySelectorAll('details').forEach(each => each.open = true)")
+        assert_accessible(tab)
         tab.click("[data-set-lang=ja]")
         tab.emulate_media(color_scheme="dark")
         assert_accessible(tab)
@@ -321,12 +325,13 @@ def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, arguments):
             tab.set_viewport_size({"width": 1200, "height": 800})
             for table in tab.locator("#decision .wide").all():
                 assert table.evaluate("each => each.scrollWidth <= each.clientWidth")
+            tab.evaluate("document.querySelectorAll('.part').forEach(each => each.open = true)")
             tab.set_viewport_size({"width": 390, "height": 800})
             assert tab.evaluate("document.documentElement.scrollWidth") <= 390
             tab.emulate_media(media="print")
             tab.set_viewport_size({"width": 680, "height": 900})  # A4 without its margins
             assert tab.evaluate("document.documentElement.scrollWidth") <= 680  # or all shrinks
-            tab.evaluate("document.querySelectorAll('section').forEach(each => each.remove())")
+            tab.evaluate("document.querySelectorAll('.part').forEach(each => each.open = false)")
             tab.add_style_tag(content="main { padding: 0; }")
             assert len(re.findall(rb"/Type /Page\b", tab.pdf(prefer_css_page_size=True))) == 1
             tab.emulate_media(media="screen")

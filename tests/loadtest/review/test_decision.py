@@ -127,6 +127,13 @@ def test_worst_run_decides_a_target(impact, rto, rpo):
     assert (found["rto"], found["rpo"]) == (rto, rpo)
 
 
+@pytest.mark.parametrize(("added_ms", "expected"), [(200, "met"), (201, "missed")])
+def test_packet_loss_that_lasts_misses_the_rto_although_every_service_answered(added_ms, expected):
+    impact = replace(IMPACT, added_latency_ms=added_ms)
+    assert statuses(with_result("switch-lossy", impact))["rto"] == expected
+    assert statuses(with_result("site-slow-disks", impact))["rto"] == "met"
+
+
 @pytest.mark.parametrize(("response_s", "expected"), [(59, "met"), (60, "missed")])
 def test_rto_is_judged_with_the_centres_operator_response(response_s, expected):
     runs = with_result("site", replace(FORCED, lost=0, services=7, forced=False))
@@ -280,23 +287,23 @@ def test_conclusion_names_the_cheapest_design_that_meets_every_target():
     targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
     busy = [replace(run, busy_share=0.9) for run in completed(PLAN)]
     review, estimates, decision = decided(busy, targets=targets, prices=PRICES)
-    assert conclusion(review, estimates, decision)[0].en == (
-        "For your targets, choose the design with 2 + 2 servers: "
-        "the sum to approve is ¥1,200 a year."
-    )
+    assert [each.en for each in conclusion(review, estimates, decision)[:2]] == [
+        "For your targets, choose the design with 2 + 2 servers.",
+        "The sum to approve is ¥1,200 a year.",
+    ]
     assert (tone(review, decision), tone(*decided()[::2])) == ("pass", "fail")
 
 
 def test_conclusion_names_every_design_of_the_lowest_cost():
     targets = replace(TARGETS, overlapping_failures=False)
-    first = conclusion(*decided(targets=targets, prices=replace(PRICES, server=0)))[0]
-    assert "2 + 2 servers or the design with 3 + 3 servers: the sum to approve is ¥200" in first.en
+    first, price, *_ = conclusion(*decided(targets=targets, prices=replace(PRICES, server=0)))
+    assert "2 + 2 servers or the design with 3 + 3 servers." in first.en
+    assert "¥200 a year" in price.en
 
 
 @pytest.mark.parametrize(("p99_ms", "is_named"), [(200, True), (1, False)])
 def test_conclusion_names_the_setting_if_only_overlapping_failures_miss(p99_ms, is_named):
-    second = conclusion(*decided(targets=replace(TARGETS, p99_ms=p99_ms)))[1]
-    for each in (second.en, second.ja):
+    for each in words.paragraph(conclusion(*decided(targets=replace(TARGETS, p99_ms=p99_ms)))):
         assert ("overlapping_failures = false" in each) is is_named
 
 
@@ -304,7 +311,7 @@ def test_conclusion_passes_over_a_cheaper_design_that_misses_a_target():
     targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
     runs = with_result("leader", OUTAGE, "renewed-2node")
     sentences = [e.en for e in conclusion(*decided(runs, targets=targets, prices=PRICES))]
-    assert "choose the design with 3 + 3 servers:" in sentences[0]
+    assert "choose the design with 3 + 3 servers." in sentences[0]
 
 
 @pytest.mark.parametrize("applies", [True, False])
@@ -321,9 +328,16 @@ def test_loss_of_a_forced_failover_stands_beside_the_outcome_of_waiting():
 
 def test_loss_is_undetermined_if_no_failover_was_forced():
     targets = replace(TARGETS, rpo_s=10)
-    assert cells("rpo", targets=targets)[-1] == "the last 5 s (undetermined)"
-    assert "no failover was forced" in notes(targets=targets)
     assert cells("rpo", with_result("site", OUTAGE), targets=Targets())[0] == "loss unknown"
+    assert "no failover was forced" in notes(with_result("site", OUTAGE), targets=targets)
+
+
+@pytest.mark.parametrize(("rpo_s", "expected"), [(10, "met"), (4, "missed")])
+def test_vanished_site_that_operators_wait_for_loses_what_a_crashed_one_does(rpo_s, expected):
+    targets = replace(TARGETS, rpo_s=rpo_s)
+    assert statuses(name="legacy-2node", targets=targets)["rpo"] == expected
+    # The design's operators would have failed over, so there an outage is no policy.
+    assert statuses(with_result("site-vanishes", OUTAGE), targets=targets)["rpo"] == "not_measured"
 
 
 def test_conclusion_without_targets_counts_the_tolerated_failures():

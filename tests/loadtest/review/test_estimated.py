@@ -9,12 +9,12 @@ from loadtest.availability.rules import rules_for
 from loadtest.review import modelled, overview, published, words
 from loadtest.review.combined import combine
 from loadtest.review.decision import decide
-from loadtest.review.estimated import predict
+from loadtest.review.endings import predict
 from loadtest.review.observations import Impact
 from loadtest.review.plan import ReviewError
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import Origin
-from tests.loadtest.review.results import FEW_EVENTS, IMPACT, PRICES, completed, plan_of
+from tests.loadtest.review.results import FEW_EVENTS, FORCED, IMPACT, PRICES, completed, plan_of
 
 PUBLISHED = published.load()
 
@@ -34,8 +34,9 @@ def edited(tmp_path):
 def decided(monkeypatch):
     monkeypatch.setattr("loadtest.review.changes._break_even", lambda *_: None)
 
-    def decided(source, **tables):
-        review, assumed = combine(PUBLISHED, unmeasured=[source]), replace(FEW_EVENTS, **tables)
+    def decided(source, *own, **tables):
+        review = combine(PUBLISHED, *own, unmeasured=[source])
+        assumed = replace(FEW_EVENTS, **tables)
         estimates = modelled.estimates(review, assumed)
         return review, estimates, decide(review, estimates, assumed)
 
@@ -66,7 +67,10 @@ def test_model_predicts_how_every_published_failure_ended():
     for run in (run for run in runs if not run.waits):
         for name, found in run.observations.items():
             if isinstance(found, Impact) and (ending := predict(rules[run.name], SCENARIOS[name])):
-                assert ending.fits(found), (run.name, name, ending)
+                case = run.name, name, ending
+                assert (found.ended_by, found.forced) == (ending.ended_by, ending.is_forced), case
+                # A slow election may also lead to a site failover.
+                assert found.site_failover or not ending.moves_site, case
                 endings.add(ending)
     assert len(endings) == 5
 
@@ -118,9 +122,9 @@ def test_only_a_second_switch_escapes_packet_loss(edited, switches):
     assert outcome.tolerated == (switches == 2)
 
 
-def test_lone_server_has_no_follower_to_escape_its_slow_disk(edited):
+def test_lone_server_cannot_borrow_the_escape_from_a_slow_disk(edited):
     failures = estimate_failures(edited("legacy-2node", lambda text: without(text, "a2")))
-    assert not failures["leader-slow-disk"].tolerated
+    assert "leader-slow-disk" not in failures
 
 
 def test_active_site_offers_only_its_own_services(edited):
@@ -135,7 +139,13 @@ def test_active_site_offers_only_its_own_services(edited):
 @pytest.mark.parametrize(("rto_s", "factor"), [(1200, 0.5), (2700, 2), (7200, 1)])
 def test_recommendation_depends_on_the_operator_if_the_rto_does(edited, decided, rto_s, factor):
     targets = Targets(rto_s=rto_s, overlapping_failures=False)
-    found = decided(edited("renewed-3node", manual), targets=targets)[2].recommendation
+    source = edited("renewed-3node", manual)
+    # No published operator has failed over from a vanished site.
+    assert "ours" not in decided(source, targets=targets)[2].recommendation.designs
+    plan = plan_of(source, rtt_ms=8, attribution=False, chosen_scenarios=("site-vanishes",))
+    switched = {"site-vanishes": replace(FORCED, lost=0, services=7, forced=False)}
+    own = plan, [replace(run, observations=switched) for run in completed(plan)]
+    found = decided(source, own, targets=targets)[2].recommendation
     assert (found.holds, found.factor) == (factor == 1, factor)
     assert ("ours" in found.designs, "ours" in found.becomes) == (factor >= 1, factor < 1)
 

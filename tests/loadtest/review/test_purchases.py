@@ -4,22 +4,21 @@ from functools import cache
 from unittest.mock import patch
 
 import pytest
-from hypothesis import Phase, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from deploy.topology import find
 from deploy.topology.derived import resized
 from loadtest.availability.assumptions import Business, Prices, Targets, load_assumptions
-from loadtest.availability.estimate import Model
-from loadtest.review import change_table, cost_table, markdown, modelled, published
+from loadtest.availability.estimate import Model, estimate
+from loadtest.review import change_table, markdown, modelled, published
 from loadtest.review.combined import combine
-from loadtest.review.conclusion import conclusion, subject
+from loadtest.review.conclusion import conclusion
 from loadtest.review.costs import count_items
 from loadtest.review.decision import decide
 from loadtest.review.purchases import Design, Renewal
 from loadtest.review.summary import summarise
-from loadtest.review.targets import TargetStatus
 from tests.loadtest.review.results import NO_EVENTS, PRICES, completed, plan_of
 
 pytestmark = pytest.mark.soak(ci=True)
@@ -39,8 +38,16 @@ def centres(draw):
     return replace(QUIET.with_tables(rates), prices=Prices(**draw(PRICE_LISTS)), business=business)
 
 
+def solve(design):
+    return estimate("", design.topology, design.assumptions, {})
+
+
+def renewal(old, old_assumed, assumed):
+    return Renewal(Design(find(old), old_assumed), Design(find(NEW), assumed), CHANGES, solve)
+
+
 def yearly_total(topology, assumed):
-    found, _ = Design(topology, assumed, {}).solve()
+    found = solve(Design(topology, assumed))
     hours = (found.downtime_s + found.reduced_service_s * 6 / 7) / 3600
     price = sum(n * getattr(assumed.prices, item) for item, n in count_items(topology).items())
     lost = found.lost_payments * assumed.business.lost_payment
@@ -53,9 +60,9 @@ def yearly_total(topology, assumed):
 @given(assumed=centres(), old_prices=PRICE_LISTS)
 def test_purchases_add_up_to_the_whole_renewal(name, assumed, old_prices):
     before = assumed.with_tables({"prices": old_prices, "node": {"per_year": 0.6}})
-    rows = Renewal(Design(find(name), before, {}), Design(find(NEW), assumed, {}), CHANGES).rank()
+    rows = renewal(name, before, assumed).rank()
     gain = yearly_total(find(name), before) - yearly_total(find(NEW), assumed)
-    assert sum(row.worth.net_gain.value for row in rows.values()) == pytest.approx(gain, abs=0.01)
+    assert sum(row.net_gain.value for row in rows.values()) == pytest.approx(gain, abs=0.01)
 
 
 @patch.object(Model, "vary", lambda *_: [])  # ranges take most of the time
@@ -72,11 +79,9 @@ def test_first_row_is_the_best_single_purchase(assumed):
     }
     today = yearly_total(old, assumed)
     gains = {k: today - yearly_total(replace(old, sites=v), assumed) for k, v in singles.items()}
-    rows = Renewal(Design(old, assumed, {}), Design(find(NEW), assumed, {}), CHANGES).rank()
+    rows = renewal(OLD, assumed, assumed).rank()
     first = next(iter(rows))
-    assert [gains[first], rows[first].worth.net_gain.value] == pytest.approx(
-        [max(gains.values())] * 2
-    )
+    assert [gains[first], rows[first].net_gain.value] == pytest.approx([max(gains.values())] * 2)
     assert rows.keys() == set(CHANGES)
 
 
@@ -109,7 +114,7 @@ def test_conclusion_says_if_a_yes_or_no_reverses_it(per_year, is_reversed):
     worth = arguments[2].designs[NEW].worth
     # With a failover, the outage ends with the operator or the repair, whichever comes first.
     assert worth.saved_downtime_s.low == pytest.approx(per_year / (1 / 1800 + 1 / 14_400), rel=0.02)
-    _, condition, _ = conclusion(*arguments)
+    condition = conclusion(*arguments)[-2]
     assert condition.en.startswith("If operators fail over") == is_reversed
     assert ("net loss" in condition.en) == is_reversed
 
@@ -128,46 +133,49 @@ def test_review_without_an_old_system_starts_from_the_design_without_its_changes
     assert (decision.purchases.keys(), decision.remainder) == (set(CHANGES), None)
 
 
-@pytest.mark.parametrize(("is_wanted", "position"), [(True, 1), (False, 3)])
-def test_change_that_the_choice_lacks_comes_last_unless_it_is_the_best_one(is_wanted, position):
+@pytest.mark.parametrize(
+    ("chosen", "first"), [((), "second_switch"), (("third_node",), "third_node")]
+)
+def test_chosen_purchases_come_before_one_with_a_better_gain(chosen, first):
     assumed = replace(
         QUIET.with_tables({"switch": {"per_year": 1}}), business=Business("JPY", 10**7)
     )
-    renewal = Renewal(Design(find(OLD), assumed, {}), Design(find(NEW), assumed, {}), CHANGES)
-    order = list(renewal.rank(() if is_wanted else ("third_node", "second_switch")))
-    assert (order[0], order[position]) == ("second_switch", "third_node")
+    assert next(iter(renewal(OLD, assumed, assumed).rank(chosen))) == first
 
 
 def test_table_names_a_change_that_the_choice_lacks():
     review, _, decision = decided({"site": {"per_year": 1}}, targets=RTO)
-    assert "the choice: Third node." in change_table.changes(review, decision).notes[0].en
+    assert (
+        "the choice: Third node, Second switch."
+        in change_table.changes(review, decision).notes[0].en
+    )
 
 
 @pytest.mark.parametrize(("per_year", "pays"), [(0.02, True), (0.001, False)])
 def test_conclusion_names_a_change_that_pays_although_no_design_does(per_year, pays):
-    first = conclusion(*decided({"switch": {"per_year": per_year}}))[0].en
+    first = " ".join(each.en for each in conclusion(*decided({"switch": {"per_year": per_year}})))
     assert first.startswith("Keep the present system") != pays
-    assert ("Buy only “Second switch”: the sum to approve is ¥200,000" in first) == pays
+    assert ("Buy a second switch. The sum to approve is ¥200,000" in first) == pays
 
 
 @pytest.mark.parametrize(("targets", "is_partial"), [(Targets(), True), (RTO, False)])
 def test_purchase_that_beats_the_best_design_is_chosen_unless_a_target_forbids(targets, is_partial):
     arguments = decided({"switch": {"per_year": 0.2}}, targets=targets)
     assert OLD not in arguments[2].chosen
-    assert ("Buy only “Second switch”:" in conclusion(*arguments)[0].en) == is_partial
+    assert ("uy a second switch." in conclusion(*arguments)[0].en) == is_partial
 
 
 @pytest.mark.parametrize(("per_year", "is_reversed"), [(0.02, True), (0.2, False)])
 def test_conclusion_says_if_a_yes_or_no_reverses_a_single_purchase(per_year, is_reversed):
     tables = {"switch": {"per_year": per_year}, "reduced_service": {"share": 0}}
-    condition = conclusion(*decided(tables))[1].en
+    condition = conclusion(*decided(tables))[-2].en
     assert ("network fault" in condition and "has a net loss" in condition) == is_reversed
 
 
 def test_first_standby_leaves_automatic_failover_its_own_gain():
     assumed = QUIET.with_tables({"site": {"per_year": 0.1}})
-    old, new = (Design(find(name), assumed, {}) for name in ("one-site-3node", NEW))
-    saved_s = Renewal(old, new, CHANGES).rank()["automatic_failover"].worth.saved_downtime_s.value
+    rows = renewal("one-site-3node", assumed, assumed).rank()
+    saved_s = rows["automatic_failover"].saved_downtime_s.value
     assert saved_s == pytest.approx(0.1 / (1 / 1800 + 1 / 14_400), rel=0.02)
 
 
@@ -176,51 +184,10 @@ def load_published():
     return combine(published.load())
 
 
-TARGETS = st.builds(
-    Targets,
-    rto_s=st.sampled_from([None, None, 0.1, 60, 7200]),
-    rpo_s=st.sampled_from([None, None, 0]),
-    availability_percent=st.sampled_from([None, 99.9, 99.99, 99.995, 99.999]),
-    overlapping_failures=st.just(False),
-)
-
-
-@patch.object(Model, "vary", lambda *_: [])  # ranges take most of the time
-@patch("loadtest.review.decision.assess_changes", lambda *_: [])  # and so do break-evens
-@settings(derandomize=True, deadline=None, max_examples=25, phases=[Phase.generate])
-@given(assumed=centres(), targets=TARGETS, leader_s=st.sampled_from([None, 42]))
-def test_choice_is_the_cheapest_that_meets_the_targets(assumed, targets, leader_s):
-    review = load_published()
-    assumed = assumed.with_tables({"prices": {"witness": assumed.prices.witness + 1}})
-    own = {"prices": {"witness": 0}} | ({"failover": {"leader_s": leader_s}} if leader_s else {})
-    # Almost without downtime, an estimate is too imprecise to be a candidate.
-    assumed = assumed.with_tables({"software": {"per_year": 0.1}})
-    assumed = replace(assumed, targets=targets, topology={OLD: own})
-    decision = decide(review, modelled.estimates(review, assumed), assumed)
-    totals = {
-        name: each.cost.yearly_yen + each.outage_cost
-        for name, each in decision.candidates.items()
-        if set(each.targets.values()) <= {TargetStatus.MET}
-    }
-    assert set(decision.chosen) == {k for k, v in totals.items() if v == min(totals.values())}
-    assert decision.partial_renewals
-    for each in decision.partial_renewals.values():
-        rows = [decision.purchases[change] for change in each.purchases]
-        assert all(any(row.cost.items.values()) or row.cost.yearly_yen for row in rows)
-        assert list(each.purchases) == [e for e in decision.purchases if e in CHANGES][: len(rows)]
-        gain = sum(row.net_gain.value for row in rows)
-        assert each.worth.net_gain.value == pytest.approx(gain, abs=0.01)
-    name = subject(review, decision)
-    if shown := cost_table.round_costs(decision, name):
-        exact = decision.candidates[name].worth.net_gain.value
-        assert shown.net_gain == pytest.approx(exact, rel=0.1, abs=1)
-        assert not shown.gains or sum(shown.gains.values()) == shown.net_gain
-
-
 @pytest.mark.parametrize(
     ("targets", "expected"),
     [
-        (Targets(availability_percent=99.99), "buy only “Second switch”: the sum to approve"),
+        (Targets(availability_percent=99.99), "buy a second switch."),
         (Targets(), "Keep the present system"),
     ],
 )
@@ -232,5 +199,6 @@ def test_missed_target_needs_only_the_purchases_that_reach_it(targets, expected)
     decision = decide(review, estimates, assumed)
     page = "\n".join(markdown.first_page(review, estimates, decision))
     assert expected in page
-    for phrase in ("only modelled, not measured", "Needed for", "but is needed for"):
+    # Automatic failover reaches that target too, so no single change is needed.
+    for phrase in ("borrows runs from similar ones", "Needed for", "is the cheapest"):
         assert (phrase in page) == (targets != Targets())

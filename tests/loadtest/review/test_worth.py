@@ -150,7 +150,7 @@ def test_recommendation_says_whether_it_holds_across_the_range(
     found = arguments[2].recommendation
     assert (found.designs == (OLD,), found.holds) == (is_old_best, holds)
     said = " ".join(each.en for each in conclusion(*arguments))
-    assert ("No single assumption" in said, "is doubled, choose" in said) == (holds, not holds)
+    assert ("No single assumption" in said, "is doubled, buy" in said) == (holds, not holds)
     assert "of site outage" in said  # software faults stop both systems alike
 
 

@@ -1,0 +1,71 @@
+"""Says what the third node adds to the choice, and whether that is worth its price."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from deploy.bilingual import BilingualText
+from loadtest.review import words
+from loadtest.review.combinations import THIRD_NODE
+from loadtest.review.decision import Decision
+from loadtest.review.words import text
+from loadtest.review.worth import CostBenefit
+from loadtest.review.yearly_cells import (
+    format_modelled_money,
+    format_money,
+    format_payments,
+    format_time,
+)
+
+
+def explain(decision: Decision) -> Iterator[BilingualText]:
+    """Yield a few sentences; none unless the third node is one of the possible purchases."""
+    worth, currency = decision.third_node, decision.business.currency
+    if worth is None:
+        return
+    price = worth.cost.yearly_yen
+    if worth.net_gain and price is not None:
+        saved = worth.net_gain.value + price
+        if worth.net_gain.value <= 0:
+            yield text("third_does_not_pay")
+        else:
+            yield text("third_would_pay" if _is_left_out(decision) else "third_pays")
+        key = "third_costs_and_saves" if saved >= 0 else "third_costs_and_adds"
+        value = format_modelled_money(abs(saved), currency)
+        yield text(key, format_money(price, currency), value, _describe_effects(worth))
+    elif price is not None:
+        yield text("third_costs", format_money(price, currency), _describe_effects(worth))
+    else:
+        yield text("third_gives", _describe_effects(worth))
+    if decision.targets.is_set:
+        yield from _relate_to_targets(decision, worth)
+
+
+def _describe_effects(worth: CostBenefit) -> BilingualText:
+    """Name the yearly change in downtime and in lost payments."""
+    saved_s, payments = worth.saved_downtime_s.value, worth.saved_payments.value
+    effects = [
+        text("less_downtime" if saved_s >= 0 else "more_downtime", format_time(abs(saved_s)))
+    ]
+    if round(payments, 1):
+        key = "fewer_lost" if payments > 0 else "more_lost"
+        effects.append(text(key, format_payments(abs(payments))))
+    return words.listed(effects)
+
+
+def _relate_to_targets(decision: Decision, worth: CostBenefit) -> Iterator[BilingualText]:
+    """Yield whether a target needs the third node, or why the choice has it at a loss."""
+    change = next(each for each in decision.changes if each.change == THIRD_NODE)
+    gain = worth.net_gain.value if worth.net_gain else 0
+    if change.needed_for:
+        yield text("third_needed", words.name_targets(change.needed_for))
+    elif THIRD_NODE in decision.bought and gain < 0:
+        yield text("third_cheapest")
+    elif decision.chosen and not (gain > 0 and _is_left_out(decision)):
+        yield text("third_not_needed")
+
+
+def _is_left_out(decision: Decision) -> bool:
+    """Whether the choice is a combination without the third node."""
+    is_combination = bool(decision.chosen) and decision.subject in decision.combinations
+    return is_combination and THIRD_NODE not in decision.bought

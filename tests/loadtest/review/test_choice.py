@@ -1,0 +1,245 @@
+"""The choice among all combinations: its rule, its sentences, its column and its file."""
+
+import json
+import random
+import shlex
+from functools import cache
+
+import pytest
+from msgspec.structs import replace
+
+from deploy.topology import find
+from loadtest.availability.assumptions import Business, Prices, Targets
+from loadtest.availability.estimate import Model, estimate
+from loadtest.review import (
+    change_table,
+    combination_table,
+    cost_table,
+    modelled,
+    overview,
+    published,
+)
+from loadtest.review.combinations import CHANGES, has_change
+from loadtest.review.combined import combine
+from loadtest.review.completion import with_borrowed
+from loadtest.review.conclusion import conclusion
+from loadtest.review.decision import decide
+from loadtest.review.plan import Plan
+from loadtest.review.summary import summarise
+from tests.loadtest.review.results import FEW_EVENTS, PRICES, stored
+from tests.loadtest.review.test_command import review as run_review
+
+pytestmark = pytest.mark.soak(ci=True)
+
+OLD = "legacy-2node"
+RATES = FEW_EVENTS.with_tables({"switch": {"per_year": 0.2}, "node": {"per_year": 1}})
+SINGLE = Targets(rto_s=30, rpo_s=0, overlapping_failures=False)
+LIMITS = {
+    "rto_s": [0.1, 1.3, 5, 30, 7200],
+    "rpo_s": [0, 2, 10],
+    "availability_percent": [99.9, 99.99, 99.995, 99.999, 99.9993],
+    "p99_ms": [20, 33, 50, 300],
+}
+OWN_FILE = """
+[targets]
+availability_percent = 99.99
+[prices]
+server = 9_000
+switch = 2_500
+site = 120_000
+link = 40_000
+witness = 6_000
+[topology.legacy-2node.prices]
+witness = 0
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _quick_model():
+    """Leave out ranges and break-evens, and solve each topology once: prices do not change it."""
+    solved = {}
+
+    def solve_once(name, topology, assumed, measured):
+        key = repr((topology, assumed.inputs(), measured))
+        if key not in solved:
+            solved[key] = estimate(name, topology, assumed, measured)
+        return solved[key]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Model, "vary", lambda *_: [])
+        patch.setattr("loadtest.review.changes._break_even", lambda *_: None)
+        patch.setattr("loadtest.review.candidates.estimate", solve_once)
+        yield
+
+
+@cache
+def load_published():
+    review = combine(published.load())
+    return review, modelled.estimates(review, RATES)
+
+
+def decided(targets=SINGLE, per_hour=10_000_000, prices=PRICES, **tables):
+    review, estimates = load_published()
+    business = Business("JPY", per_hour, 100)
+    assumed = replace(RATES, targets=targets, business=business, prices=prices, **tables)
+    return review, estimates, decide(review, estimates, assumed)
+
+
+def decided_for_rpo():
+    without_witness = {OLD: {"prices": {"witness": 0}}}
+    return decided(replace(SINGLE, rto_s=None), per_hour=1, topology=without_witness)
+
+
+def said(*arguments):
+    return " ".join(each.en for each in conclusion(*arguments))
+
+
+def draw_centre(seed):
+    """Draw prices, and targets. The first seeds have each value of each target alone."""
+    rng = random.Random(seed)
+    alone = [{key: each} for key, values in LIMITS.items() for each in values]
+    limits = {key: rng.choice([None, *values]) for key, values in LIMITS.items()}
+    targets = Targets(
+        **(alone[seed] if seed < len(alone) else limits), overlapping_failures=rng.random() < 0.3
+    )
+    prices = {key: round(10 ** rng.uniform(3, 7)) for key in PRICES.by_item()}
+    cheaper = {key: round(each * rng.random()) for key, each in prices.items()}
+    own = {OLD: {"prices": dict(rng.sample(sorted(cheaper.items()), rng.randrange(4)))}}
+    return decided(targets, round(10 ** rng.uniform(3, 10)), Prices(**prices), topology=own)[2]
+
+
+@pytest.mark.parametrize("seed", range(45))
+def test_choice_has_every_needed_change_and_is_the_cheapest_that_meets_the_targets(seed):
+    decision = draw_centre(seed)
+    assert len(decision.combinations) == 12
+    waived = ("rto_overlapping", "rpo_overlapping") if decision.single_failure_choice else ()
+    totals = {
+        name: each.cost.yearly_yen + each.outage_cost
+        for name, each in decision.candidates.items()
+        if all(figure.is_acceptable for key, figure in each.figures.items() if key not in waived)
+    }
+    assert set(decision.chosen) == {k for k, v in totals.items() if v == min(totals.values())}
+    needed = [each.change for each in decision.changes if each.needed_for]
+    for name in decision.chosen if decision.targets.is_set else ():
+        assert all(has_change(decision.candidates[name].topology, each) for each in needed)
+    if decision.bought:
+        assert list(decision.purchases)[: len(decision.bought)] == list(decision.bought)
+        exact = decision.candidates[decision.subject].worth.net_gain.value
+        rows = [decision.purchases[change].net_gain.value for change in decision.bought]
+        assert sum(rows) == pytest.approx(exact, abs=0.01)
+        shown = cost_table.round_costs(decision)
+        assert sum(shown.gains.values()) == shown.net_gain == pytest.approx(exact, rel=0.1, abs=1)
+
+
+def test_published_runs_decide_rto_rpo_and_availability_for_all_twelve():
+    decision = decided(replace(SINGLE, rpo_s=10, availability_percent=99))[2]
+    for name in decision.combinations:
+        assert "not_measured" not in decision.candidates[name].targets.values(), name
+
+
+def test_ordinary_rto_needs_the_second_switch_although_it_does_not_pay():
+    arguments = decided(prices=replace(PRICES, switch=10**8))
+    assert "second_switch" in arguments[2].bought
+    note = change_table.changes(*arguments[::2]).notes[0].en
+    assert "“Second switch” does not pay for itself, but is needed for RTO." in note
+
+
+def test_third_node_that_would_pay_is_left_out_if_it_misses_a_target():
+    text = said(*decided(replace(SINGLE, p99_ms=38), prices=replace(PRICES, server=1)))
+    assert "would pay for itself, but is left out" in text
+    assert "a third node" not in text
+
+
+def test_rpo_alone_needs_only_the_identical_standby():
+    arguments = decided_for_rpo()
+    assert said(*arguments).startswith("For your targets, buy an identical standby. The sum")
+    assert "a net loss" in said(*arguments)
+    needs = {each.change: each.needed_for for each in arguments[2].changes if each.needed_for}
+    assert needs == {"synchronous_standby": ("rpo",)}
+
+
+def test_combination_without_an_agreeing_run_meets_no_target():
+    plan, runs = published.load()
+    lossy = f"{OLD}-with-standby-failover"
+    review = summarise(plan, [run for run in runs if run.name != lossy])
+    assumed = replace(RATES, targets=SINGLE, prices=PRICES)
+    decision = decide(review, load_published()[1], assumed)
+    one_switch = decision.candidates[f"{OLD} + synchronous_standby + automatic_failover"]
+    assert one_switch.targets == {"rto": "not_measured", "rpo": "not_measured"}
+    assert "second_switch" in decision.bought
+
+
+@pytest.mark.parametrize(("server", "pays"), [(1, True), (10**8, False)])
+def test_conclusion_says_whether_the_third_node_pays(server, pays):
+    arguments = decided(prices=replace(PRICES, server=server))
+    assert ("The third node pays for itself" in said(*arguments)) == pays
+    assert ("The third node does not pay for itself" in said(*arguments)) != pays
+    assert ("a third node" in conclusion(*arguments)[0].en) == pays
+
+
+def test_conclusion_says_which_target_needs_a_third_node_that_does_not_pay():
+    text = said(*decided(replace(SINGLE, rto_s=1.2), prices=replace(PRICES, server=10**8)))
+    assert "does not pay for itself" in text
+    assert "It is needed for RTO." in text
+
+
+def test_conclusion_names_the_failures_that_a_cheap_choice_does_not_tolerate():
+    cheap = said(*decided_for_rpo())
+    assert "although renewed-3node tolerates them: “Network switch fails”," in cheap
+    assert "still stop or slow" not in said(*decided())
+
+
+def test_overlapping_failures_leave_the_choice_empty_and_give_one_for_single_failures():
+    arguments = decided(replace(SINGLE, overlapping_failures=True))
+    assert arguments[2].choice.designs == ()
+    assert arguments[2].single_failure_choice == decided()[2].choice
+    assert "when two failures overlap. For single failures, buy" in conclusion(*arguments)[0].en
+    (table,) = combination_table.combinations(arguments[2])
+    statuses = {row.label: str(row.cells[-1]) for row in table.rows}
+    assert statuses["Second switch, Identical standby, Automatic failover; the choice"] == "met"
+    assert (len(statuses), statuses["Identical standby"]) == (12, "missed: RTO")
+    assert decided(Targets(rto_s=0.1))[2].single_failure_choice is None
+
+
+def test_negative_saving_has_its_cause_beside_it():
+    review, _, decision = decided_for_rpo()
+    cells = [cell for row in change_table.changes(review, decision).rows for cell in row.cells[1:4]]
+    negative = [cell for cell in cells if cell.value.en.startswith("\u2212")]
+    # A standby's servers pause payments only once they are synchronous.
+    assert "more downtime from: pause on losing a follower" in [e.detail.en for e in negative]
+    assert not [cell for cell in negative if " to " in cell.detail.en]
+
+
+def test_choice_that_no_design_equals_has_the_second_column():
+    table = overview.list_tables(*decided_for_rpo())[1]
+    assert [each.en for each in table.heads[:3]] == [OLD, "The choice", "renewed-3node"]
+    row = next(each for each in table.rows if "(RPO)" in each.label)
+    assert list(map(str, row.cells[:2])) == ["the last 5 s (missed)", "none (met)"]
+
+
+def test_printed_command_measures_the_choice_and_the_next_review_uses_its_runs(tmp_path):
+    (own := tmp_path / "ours.toml").write_text(OWN_FILE)
+    arguments = ("--published", "--json", "--assumptions", str(own))
+    first = run_review(tmp_path, *arguments)
+    document = json.loads(first.stdout)
+    choice = document["decision"]["partial_renewals"][document["decision"]["subject"]]
+    assert choice["borrowed"]
+    path = tmp_path / document["choice_file"]
+    assert [each for each in CHANGES if has_change(find(str(path)), each)] == choice["purchases"]
+    command = next(each for each in first.stderr.splitlines() if each.startswith("To measure it"))
+    assert shlex.split(command)[5:] == [
+        str(path),
+        "--out",
+        str(tmp_path),
+        "--no-attribution",
+        "--quick",
+    ]
+
+    plan = Plan(attribution=False, repeat=1).with_topologies([str(path)], None)
+    predicted = with_borrowed(load_published()[0], "", find(str(path))).runs
+    stored(tmp_path, plan, [replace(run, name=path.stem) for run in predicted])
+    second = run_review(tmp_path, *arguments)
+    decision = json.loads(second.stdout)["decision"]
+    chosen = (decision["designs"] | decision["partial_renewals"])[decision["subject"]]
+    assert (chosen["topology"], chosen["borrowed"]) == (choice["topology"], {})
+    assert (second.exit_code, "To measure it" in second.stderr) == (0, False)
