@@ -54,13 +54,13 @@ def _describe_effects(worth: CostBenefit) -> BilingualText:
 
 
 def _relate_to_targets(decision: Decision, worth: CostBenefit) -> Iterator[BilingualText]:
-    """Yield whether a target needs the third node, or why the choice has it at a loss."""
+    """Yield whether a target needs the third node, or else why the choice has it."""
     change = next(each for each in decision.changes if each.change == THIRD_NODE)
     gain = worth.net_gain.value if worth.net_gain else 0
     if change.needed_for:
         yield text("third_needed", words.name_targets(change.needed_for))
-    elif THIRD_NODE in decision.bought and gain < 0:
-        yield text("third_cheapest")
+    elif THIRD_NODE in decision.bought and gain:
+        yield text("third_cheapest" if gain < 0 else "third_for_gain")
     elif decision.chosen and not (gain > 0 and _is_left_out(decision)):
         yield text("third_not_needed")
 

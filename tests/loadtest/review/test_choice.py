@@ -185,7 +185,7 @@ def test_conclusion_says_which_target_needs_a_third_node_that_does_not_pay():
 
 def test_conclusion_names_the_failures_that_a_cheap_choice_does_not_tolerate():
     cheap = said(*decided_for_rpo())
-    assert "although renewed-3node tolerates them: “Network switch fails”," in cheap
+    assert "tolerates still stop or slow payments: “Network switch fails”," in cheap
     assert "still stop or slow" not in said(*decided())
 
 
