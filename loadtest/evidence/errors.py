@@ -13,7 +13,8 @@ from loadtest.evidence.losses import CommandSpan
 from loadtest.evidence.metrics import tally
 
 _END_MS: Final = 3_000.0
-"""A drill's load goes on for at least this long once the system has recovered."""
+"""The end of a drill's load. At least its second half follows the recovery, however brief a drill
+is, because a steady state takes two seconds."""
 
 _MIN_FAILED: Final = 3
 _DEVIATIONS: Final = 3.0
@@ -79,13 +80,15 @@ def warn_of_lasting_errors(
     if not commands:
         return ()
     first, last = commands[0], commands[-1]
-    before, end = _Sample(), _Sample()
+    before, end, very_end = _Sample(), _Sample(), _Sample()
     for _, record in history.calls():
         if record and record.heard_ms < first.from_ms:
             before.add(record)
         elif record and record.sent_ms >= max(last.to_ms, stopped_ms - _END_MS):
             end.add(record)
-    if not end.is_worse_than(before):
+            if record.sent_ms >= stopped_ms - _END_MS / 2:
+                very_end.add(record)
+    if not (very_end.struck and end.is_worse_than(before)):
         return ()
     after = last.name if last.is_operation else f"the repair of {last.name}"
     now, then = (f"{round(100 * each.errors / each.attempts, 1):g}%" for each in (end, before))

@@ -194,7 +194,7 @@ class ChargeReader:
         self._repeats = Listing()  # only its counts of repeats
         self._late = LateBookings(system.file, self._answers.last_approval_ms)
         self._patient_until_ms = now_ms() + (0.0 if earlier else 1000 * system.patience_s)
-        self._said_at_ms = -math.inf
+        self._said_at_ms = self._trial_at_ms = -math.inf
         self._waits_left_s = 0.0
         self._shared = find_shared_references(history, system.earlier_names)
 
@@ -320,7 +320,10 @@ class ChargeReader:
             was_wrong = not is_right
             return is_right
 
-        return system.bookkeeper.read_settled(check, system.pace, self._patience_left_s)
+        # A further trial moves the totals too, and may do so just as late.
+        after_trial_s = system.patience_s - (now_ms() - self._trial_at_ms) / 1000
+        patience_s = max(self._patience_left_s, after_trial_s)
+        return system.bookkeeper.read_settled(check, system.pace, patience_s)
 
     def count_unknown_charges(self, other_amounts: Iterable[int] = ()) -> int:
         """Count the new rows that name no payment, and may be a second charge for one."""
@@ -387,12 +390,12 @@ class ChargeReader:
         if found_alone:
             id_ = found_alone[0]
             symptom = f"({self._prefix!r}) leaves out {id_}, although charges({id_!r}) lists it"
-        # Twice, because a system that loses payments may lose the trial too.
-        elif (
-            self._may_send
-            and system.ignores_prefix
-            and all(system.stays_at_one_page() for _ in range(2))
-        ):
+        elif self._may_send and system.ignores_prefix:
+            # Twice, because a system that loses payments may lose the trial too.
+            is_cut = all(system.stays_at_one_page() for _ in range(2))
+            self._trial_at_ms = now_ms()
+            if not is_cut:
+                return
             symptom = " ignores its prefix, and a new payment does not make its list longer"
         else:
             return

@@ -108,11 +108,19 @@ def test_payments_with_a_wrong_answer_have_rows_and_stories(tmp_path):
     [
         (0, 3, 20, "25% of the attempts still failed at the end of the load, after the repair of"),
         (0, 3, 12, None),
+        (0, 1, 18, None),
         (0, 100, 20, None),
         (3, 3, 20, None),
         (0, 0, 20, None),
     ],
-    ids=["lasting", "only the failover's", "stray", "as before the fault", "none"],
+    ids=[
+        "lasting",
+        "only the failover's",
+        "a late recovery",
+        "stray",
+        "as before the fault",
+        "none",
+    ],
 )
 def test_errors_that_last_until_the_end_get_a_warning(before, at_end, until_s, warning):
     lines = []
