@@ -155,4 +155,4 @@ def test_methods_without_their_base_classes_are_the_files_own(wallet):
     wallet.write(own, bases="")
     done, result = wallet.shop.load("--verify", "--rate", 50, "--terminals", 40)
     assert done.returncode == 0, done.stderr
-    assert any("WithAccounts" in each for each in list_claims(result, checked=False))
+    assert any("did not read" in each for each in list_claims(result, checked=False))

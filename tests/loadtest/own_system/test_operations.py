@@ -98,6 +98,7 @@ def test_operation_that_fails_halfway_is_named_and_nothing_follows(shop):
 
 @pytest.mark.soak
 def test_cutover_after_which_nobody_can_pay_fails_although_a_rollback_would_end_that(shop):
+    shop.shorten_quiet_period()
     shop.write(TWO_BOOKS % ("touch moved down", "rm moved down"))
     shop.drill.write_text(DRILL.replace("60000", "5000"))
     done = shop.run(*shop.drill_arguments)

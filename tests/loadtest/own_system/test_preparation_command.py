@@ -80,7 +80,7 @@ def test_resend_that_gets_no_answer_does_not_pass(shop):
     _, result = shop.load("--verify", "--rate", 20)
     (shop.folder / "down").touch()
     done = shop.run("verify", result["evidence"], "--system", shop.path, "--resend")
-    assert (done.returncode, "no key was tested" in done.stderr) == (2, True), done.stderr
+    assert (done.returncode, "no answer" in done.stdout) == (2, True), done.stdout
 
 
 def test_resend_uses_what_prepare_returned_in_the_run(wallet):

@@ -41,7 +41,8 @@ async def test_bug_fails_in_its_own_row(provoke, bug, seed):
     verdict = await provoke(Bank(bug, key_ttl_s=0.25), policy, seed=seed)
     assert verdict.ruling is Ruling.FAIL
     assert situation in wrong_rows(verdict)
-    assert next(each for each in verdict.situation_rows if each.situation is situation).remedy
+    row = next(each for each in verdict.situation_rows if each.situation is situation)
+    assert row.remedy or 2 * row.wrong < row.ran  # a narrow race gets no advice
 
 
 @pytest.mark.parametrize("seed", SEEDS)

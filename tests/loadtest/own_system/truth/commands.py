@@ -35,7 +35,7 @@ from link import ask, ask_async
 from kessai import Commands, Outcome, Reply, System, WithAccounts, WithPreparation, WithTotals
 
 THREAD = ThreadPoolExecutor(1)
-FIELDS = "id", "amount", "terminal", "account", "original_id", "prepared"
+FIELDS = "id", "amount", "terminal", "account", "original_id", "prepared", "is_repeat"
 
 def ask_on_thread(*request):
     return asyncio.get_running_loop().run_in_executor(THREAD, ask, *request)

@@ -36,6 +36,7 @@ class Payment:
     is_approved: bool | None = None
     is_answered: bool = False
     is_result_told: bool = False
+    is_overruled: bool = False
     is_abandoned: bool = False
     is_cancelled: bool = False
     reference: str = ""
@@ -49,7 +50,8 @@ class Payment:
 
     @property
     def is_told_approved(self):
-        return bool(self.is_approved) and self.is_result_told and not self.is_abandoned
+        is_final = self.is_result_told and not (self.is_abandoned or self.is_overruled)
+        return bool(self.is_approved) and is_final
 
     @property
     def due(self):
@@ -146,7 +148,7 @@ class Model:
         is_reply_lost = self._meet_trouble(payment)
         if method == "reverse":
             self._reverse(payment)
-        elif self._rejects_repeat(payment):
+        elif self._rejects_known_id(payment, fields["is_repeat"]):
             return [False, ""]
         else:
             self._pay_once(payment, server)
@@ -182,7 +184,7 @@ class Model:
             raise Unavailable("TooManyRequests")
         return self.has("stray lost replies") and luck > 0.997
 
-    def _rejects_repeat(self, payment):
+    def _rejects_known_id(self, payment, is_repeat):
         """Act as a unique index does. Raise `Unavailable`, or return whether to decline."""
         if not (payment.keys and payment.id[:5] == self.prefix):
             return False
@@ -193,11 +195,11 @@ class Model:
         is_declined = self.has("declines a known id") or (
             is_earlier and self.has("declines ids from before the cutover")
         )
-        if is_declined:
+        if is_declined and is_repeat:  # nobody hears a first request that lost to its retry
             payment.is_answered = payment.is_repeat_declined = True
             # `retries` withholds a first reply, so its customer hears what an early retry gets.
             if self.case.run == "retries" and time.monotonic() - payment.sent_s < 15:
-                payment.is_result_told = False
+                payment.is_overruled = True
         return is_declined
 
     def _pay_once(self, payment, server):
@@ -271,7 +273,7 @@ class Model:
         is_twin = previous is not payment and previous.amount == amount and not payment.original
         if not amount or (is_twin and self.has("takes the amount for a key")):
             return
-        is_held = 0 <= self._since_event_s() < _HELD_S
+        is_held = 0 <= self._since_event_s() < 3  # which outlasts a short outage
         if self._strikes("loses bookings", payment):
             return
         if is_held and self._strikes("acknowledges before it commits", payment, 0.7):

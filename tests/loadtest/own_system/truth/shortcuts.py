@@ -96,7 +96,7 @@ SHORTCUTS = {
             policy="give up",
             outages=[Outage("fail", 0, 12, 1 / 16, "refuses")],
         ),
-        _await_no_booking: _case("fault", trait="redeliveries", delay_s=50),
+        _await_no_booking: _case("load", trait="redeliveries", delay_s=50),
         _forget_the_lag: _case("cutover", "leaves every key behind", "a backlog", delay_s=50),
         _trust_references: _case(
             "cutover", "reuses references after a move", "a list of references"
