@@ -196,7 +196,7 @@ def review(
             interrupted = not no_run and not _run(store, as_json)
             results = summarise(store.plan, store.runs)
             save_measurements(out / FILE_NAME, measurements(results))
-        _report(results, assumed, out, show=not interrupted, as_json=as_json)
+        _report(results, assumed, store, show=not interrupted, as_json=as_json)
         if write and use_published:
             _publish_again(results, store)
             _update_generated_files(assumed)
@@ -276,11 +276,12 @@ def _run(store: ReviewStore, as_json: bool) -> bool:
 
 
 def _report(
-    results: Review, assumed: Assumptions, folder: Path, *, show: bool, as_json: bool
+    results: Review, assumed: Assumptions, store: ReviewStore, *, show: bool, as_json: bool
 ) -> None:
     """Write the review's HTML and JSON, and print its decision, or with `--verbose` all of it."""
     from loadtest.review import choice_file, modelled, page, terminal  # they need the extra
 
+    folder = store.folder
     for warning in unused_overrides(modelled.subjects(results), assumed):
         click.echo(f"warning: {warning}", err=True)
     estimates, decision = page.write(results, assumed, folder)
@@ -291,9 +292,9 @@ def _report(
         terminal.show(results, estimates, decision, verbose=is_verbose())
     copies = f"{folder / page.MARKDOWN}, {folder / page.SPREADSHEET}"
     click.echo(f"The decision to take away: {copies}", err=as_json)
-    if path := choice_file.find_path(decision):
+    if path := choice_file.find_path(decision, folder):
         click.echo(f"The choice as a topology: {folder / path}", err=as_json)
-    if command := choice_file.format_command(results, decision, folder):
+    if command := choice_file.format_command(results, decision, folder, store.plan):
         click.echo(f"To measure it: {command}", err=as_json)
     click.echo(f"Open the review: {html} (data: {document})", err=as_json)
 

@@ -17,6 +17,7 @@ from deploy.topology import Site, Topology
 from deploy.topology.derived import resized, with_manual_failover
 from deploy.topology.rules import broken
 from loadtest.availability.rules import fails_over_by_itself
+from loadtest.client.services import OFFERED
 from loadtest.review.borrowing import agree
 from loadtest.review.scenarios import STEADY, UNPLANNED_SINGLE_FAILURES, Scenario
 
@@ -53,7 +54,7 @@ def has_change(topology: Topology, change: str) -> bool:
         SECOND_SWITCH: all(site.switches > 1 for site in topology.sites),
         STANDBY: any(
             not site.batch_every_ms
-            and set(site.services) == set(active.services)
+            and _list_services(site) == _list_services(active)
             and len(site.nodes) >= len(active.nodes)
             for site in standbys
         ),
@@ -149,6 +150,11 @@ def _is_covered(scenario: Scenario, topology: Topology, planned: Iterable[Covera
     return any(
         scenario in each.scenarios and agree(scenario, each.topology, topology) for each in planned
     )
+
+
+def _list_services(site: Site) -> set[str]:
+    """Return the names of a site's services. A site that lists none offers all."""
+    return set(site.services) or {service.name for service in OFFERED}
 
 
 def _list_sites(topology: Topology) -> list[Site]:

@@ -47,6 +47,7 @@ def write(
     """Write a review's files; return its yearly estimates and decision. Raises `InputError`."""
     estimates = modelled.estimates(review, assumptions)
     decision = decide(review, estimates, assumptions)
+    choice_path = choice_file.write(decision, folder)
     document = {
         "format": FORMAT,
         "kind": "kessai design review",
@@ -56,11 +57,10 @@ def write(
         "review": review,
         "availability": estimates,
         "decision": decision,
-        "choice_file": str(choice_file.find_path(decision) or ""),
+        "choice_file": str(choice_path or ""),
     }
-    choice_file.write(decision, folder)
     (folder / DOCUMENT).write_bytes(msgspec.json.format(msgspec.json.encode(document), indent=2))
-    html = _render_html(review, estimates, decision, assumptions)
+    html = _render_html(review, estimates, decision, assumptions, choice_path)
     (folder / PAGE).write_text(html, encoding="utf-8")
     language = attrgetter("ja" if is_japanese() else "en")
     lines = markdown.first_page(review, estimates, decision, language)
@@ -76,7 +76,11 @@ def write(
 
 
 def _render_html(
-    review: Review, estimates: Mapping[str, Estimate], decision: Decision, assumptions: Assumptions
+    review: Review,
+    estimates: Mapping[str, Estimate],
+    decision: Decision,
+    assumptions: Assumptions,
+    choice_path: Path | None,
 ) -> str:
     """Render the design review and its yearly availability estimates as an HTML page."""
     template = environment(Path(__file__).parent / "templates").get_template("review.html")
@@ -88,7 +92,7 @@ def _render_html(
         scenarios=SCENARIOS,
         first_tables=overview.list_tables(review, estimates, decision),
         chosen_head=overview.head_of(decision, decision.subject).en,
-        choice_path=choice_file.find_path(decision),
+        choice_path=choice_path,
         combinations=combination_table.combinations(decision),
         break_evens=change_table.break_evens(decision),
         tables=tables,

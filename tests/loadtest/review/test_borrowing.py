@@ -7,9 +7,10 @@ from msgspec.structs import replace
 
 from deploy.topology import find
 from deploy.topology.derived import with_one_switch
+from loadtest.client.services import OFFERED
 from loadtest.review import published
 from loadtest.review.borrowing import agree, borrow
-from loadtest.review.combinations import CHANGES, list_combinations, mix
+from loadtest.review.combinations import CHANGES, has_change, list_combinations, mix
 from loadtest.review.combined import combine
 from loadtest.review.completion import with_borrowed
 from loadtest.review.scenarios import SCENARIOS, UNPLANNED_SINGLE_FAILURES
@@ -55,6 +56,14 @@ def test_four_changes_allow_twelve_different_topologies_from_the_old_to_the_new(
 )
 def test_design_lends_a_run_only_where_the_difference_cannot_matter(scenario, other, agrees):
     assert agree(SCENARIOS[scenario], NEW, other) == agrees
+
+
+def test_standby_that_lists_every_service_is_identical_to_a_site_that_lists_none():
+    active, standby = NEW.sites
+    names = tuple(service.name for service in OFFERED)
+    for services, is_identical in ((names, True), (names[1:], False)):
+        topology = replace(NEW, sites=(active, replace(standby, services=services)))
+        assert has_change(topology, "synchronous_standby") == is_identical
 
 
 def test_packet_loss_on_a_single_switch_is_never_borrowed_from_another_layout():

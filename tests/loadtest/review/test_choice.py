@@ -13,6 +13,7 @@ from loadtest.availability.assumptions import Business, Prices, Targets
 from loadtest.availability.estimate import Model, estimate
 from loadtest.review import (
     change_table,
+    choice_file,
     combination_table,
     cost_table,
     modelled,
@@ -26,7 +27,7 @@ from loadtest.review.conclusion import conclusion
 from loadtest.review.decision import decide
 from loadtest.review.plan import Plan
 from loadtest.review.summary import summarise
-from tests.loadtest.review.results import FEW_EVENTS, PRICES, stored
+from tests.loadtest.review.results import FEW_EVENTS, PRICES, plan_of, stored
 from tests.loadtest.review.test_command import review as run_review
 
 pytestmark = pytest.mark.soak(ci=True)
@@ -243,3 +244,29 @@ def test_printed_command_measures_the_choice_and_the_next_review_uses_its_runs(t
     chosen = (decision["designs"] | decision["partial_renewals"])[decision["subject"]]
     assert (chosen["topology"], chosen["borrowed"]) == (choice["topology"], {})
     assert (second.exit_code, "To measure it" in second.stderr) == (0, False)
+
+
+def test_edited_choice_file_is_kept_and_the_choice_gets_another_name(tmp_path):
+    decision = decided_for_rpo()[2]
+    first = choice_file.write(decision, tmp_path)
+    assert choice_file.write(decision, tmp_path) == first
+    (tmp_path / first).write_text("# our hosts")
+    second = choice_file.write(decision, tmp_path)
+    assert (tmp_path / first).read_text() == "# our hosts"
+    assert find(str(tmp_path / second)) == decision.candidates[decision.subject].topology
+
+
+@pytest.mark.parametrize(
+    ("settings", "options"),
+    [
+        ({"rtt_ms": 8}, ""),
+        ({"chosen_scenarios": ("site",)}, "--scenario all --all-failures"),
+        ({"rtt_ms": 20, "rate": 80}, "--rtt-ms 8 --rate 50 --latency-rate 30"),
+    ],
+)
+def test_command_overrides_the_stored_settings_that_would_waste_its_runs(
+    tmp_path, settings, options
+):
+    review, _, decision = decided_for_rpo()
+    command = choice_file.format_command(review, decision, tmp_path, plan_of(**settings))
+    assert " ".join(shlex.split(command)[5:]) == options
