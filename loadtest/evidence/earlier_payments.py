@@ -78,12 +78,9 @@ class FollowUpAnswers:
             return
         for kind in (Kind.REFUND, Kind.CAPTURE):
             answers = [each for each in self._follow_ups if each.kind is kind]
-            after = [each for each in answers if command.to_ms <= each.sent_ms < until_ms]
-            # Until the system is healthy, only an approval shows that it takes this kind again.
-            from_ms = min([done_ms, *(each.sent_ms for each in after if not each.is_declined)])
-            judged = (each for each in after if each.sent_ms >= from_ms)
+            judged = (each for each in answers if done_ms <= each.sent_ms < until_ms)
             if earlier := [each for each in judged if each.original_sent_ms < command.to_ms]:
-                yield self._compare(kind, earlier, self._list_others(answers, command, from_ms))
+                yield self._compare(kind, earlier, self._list_others(answers, command, done_ms))
 
     def _list_others(
         self, answers: Sequence[_Answer], command: CommandSpan, from_ms: float

@@ -10,8 +10,9 @@ import enum
 import math
 import shlex
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import PurePath
+from pathlib import Path
 from typing import Final
 
 from deploy.bilingual import BilingualText
@@ -171,7 +172,10 @@ def _describe_later_changes(scope: Scope) -> BilingualText:
         return BilingualText(en, ja)
     after_s, since = math.floor(scope.listing.after_s), scope.listing.since
     since_ja = "復旧" if since == "repair" else "負荷終了"
-    command = f"{COMMAND} verify latest --system {shlex.quote(PurePath(scope.system.path).name)}"
+    path = Path(scope.system.path)
+    with suppress(OSError, ValueError):  # it is not below the working directory
+        path = path.relative_to(Path.cwd())
+    command = f"{COMMAND} verify latest --system {shlex.quote(str(path))}"
     return BilingualText(
         f"{en} (if a queue or a recovery job can act later than {after_s} s after the {since}, "
         f"run `{command}` then)",

@@ -11,6 +11,7 @@ from loadtest.evidence.events import OPERATION, Observed
 from loadtest.evidence.situations import Situation
 from loadtest.verdicts.claims import Scope, describe_claims, list_claims
 from loadtest.verdicts.situations import SituationResult
+from tests.loadtest.own_system import simulated
 from tests.loadtest.own_system.simulated import Simulated, system_file
 
 JUDGED = (Finding("extra_charge", "", Verdict.PASS, 50),)
@@ -91,3 +92,13 @@ def test_terminal_page_json_and_junit_show_the_same_list(shop, command):
     assert {each["is_checked"] for each in result["claims"]} == {True, False}
     for shown in done.stderr, junit.read_text(), html.unescape(page.read_text()):
         assert all(each["text"] in shown for each in result["claims"])
+
+
+def test_command_for_a_later_look_finds_a_system_file_in_a_subfolder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    file = simulated.system_file(path=str(tmp_path / "tests/shop.py"))
+    monkeypatch.setattr(simulated, "system_file", lambda on_unknown: file)
+    verdict = simulated.Simulated(rate=5).verdict(
+        5, evidence_format=10, listing=Listing(bookings=1)
+    )
+    assert any("--system tests/shop.py`" in claim.text for claim in verdict.claims)

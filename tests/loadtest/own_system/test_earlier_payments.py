@@ -133,8 +133,11 @@ def test_declines_fail_unless_the_other_requests_explain_them(declined, fails):
     assert has_failed(declined) == fails
 
 
-@pytest.mark.parametrize(("declined", "fails"), [({330, 350}, False), ({350}, True)])
-def test_decline_before_the_system_is_healthy_counts_only_after_an_approval(declined, fails):
+@pytest.mark.parametrize(
+    ("declined", "fails"), [({330, 350}, False), ({350}, False), ({410}, True)]
+)
+def test_decline_counts_only_once_the_system_is_healthy(declined, fails):
+    """One shard may approve a refund while `healthy` still waits for the others."""
     assert has_failed(declined, BEFORE | {330: 1, 350: 3} | EARLIER) == fails
 
 
