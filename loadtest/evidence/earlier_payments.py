@@ -22,7 +22,7 @@ from loadtest.evidence.losses import CommandSpan, list_commands
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 
 _BY_CHANCE: Final = 0.001
-"""A sound system that declines at random may fail this share of its rehearsals."""
+"""Declines count as chance if they are at least this likely at the other requests' share."""
 
 
 @dataclass(frozen=True, slots=True)
