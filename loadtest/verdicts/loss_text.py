@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from coordinator.runtime.installation import doc_path
 from deploy.bilingual import BilingualText
 from loadtest.evidence.charges import Problem
 from loadtest.evidence.losses import Loss
 from loadtest.verdicts.harms import HarmCount
 from loadtest.verdicts.words import phrase
 
-USUAL_CAUSES: Final = "docs/own-system-drills.md#usual-causes"
+USUAL_CAUSES: Final = doc_path("own-system-drills.md") + "#usual-causes"
 
 
 def describe_loss(loss: Loss) -> BilingualText:
