@@ -1,32 +1,39 @@
 """Run the long tests: those marked `soak`, simulations, and property tests of the protocol.
 
 Simulations run plain, with acquirers and with retention. By default, alternates between these kinds
-with random seeds until the time limit, and stops at the first failure. `--ci` and `--all` run a
-fixed list to its end. Each failure is printed with the command that reproduces it.
+with random seeds until the time limit, and stops at the first failure. `--ci`, `--release` and
+`--all` run a fixed list to its end. Each failure is printed with the command that reproduces it.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import json
 import random
 import re
 import shlex
 import subprocess
 import sys
+import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tests import soak_results
 from tests.soak_shards import CI_SHARD, SHARDS
 
 PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest")
 # Many soak tests mostly wait for a drill or a server, so there are more workers than cores.
-_WORKERS: Final = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder")
+_BY_FILE: Final = ("--dist", "loadfile", "--no-loadscope-reorder")
+_CI_WORKERS: Final = ("-n", "4", *_BY_FILE)
+_WORKERS: Final = ("-n", "3", *_BY_FILE)  # outside CI, most tests start a whole cluster
+_NOTHING_SELECTED: Final = 5  # pytest's exit status
 _SERIAL: Final = ("-n", "0")
 _SIMULATED: Final = "tests/loadtest/verification/simulator"
 _PASSED: Final = re.compile(r"(\d+) passed")
@@ -73,25 +80,36 @@ def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
     )
 
 
-def long_tests(seed: int, *selection: str, workers: tuple[str, ...] = _SERIAL) -> Job:
-    """Return a job that runs the `soak` tests which the pytest arguments in `selection` choose."""
-    options = ("-m", "soak", "--continue-on-collection-errors", f"--hypothesis-seed={seed}")
+def long_tests(
+    seed: int, *selection: str, workers: tuple[str, ...] = _SERIAL, marks: str = "soak"
+) -> Job:
+    """Return a job that runs the tests with `marks` which the pytest arguments `selection` choose."""
+    options = ("-m", marks, "--continue-on-collection-errors", f"--hypothesis-seed={seed}")
     return Job("long tests", (*_PYTEST, *_PROGRESS, *workers, *options, *selection))
 
 
-def shard_jobs(number: int) -> Iterator[Job]:
-    """Yield the jobs of one shard, with fixed seeds."""
-    selection = ("-p", "tests.soak_shards", f"--shard={number}")
-    workers = _WORKERS if SHARDS[number].is_parallel else _SERIAL
-    if number != CI_SHARD:
-        yield long_tests(FIXED_SEED, *selection, workers=workers)
-        return
-    # What runs in virtual time can wait for the processor, unlike a test with real servers.
-    simulated = long_tests(FIXED_SEED, *selection, _SIMULATED, workers=("-n2", "--dist=worksteal"))
-    others = long_tests(FIXED_SEED, *selection, f"--ignore={_SIMULATED}", workers=workers)
-    # The simulator's tests run the lower seeds, and those with retention.
-    seeded = simulations(11, 30), simulations(2, 19, "--acquirers"), property_tests(FIXED_SEED)
-    yield others._replace(beside=(*map(next, seeded), simulated))
+def shard_jobs(numbers: Sequence[int], *options: str) -> Iterator[Job]:
+    """Yield the jobs that run the tests of these shards. `options` go to pytest."""
+    plugin = ("-p", "tests.soak_shards", *options)
+    if others := [f"--shard={number}" for number in numbers if number != CI_SHARD]:
+        yield long_tests(FIXED_SEED, *plugin, *others, workers=_WORKERS, marks="soak and not alone")
+        yield long_tests(FIXED_SEED, *plugin, *others, marks="soak and alone")
+    if CI_SHARD in numbers:
+        own = (*plugin, f"--shard={CI_SHARD}")
+        # What runs in virtual time can wait for the processor, unlike a test with real servers.
+        simulated = long_tests(FIXED_SEED, *own, _SIMULATED, workers=("-n2", "--dist=worksteal"))
+        real = long_tests(FIXED_SEED, *own, f"--ignore={_SIMULATED}", workers=_CI_WORKERS)
+        yield real._replace(beside=(simulated,))
+
+
+def fixed_jobs(numbers: Sequence[int]) -> list[Job]:
+    """Return the jobs of these shards with every case, and for CI's shard also the seeded jobs."""
+    jobs = list(shard_jobs(numbers))
+    if CI_SHARD in numbers:
+        # The simulator's tests run the lower seeds, and those with retention.
+        seeded = simulations(11, 30), simulations(2, 19, "--acquirers"), property_tests(FIXED_SEED)
+        jobs[-1] = jobs[-1]._replace(beside=(*map(next, seeded), *jobs[-1].beside))
+    return jobs
 
 
 def random_jobs(minutes: float) -> Iterator[Job]:
@@ -120,9 +138,12 @@ def _run(job: Job, began: float, *prefix: str) -> tuple[Job, int, str]:
         for line in process.stdout:
             print(line, end="", flush=True)
             lines.append(line)
-    if process.returncode:
+    # A shard may have no test that runs alone. The summary fails if no job has run anything.
+    is_empty = job.label == "long tests" and process.returncode == _NOTHING_SELECTED
+    status = 0 if is_empty else process.returncode
+    if status:
         print(f"\nFAILED; reproduce with: {command}", flush=True)
-    return job, process.returncode, "".join(lines)
+    return job, status, "".join(lines)
 
 
 def _run_each(jobs: Iterable[Job], began: float) -> Iterator[tuple[Job, int, str]]:
@@ -159,6 +180,45 @@ def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
     return 0
 
 
+def run_release(file: Path, again: Sequence[str], numbers: Sequence[int]) -> int:
+    """Run the tests that lack a result in `file`. Return 0 only if every test has passed.
+
+    It runs only the shards `numbers`, and with CI's shard also the tests of `kessai test`.
+    """
+    commit = soak_results.find_commit(PROJECT)
+    soak_results.read_results(file)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    options = ("-p", "tests.soak_results", f"--results={file}", f"--commit={commit}")
+    shards = _list_shards(options)
+    for start in again:
+        if not any(test.startswith(start) for test in shards):
+            raise soak_results.UnusableResultsError(f"no test's id starts with {start}")
+    options += tuple(f"--again={start}" for start in again)
+    jobs = list(shard_jobs(numbers, *options))
+    if CI_SHARD in numbers:
+        jobs.append(long_tests(FIXED_SEED, *options, workers=_WORKERS, marks="not soak"))
+    began = time.monotonic()
+    with suppress(KeyboardInterrupt):
+        list(_run_each(jobs, began))
+    print(f"{(time.monotonic() - began) / 60:5.1f} min  in all; the results are in {file}")
+    results = soak_results.read_results(file)
+    valid = soak_results.find_valid(results, commit, again)
+    has_passed, report = soak_results.summarise(shards, results, valid)
+    print(report)
+    return 0 if has_passed else 1
+
+
+def _list_shards(options: Sequence[str]) -> dict[str, int]:
+    """Return the shard of each test of a release's run."""
+    with tempfile.NamedTemporaryFile() as listing:
+        command = [*_PYTEST, *options, "--collect-only", "-qm", "", f"--list-shards={listing.name}"]
+        done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
+        if done.returncode not in (0, _NOTHING_SELECTED):
+            problem = f"the tests cannot be collected:\n{done.stdout}{done.stderr}"
+            raise soak_results.UnusableResultsError(problem)
+        return json.load(listing)
+
+
 def main() -> int:
     """Run the soak test jobs that the command line selects, and return the exit status."""
     shards = "".join(f"\n{number:4}  {shard.title}" for number, shard in SHARDS.items())
@@ -173,17 +233,45 @@ def main() -> int:
         "--minutes", type=float, default=20.0, help="start no job after this time (default: 20)"
     )
     mode.add_argument("--ci", action="store_true", help="run CI's selection, with fixed seeds")
-    mode.add_argument("--all", action="store_true", help="run every soak test once")
+    mode.add_argument(
+        "--release",
+        type=Path,
+        metavar="FILE",
+        help="run every test function, with a sample of the large matrices; keep the results in"
+        " FILE, outside the repository, and resume from them",
+    )
+    mode.add_argument("--all", action="store_true", help="run every case of every soak test once")
     parser.add_argument(
-        "--shard", type=int, choices=SHARDS, metavar="N", help="with --all: run only this shard"
+        "--shard",
+        type=int,
+        choices=SHARDS,
+        metavar="N",
+        help="with --all or --release: run only this shard",
+    )
+    parser.add_argument(
+        "--again",
+        nargs="+",
+        default=[],
+        metavar="PATH",
+        help="with --release: repeat the tests whose ids start so, if they ran at another commit",
     )
     options = parser.parse_args()
-    if options.shard and not options.all:
-        parser.error("--shard needs --all")
-    if options.ci or options.shard:
-        return run_jobs(shard_jobs(options.shard or CI_SHARD), stop_at_failure=False)
-    if options.all:
-        return run_jobs(itertools.chain(*map(shard_jobs, SHARDS)), stop_at_failure=False)
+    if options.shard and not (options.all or options.release):
+        parser.error("--shard needs --all or --release")
+    if options.again and not options.release:
+        parser.error("--again needs --release")
+    numbers = [options.shard] if options.shard else list(SHARDS)
+    if options.release:
+        # The launcher has changed to the project's directory.
+        file = (PROJECT / options.release).resolve()
+        if file.is_relative_to(PROJECT):
+            parser.error(f"--release needs a file outside the repository, not {file}")
+        try:
+            return run_release(file, options.again, numbers)
+        except (soak_results.UnusableResultsError, OSError) as problem:
+            parser.exit(2, f"kessai soak: {problem}\n")
+    if options.ci or options.all:
+        return run_jobs(fixed_jobs([CI_SHARD] if options.ci else numbers), stop_at_failure=False)
     return run_jobs(random_jobs(options.minutes), stop_at_failure=True)
 
 

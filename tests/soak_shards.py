@@ -1,6 +1,6 @@
-"""Divides the soak tests into shards of about half an hour on two cores.
+"""Divides the soak tests into shards by subject.
 
-It is also the pytest plugin that selects a shard's tests, with `--shard N`.
+It is also the pytest plugin that selects the tests of some shards, with `--shard N` for each.
 """
 
 import re
@@ -10,15 +10,10 @@ import pytest
 
 
 class Shard(NamedTuple):
-    """Related tests. Each pattern is a regular expression for the start of an id below tests/.
-
-    Tests run one at a time unless `is_parallel`: many need an idle machine, some use the checkout's
-    own clusters, and some compare the machine's mounts and interfaces before and after.
-    """
+    """Related tests. Each pattern is a regular expression for the start of an id below tests/."""
 
     title: str
     patterns: tuple[str, ...]
-    is_parallel: bool = False
 
 
 CI_SHARD: Final = 1
@@ -33,7 +28,6 @@ _IN_ORDER: Final = (
             "loadtest/verification/simulator/(?!.*_in_200_seeds)",
             "node/",
         ),
-        is_parallel=True,
     ),
     Shard(
         "models, simulated faults and files",
@@ -48,7 +42,6 @@ _IN_ORDER: Final = (
             "loadtest/verification/mutants/test_acquirers",
             "loadtest/verification/simulator/",
         ),
-        is_parallel=True,
     ),
     Shard(
         "clients, pages, backup storage and load commands",
@@ -61,7 +54,6 @@ _IN_ORDER: Final = (
             "loadtest/load/test_(endings|load_results|scenario)",
             "test_(iso8583_peer|node_example|stock_clients)",
         ),
-        is_parallel=True,
     ),
     Shard(
         "hosts: installation and upgrades",
@@ -98,7 +90,7 @@ SHARDS: Final = dict(enumerate(_IN_ORDER, 1))
 
 _SLOW_FILES: Final = re.compile(
     r"tests/(loadtest/(examples|gate|load|own_system|verification/simulator)/"
-    r"|test_docs_website|node/storage/)"
+    r"|test_docs_website|node/storage/|deploy/hosts/|deploy/test_r|loadtest/drills/)"
 )
 """These start first, so that a parallel run does not end with one worker on a long file."""
 
@@ -112,17 +104,19 @@ def shard_of(test_id: str) -> int:
     )
 
 
-def _shard_of_item(item: pytest.Item) -> int:
+def shard_of_item(item: pytest.Item) -> int:
+    """Return the number of a test's shard, or 0 if it is not a soak test."""
     # A case's own mark comes last, and overrides those of its function and its module.
     marks = [each for node in item.listchain() for each in node.own_markers if each.name == "soak"]
-    is_in_ci = bool(marks) and marks[-1].kwargs.get("ci")
-    return CI_SHARD if is_in_ci else shard_of(item.nodeid)
+    if not marks:
+        return 0
+    return CI_SHARD if marks[-1].kwargs.get("ci") else shard_of(item.nodeid)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--shard", type=int, choices=SHARDS, help="run only this shard's tests")
+    parser.addoption("--shard", type=int, choices=SHARDS, action="append", help="a shard to run")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    items[:] = [each for each in items if _shard_of_item(each) == config.getoption("shard")]
+    items[:] = [each for each in items if shard_of_item(each) in config.getoption("shard")]
     items.sort(key=lambda each: not _SLOW_FILES.match(each.nodeid))

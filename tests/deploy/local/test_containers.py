@@ -89,6 +89,7 @@ def test_compose_does_not_follow_symlinks_when_changing_file_owners(
 
 @pytest.mark.soak
 @pytest.mark.parametrize("drill", ["leader-crash", "site-loss"])
+@pytest.mark.alone  # it uses the checkout's own cluster folder
 def test_a_drill_passes_in_containers(drill: str) -> None:
     """A fault-injection scenario run with `--on docker` exits with 0.
 
@@ -109,6 +110,7 @@ def docker() -> Iterator[engine.Engine]:
 
 
 @pytest.mark.soak
+@pytest.mark.alone  # it uses the checkout's own cluster folder
 def test_containers_of_a_killed_drill_exit_and_its_network_can_be_removed(
     docker: engine.Engine,
 ) -> None:
@@ -139,6 +141,7 @@ def test_containers_of_a_killed_drill_exit_and_its_network_can_be_removed(
 
 
 @pytest.mark.soak
+@pytest.mark.alone  # it uses the checkout's own cluster folder
 def test_network_partition_persists_across_a_container_restart(
     docker: engine.Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

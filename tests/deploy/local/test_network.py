@@ -285,6 +285,7 @@ def users_of(namespaces: set[str]) -> list[str]:
 
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("number", soak_except([None, signal.SIGKILL], signal.SIGKILL))
+@pytest.mark.alone  # it compares the machine's mounts and interfaces
 def test_network_leaves_no_process_or_namespace_after_exit_or_sigkill(
     number: signal.Signals | None,
 ) -> None:

@@ -161,6 +161,7 @@ def test_100000_terminals_are_imported_atomically_across_a_failover(
         assert found.ok, found
 
 
+@pytest.mark.alone  # it uses the checkout's own cluster folder
 def test_cutover_rehearsal_covers_both_maintenance_windows():
     """`kessai cutover rehearse` succeeds and reports both maintenance periods and a rollback."""
     command = [*KESSAI, "cutover", "rehearse", "--rate", "20", "--phase", "20"]
@@ -170,6 +171,7 @@ def test_cutover_rehearsal_covers_both_maintenance_windows():
         assert words in done.stdout
 
 
+@pytest.mark.alone  # it uses the checkout's own cluster folder
 def test_merchant_benchmark_reports_approved_payments_in_every_phase():
     options = "-t one-site-3node --terminals 2000 --rounds 1 --seconds 1 --in-flight 2 --json"
     output = subprocess.check_output([*KESSAI, "bench-merchants", *options.split()], cwd=PROJECT)

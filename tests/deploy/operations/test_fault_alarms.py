@@ -180,6 +180,7 @@ def cases():
 
 
 @pytest.mark.parametrize(("row", "on"), list(cases()))
+@pytest.mark.matrix(sample=4)
 def test_lasting_fault_raises_its_alarm_and_blames_no_healthy_part(row, on, tmp_path):
     if on == "simulated":
         record = observe_simulated(row.topology, parse_fault(row.step))

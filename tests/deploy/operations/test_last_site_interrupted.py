@@ -87,6 +87,7 @@ def disaster(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("step", range(1, REJOIN_STEPS + 2))
+@pytest.mark.matrix(sample=6)
 def test_status_leads_on_after_each_command_is_killed_at(disaster, step):
     disaster.strike()
     # The second time through the takeover's steps, the host of e2 reboots too.

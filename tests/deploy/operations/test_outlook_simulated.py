@@ -213,6 +213,7 @@ def test_each_other_kind_of_recovery_is_predicted(first, second, recovery):
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("first", "second"), pairs(AUTOMATIC))
+@pytest.mark.matrix(sample=30)
 def test_every_ordered_pair_of_failures(first, second):
     assert check_pair(AUTOMATIC, first, second)
 
@@ -220,6 +221,7 @@ def test_every_ordered_pair_of_failures(first, second):
 @pytest.mark.soak
 @pytest.mark.parametrize("cut", PARTIAL_CUTS)
 @pytest.mark.parametrize("second", ["a", "b", LINK, "a1"])
+@pytest.mark.matrix(sample=8)
 def test_failure_after_a_partial_cut_of_the_witness(cut, second):
     assert check_pair(AUTOMATIC, cut, second)
 
@@ -244,6 +246,7 @@ def test_restarted_site_is_not_taken_for_a_cut_link():
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("first", "second"), pairs(ONE_SITE))
+@pytest.mark.matrix(sample=8)
 def test_every_ordered_pair_of_failures_in_one_site(first, second):
     assert check_pair(ONE_SITE, first, second)
 

@@ -73,6 +73,7 @@ def reconcile(path, ledger, period, has_previous):
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.soak) for each in range(3, 40))]
 )
+@pytest.mark.matrix(sample=12)
 def test_result_is_the_same_as_from_the_whole_export(stored, tmp_path, seed):
     ledger = LongLedger(seed)
     whole = ledger.export()

@@ -109,6 +109,7 @@ def _listen(url: str) -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.alone  # it uses the checkout's own cluster folder
 def test_drill_page_shows_a_live_drill_and_its_button_stops_it() -> None:
     command = [sys.executable, str(PROJECT / "kessai.py")]
     command += ["drill", "run", "leader-crash", "--on", "processes", "--watch"]

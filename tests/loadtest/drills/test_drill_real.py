@@ -146,6 +146,7 @@ def running_generators() -> list[str]:
 @pytest.mark.parametrize(
     ("drill", "on", "rate"), [("switch-lossy", "netns", 60), ("clock-wrong", "processes", 20)]
 )
+@pytest.mark.alone  # it uses the checkout's own cluster folder
 def test_built_in_drill_passes_on_a_real_cluster(drill: str, on: str, rate: int) -> None:
     """`kessai drill run` exits 0 for built-in failure drills run against real node processes.
 
@@ -176,6 +177,7 @@ FAULTS = (
 
 
 @pytest.mark.soak
+@pytest.mark.alone  # it uses the checkout's own cluster folder
 def test_faults_are_confirmed_on_a_real_cluster_only_if_they_have_an_effect(tmp_path):
     """A drill confirms each real fault, but is inconclusive if a fault has no visible effect."""
     harmless = (

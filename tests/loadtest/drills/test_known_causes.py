@@ -15,7 +15,7 @@ from loadtest.stress.cpu_limit import cpu_limit
 from tests.loadtest.load.test_load_results import running
 from tests.waiting import LIMIT_S, until
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.alone]  # other load would be a cause too
 
 SLOW_DISKS = """
 title = "Every disk is slow"

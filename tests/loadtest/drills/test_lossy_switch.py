@@ -7,7 +7,7 @@ import pytest
 
 from deploy.state import PROJECT
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.alone]  # the drills judge recovery times
 
 # The first hold lets etcd's connections degrade: a failover early in the fault may still succeed.
 DRILL = """

@@ -14,6 +14,7 @@ DRILL = PROJECT / "loadtest/drills/catalogue/site-slow-disks.toml"
 
 @pytest.mark.soak
 @pytest.mark.parametrize("fsync_ms", [100, 400])
+@pytest.mark.alone  # it judges latency
 def test_H4_real_cluster_has_normal_latency_within_20_s_and_loses_nothing(fsync_ms, tmp_path):
     text = DRILL.read_text().replace("delay_ms = 100", f"delay_ms = {fsync_ms}")
     assert f"delay_ms = {fsync_ms}" in text

@@ -375,6 +375,7 @@ def marked_line(source):
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.matrix(sample=8)
 def test_feature_under_load_and_under_plain_locust(name, topology, tmp_path):
     case = CASES[name]
     source = HEAD + case.source

@@ -18,7 +18,7 @@ import pytest
 from tests.deploy.runbooks import Checkout
 from tests.waiting import until
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.alone]  # one setting is an idle machine
 
 OUTAGE_S = 3.2
 QUOTA_CORES = 0.6
@@ -110,6 +110,7 @@ def assert_right(result, setting, has_outage):
 @pytest.mark.parametrize("has_outage", [False, True], ids=["healthy", "outage"])
 class TestOnlyAnOutageFails:
     @pytest.mark.parametrize("name", DRILLS)
+    @pytest.mark.matrix(sample=4)
     def test_drill(self, checkout, setting, name, has_outage):
         fault, target, limit, outage, nodes = DRILLS[name]
         faults = [(outage, node) for node in nodes] if has_outage else [(fault, target)]
@@ -124,6 +125,7 @@ class TestOnlyAnOutageFails:
         assert_right(result, setting, has_outage)
 
     @pytest.mark.parametrize("name", LOADS)
+    @pytest.mark.matrix(sample=8)
     def test_load(self, checkout, setting, name, has_outage):
         options, nodes = LOADS[name]
         checkout.shell("./kessai up -t one-site-3node")

@@ -76,6 +76,7 @@ def test_X7_returning_site_never_commits_and_every_lost_payment_is_listed(seed):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(len(CASES), len(CASES) + 200))
+@pytest.mark.matrix(sample=20)
 def test_X7_returning_site_never_commits_in_200_seeds(seed):
     check_seed(seed)
 
