@@ -83,7 +83,7 @@ def _seeded_jobs(first: int) -> tuple[Iterator[Job], ...]:
 def long_tests(
     seed: int, *selection: str, workers: tuple[str, ...] = _SERIAL, marks: str = "soak"
 ) -> Job:
-    """Return a job that runs the tests with `marks` which the pytest arguments `selection` choose."""
+    """Return a job that runs the tests which `marks` and the pytest arguments `selection` name."""
     options = ("-m", marks, "--continue-on-collection-errors", f"--hypothesis-seed={seed}")
     return Job("long tests", (*_PYTEST, *_PROGRESS, *workers, *options, *selection))
 

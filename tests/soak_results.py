@@ -12,14 +12,14 @@ import subprocess
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
+import msgspec
 import pytest
 
 from tests.soak_shards import SHARDS, shard_of_item
 
 
-class Result(NamedTuple):
+class Result(msgspec.Struct, frozen=True):
     """One run of one test. `seconds` includes its fixtures."""
 
     test: str
@@ -52,8 +52,8 @@ def read_results(file: Path) -> list[Result]:
     lines = file.read_text(errors="replace").splitlines() if file.exists() else []
     for number, line in enumerate(lines, 1):
         try:
-            results.append(Result(**json.loads(line)))
-        except (ValueError, TypeError):
+            results.append(msgspec.json.decode(line, type=Result))
+        except msgspec.DecodeError:
             raise UnusableResultsError(f"{file}:{number} is not a test's result") from None
     return results
 
@@ -122,8 +122,8 @@ class _Recorder:
         if has_passed or any(each.failed for each in reports):
             seconds = round(sum(each.duration for each in reports), 2)
             result = Result(report.nodeid, has_passed, self._commit, seconds)
-            with self._file.open("a") as lines:
-                lines.write(f"{json.dumps(result._asdict())}\n")
+            with self._file.open("ab") as lines:
+                lines.write(msgspec.json.encode(result) + b"\n")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests import soak
-from tests.soak import PROJECT, Job, random_jobs, run_jobs, shard_jobs
+from tests.soak import PROJECT, Job, fixed_jobs, random_jobs, run_jobs
 from tests.soak_shards import CI_SHARD, SHARDS, shard_of
 
 
@@ -57,16 +57,21 @@ def selected_jobs(monkeypatch, *arguments):
     return soak.main()
 
 
-def test_shards_together_run_each_job_once_and_ci_runs_the_first(monkeypatch):
-    shards = [selected_jobs(monkeypatch, "--all", f"--shard={number}") for number in SHARDS]
-    jobs = list(itertools.chain(*shards))
-    assert jobs == selected_jobs(monkeypatch, "--all")
-    assert len(set(jobs)) == len(jobs)
-    assert shards[0] == selected_jobs(monkeypatch, "--ci")
+def test_all_runs_every_shard_and_ci_runs_the_first(monkeypatch):
+    def shards(*arguments):
+        jobs = selected_jobs(monkeypatch, *arguments)
+        return set(re.findall(r"--shard=(\d+)", " ".join(w for job in jobs for w in job.command)))
+
+    assert shards("--all") == set(map(str, SHARDS))
+    assert shards("--all", "--shard=4") == {"4"}
+    assert selected_jobs(monkeypatch, "--all", "--shard=1") == selected_jobs(monkeypatch, "--ci")
 
 
-@pytest.mark.parametrize("arguments", ["--shard=1", "--ci --shard=1", "--all --shard=0"])
-def test_shard_must_exist_and_needs_all(monkeypatch, arguments):
+@pytest.mark.parametrize(
+    "arguments",
+    ["--shard=1", "--ci --shard=1", "--all --shard=0", "--all --again tests", "--release r"],
+)
+def test_wrong_combination_of_options_is_refused(monkeypatch, arguments):
     with pytest.raises(SystemExit, match="2"):
         selected_jobs(monkeypatch, *arguments.split())
 
@@ -79,20 +84,6 @@ def test_every_pattern_of_a_shard_matches_a_file():
             assert any(re.match(pattern.partition("::")[0], file) for file in files), pattern
 
 
-@pytest.mark.parametrize(
-    ("test", "workers"),
-    [
-        ("node/test_new.py::test", "4"),
-        ("deploy/operations/test_fault_alarms.py::test[simulated-kill]", "4"),
-        ("deploy/operations/test_fault_alarms.py::test[real-kill]", "0"),
-        ("new/test_new.py::test", "0"),
-    ],
-)
-def test_only_the_soak_tests_that_tolerate_a_busy_machine_run_in_parallel(test, workers):
-    *_, tests = shard_jobs(shard_of(f"tests/{test}"))
-    assert tests.command[tests.command.index("-n") + 1] == workers
-
-
 @pytest.fixture
 def write_tests(tmp_path, monkeypatch):
     """Make jobs run in an empty project, and return a function that adds a test file to it."""
@@ -102,7 +93,8 @@ def write_tests(tmp_path, monkeypatch):
     (tmp_path / "conftest.py").write_text(
         "def pytest_addoption(parser): parser.addoption('--hypothesis-seed')"
     )
-    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -q -p xdist\nmarkers = soak")
+    marks = "soak\n  alone\n  matrix"
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\naddopts = -q -p xdist\nmarkers = {marks}")
 
     def write(name, source):
         path = tmp_path / "tests" / name
@@ -113,37 +105,27 @@ def write_tests(tmp_path, monkeypatch):
 
 
 @pytest.mark.soak(ci=True)
-def test_each_soak_test_of_a_new_file_is_in_exactly_one_shard(write_tests, tmp_path):
+def test_each_soak_test_runs_once_and_beside_others_unless_it_must_be_alone(write_tests, tmp_path):
     source = (
         "@pytest.mark.soak(ci=True)\ndef test_marked(): pass\n"
         "@pytest.mark.soak\ndef test_plain(): pass\n"
+        "@pytest.mark.soak\n@pytest.mark.alone\ndef test_alone(): pass\n"
         "def test_quick(): pass\n"
     )
-    for name in (
-        "node/test_a.py",
-        "deploy/hosts/test_b.py",
-        "new/test_c.py",
-        "loadtest/verification/simulator/test_d.py",
-    ):
+    for name in ("node/test_a.py", "new/test_b.py", "loadtest/verification/simulator/test_c.py"):
         write_tests(name, source)
     found = []
-    jobs = [(number, each) for number in SHARDS for each in with_those_beside(shard_jobs(number))]
-    for number, tests in jobs:
+    for tests in with_those_beside(fixed_jobs(list(SHARDS))):
         if tests.label != "long tests":
             continue
         command = [*tests.command, "--collect-only"]
         output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
-        found += [(*each, number) for each in re.findall(r"test_(\w)\.py::test_(\w+)", output)]
-    assert sorted(found) == [
-        ("a", "marked", CI_SHARD),
-        ("a", "plain", CI_SHARD),
-        ("b", "marked", CI_SHARD),
-        ("b", "plain", shard_of("tests/deploy/hosts/")),
-        ("c", "marked", CI_SHARD),
-        ("c", "plain", max(SHARDS)),
-        ("d", "marked", CI_SHARD),
-        ("d", "plain", CI_SHARD),
-    ]
+        how = "alone" if "-n 0" in " ".join(command) else "together"
+        how = "ci" if f"--shard={CI_SHARD}" in command else how
+        found += [(*each, how) for each in re.findall(r"test_(\w)\.py::test_(\w+)", output)]
+    in_ci = itertools.product("ac", ("alone", "marked", "plain"), ["ci"])
+    others = [("b", "alone", "alone"), ("b", "marked", "ci"), ("b", "plain", "together")]
+    assert sorted(found) == sorted([*in_ci, *others])
 
 
 @pytest.mark.soak(ci=True)
@@ -158,7 +140,7 @@ def test_shard_reports_a_failure_at_once_goes_on_and_lists_it_last(write_tests, 
         "def test_bad(): print('its', 'output'); assert False\n"
         "def test_good(): pass\n",
     )
-    assert run_jobs(shard_jobs(shard_of(f"tests/{folder}/")), stop_at_failure=False) == 1
+    assert run_jobs(fixed_jobs([shard_of(f"tests/{folder}/")]), stop_at_failure=False) == 1
     progress, summary = capsys.readouterr().out.split("These did not pass:")
     assert re.search(r"(?s)missing_module.*its output.* 2/2 +\d+ s  \S+test_b.py", progress)
     assert progress.count("its output") == 1
@@ -172,7 +154,7 @@ def test_fixed_and_random_soak_runs_simulate_plain_with_acquirers_and_with_reten
 
     first_round = itertools.islice(random_jobs(minutes=60), 5)
     assert options(first_round) == ["--seeds", "--acquirers", "--retention"]
-    assert options(shard_jobs(CI_SHARD)) == ["--seeds", "--acquirers"]
+    assert options(fixed_jobs([CI_SHARD])) == ["--seeds", "--acquirers"]
     assert (
         shard_of("tests/loadtest/verification/simulator/test_retention.py::test_generated_seeds")
         == CI_SHARD
