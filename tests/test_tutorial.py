@@ -52,7 +52,7 @@ def test_each_sample_file_in_the_manual_has_a_name_of_its_own():
     assert sorted(names) == sorted(set(names))
 
 
-@pytest.mark.soak
+@pytest.mark.soak(ci=True)
 def test_tutorial_loses_a_leader_and_a_site_but_no_payment(checkout):
     with live_demo(checkout, *command_blocks(STEPS[START])) as demo:
         demo.read_until("Payments are flowing")

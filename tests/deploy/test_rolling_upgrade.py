@@ -17,13 +17,10 @@ from tests.deploy.small import leading
 from tests.postgres_server import PostgresServer
 from tests.waiting import until
 
-pytestmark = [
-    pytest.mark.soak,
-    pytest.mark.parametrize(
-        "commit", ["a154f67", "87e0d9d", "8581e6d"], ids=["0.4.0", "0.5.0", "0.6.0"]
-    ),
-]
+pytestmark = pytest.mark.soak
 
+COMMITS = {"0.4.0": "a154f67", "0.5.0": "87e0d9d", "0.6.0": "8581e6d", "0.7.0": "5f7cf49"}
+*EARLIER, LATEST = COMMITS
 TERMINALS = ("T1", "T2", "T3")
 
 
@@ -74,10 +71,13 @@ def paying_without_loss(checkout, cluster, release):
     checkout.shell("./kessai audit --full; ./kessai down")
 
 
-def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(checkout, commit):
+@pytest.mark.parametrize(
+    "version", [*EARLIER, pytest.param(LATEST, marks=pytest.mark.soak(ci=True))]
+)
+def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(checkout, version):
     topology = (checkout.root / "deploy/topologies/renewed-3node.toml").read_text()
     (checkout.root / "own.toml").write_text(topology)
-    release = install_release(checkout, commit)
+    release = install_release(checkout, COMMITS[version])
     checkout.shell("./kessai up -t own.toml")
     cluster = checkout.cluster()
     with paying_without_loss(checkout, cluster, release) as run:
@@ -103,8 +103,9 @@ def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(ch
         await_healthy(cluster)
 
 
-def test_nodes_on_postgres_lose_nothing_in_an_upgrade(checkout, tmp_path, commit):
-    release = install_release(checkout, commit)
+@pytest.mark.parametrize("version", COMMITS)
+def test_nodes_on_postgres_lose_nothing_in_an_upgrade(checkout, tmp_path, version):
+    release = install_release(checkout, COMMITS[version])
     with PostgresServer(tmp_path / "postgres") as server:
         (checkout.root / "own.toml").write_text(checkout.one_site(server))
         checkout.shell("./kessai up -t own.toml")

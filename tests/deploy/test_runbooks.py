@@ -37,11 +37,11 @@ STANDBY = ["b1", "b2", "b3"]
 COVERED = {}
 
 
-def covers(page, *blocks):
+def covers(page, *blocks, ci=False):
     """Declare a soak test of a page. The test fails unless it runs all of these blocks."""
     COVERED.setdefault(page, set()).update(blocks)
     with_book = pytest.mark.parametrize("book", [(page, blocks)], indirect=True, ids=[page])
-    return lambda test: pytest.mark.soak(with_book(test))
+    return lambda test: pytest.mark.soak(ci=ci)(with_book(test))
 
 
 def test_every_runbook_command_block_has_a_test():
@@ -279,7 +279,7 @@ def test_rolling_restart_runbook_restarts_every_process(book, cluster):
     assert "log format" in book.run(4)
 
 
-@covers("promotion-with-loss", 1, 2, 3, 4)
+@covers("promotion-with-loss", 1, 2, 3, 4, ci=True)
 def test_runbook_forces_a_failover_and_rejoins_the_old_site(book, cluster, checkout):
     cluster.kill(STANDBY)
     book.await_alarm(cluster, "degraded: standby site b is not in sync")
@@ -294,7 +294,7 @@ def test_runbook_forces_a_failover_and_rejoins_the_old_site(book, cluster, check
     book.run(4)
 
 
-@covers("last-site", 1, 2, 3)
+@covers("last-site", 1, 2, 3, ci=True)
 def test_X7_last_site_serves_alone_and_the_returning_site_only_rejoins(book, cluster, checkout):
     """Site b misses a payment, and has been restarted, so it knows nothing of its eviction."""
     site_a, forced = ["a1", "a2", "a3"], "./kessai site switch --to b --last-site"
