@@ -27,6 +27,11 @@ PAGES = {
         ROOT / "tests/compatibility/releases/a6be0eb/extending.md.txt",
     )
 }
+# The page and heading that now have an example of the released guide.
+MOVED = {
+    "A drill": ("drill-files.md", "Write a drill"),
+    "A load scenario": ("scenarios.md", "Several kinds of terminal"),
+}
 
 IN_VIRTUAL_TIME = """
 import sys
@@ -50,7 +55,11 @@ print(json.dumps({each.checker: each.verdict for each in findings}))
 
 def printed(page: str, heading: str, kind: str) -> str:
     """Return the first code block in language `kind` under `heading` of a guide page."""
-    section = PAGES[page].split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    text = PAGES[page]
+    if page == "docs" and heading in MOVED:
+        name, heading = MOVED[heading]
+        text = (ROOT / "docs" / name).read_text()
+    section = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
     found = re.search(rf"^```{kind}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     assert found, f"{heading} shows no {kind}"
     return found[1]

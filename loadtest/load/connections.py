@@ -1,4 +1,4 @@
-"""The connections that one process's terminals share (docs/load.md)."""
+"""The connections that one process's terminals share (docs/load-reference.md)."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@
 
 KESSAI_TLS names the directory of the client certificate (docs/operations/certificates.md).
 
-A scenario of your own is a short file with a subclass of `Terminal`: see docs/extending.md.
+A scenario of your own is a short file with a subclass of `Terminal`: see docs/scenarios.md.
 """
 
 from __future__ import annotations

@@ -463,8 +463,8 @@ def test_option_that_would_have_no_effect_is_refused(arguments, named, topology,
 
 
 def test_documented_feeder_gives_each_process_its_own_rows(topology, tmp_path):
-    page = (Path(__file__).parents[3] / "docs/extending.md").read_text()
-    source = re.search(r"### Feeders and options.*?```python\n(.*?)```", page, re.DOTALL)[1]
+    page = (Path(__file__).parents[3] / "docs/scenarios.md").read_text()
+    source = re.search(r"## Feeders and options.*?```python\n(.*?)```", page, re.DOTALL)[1]
     source += "def unused(runner):\n    if isinstance(runner, MasterRunner): return"
     (tmp_path / "rows.txt").write_text("\n".join(f"coupon-{row}" for row in range(20 + 4)))
     options = ("--duration=0.99", "--processes=2", "--scenario-args=--coupons rows.txt")
