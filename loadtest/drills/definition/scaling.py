@@ -1,4 +1,4 @@
-"""Adapts a drill's time limits to the topology that it runs on (docs/drills.md).
+"""Adapts a drill's time limits to the topology that it runs on (docs/drill-files.md).
 
 A failover's limits are multiplied by the largest ratio of a timeout to its default, and then gain
 a number of round trips. With a site of two nodes, the downtime limit also allows for an eviction.

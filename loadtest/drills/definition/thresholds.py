@@ -44,7 +44,7 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Minimum number of the 7 services that every `services` step must find available."""
     refused_percent: _Percent | None = MAX_REFUSED_PERCENT
     """Maximum percentage of requests that were refused with an error. Declines and [expected
-    refusals](drills.md#thresholds) do not count."""
+    refusals](drill-files.md#expected-refusals) do not count."""
     goodput_percent: _Percent | None = None
     """Minimum goodput in every [`overload` step](drills.md#overload), as a percentage of the
     peak."""
@@ -73,7 +73,7 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     steady_p50_ms: float | None = None
     """Maximum p50 latency from the first steady state to the first fault."""
     scale: bool = False
-    """Whether the time limits [grow with a slower topology](drills.md#built-in-time-limits).
+    """Whether the time limits [grow with a slower topology](drill-files.md#built-in-time-limits).
     Otherwise they apply as written."""
     undecided_percent: _Percent | None = None
     """With acquirers: maximum percentage of requests that were declined with code 68 or 91.
@@ -83,7 +83,7 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     machine](verdicts.md#a-slow-machine) explains it, as with `--strict`."""
     built_in_gap_ms: float | None = None
     """Like `max_downtime_ms`, but checked only on an [unchanged built-in
-    topology](drills.md#built-in-time-limits)."""
+    topology](drill-files.md#built-in-time-limits)."""
     built_in_p50_ms: float | None = None
     """Like `steady_p50_ms`, but checked only on an unchanged built-in topology."""
     max_downtime_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET

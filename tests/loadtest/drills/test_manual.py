@@ -14,7 +14,7 @@ from loadtest.drills.targets import TargetKind, kind_of
 from loadtest.reports.markdown import Markers, markdown
 
 COMMAND = "python -m tests.loadtest.drills.test_manual"
-MARKERS = Markers(f"<!-- table: made by `{COMMAND}` -->", "<!-- table: end -->")
+PAGE = PROJECT / "docs/drill-files.md"
 
 
 def code_spans(names):
@@ -64,17 +64,21 @@ def fault_table():
     return markdown(("fault", "targets", "effect"), rows)
 
 
-TABLES = {"drills.md": drill_table, "drill-files.md": fault_table}
+TABLES = {"drills": drill_table, "faults": fault_table}
 
 
-@pytest.mark.parametrize("page", TABLES)
-def test_table_in_the_manual_matches_the_code(page):
-    text = (PROJECT / "docs" / page).read_text("utf-8")
-    assert MARKERS.fill(text, TABLES[page]()) == text, f"run {COMMAND}"
+def markers(name: str) -> Markers:
+    return Markers(f"<!-- {name}: made by `{COMMAND}` -->", f"<!-- {name}: end -->")
+
+
+@pytest.mark.parametrize("name", TABLES)
+def test_table_in_the_manual_matches_the_code(name):
+    text = PAGE.read_text("utf-8")
+    assert markers(name).fill(text, TABLES[name]()) == text, f"run {COMMAND}"
 
 
 def test_every_complete_example_of_a_drill_file_is_valid(tmp_path):
-    text = (PROJECT / "docs/drill-files.md").read_text("utf-8")
+    text = PAGE.read_text("utf-8")
     examples = re.findall(r"```toml\n(title = .*?)```", text, re.DOTALL)
     assert examples
     file = tmp_path / "mine.toml"
@@ -84,5 +88,5 @@ def test_every_complete_example_of_a_drill_file_is_valid(tmp_path):
 
 
 if __name__ == "__main__":
-    for page, table in TABLES.items():
-        MARKERS.update(PROJECT / "docs" / page, table())
+    for name, table in TABLES.items():
+        markers(name).update(PAGE, table())
