@@ -1,4 +1,4 @@
 """Cluster configuration, startup and operation, and the back office: sales and reconciliation.
 
-docs/architecture.md has the code map.
+docs/code-map.md has the code map.
 """

@@ -1,4 +1,4 @@
-"""The code map in docs/architecture.md. Run this module to write it."""
+"""The table in docs/code-map.md. Run this module to write it."""
 
 import ast
 import re
@@ -6,7 +6,7 @@ import re
 from deploy.state import PROJECT
 from loadtest.reports.markdown import Markers, markdown
 
-PAGE = PROJECT / "docs/architecture.md"
+PAGE = PROJECT / "docs/code-map.md"
 MARKERS = Markers(
     "<!-- code map: made by `python -m tests.test_code_map` -->", "<!-- code map: end -->"
 )
