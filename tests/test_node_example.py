@@ -20,7 +20,6 @@ from kessai_wire.settlement_pb2_grpc import SettlementStub
 from tests import stock_tools
 from tests.deploy.small import leading, on_free_ports
 from tests.ports import free_addresses
-from tests.test_stock_clients import code_block
 from tests.waiting import LIMIT_S
 
 pytestmark = pytest.mark.soak
@@ -128,7 +127,8 @@ def connect(cluster):
 
 def test_documented_nodejs_command_settles_the_sample_payments(example, cluster):
     healthy_leader(cluster)
-    command = code_block("Node.js").splitlines()[-1]
+    readme = (PROJECT / EXAMPLE / "README.md").read_text("utf-8")
+    command = re.search(r"```sh\n(.*?)```", readme, re.DOTALL)[1].splitlines()[-1]
     addresses = " ".join(cluster.topology.terminal_endpoints.values())
     command = re.sub(r"(127\.0\.0\.1:\d+ )+", f"{addresses} ", command)
     environment = os.environ | {"CERTS": cluster.topology.tls}

@@ -1,5 +1,5 @@
 // Credit card sales for k6 1.2 or later, at a fixed rate or from a fixed number of callers.
-// docs/load.md describes the environment variables and the thresholds.
+// README.md in this folder describes the environment variables and the thresholds.
 import { sleep } from "k6";
 import { Counter } from "k6/metrics";
 import grpc from "k6/net/grpc";
@@ -12,7 +12,7 @@ const MAX_STAN = 999_999;
 const RETRYABLE = [grpc.StatusUnavailable, grpc.StatusDeadlineExceeded, grpc.StatusCanceled, grpc.StatusInternal, grpc.StatusUnknown];
 
 function required(name) {
-  if (!__ENV[name]) throw new Error(`set ${name}, as described in docs/load.md`);
+  if (!__ENV[name]) throw new Error(`set ${name}, as described in the README.md beside this script`);
   return __ENV[name];
 }
 
