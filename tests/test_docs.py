@@ -223,8 +223,17 @@ def linked_files(page: Path) -> set[Path]:
     return {(page.parent / path).resolve() for path, _ in LINK.findall(page.read_text()) if path}
 
 
+INDEX_PARTS = ("The manual", "The runbooks", "The upgrade notes", "The reference", "The internals")
+
+
+def index_sections() -> dict[str, str]:
+    """Return the text under each second-level heading of the manual's index."""
+    sections = (DOCS / "README.md").read_text("utf-8").split("\n## ")[1:]
+    return dict(section.split("\n", 1) for section in sections)
+
+
 def test_manual_index_lists_every_page_or_the_index_of_its_folder() -> None:
-    _introduction, _, parts = (DOCS / "README.md").read_text("utf-8").partition("\n## ")
+    parts = "".join(index_sections()[title] for title in INDEX_PARTS)
     listed = {(DOCS / path).resolve() for path, _ in LINK.findall(parts)}
     indexes = {
         "operations": "operations/README.md",
@@ -239,13 +248,19 @@ def test_manual_index_lists_every_page_or_the_index_of_its_folder() -> None:
     assert pages - listed == set()
 
 
-def test_manual_index_has_three_parts_that_share_no_page() -> None:
-    parts = (DOCS / "README.md").read_text("utf-8").split("\n## ")[1:]
-    titles = [part.partition("\n")[0] for part in parts]
-    assert titles == ["The manual", "The reference", "The internals"]
-    pages = [{path for path, _ in LINK.findall(part) if path} for part in parts]
+def test_manual_index_has_five_parts_that_share_no_page() -> None:
+    sections = index_sections()
+    assert list(sections) == ["Start with your role", "Which command", *INDEX_PARTS]
+    pages = [{path for path, _ in LINK.findall(sections[title]) if path} for title in INDEX_PARTS]
     for first, second in combinations(pages, 2):
         assert first & second == set()
+
+
+@pytest.mark.parametrize("role", ["an architect", "a site reliability engineer", "a load tester"])
+def test_manual_index_gives_each_role_a_path_of_at_most_four_pages(role: str) -> None:
+    rows = ROW.findall(index_sections()["Start with your role"])
+    paths = {name: pages for name, pages, _ in rows}
+    assert 1 <= len(LINK.findall(paths[role])) <= 4
 
 
 @pytest.mark.soak

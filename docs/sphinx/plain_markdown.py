@@ -15,6 +15,8 @@ from sphinx.application import Sphinx
 
 DOCS: Final = Path(__file__).resolve().parents[1]
 INDEX: Final = DOCS / "README.md"
+# The sections above this heading are shortcuts to pages that the parts list again.
+FIRST_PART: Final = "\n## The manual\n"
 UNHIGHLIGHTED: Final = ("csv", "haproxy", "mermaid")
 
 _PAGE_LINK: Final = re.compile(r"\]\(([\w./-]+\.md)[#)]")
@@ -31,7 +33,7 @@ def linked_pages(page: Path, text: str) -> list[Path]:
 def navigation() -> dict[Path, dict[str, list[Path]]]:
     """Return the pages below each index, by caption.
 
-    A page goes under the first heading of the manual's index that links to it. The rest of a
+    A page goes under the first heading in the parts of the index that links to it. The rest of a
     folder goes under FOLDER/README.md or FOLDER.md. Sphinx warns of a page that is left over.
     """
     tree: dict[Path, dict[str, list[Path]]] = {}
@@ -43,7 +45,9 @@ def navigation() -> dict[Path, dict[str, list[Path]]]:
                 placed.add(page)
                 tree.setdefault(parent, {}).setdefault(caption, []).append(page)
 
-    for section in re.split(r"\n##+ ", INDEX.read_text("utf-8"))[1:]:
+    index = INDEX.read_text("utf-8")
+    parts = index[index.index(FIRST_PART) :]
+    for section in re.split(r"\n##+ ", parts)[1:]:
         place(INDEX, section.partition("\n")[0], section, DOCS.parent)
     for page in sorted(placed - {INDEX}):
         folder = page.parent if page.name == INDEX.name else page.with_suffix("")
