@@ -18,6 +18,17 @@ PAGE = PROJECT / "docs/commands.md"
 MARKERS = Markers(f"<!-- commands: made by `{COMMAND}` -->", "<!-- commands: end -->")
 # For these options, `--help` shows a value that depends on the machine.
 VARYING_DEFAULTS = {"kessai sim --jobs": "the number of cores"}
+# The page describes these once. An option with another spelling or meaning keeps its own row.
+COMMON_OPTIONS = {
+    "--json": ("`--json`", "", "Print JSON; other output goes to stderr."),
+    "--topology": (
+        "`-t, --topology FILE OR NAME`",
+        "the cluster that is up",
+        "A topology file, built-in topology or cluster name.",
+    ),
+    "--yes": ("`-y, --yes`", "", "Do not ask for confirmation."),
+    "--dry-run": ("`--dry-run`", "", "Check and print the change without making it."),
+}
 MARKUP = re.compile(r"(`[^`]+`|docs/[\w/.-]+\.md(?:#[\w-]+)?|(?<![\w-])--[a-z][\w-]*)")
 
 
@@ -68,6 +79,18 @@ def table(heads, rows):
     return "\n".join(markdown(heads, rows)).replace("&#124;", r"\|") if rows else ""
 
 
+def name_common_option(row: tuple[str, str, str]) -> str:
+    """Return a common option's name, with its default if that differs; "" for any other row."""
+    spelling, default, meaning = row
+    for name, (usual_spelling, usual_default, usual_meaning) in COMMON_OPTIONS.items():
+        if (spelling, meaning) != (usual_spelling, usual_meaning):
+            continue
+        if default == usual_default:
+            return f"`{name}`"
+        return f"`{name}` (default: {default or 'none'})"
+    return ""
+
+
 def link(path):
     return f"[`{path.removeprefix('kessai ')}`](#{path.replace(' ', '-')})"
 
@@ -90,7 +113,10 @@ def section(context):
         for option in command.params
         if isinstance(option, click.Option) and not option.hidden and "--lang" not in option.opts
     ]
-    yield table(("option", "default", "meaning"), options)
+    own_options = [row for row in options if not name_common_option(row)]
+    yield table(("option", "default", "meaning"), own_options)
+    if common := [name for name in map(name_common_option, options) if name]:
+        yield f"Common options: {', '.join(common)}."
     children = list(subcommands(context))
     rows = [(link(child.command_path), next(paragraphs(child.command.help))) for child in children]
     yield table(("command", "purpose"), rows)
@@ -103,7 +129,10 @@ def reference():
     """Return the commands by subject, as `--help-all` lists them, and then a section for each."""
     root = click.Context(main, info_name="kessai", **main.context_settings)
     options = [option_row(option, root) for option in main.params]
-    blocks = [table(("option of `kessai` itself", "default", "meaning"), options)]
+    blocks = [
+        table(("common option", "default", "meaning"), list(COMMON_OPTIONS.values())),
+        table(("option of `kessai` itself", "default", "meaning"), options),
+    ]
     for (title, _), entries in SECTIONS.items():
         visible = [entry for entry in entries if entry.summary]
         rows = [(link(f"kessai {entry.name}"), prose(entry.summary)) for entry in visible]
@@ -135,6 +164,19 @@ def test_help_text_is_escaped_except_for_code_options_and_pages():
     assert prose("Use --to <a>\n or `b_*`: docs/cli.md#json.") == (
         r"Use `--to` \<a\> or `b_*`: [docs/cli.md#json](cli.md#json)."
     )
+
+
+def test_common_option_is_only_named_unless_its_meaning_differs() -> None:
+    spelling, default, meaning = COMMON_OPTIONS["--topology"]
+    assert name_common_option((spelling, default, meaning)) == "`--topology`"
+    assert name_common_option((spelling, "mine", meaning)) == "`--topology` (default: mine)"
+    assert name_common_option((spelling, default, "The cluster to start.")) == ""
+
+
+@pytest.mark.parametrize("name", COMMON_OPTIONS)
+def test_each_common_option_is_taken_by_a_command(name: str) -> None:
+    lines = PAGE.read_text("utf-8").splitlines()
+    assert any(line.startswith("Common options:") and f"`{name}`" in line for line in lines)
 
 
 if __name__ == "__main__":
