@@ -166,7 +166,7 @@ _Told = tuple[_Response, bool | None]
 
 
 def applies_to(evidence: Evidence) -> bool:
-    """Whether the run had an acquirer whose books can be checked."""
+    """Whether a cluster had an acquirer whose books can be checked."""
     return any(each.is_simulated for each in evidence.acquirers)
 
 

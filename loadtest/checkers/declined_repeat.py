@@ -25,7 +25,7 @@ _SHOWN_PAYMENTS: Final = 100
 
 
 def applies_to(evidence: Evidence) -> bool:
-    """Whether any repeat was not approved. A result's claims count those that were."""
+    """Whether a user's own system did not approve a repeat. A result's claims count the others."""
     listing = evidence.charges.listing if evidence.charges else None
     return listing is not None and bool(listing.declined or listing.unanswered)
 

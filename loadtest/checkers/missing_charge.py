@@ -21,7 +21,7 @@ HOW: Final = (
 
 
 def applies_to(evidence: Evidence) -> bool:
-    """Whether the evidence is of a user's own system."""
+    """Whether the run was on a user's own system."""
     return evidence.charges is not None
 
 

@@ -18,7 +18,7 @@ HOW: Final = (
 
 
 def applies_to(evidence: Evidence) -> bool:
-    """Whether the run opened accounts in order to overspend them."""
+    """Whether the run tried to overspend accounts in a user's own system."""
     accounts = evidence.charges.opening.accounts if evidence.charges else ()
     return any(account.use is Use.OVERSPENDING for account in accounts)
 

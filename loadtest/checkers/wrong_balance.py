@@ -21,7 +21,7 @@ HOW: Final = (
 
 
 def applies_to(evidence: Evidence) -> bool:
-    """Whether the run opened accounts."""
+    """Whether the run opened accounts in a user's own system."""
     return evidence.charges is not None and bool(evidence.charges.opening.accounts)
 
 

@@ -21,7 +21,7 @@ HOW: Final = (
 
 
 def applies_to(evidence: Evidence) -> bool:
-    """Whether the run read totals before its load."""
+    """Whether the run read the totals of a user's own system before its load."""
     return evidence.charges is not None and bool(evidence.charges.opening.totals)
 
 
