@@ -20,6 +20,7 @@ from kessai_wire.settlement_pb2_grpc import SettlementStub
 from tests import stock_tools
 from tests.deploy.small import leading, on_free_ports
 from tests.ports import free_addresses
+from tests.test_stock_clients import code_block
 from tests.waiting import LIMIT_S
 
 pytestmark = pytest.mark.soak

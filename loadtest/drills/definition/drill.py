@@ -97,8 +97,8 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     constant: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether requests arrive evenly spaced instead of at random. Default: false."""
     connections: Annotated[int, msgspec.Meta(ge=1)] | msgspec.UnsetType = msgspec.UNSET
-    """How many [connections](load-reference.md#connections) the terminals share, up to one each; `drill run
-    --connections` replaces it. Default: 1."""
+    """How many [connections](load-reference.md#connections) the terminals share, up to one each;
+    `drill run --connections` replaces it. Default: 1."""
     provoke_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | msgspec.UnsetType = (
         msgspec.UNSET
     )
