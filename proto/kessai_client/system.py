@@ -1,4 +1,4 @@
-"""What you write to load-test and drill a payment system of your own (docs/own-system.md).
+"""What you write to load-test and drill a payment system of your own (docs/system-file.md).
 
 `kessai` exports every name in `__all__`. They are defined here, and import only the standard
 library, because a user's project may have a package of its own that is called `loadtest`.
@@ -130,7 +130,7 @@ class System:
     """How long a terminal waits for a connection, and then for a reply."""
 
     settle_s: ClassVar[float] = 1.0
-    """How long a booking can take to appear in `charges`."""
+    """How long a booking normally takes to appear in `charges`, while the system is healthy."""
 
     recover_s: ClassVar[float] = 60.0
     """How long a fault's command can take, and then the system to become healthy.
