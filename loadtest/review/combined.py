@@ -17,7 +17,7 @@ from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms
 from loadtest.review.borrowing import borrow, list_other_settings
 from loadtest.review.observations import Impact, Observation, Run, SteadyState
 from loadtest.review.plan import Plan, ReviewError
-from loadtest.review.scenarios import STEADY
+from loadtest.review.scenarios import CAPACITY, STEADY
 from loadtest.review.summary import Origin, Review, UnusedRuns, summarise
 
 
@@ -68,6 +68,10 @@ def combine(
     guessed = tuple(dict.fromkeys(run.name for run in runs[len(measured) :]))
     review = summarise(plan, runs)
     unused = Counter(filter(None, reasons))
+    # Nobody asked to measure an estimated column, so its gaps leave the review complete.
+    gaps = [each for job in plan.missing(runs) if job.name not in added for each in job.batch]
+    if plan.rtt_ms != published_rtt_ms:  # a capacity cannot be estimated for another round trip
+        gaps = [each for each in gaps if each is not CAPACITY]
     return dataclasses.replace(
         review,
         systems={
@@ -77,8 +81,7 @@ def combine(
         derived=tuple(dict.fromkeys((*derived, *review.derived))),
         published_rtt_ms=published_rtt_ms,
         estimated_columns=guessed,
-        # Nobody asked to measure an estimated column, so its gaps leave the review complete.
-        missing=sum(len(job.batch) for job in plan.missing(runs) if job.name not in added),
+        missing=len(gaps),
         unused_runs=tuple(dataclasses.replace(each, count=n) for each, n in unused.items()),
     )
 

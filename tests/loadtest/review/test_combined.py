@@ -107,6 +107,7 @@ def test_another_round_trip_is_estimated_unless_an_own_run_measured_it(rtt_ms):
     assert design.p99_ms.median == LATENCY.p99_ms + rtt_ms - 8
     assert review.systems["legacy-2node"].p99_ms.median == LATENCY.p99_ms
     assert design.capacity is None
+    assert review.missing == 0
     assert figures_from(Origin.OWN, review) == {(DESIGN, "site")}
     assert not figures_from(Origin.PUBLISHED, review)
 
