@@ -16,13 +16,15 @@ import msgspec
 from coordinator.runtime.atomic_files import write_atomically
 from loadtest.drills.definition.built_in_topologies import is_unchanged_built_in
 from loadtest.review.observations import Run
-from loadtest.review.plan import Plan, ReviewError
+from loadtest.review.plan import DEFAULT_RATE, Plan, ReviewError
 from loadtest.review.summary import left_out
 
 PATH: Final = Path(__file__).with_suffix(".json")
 ACQUIRERS: Final = PATH.with_stem("published_acquirers")
 SIZES: Final = PATH.with_stem("published_sizes")
 """These two have a few scenarios with acquirers, and with five nodes or PostgreSQL."""
+PEAK: Final = PATH.with_stem("published_peak")
+"""A few scenarios at more than the default rate. The file exists only once they are measured."""
 
 _OMITTED: Final = ("topology", "evidence", "seal")  # the evidence does not ship
 _FOLDERS: Final = re.compile(r"(?<![\w:/])/(?:[\w.-]+/)+")
@@ -39,7 +41,9 @@ def choose_path(plan: Plan) -> Path:
     """Return the file in which a review is published."""
     if plan.has_acquirers:
         return ACQUIRERS
-    return SIZES if any(each.postgres for each in plan.topologies.values()) else PATH
+    if any(each.postgres for each in plan.topologies.values()):
+        return SIZES
+    return PEAK if plan.rate > DEFAULT_RATE else PATH
 
 
 def check_publishable(plan: Plan) -> None:
