@@ -327,8 +327,8 @@ def _update_generated_files(assumed: Assumptions) -> None:
     results = combine(published.load())
     sizes = measurements(summarise(*published.load(published.SIZES)))
     update_measurements(SHIPPED, measurements(results), others=sizes)
-    manual.PAGE.write_text(manual.fill(manual.PAGE.read_text("utf-8")), encoding="utf-8")
+    manual.write()
     with tempfile.TemporaryDirectory() as folder:
         page.write(results, assumed, Path(folder))
         save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1900")
-    click.echo(f"Updated {SHIPPED}, {manual.PAGE} and {_PICTURE}", err=True)
+    click.echo(f"Updated {SHIPPED}, {manual.PAGE}, its chart and {_PICTURE}", err=True)

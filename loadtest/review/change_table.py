@@ -140,13 +140,18 @@ def _saving_cells(worth: CostBenefit) -> list[Cell]:
 
 def _list_items(cost: Cost) -> BilingualText:
     """Name what a cost pays for."""
+    items = name_items(cost)
+    return joined(items) if items else text("no_equipment")
+
+
+def name_items(cost: Cost) -> list[BilingualText]:
+    """Name each item that a cost pays for, as in "2 servers"."""
     items = [
         text(f"{'many' if abs(count) > 1 else 'one'}_{key}", count)
         for key, count in cost.items.items()
         if count
     ]
-    items += [text(f"upgraded_{key}") for key in cost.upgrades]
-    return joined(items) if items else text("no_equipment")
+    return items + [text(f"upgraded_{key}") for key in cost.upgrades]
 
 
 def _needed_for(change: Change) -> BilingualText:

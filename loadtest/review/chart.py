@@ -1,7 +1,11 @@
-"""The bars that turn the page's table of downtime by failure into a chart."""
+"""The bars that turn the table of downtime by failure into a chart, on the page and as a file."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
+from loadtest.reports.page import environment
+from loadtest.review.cells import Table
 from loadtest.review.summary import Review
 from loadtest.review.words import is_open_ended
 
@@ -21,3 +25,12 @@ def bars(review: Review) -> dict[str, dict[str, float | None]]:
         }
         for system in systems
     }
+
+
+def render_svg(review: Review, downtimes: Table) -> str:
+    """Draw the `bars` as a picture, with the titles and figures of `tables.failures`."""
+    shares = bars(review)
+    heads = [head.en for head in downtimes.heads]
+    columns = {name: heads.index(name) for name in reversed(shares)}  # the old design first
+    template = environment(Path(__file__).parent / "templates").get_template("downtime.svg.jinja")
+    return template.render(review=review, rows=downtimes.rows, columns=columns, bars=shares) + "\n"

@@ -1,7 +1,12 @@
-"""Generates the manual's page of results from the published reviews."""
+"""Generates the manual's page of results, and its chart, from the published reviews.
+
+A page whose runs all come from one release names it once. Otherwise, each review names its own
+releases, and a review that has several also labels each of its measurements.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -10,70 +15,126 @@ from deploy.bilingual import same
 from deploy.state import PROJECT
 from loadtest.availability.assumptions import load_assumptions
 from loadtest.reports.markdown import Markers
-from loadtest.review import markdown, modelled, published, tables, words
+from loadtest.review import answers, chart, markdown, overview, published, tables, words
+from loadtest.review.answers import Findings
 from loadtest.review.cells import Table
-from loadtest.review.decision import decide
+from loadtest.review.comparisons import list_releases
 from loadtest.review.summary import Review, summarise
 from loadtest.review.yearly import anchor
 
 PAGE: Final = PROJECT / "docs" / "results.md"
-_REFERENCE_TABLES: Final = ("repairs", "ranges", "waits")
+CHART_NAME: Final = "downtime.svg"
+
+
+def write() -> None:
+    """Renew the page and the chart beside it."""
+    PAGE.write_text(fill(PAGE.read_text("utf-8")), encoding="utf-8")
+    PAGE.with_name(CHART_NAME).write_text(draw_chart(), encoding="utf-8")
+
+
+def draw_chart() -> str:
+    """Return the chart of the old and the new design's downtime, as SVG."""
+    review = summarise(*published.load())
+    return chart.render_svg(review, _name_releases(review, tables.failures(review)))
 
 
 def fill(page: str) -> str:
     """Return the text of the page with every generated section renewed."""
     plan, runs = published.load()
-    review = summarise(plan, runs)
-    assumptions = load_assumptions()
-    estimates = modelled.estimates(review, assumptions)
-    main = markdown.first_page(review, estimates, decide(review, estimates, assumptions))
-    reference: list[str] = []
-    details = tables.measured(review) + tables.variants(review)
-    for table in details + tables.alternatives(review, estimates):
-        lines = markdown.section(_name_releases(review, table))
-        (reference if table.key in _REFERENCE_TABLES else main).extend(lines)
+    findings = Findings.of(summarise(plan, runs), load_assumptions())
+    further = {"acquirers": published.ACQUIRERS, "sizes": published.SIZES}
+    if published.PEAK.exists():
+        further["peak"] = published.PEAK
+    every_run = [*runs, *(run for path in further.values() for run in published.load(path)[1])]
+    is_mixed = len(list_releases(every_run)) > 1
     sections = {
-        "review": main,
-        "acquirers": _format_supplement(published.ACQUIRERS),
-        "sizes": _format_supplement(published.SIZES),
-        "reference": [
-            *reference,
-            words.conditions(review).en,
-            "",
-            *_format_command(plan.command()),
-        ],
+        "review": _format_answers(findings),
+        "peak": _separate(["A failover at the peak has not been measured."]),
+        "reference": [*_format_tables(findings), *_format_command(plan.command())],
     }
+    for name, path in further.items():
+        sections[name] = _format_supplement(path, findings, with_versions=is_mixed)
     for name, lines in sections.items():
         begin = f"<!-- {name}: made by `kessai review --write` -->"
         page = Markers(begin, f"<!-- {name}: end -->").fill(page, ["", *lines])
     return page
 
 
+def _format_answers(findings: Findings) -> list[str]:
+    """Format the page's answers and its chart, under their headings."""
+    review = findings.review
+    notes = words.paragraph(tables.failures(review).notes).en
+    rest = [
+        "## The three promises",
+        "### More reliable servers",
+        *answers.judge_servers(findings),
+        "### Surviving failures of network equipment",
+        *answers.judge_network(findings),
+        "### A standby without restrictions",
+        *answers.judge_standby(findings),
+        "## What the third node buys",
+        *answers.judge_third_node(findings),
+        "## What the new design does not survive",
+        *answers.list_untolerated(findings),
+        "This covers only the review's [scenarios](review.md#scenarios).",
+        "## Downtime by failure",
+        f"![Median downtime of the old and the new design in each failure]({CHART_NAME})",
+        notes,
+    ]
+    summary = _separate(answers.summarise_renewal(findings))
+    return [*summary, *markdown.conditions(review), *_separate(rest)]
+
+
+def _format_tables(findings: Findings) -> list[str]:
+    """Format the tables of the designs and of their latency. The review's page has the others."""
+    review = findings.review
+    first_page = overview.list_tables(review, findings.estimates, findings.decision)
+    designs = next(table for table in first_page if table.key == "designs")
+    lines = markdown.section(replace(designs, notes=[*designs.notes, *designs.background]))
+    steady = tables.steady_state(review)
+    if steady.rows:
+        lines += markdown.section(_name_releases(review, steady))
+    lines += _separate(["### Measuring again"])
+    if review.runs:
+        lines += _separate([words.conditions(review).en])
+    return lines
+
+
 def _name_releases(review: Review, table: Table) -> Table:
-    """Add to each row's title the releases that measured it."""
+    """Add to each row's title the releases that measured it, if the review has several."""
+    if len(list_releases(review.runs)) < 2:
+        return table
     rows = []
     for row in table.rows:
         sources = {cell.source for cell in row.cells}
-        releases = {
-            f"Kessai {run.version}"
+        releases = list_releases(
+            run
             for run in review.runs
             if any(anchor(run.name, scenario) in sources for scenario in run.observations)
-        }
-        rows.append(replace(row, title=words.joined([row.title, *map(same, sorted(releases))])))
+        )
+        rows.append(replace(row, title=words.joined([row.title, *map(same, releases)])))
     return replace(table, rows=rows)
 
 
-def _format_supplement(path: Path) -> list[str]:
+def _format_supplement(path: Path, main: Findings, *, with_versions: bool) -> list[str]:
     """Format a review of a few scenarios, and the command to repeat it."""
     plan, runs = published.load(path)
     review = replace(summarise(plan, runs), chosen_scenarios=())
-    lines = markdown.conditions(review)
-    downtime = replace(tables.failures(review), corner=words.text("failures"), notes=())
-    for table in (downtime, tables.acquirers(review)):
-        if table.rows:
-            lines += markdown.format_table(table)
+    lines = markdown.conditions(review, with_versions=with_versions)
+    if path == published.PEAK:
+        lines = _separate(answers.judge_peak(review, main.decision.old_system, main.review)) + lines
+    else:
+        downtime = replace(tables.failures(review), corner=words.text("failures"), notes=())
+        for table in (downtime, tables.acquirers(review)):
+            if table.rows:
+                lines += markdown.format_table(table)
     out = path.stem.removeprefix("published_")
     return [*lines, *_format_command(f"{plan.command()} --out {out}")]
+
+
+def _separate(paragraphs: Iterable[str]) -> list[str]:
+    """Put an empty line after each paragraph."""
+    return [line for each in paragraphs for line in (each, "")]
 
 
 def _format_command(command: str) -> list[str]:

@@ -31,9 +31,11 @@ def first_page(
     return lines
 
 
-def conditions(review: Review, language: Language = ENGLISH) -> list[str]:
+def conditions(
+    review: Review, language: Language = ENGLISH, *, with_versions: bool = True
+) -> list[str]:
     """Format the review's provenance and warnings as paragraphs."""
-    provenance = text("sentence", words.provenance(review))
+    provenance = text("sentence", words.provenance(review, with_versions=with_versions))
     return _paragraphs([provenance, *words.warnings(review)], language)
 
 

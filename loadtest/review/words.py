@@ -173,7 +173,7 @@ def headline(system: System, called: BilingualText | None = None) -> BilingualTe
     return text(key, called or system.name, *counts, MAX_DOWNTIME_MS / 1000)
 
 
-def provenance(review: Review) -> BilingualText:
+def provenance(review: Review, *, with_versions: bool = True) -> BilingualText:
     """Return a line with the measurements' dates, version, round trip, runs, rate and origins."""
     runs = [run for run in review.runs if run.observations]
     dates = sorted({run.date for run in runs if run.date})
@@ -183,7 +183,8 @@ def provenance(review: Review) -> BilingualText:
     measured = ((run.name, name) for run in runs if not run.waits for name in run.observations)
     counts = sorted(Counter(measured).values())
     parts = [text("measured_on", format_range(dates))] if dates else []
-    parts += [same(f"Kessai {version}") for version in versions]
+    if with_versions:
+        parts += [same(f"Kessai {version}") for version in versions]
     if not all(run.date and run.version for run in runs):
         parts.append(text("undated"))
     rtt_ms = format_range([f"{each:g}" for each in round_trips]) if round_trips else None

@@ -25,6 +25,7 @@ REGENERATE = "run `./kessai review --published --write`"
 def test_manual_has_the_tables_of_the_published_results():
     text = manual.PAGE.read_text()
     assert manual.fill(text) == text, REGENERATE
+    assert manual.draw_chart() == manual.PAGE.with_name(manual.CHART_NAME).read_text(), REGENERATE
 
 
 def test_availability_has_the_failover_times_of_the_published_results():
@@ -37,7 +38,7 @@ def test_published_review_is_complete_and_failed_no_check():
     assert (results.missing, results.check_failed, results.chosen_scenarios) == (0, False, ())
 
 
-@pytest.mark.parametrize("path", [published.ACQUIRERS, published.SIZES])
+@pytest.mark.parametrize("path", sorted(published.PATH.parent.glob("published_*.json")))
 def test_further_published_review_is_complete_and_failed_no_check(path):
     plan, runs = published.load(path)
     results = summarise(plan, runs)

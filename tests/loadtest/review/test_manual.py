@@ -1,0 +1,190 @@
+"""docs/results.md and its chart follow the published results, whatever those are."""
+
+import re
+from xml.etree import ElementTree
+
+import pytest
+from msgspec.structs import replace
+
+from loadtest.evidence.repairs import DowntimeParts
+from loadtest.evidence.usage import Limit
+from loadtest.reports.model import DowntimeEnd
+from loadtest.review import manual, published
+from loadtest.review.observations import Capacity
+from loadtest.review.page import write as write_page
+from loadtest.review.scenarios import FAILURES
+from loadtest.review.summary import summarise
+from tests.loadtest.review.results import FEW_EVENTS, FORCED, IMPACT, OUTAGE, completed, plan_of
+
+pytestmark = pytest.mark.soak(ci=True)
+
+OLD, NEW = "legacy-2node", "renewed-3node"
+PLAN = plan_of(OLD, NEW, nodes=(2, 3), repeat=2, quick=False)
+FEW = {"attribution": False, "chosen_scenarios": ("leader", "site")}
+
+
+@pytest.fixture(autouse=True)
+def _published_files(tmp_path, monkeypatch):
+    """Publish the supplements of release 1.2.3 in temporary files."""
+    for name in ("PATH", "ACQUIRERS", "SIZES", "PEAK"):
+        monkeypatch.setattr(published, name, tmp_path / getattr(published, name).name)
+    monkeypatch.setattr(manual, "load_assumptions", lambda: FEW_EVENTS)
+    for plan in (plan_of(OLD, NEW, acquirers=True, **FEW), plan_of("postgres-two-sites", **FEW)):
+        published.save(plan, completed(plan))
+
+
+def with_results(changes, runs=None):
+    """Return complete runs in which each (topology, scenario) of `changes` has that result."""
+    changed = []
+    for run in runs or completed(PLAN):
+        results = {
+            scenario: result if run.waits else changes.get((run.name, scenario), result)
+            for scenario, result in run.observations.items()
+        }
+        changed.append(replace(run, observations=results))
+    return changed
+
+
+def page_of(runs, plan=PLAN):
+    published.save(plan, runs)
+    return manual.fill(manual.PAGE.read_text())
+
+
+def section(page, heading):
+    return re.split(r"\n#+ ", page.partition(f"# {heading}\n")[2])[0]
+
+
+def chart_texts():
+    chart = ElementTree.fromstring(manual.draw_chart())
+    return [each.text for each in chart.iter("{http://www.w3.org/2000/svg}text")]
+
+
+def test_results_of_one_release_name_it_once():
+    page = page_of(completed(PLAN))
+    assert page.count("1.2.3") == 1
+    assert "1.2.3" not in manual.draw_chart()
+
+
+def test_measurement_of_an_earlier_release_keeps_its_label():
+    runs = [
+        replace(run, version="1.0.0") if "site" in run.observations else run
+        for run in completed(PLAN)
+    ]
+    page = page_of(runs)
+    assert "active site is lost (2026-05-29, Kessai 1.0.0)" in page
+    assert "leader hangs (2026-05-29, Kessai 1.2.3)" in page
+    assert {"Active site is lost, Kessai 1.0.0", "Leader hangs, Kessai 1.2.3"} <= {*chart_texts()}
+
+
+def test_supplement_keeps_its_label_when_only_the_main_review_is_measured_again():
+    page = page_of([replace(run, version="2.0.0") for run in completed(PLAN)])
+    assert page.count("2.0.0") == 1
+    assert "Kessai 1.2.3" in section(page, "With acquirers")
+    assert "Kessai 1.2.3" in section(page, "Five nodes and PostgreSQL")
+
+
+def test_promises_have_the_measured_answer_and_the_price():
+    page = page_of(completed(PLAN))
+    network = section(page, "Surviving failures of network equipment")
+    assert (
+        "tolerates 3 of the 3 network failures that were measured, and the old design 2" in network
+    )
+    assert "stops for 0.10 s. The old design stops until repair" in network
+    assert "2 switches" in network
+    standby = section(page, "A standby without restrictions")
+    assert "loses no payment and keeps 7 of 7 services" in standby
+    assert "loses up to 117 approved payments and keeps 1 of 7 services" in standby
+    assert "2 servers" in section(page, "More reliable servers")
+
+
+def test_broken_promise_is_reported_and_listed_among_the_failures_that_are_not_survived():
+    page = page_of(with_results({(NEW, "switch"): OUTAGE, (NEW, "site"): FORCED}))
+    assert "tolerates 2 of the 3" in section(page, "Surviving failures of network equipment")
+    assert "loses no payment" not in section(page, "A standby without restrictions")
+    listed = re.findall(r"- \*\*(.+?)\*\*", section(page, "What the new design does not survive"))
+    assert listed == [
+        "Network switch fails",
+        "Active site is lost",
+        "Active site is lost during a standby outage",
+        "Active site is lost after the witness",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("slow", "said", "not_said"),
+    [("renewed-2node", "helps", "does harm"), (NEW, "does harm", "helps")],
+)
+def test_third_node_is_credited_only_with_a_measured_gain(slow, said, not_said):
+    page = page_of(with_results({(slow, "leader-hangs"): replace(IMPACT, downtime_ms=2000)}))
+    answer = section(page, "What the third node buys")
+    assert f"{said} in these failures:\n\n- Leader hangs:" in answer
+    assert not_said not in answer
+    assert "no clear difference in 18 of the 19 failures" in answer
+
+
+def test_capacity_is_given_for_both_designs_and_a_lower_bound_is_marked():
+    bound = Capacity(700, lower_bound=True, limited_by=Limit.MACHINE)
+    page = page_of(with_results({(NEW, "capacity"): Capacity(400), (OLD, "capacity"): bound}))
+    assert "sustains 400 requests/s, and the old design at least 700 requests/s" in page
+    assert "capacity has not been measured" not in page
+
+
+def test_failover_at_the_peak_appears_once_it_is_published():
+    runs = with_results({(NEW, "capacity"): Capacity(400)})
+    assert "has not been measured" in section(page_of(runs), "A failover at the peak")
+    peak = plan_of(OLD, NEW, rate=300, **FEW)
+    published.check_publishable(peak)
+    at_peak = [replace(run, rate=300, actual_rate=300) for run in completed(peak)]
+    published.save(peak, with_results({(NEW, "site"): replace(IMPACT, downtime_ms=870)}, at_peak))
+    page = page_of(runs)
+    answer = section(page, "A failover at the peak")
+    assert "300 requests/s. That is 75% of" in answer
+    assert "active site is lost, the new design stops for 0.87 s" in answer
+    assert "--rate 300 --out peak" in answer
+    assert page.count("1.2.3") == 1
+
+
+def test_page_without_results_claims_nothing():
+    page = page_of([])
+    answers = page.partition("## A failover at the peak")[0]
+    assert "No failure has been measured" in answers
+    assert "capacity has not been measured" in answers
+    assert not re.search(r"tolerates|tolerated every|stops for|a year|median payment", answers)
+    assert chart_texts().count("not measured") == 2 * len(FAILURES)
+
+
+def test_failed_run_is_not_presented_as_a_success():
+    broken = replace(
+        OUTAGE, ended_by=DowntimeEnd.NEVER, failed_check="no steady state", ledgers_checked=False
+    )
+    runs = [
+        replace(run, failed_checks="no steady state")
+        if broken in run.observations.values()
+        else run
+        for run in with_results({(NEW, "site"): broken})
+        if (run.name, [*run.observations]) != (NEW, ["site-vanishes"])
+    ]
+    page = page_of(runs)
+    assert f"A check failed on {NEW}" in page.partition("## The three promises")[0]
+    standby = section(page, "A standby without restrictions")
+    assert "loss unknown, a check failed" in standby
+    assert "loses no payment" not in standby
+    assert "Not measured: “Active site vanishes”" in page
+
+
+def test_chart_has_both_downtimes_of_every_failure():
+    published.save(PLAN, completed(PLAN))
+    texts = chart_texts()
+    assert {each.title.en for each in FAILURES} <= {*texts}
+    at = texts.index("Active site is lost")
+    assert texts[at + 1 : at + 3] == ["10.40 s", "0.10 s"]
+    assert texts.index("Old design") < texts.index("New design")
+
+
+def test_review_page_has_the_tables_that_the_manual_leaves_out(tmp_path):
+    parts = replace(IMPACT, downtime_parts=DowntimeParts(100, 50))
+    write_page(summarise(PLAN, with_results({(NEW, "site"): parts})), FEW_EVENTS, tmp_path)
+    ids = set(re.findall(r'id="(\w+)"', (tmp_path / "review.html").read_text()))
+    assert {"changes", "failures", "consequences", "repairs", "ranges", "waits"} <= ids
+    assert {"third_node_one_copy", "second_switch", "synchronous_standby"} <= ids
+    assert {"automatic_failover", "one_site_approvals", "reliable_servers", "majority"} <= ids
