@@ -364,6 +364,17 @@ FIRST_COMMANDS: Final = (
 )
 
 EXAMPLES: Final = (
+    Suggestion("demo --compare", "Compare the old and new designs.", "新旧の構成を比較します。"),
+    Suggestion(
+        "demo --live",
+        "Break a running cluster by hand.",
+        "稼働中のクラスタに手で障害を起こします。",
+    ),
+    Suggestion(
+        "review --published",
+        "Write the design review, without a cluster.",
+        "クラスタなしで構成の評価書を作成します。",
+    ),
     Suggestion(
         "drill new bank.py",
         "Start testing your own payment system.",
@@ -373,17 +384,6 @@ EXAMPLES: Final = (
         "drill run retries --system bank.py",
         "Check that its retries charge only once.",
         "再送で二重計上しないか確認します。",
-    ),
-    Suggestion(
-        "demo --live",
-        "Break a running cluster by hand.",
-        "稼働中のクラスタに手で障害を起こします。",
-    ),
-    Suggestion("demo --compare", "Compare the old and new designs.", "新旧の構成を比較します。"),
-    Suggestion(
-        "review --published",
-        "Write the design review, without a cluster.",
-        "クラスタなしで構成の評価書を作成します。",
     ),
 )
 
@@ -424,7 +424,7 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
 @help_all_option
 @click.pass_context
 def main(context: click.Context) -> None:
-    """Kessai is a test harness for your own payment system, and a settlement cluster that proves
-    its own failover.
+    """Kessai is a settlement cluster that proves its own failover, and a test harness for your own
+    payment system.
     """
     context.with_resource(interrupt_on_signals())
