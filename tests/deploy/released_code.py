@@ -1,5 +1,6 @@
 """Installs a release's code, or today's, in a test's private copy of the project."""
 
+import shlex
 import shutil
 import subprocess
 import sys
@@ -13,10 +14,15 @@ def install(checkout, source):
     """Replace the checkout's code. Running processes keep what they have loaded."""
     shutil.copy(source / "kessai.py", checkout.root)
     for package in PACKAGES:
-        # At the top level, the client and the stubs hide those of the virtual environment.
-        target = checkout.root / package.removeprefix("proto/")
+        # At the top level, the stubs hide those of the virtual environment, also from the servers.
+        # A client there would make the copy an installation, whose state is in the home directory.
+        target = checkout.root / package.replace("proto/kessai_wire", "kessai_wire")
         shutil.rmtree(target, ignore_errors=True)
         shutil.copytree(source / package, target)
+    client = shlex.quote(str(checkout.root / "proto"))
+    (checkout.root / "kessai").write_text(
+        f'#!/bin/sh\nPYTHONPATH={client} exec {shlex.quote(sys.executable)} kessai.py "$@"\n'
+    )
 
 
 def install_release(checkout, commit):
