@@ -32,7 +32,9 @@ _PYTEST: Final = (sys.executable, "-m", "pytest")
 # Many soak tests mostly wait for a drill or a server, so there are more workers than cores.
 _BY_FILE: Final = ("--dist", "loadfile", "--no-loadscope-reorder")
 _CI_WORKERS: Final = ("-n", "4", *_BY_FILE)
-_WORKERS: Final = ("-n", "3", *_BY_FILE)  # outside CI, most tests start a whole cluster
+# Outside CI, most tests start a whole cluster. On two cores, three of those miss their heartbeats,
+# and spend the processor on elections.
+_WORKERS: Final = ("-n", "2", *_BY_FILE)
 _NOTHING_SELECTED: Final = 5  # pytest's exit status
 _SERIAL: Final = ("-n", "0")
 _SIMULATED: Final = "tests/loadtest/verification/simulator"
@@ -196,7 +198,7 @@ def run_release(file: Path, again: Sequence[str], numbers: Sequence[int]) -> int
     options += tuple(f"--again={start}" for start in again)
     jobs = list(shard_jobs(numbers, *options))
     if CI_SHARD in numbers:
-        jobs.append(long_tests(FIXED_SEED, *options, workers=_WORKERS, marks="not soak"))
+        jobs.append(long_tests(FIXED_SEED, *options, workers=_CI_WORKERS, marks="not soak"))
     began = time.monotonic()
     with suppress(KeyboardInterrupt):
         list(_run_each(jobs, began))

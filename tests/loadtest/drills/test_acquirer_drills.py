@@ -52,6 +52,7 @@ def one_site(*, repeats, detects_duplicates):
         ("acquirer-leader-crash", "postgres-3node+acquirers"),
     ],
 )
+@pytest.mark.alone  # these drills cannot lower their rate of 140 requests/s
 def test_failover_declines_nothing_and_the_books_agree(tmp_path, name, topology):
     verdict = run(tmp_path, name, find_topology(topology))
     assert not not_passed(verdict)
