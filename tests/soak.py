@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import json
+import os
 import random
 import re
 import shlex
+import signal
 import subprocess
 import sys
 import tempfile
@@ -24,7 +25,11 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
+
+from deploy.signals import interrupt_on_signals
 from tests import soak_results
+from tests.soak_results import Case, Result, UnusableResultsError
 from tests.soak_shards import CI_SHARD, SHARDS
 
 PROJECT: Final = Path(__file__).resolve().parents[1]
@@ -41,6 +46,7 @@ _SIMULATED: Final = "tests/loadtest/verification/simulator"
 _PASSED: Final = re.compile(r"(\d+) passed")
 _NOT_PASSED: Final = re.compile(r"^(?:FAILED|ERROR) \S+\.py\b.*", re.MULTILINE)
 _PROGRESS: Final = ("-p", "tests.soak_progress", "-o", "console_output_style=classic")
+_RECORDER: Final = ("-p", "tests.soak_recorder")
 
 FIXED_SEED: Final = 1
 
@@ -55,6 +61,7 @@ class Job(NamedTuple):
     command: tuple[str, ...]
     runs: int = 0
     beside: tuple[Job, ...] = ()
+    may_be_empty: bool = False
 
 
 def simulations(first: int, runs: int, *options: str) -> Iterator[Job]:
@@ -94,8 +101,9 @@ def shard_jobs(numbers: Sequence[int], *options: str) -> Iterator[Job]:
     """Yield the jobs that run the tests of these shards. `options` go to pytest."""
     plugin = ("-p", "tests.soak_shards", *options)
     if others := [f"--shard={number}" for number in numbers if number != CI_SHARD]:
-        yield long_tests(FIXED_SEED, *plugin, *others, workers=_WORKERS, marks="soak and not alone")
-        yield long_tests(FIXED_SEED, *plugin, *others, marks="soak and alone")
+        for workers, marks in ((_WORKERS, "soak and not alone"), (_SERIAL, "soak and alone")):
+            job = long_tests(FIXED_SEED, *plugin, *others, workers=workers, marks=marks)
+            yield job._replace(may_be_empty=True)
     if CI_SHARD in numbers:
         own = (*plugin, f"--shard={CI_SHARD}")
         # What runs in virtual time can wait for the processor, unlike a test with real servers.
@@ -130,22 +138,31 @@ def random_jobs(minutes: float) -> Iterator[Job]:
         yield next(kind)
 
 
+_running: Final[set[subprocess.Popen[str]]] = set()
+
+
 def _run(job: Job, began: float, *prefix: str) -> tuple[Job, int, str]:
     """Run a job, print its output as it comes, and return it with its exit status and output."""
-    command = shlex.join(job.command)
-    print(f"{(time.monotonic() - began) / 60:5.1f} min  {command}", flush=True)
+    print(f"{(time.monotonic() - began) / 60:5.1f} min  {shlex.join(job.command)}", flush=True)
     lines = []
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}
-    with subprocess.Popen([*prefix, *job.command], cwd=PROJECT, **pipes) as process:
-        for line in process.stdout:
-            print(line, end="", flush=True)
-            lines.append(line)
-    # A shard may have no test that runs alone. The summary fails if no job has run anything.
-    is_empty = job.label == "long tests" and process.returncode == _NOTHING_SELECTED
-    status = 0 if is_empty else process.returncode
-    if status:
-        print(f"\nFAILED; reproduce with: {command}", flush=True)
-    return job, status, "".join(lines)
+    with subprocess.Popen([*prefix, *job.command], cwd=PROJECT, process_group=0, **pipes) as child:
+        _running.add(child)
+        try:
+            for line in child.stdout:
+                print(line, end="", flush=True)
+                lines.append(line)
+        except KeyboardInterrupt:
+            # Only the tests' fixtures can remove their containers, mounts and control groups.
+            print("Waiting for the tests to clean up; interrupt again to kill them", flush=True)
+            for each in list(_running):
+                with suppress(ProcessLookupError):
+                    os.killpg(each.pid, signal.SIGINT)
+            child.communicate()
+            raise
+        finally:
+            _running.discard(child)
+    return job, child.returncode, "".join(lines)
 
 
 def _run_each(jobs: Iterable[Job], began: float) -> Iterator[tuple[Job, int, str]]:
@@ -162,7 +179,8 @@ def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
     passed: Counter[str] = Counter()
     failures: list[str] = []
     for job, status, output in _run_each(jobs, began):
-        if status:
+        if status and not (job.may_be_empty and status == _NOTHING_SELECTED):
+            print(f"\nFAILED; reproduce with: {shlex.join(job.command)}", flush=True)
             failures.append(f"exit status {status}: {shlex.join(job.command)}")
             failures += _NOT_PASSED.findall(output)
             if stop_at_failure:
@@ -185,42 +203,55 @@ def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
 def run_release(file: Path, again: Sequence[str], numbers: Sequence[int]) -> int:
     """Run the tests that lack a result in `file`. Return 0 only if every test has passed.
 
-    It runs only the shards `numbers`, and with CI's shard also the tests of `kessai test`.
+    It covers only the shards `numbers`, and with CI's shard also the tests of `kessai test`.
     """
-    commit = soak_results.find_commit(PROJECT)
-    soak_results.read_results(file)
-    file.parent.mkdir(parents=True, exist_ok=True)
-    options = ("-p", "tests.soak_results", f"--results={file}", f"--commit={commit}")
-    shards = _list_shards(options)
-    for start in again:
-        if not any(test.startswith(start) for test in shards):
-            raise soak_results.UnusableResultsError(f"no test's id starts with {start}")
-    options += tuple(f"--again={start}" for start in again)
-    jobs = list(shard_jobs(numbers, *options))
-    if CI_SHARD in numbers:
-        jobs.append(long_tests(FIXED_SEED, *options, workers=_CI_WORKERS, marks="not soak"))
     began = time.monotonic()
-    with suppress(KeyboardInterrupt):
-        list(_run_each(jobs, began))
-    print(f"{(time.monotonic() - began) / 60:5.1f} min  in all; the results are in {file}")
+    os.environ.pop("PYTEST_ADDOPTS", None)  # it could hide tests
+    commit = soak_results.find_commit(PROJECT)
     results = soak_results.read_results(file)
-    valid = soak_results.find_valid(results, commit, again)
-    has_passed, report = soak_results.summarise(shards, results, valid)
+    print("Collecting the tests", flush=True)
+    cases = soak_results.draw_sample(_collect(), results, commit)
+    for start in again:
+        if not any(each.test.startswith(start) for each in cases):
+            raise UnusableResultsError(f"no test's id starts with {start}")
+    outdated = [
+        Result(test, None, commit)
+        for test, result in soak_results.find_standing(results).items()
+        if test.startswith(tuple(again)) and result.commit != commit
+    ]
+    file.parent.mkdir(parents=True, exist_ok=True)
+    soak_results.append_results(file, outdated)
+    cases = [each for each in cases if (each.shard or CI_SHARD) in numbers]
+    due = soak_results.list_due(cases, [*results, *outdated], commit)
+    start = "Continuing" if results else "Starting"
+    print(f"{start} {file}: {len(due)} of {len(cases)} tests are left to run, at {commit}")
+    with tempfile.NamedTemporaryFile() as listing, suppress(KeyboardInterrupt):
+        Path(listing.name).write_bytes(msgspec.json.encode(due))
+        options = (*_RECORDER, f"--due={listing.name}", f"--results={file}", f"--commit={commit}")
+        jobs = list(shard_jobs(numbers, *options))
+        if CI_SHARD in numbers:
+            jobs.append(long_tests(FIXED_SEED, *options, workers=_CI_WORKERS, marks="not soak"))
+        list(_run_each(jobs, began))
+    print(f"{(time.monotonic() - began) / 60:5.1f} min  in all")
+    has_passed, report = soak_results.summarise(cases, soak_results.read_results(file))
     print(report)
+    if not has_passed:
+        print("The same command continues the run. To try one test: ./kessai test -n0 -m '' ID")
     return 0 if has_passed else 1
 
 
-def _list_shards(options: Sequence[str]) -> dict[str, int]:
-    """Return the shard of each test of a release's run."""
+def _collect() -> list[Case]:
+    """Return every test of the project."""
     with tempfile.NamedTemporaryFile() as listing:
-        command = [*_PYTEST, *options, "--collect-only", "-qm", "", f"--list-shards={listing.name}"]
-        done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
+        options = (*_RECORDER, f"--list-cases={listing.name}", "--collect-only", "-m", "")
+        done = subprocess.run([*_PYTEST, *options], cwd=PROJECT, capture_output=True, text=True)
         if done.returncode not in (0, _NOTHING_SELECTED):
-            problem = f"the tests cannot be collected:\n{done.stdout}{done.stderr}"
-            raise soak_results.UnusableResultsError(problem)
-        return json.load(listing)
+            errors = done.stdout[done.stdout.find("\n=") + 1 :]  # after the list of tests
+            raise UnusableResultsError(f"the tests cannot be collected:\n{errors}{done.stderr}")
+        return msgspec.json.decode(listing.read(), type=list[Case])
 
 
+@interrupt_on_signals()
 def main() -> int:
     """Run the soak test jobs that the command line selects, and return the exit status."""
     shards = "".join(f"\n{number:4}  {shard.title}" for number, shard in SHARDS.items())
@@ -255,7 +286,7 @@ def main() -> int:
         nargs="+",
         default=[],
         metavar="PATH",
-        help="with --release: repeat the tests whose ids start so, if they ran at another commit",
+        help="with --release: run the tests in these paths again, if they ran on another commit",
     )
     options = parser.parse_args()
     if options.shard and not (options.all or options.release):
@@ -270,7 +301,7 @@ def main() -> int:
             parser.error(f"--release needs a file outside the repository, not {file}")
         try:
             return run_release(file, options.again, numbers)
-        except (soak_results.UnusableResultsError, OSError) as problem:
+        except (UnusableResultsError, OSError) as problem:
             parser.exit(2, f"kessai soak: {problem}\n")
     if options.ci or options.all:
         return run_jobs(fixed_jobs([CI_SHARD] if options.ci else numbers), stop_at_failure=False)

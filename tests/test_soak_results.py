@@ -1,21 +1,16 @@
-"""A release's run keeps its results, resumes, and passes only when every test has passed."""
+"""A release's run passes only when every test has passed."""
 
 import random
-import subprocess
-import sys
 
 import pytest
 
-from tests import soak
-from tests.soak_results import Result, UnusableResultsError, find_valid, read_results, summarise
-from tests.test_soak import write_tests  # noqa: F401
+from tests.soak_results import Case, Result, UnusableResultsError, read_results, summarise
 
 ONE, TWO = "tests/test_a.py::test_one", "tests/test_b.py::test_two"
 
 
-def judge(*results, again=(), tests=(ONE, TWO)):
-    results = [Result(test, has_passed, commit, 1.0) for test, has_passed, commit in results]
-    return summarise(dict.fromkeys(tests, 2), results, find_valid(results, "new", again))
+def judge(*results, tests=(ONE, TWO)):
+    return summarise([Case(test, 2) for test in tests], [Result(*each) for each in results])
 
 
 @pytest.mark.parametrize(
@@ -50,81 +45,34 @@ def test_passing_run_names_its_commits_and_the_tests_that_failed_earlier():
     assert f"passed after failing at old: {TWO}" in report
 
 
-def test_again_discards_only_the_named_results_of_earlier_commits():
-    results = (ONE, True, "old"), (TWO, True, "new")
-    assert judge(*results, again=["tests/test_b"])[0]
-    assert "never ran: 1 in tests/test_a.py" in judge(*results, again=["tests/"])[1]
+def test_failure_stands_on_its_commit():
+    assert not judge((ONE, False, "new"), (ONE, None, "new"), (ONE, True, "new"), tests=[ONE])[0]
+
+
+def test_request_to_run_again_discards_a_pass():
+    results = (ONE, True, "old"), (TWO, True, "old"), (ONE, None, "new")
+    assert "never ran: 1 in tests/test_a.py" in judge(*results)[1]
+
+
+LINE = '{"test":"t","has_passed":false,"commit":"c","seconds":1.5}'
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_damaged_line_is_named_and_never_read_as_a_pass(seed, tmp_path):
-    line = '{"test": "t", "has_passed": false, "commit": "c", "seconds": 1.5}'
+def test_cut_line_is_removed_only_at_the_end_of_the_file(seed, tmp_path):
     file = tmp_path / "results"
-    file.write_text(f"{line}\n")
+    cut = LINE[: random.Random(seed).randrange(1, len(LINE))]
+    file.write_text(f"{LINE}\n{cut}")
     assert read_results(file) == [Result("t", False, "c", 1.5)]
-    damaged = line[: random.Random(seed).randrange(1, len(line))]
-    file.write_text(f"{line}\n{damaged if seed else line.replace('false', '[0]')}\n")
+    assert file.read_text() == f"{LINE}\n"
+    file.write_text(f"{LINE}\n{cut}\n{LINE}\n")
     with pytest.raises(UnusableResultsError, match="results:2"):
         read_results(file)
 
 
-@pytest.fixture
-def release(write_tests, tmp_path, tmp_path_factory, monkeypatch, capsys):  # noqa: F811
-    """Return a function that commits a test file, if given one, and continues the release's run."""
-    file = tmp_path_factory.mktemp("outside") / "results.jsonl"
-    git = ["git", "-C", tmp_path, "-c", "user.name=test", "-c", "user.email=test@example.com"]
-    subprocess.run([*git, "init", "-q"], check=True)
-    (tmp_path / ".gitignore").write_text("__pycache__\n")
-    monkeypatch.setattr(soak, "_WORKERS", ("-n", "1"))
-
-    def run(source, *arguments):
-        if source:
-            write_tests("new/test_a.py", f"pytestmark = pytest.mark.soak\n{source}")
-            subprocess.run([*git, "add", "."], check=True)
-            subprocess.run([*git, "commit", "-qm", "Change"], check=True)
-        before = len(read_results(file))
-        monkeypatch.setattr(sys, "argv", ["soak", f"--release={file}", "--shard=14", *arguments])
-        status = soak.main()
-        ran = [each.test.partition("::test_")[2] for each in read_results(file)[before:]]
-        return status, sorted(ran), capsys.readouterr().out.splitlines()[-1]
-
-    return run
-
-
-@pytest.mark.soak(ci=True)
-def test_resumed_run_repeats_a_failed_test_only_after_a_change(release):
-    source = "def test_good(): pass\n@pytest.mark.alone\ndef test_bad(): {}\n"
-    failing = "1 passed, 1 failed, 0 never ran"
-    assert release(source.format("assert False")) == (1, ["bad", "good"], failing)
-    assert release("") == (1, [], failing)
-    assert release(source.format("pass")) == (0, ["bad"], "2 passed, 0 failed, 0 never ran")
-    assert release("", "--again", "tests/new")[:2] == (0, ["good"])
-
-
-@pytest.mark.soak(ci=True)
-def test_matrix_keeps_its_sample_across_commits(release):
-    source = (
-        "@pytest.mark.matrix(sample=2)\n@pytest.mark.parametrize('n', range(50))\n"
-        "def test_large(n): pass\n"
-        "@pytest.mark.parametrize('n', range(3))\ndef test_small(n): pass\n"
-    )
-    status, ran, _ = release(source)
-    assert (status, [each[:5] for each in ran]) == (0, ["large"] * 2 + ["small"] * 3)
-    assert release(f"{source}# changed\n")[:2] == (0, [])
-
-
-@pytest.mark.soak(ci=True)
-def test_skipped_crashed_and_unclean_tests_do_not_pass(release):
-    source = (
-        "@pytest.fixture\ndef leaky():\n    yield\n    raise OSError\n"
-        "def test_unclean(leaky): pass\n"
-        "def test_skipped(): pytest.skip()\n"
-        "def test_crashed(): import os; os._exit(0)\n"
-    )
-    assert release(source) == (1, ["crashed", "unclean"], "0 passed, 2 failed, 1 never ran")
-
-
-def test_uncommitted_change_is_refused(release, capsys):
-    with pytest.raises(SystemExit, match="2"):
-        release("")
-    assert "pytest.ini" in capsys.readouterr().err
+@pytest.mark.parametrize("text", ["my notes", LINE.replace("false", '"no"') + "\n"])
+def test_other_file_is_refused_and_left_unchanged(text, tmp_path):
+    file = tmp_path / "results"
+    file.write_text(text)
+    with pytest.raises(UnusableResultsError, match="results:1"):
+        read_results(file)
+    assert file.read_text() == text
