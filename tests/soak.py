@@ -37,8 +37,8 @@ _PYTEST: Final = (sys.executable, "-m", "pytest")
 # Many soak tests mostly wait for a drill or a server, so there are more workers than cores.
 _BY_FILE: Final = ("--dist", "loadfile", "--no-loadscope-reorder")
 _CI_WORKERS: Final = ("-n", "4", *_BY_FILE)
-# Outside CI, most tests start a whole cluster. On two cores, three of those miss their heartbeats,
-# and spend the processor on elections.
+# Outside CI, most tests start a whole cluster. On two cores, a third one makes drills miss their
+# rates.
 _WORKERS: Final = ("-n", "2", *_BY_FILE)
 _NOTHING_SELECTED: Final = 5  # pytest's exit status
 _SERIAL: Final = ("-n", "0")
