@@ -12,7 +12,8 @@ class Old(New):
     """The same terminal, connected to the old server."""
 
     port_file = Path("state/old.port")
-    recover_s = 15  # which is also how long Kessai waits for the payments that it loses
+    # It rejoins 20 s after a partition. Kessai also waits this long for the payments that it loses.
+    recover_s = 30
     faults: ClassVar[Mapping[str, Commands]] = {
         "freeze": Commands("./ctl freeze old", "./ctl thaw old", healthy="./ctl healthy old"),
         "partition": Commands("./ctl cut old", "./ctl reconnect old", healthy="./ctl healthy old"),
