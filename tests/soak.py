@@ -34,12 +34,6 @@ from tests.soak_shards import CI_SHARD, SHARDS
 
 PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest")
-# Many soak tests mostly wait for a drill or a server, so there are more workers than cores.
-_BY_FILE: Final = ("--dist", "loadfile", "--no-loadscope-reorder")
-_CI_WORKERS: Final = ("-n", "4", *_BY_FILE)
-# Outside CI, most tests start a whole cluster. On two cores, a third one makes drills miss their
-# rates.
-_WORKERS: Final = ("-n", "2", *_BY_FILE)
 _NOTHING_SELECTED: Final = 5  # pytest's exit status
 _SERIAL: Final = ("-n", "0")
 _SIMULATED: Final = "tests/loadtest/verification/simulator"
@@ -97,18 +91,27 @@ def long_tests(
     return Job("long tests", (*_PYTEST, *_PROGRESS, *workers, *options, *selection))
 
 
+def _workers_of(number: int) -> tuple[str, ...]:
+    return ("-n", str(SHARDS[number].workers), "--dist", "loadfile", "--no-loadscope-reorder")
+
+
 def shard_jobs(numbers: Sequence[int], *options: str) -> Iterator[Job]:
     """Yield the jobs that run the tests of these shards. `options` go to pytest."""
     plugin = ("-p", "tests.soak_shards", *options)
-    if others := [f"--shard={number}" for number in numbers if number != CI_SHARD]:
-        for workers, marks in ((_WORKERS, "soak and not alone"), (_SERIAL, "soak and alone")):
-            job = long_tests(FIXED_SEED, *plugin, *others, workers=workers, marks=marks)
-            yield job._replace(may_be_empty=True)
+    others = {number: f"--shard={number}" for number in numbers if number != CI_SHARD}
+    # Shards share a job where they can, so that fewer workers stand idle at the end of one.
+    for workers in sorted(set(map(_workers_of, others))):
+        shards = [option for number, option in others.items() if _workers_of(number) == workers]
+        job = long_tests(FIXED_SEED, *plugin, *shards, workers=workers, marks="soak and not alone")
+        yield job._replace(may_be_empty=True)
+    if others:
+        job = long_tests(FIXED_SEED, *plugin, *others.values(), marks="soak and alone")
+        yield job._replace(may_be_empty=True)
     if CI_SHARD in numbers:
         own = (*plugin, f"--shard={CI_SHARD}")
         # What runs in virtual time can wait for the processor, unlike a test with real servers.
         simulated = long_tests(FIXED_SEED, *own, _SIMULATED, workers=("-n2", "--dist=worksteal"))
-        real = long_tests(FIXED_SEED, *own, f"--ignore={_SIMULATED}", workers=_CI_WORKERS)
+        real = long_tests(FIXED_SEED, *own, f"--ignore={_SIMULATED}", workers=_workers_of(CI_SHARD))
         yield real._replace(beside=(simulated,))
 
 
@@ -230,7 +233,8 @@ def run_release(file: Path, again: Sequence[str], numbers: Sequence[int]) -> int
         options = (*_RECORDER, f"--due={listing.name}", f"--results={file}", f"--commit={commit}")
         jobs = list(shard_jobs(numbers, *options))
         if CI_SHARD in numbers:
-            jobs.append(long_tests(FIXED_SEED, *options, workers=_CI_WORKERS, marks="not soak"))
+            workers = _workers_of(CI_SHARD)
+            jobs.append(long_tests(FIXED_SEED, *options, workers=workers, marks="not soak"))
         list(_run_each(jobs, began))
     print(f"{(time.monotonic() - began) / 60:5.1f} min  in all")
     has_passed, report = soak_results.summarise(cases, soak_results.read_results(file))

@@ -10,10 +10,15 @@ import pytest
 
 
 class Shard(NamedTuple):
-    """Related tests. Each pattern is a regular expression for the start of an id below tests/."""
+    """Related tests. Each pattern is a regular expression for the start of an id below tests/.
+
+    `workers` files run at a time. Two clusters with two sites each keep two cores busy, and a third
+    makes drills miss their rates. Tests that mostly wait for a drill or a server can have more.
+    """
 
     title: str
     patterns: tuple[str, ...]
+    workers: int = 2
 
 
 CI_SHARD: Final = 1
@@ -28,6 +33,7 @@ _IN_ORDER: Final = (
             "loadtest/verification/simulator/(?!.*_in_200_seeds)",
             "node/",
         ),
+        workers=4,
     ),
     Shard(
         "models, simulated faults and files",
@@ -42,6 +48,7 @@ _IN_ORDER: Final = (
             "loadtest/verification/mutants/test_acquirers",
             "loadtest/verification/simulator/",
         ),
+        workers=4,
     ),
     Shard(
         "clients, pages, backup storage and load commands",
@@ -54,6 +61,7 @@ _IN_ORDER: Final = (
             "loadtest/load/test_(endings|load_results|scenario)",
             "test_(iso8583_peer|node_example|stock_clients)",
         ),
+        workers=4,
     ),
     Shard(
         "hosts: installation and upgrades",
@@ -82,8 +90,8 @@ _IN_ORDER: Final = (
     Shard("local runbooks, backups and disks", ("deploy/backup/", "deploy/test_")),
     Shard("other operations", ("deploy/",)),
     Shard("verdicts and their causes", ("loadtest/verdicts/", "loadtest/drills/test_known_causes")),
-    Shard("drills, benchmarks and reviews", ("loadtest/(?!load/)",)),
-    Shard("load tests, installation and everything else", ("",)),
+    Shard("drills, benchmarks and reviews", ("loadtest/(?!load/)",), workers=3),
+    Shard("load tests, installation and everything else", ("",), workers=3),
 )
 SHARDS: Final = dict(enumerate(_IN_ORDER, 1))
 

@@ -10,7 +10,7 @@ import pytest
 from tests import soak
 from tests.soak import PROJECT
 from tests.soak_results import read_results
-from tests.soak_shards import CI_SHARD
+from tests.soak_shards import CI_SHARD, SHARDS
 from tests.test_soak import PASSING, write_tests  # noqa: F401
 from tests.waiting import until
 
@@ -59,13 +59,18 @@ class Release:
         return [(r.test.partition("::test_")[2], r.has_passed) for r in read_results(self.file)]
 
 
+def set_workers(monkeypatch, count):
+    for number, shard in SHARDS.items():
+        monkeypatch.setitem(SHARDS, number, shard._replace(workers=count))
+
+
 @pytest.fixture
 def release(write_tests, tmp_path, tmp_path_factory, monkeypatch, capsys):  # noqa: F811
     made = Release(tmp_path, tmp_path_factory.mktemp("outside"), write_tests, monkeypatch, capsys)
     made.git("init", "-q")
     (tmp_path / ".gitignore").write_text("__pycache__\n")
     monkeypatch.setenv("OUTSIDE", str(made.outside))
-    monkeypatch.setattr(soak, "_WORKERS", ("-n", "0"))
+    set_workers(monkeypatch, 0)
     return made
 
 
@@ -109,14 +114,14 @@ def test_uncommitted_change_is_refused(release):
 
 
 def test_run_goes_past_a_test_that_crashes_its_worker(release, monkeypatch):
-    monkeypatch.setattr(soak, "_WORKERS", ("-n", "1", *soak._BY_FILE))
+    set_workers(monkeypatch, 1)
     release.commit(a="def test_crash(): os._exit(1)\n", b="def test_later(): pass\n")
     assert (release.run(), release.run()) == (1, 1)
     assert ("later", True) in release.results(), release.output
 
 
 def test_crashed_test_does_not_pass_by_a_retry_at_the_same_commit(release, monkeypatch):
-    monkeypatch.setattr(soak, "_WORKERS", ("-n", "2", *soak._BY_FILE))
+    set_workers(monkeypatch, 2)
     # With more than two tests pending, a worker is not yet given its next file.
     others = "@pytest.mark.parametrize('n', range(3))\ndef test_other(n): pass\n"
     crash_once = "def test_crash():\n    if is_first_attempt(): os._exit(1)\n"
@@ -209,7 +214,7 @@ def test_interrupted_run_lets_fixtures_clean_up_and_prints_its_summary(release, 
         "def test_long(containers): (OUTSIDE / 'started').touch(); time.sleep(30)\n"
     )
     start = (
-        "import pathlib, sys; from tests import soak; soak._WORKERS = ('-n', '0');"
+        "import pathlib, sys; from tests import soak; soak._workers_of = lambda _: ('-n0',);"
         f" soak.PROJECT = pathlib.Path({str(release.root)!r}); sys.exit(soak.main())"
     )
     launcher = [sys.executable, "-m", "deploy.local.supervisor", sys.executable, "-c", start]
@@ -224,9 +229,8 @@ def test_interrupted_run_lets_fixtures_clean_up_and_prints_its_summary(release, 
     assert ending == {"cleaned": True, "summary": True}
 
 
-def test_ci_fails_if_its_jobs_select_no_soak_test(release, monkeypatch):
+def test_ci_fails_if_its_jobs_select_no_soak_test(release):
     release.commit(a="def test_outside_ci(): pass\n")
-    monkeypatch.setattr(soak, "_CI_WORKERS", ("-n", "0"))
     (real,) = soak.shard_jobs([CI_SHARD])
     seeded_simulations = PASSING._replace(runs=30)
     job = real._replace(beside=(seeded_simulations,))
