@@ -98,6 +98,7 @@ def test_small_fleet_pays_at_the_new_leader(tmp_path, monkeypatch):
 
 
 @pytest.mark.soak
+@pytest.mark.alone  # the fleet must return within the benchmark's time limit
 def test_default_cluster_takes_a_large_fleet_without_a_firewall(tmp_path, monkeypatch):
     options = "-t renewed-3node --terminals 1500"
     result = run(tmp_path, monkeypatch, options)
