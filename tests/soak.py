@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
+import pytest
 
 from deploy.signals import interrupt_on_signals
 from tests import soak_results
@@ -34,7 +35,6 @@ from tests.soak_shards import CI_SHARD, SHARDS
 
 PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest")
-_NOTHING_SELECTED: Final = 5  # pytest's exit status
 _SERIAL: Final = ("-n", "0")
 _SIMULATED: Final = "tests/loadtest/verification/simulator"
 _PASSED: Final = re.compile(r"(\d+) passed")
@@ -182,7 +182,7 @@ def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
     passed: Counter[str] = Counter()
     failures: list[str] = []
     for job, status, output in _run_each(jobs, began):
-        if status and not (job.may_be_empty and status == _NOTHING_SELECTED):
+        if status and not (job.may_be_empty and status == pytest.ExitCode.NO_TESTS_COLLECTED):
             print(f"\nFAILED; reproduce with: {shlex.join(job.command)}", flush=True)
             failures.append(f"exit status {status}: {shlex.join(job.command)}")
             failures += _NOT_PASSED.findall(output)
@@ -249,7 +249,7 @@ def _collect() -> list[Case]:
     with tempfile.NamedTemporaryFile() as listing:
         options = (*_RECORDER, f"--list-cases={listing.name}", "--collect-only", "-m", "")
         done = subprocess.run([*_PYTEST, *options], cwd=PROJECT, capture_output=True, text=True)
-        if done.returncode not in (0, _NOTHING_SELECTED):
+        if done.returncode not in (0, pytest.ExitCode.NO_TESTS_COLLECTED):
             errors = done.stdout[done.stdout.find("\n=") + 1 :]  # after the list of tests
             raise UnusableResultsError(f"the tests cannot be collected:\n{errors}{done.stderr}")
         return msgspec.json.decode(listing.read(), type=list[Case])
