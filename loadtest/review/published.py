@@ -43,7 +43,7 @@ def choose_path(plan: Plan) -> Path:
         return ACQUIRERS
     if any(each.postgres for each in plan.topologies.values()):
         return SIZES
-    return PEAK if plan.rate > DEFAULT_RATE else PATH
+    return PEAK if plan.rate > DEFAULT_RATE and left_out(plan) else PATH
 
 
 def check_publishable(plan: Plan) -> None:

@@ -144,6 +144,10 @@ def test_failover_at_the_peak_appears_once_it_is_published():
     assert page.count("1.2.3") == 1
 
 
+def test_complete_review_is_the_main_one_at_any_rate():
+    assert published.choose_path(plan_of(OLD, NEW, rate=300, quick=False)) == published.PATH
+
+
 def test_page_without_results_claims_nothing():
     page = page_of([])
     answers = page.partition("## A failover at the peak")[0]
