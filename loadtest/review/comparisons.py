@@ -11,7 +11,7 @@ from loadtest.client.services import OFFERED
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review import words
 from loadtest.review.completion import with_borrowed
-from loadtest.review.observations import Run
+from loadtest.review.observations import list_releases
 from loadtest.review.scenarios import CAPACITY, SCENARIOS, STEADY, Scenario
 from loadtest.review.summary import Outcome, Review, System
 from loadtest.review.words import text
@@ -92,11 +92,6 @@ class Comparison:
                 " so do not compare designs by that figure."
             )
         return sentence
-
-
-def list_releases(runs: Iterable[Run]) -> list[str]:
-    """Name the releases that measured these runs, as in "Kessai 0.5.0"."""
-    return sorted({f"Kessai {run.version}" for run in runs if run.observations and run.version})
 
 
 def describe_outcome(outcome: Outcome, *, in_full: bool = False) -> str:

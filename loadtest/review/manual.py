@@ -6,9 +6,8 @@ releases, and a review that has several also labels each of its measurements.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 from deploy.bilingual import same
@@ -18,7 +17,8 @@ from loadtest.reports.markdown import Markers
 from loadtest.review import answers, chart, markdown, overview, published, tables, words
 from loadtest.review.answers import Findings
 from loadtest.review.cells import Table
-from loadtest.review.comparisons import list_releases
+from loadtest.review.observations import Run, list_releases
+from loadtest.review.plan import Plan
 from loadtest.review.summary import Review, summarise
 from loadtest.review.yearly import anchor
 
@@ -42,18 +42,19 @@ def fill(page: str) -> str:
     """Return the text of the page with every generated section renewed."""
     plan, runs = published.load()
     findings = Findings.of(summarise(plan, runs), load_assumptions())
-    further = {"acquirers": published.ACQUIRERS, "sizes": published.SIZES}
+    paths = {"acquirers": published.ACQUIRERS, "sizes": published.SIZES}
     if published.PEAK.exists():
-        further["peak"] = published.PEAK
-    every_run = [*runs, *(run for path in further.values() for run in published.load(path)[1])]
+        paths["peak"] = published.PEAK
+    further = {name: published.load(path) for name, path in paths.items()}
+    every_run = [*runs, *(run for _, more in further.values() for run in more)]
     is_mixed = len(list_releases(every_run)) > 1
     sections = {
         "review": _format_answers(findings),
         "peak": _separate(["A failover at the peak has not been measured."]),
         "reference": [*_format_tables(findings), *_format_command(plan.command())],
     }
-    for name, path in further.items():
-        sections[name] = _format_supplement(path, findings, with_versions=is_mixed)
+    for name, supplement in further.items():
+        sections[name] = _format_supplement(name, *supplement, findings, with_versions=is_mixed)
     for name, lines in sections.items():
         begin = f"<!-- {name}: made by `kessai review --write` -->"
         page = Markers(begin, f"<!-- {name}: end -->").fill(page, ["", *lines])
@@ -116,20 +117,20 @@ def _name_releases(review: Review, table: Table) -> Table:
     return replace(table, rows=rows)
 
 
-def _format_supplement(path: Path, main: Findings, *, with_versions: bool) -> list[str]:
+def _format_supplement(
+    name: str, plan: Plan, runs: Sequence[Run], main: Findings, *, with_versions: bool
+) -> list[str]:
     """Format a review of a few scenarios, and the command to repeat it."""
-    plan, runs = published.load(path)
     review = replace(summarise(plan, runs), chosen_scenarios=())
     lines = markdown.conditions(review, with_versions=with_versions)
-    if path == published.PEAK:
+    if name == "peak":
         lines = _separate(answers.judge_peak(review, main.decision.old_system, main.review)) + lines
     else:
         downtime = replace(tables.failures(review), corner=words.text("failures"), notes=())
         for table in (downtime, tables.acquirers(review)):
             if table.rows:
                 lines += markdown.format_table(table)
-    out = path.stem.removeprefix("published_")
-    return [*lines, *_format_command(f"{plan.command()} --out {out}")]
+    return [*lines, *_format_command(f"{plan.command()} --out {name}")]
 
 
 def _separate(paragraphs: Iterable[str]) -> list[str]:

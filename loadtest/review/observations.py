@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from statistics import fmean
 from typing import Final, TypeVar
 
@@ -399,3 +399,8 @@ def _was_forced(events: Sequence[AnyEvent]) -> bool:
 def _events_of_type(kind: type[_E], events: Sequence[AnyEvent]) -> list[_E]:
     """Return the drill events that are instances of one event class."""
     return [each for each in events if isinstance(each, kind)]
+
+
+def list_releases(runs: Iterable[Run]) -> list[str]:
+    """Name the releases that measured these runs, as in "Kessai 0.5.0"."""
+    return sorted({f"Kessai {run.version}" for run in runs if run.observations and run.version})

@@ -20,7 +20,14 @@ from loadtest.reports.compare import seconds
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import describe_limit
 from loadtest.reports.words import paragraph as paragraph
-from loadtest.review.observations import AcquirerImpact, Capacity, Impact, Observation, SteadyState
+from loadtest.review.observations import (
+    AcquirerImpact,
+    Capacity,
+    Impact,
+    Observation,
+    SteadyState,
+    list_releases,
+)
 from loadtest.review.scenarios import FAILURES
 from loadtest.review.summary import (
     MAX_DOWNTIME_MS,
@@ -177,14 +184,13 @@ def provenance(review: Review, *, with_versions: bool = True) -> BilingualText:
     """Return a line with the measurements' dates, version, round trip, runs, rate and origins."""
     runs = [run for run in review.runs if run.observations]
     dates = sorted({run.date for run in runs if run.date})
-    versions = sorted({run.version for run in runs if run.version})
     topologies = (review.systems[name].topology for name in review.columns)
     round_trips = sorted({each.rtt_ms for each in topologies if len(each.sites) > 1})
     measured = ((run.name, name) for run in runs if not run.waits for name in run.observations)
     counts = sorted(Counter(measured).values())
     parts = [text("measured_on", format_range(dates))] if dates else []
     if with_versions:
-        parts += [same(f"Kessai {version}") for version in versions]
+        parts += map(same, list_releases(runs))
     if not all(run.date and run.version for run in runs):
         parts.append(text("undated"))
     rtt_ms = format_range([f"{each:g}" for each in round_trips]) if round_trips else None
