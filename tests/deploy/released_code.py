@@ -19,10 +19,7 @@ def install(checkout, source):
         target = checkout.root / package.replace("proto/kessai_wire", "kessai_wire")
         shutil.rmtree(target, ignore_errors=True)
         shutil.copytree(source / package, target)
-    client = shlex.quote(str(checkout.root / "proto"))
-    (checkout.root / "kessai").write_text(
-        f'#!/bin/sh\nPYTHONPATH={client} exec {shlex.quote(sys.executable)} kessai.py "$@"\n'
-    )
+    checkout.write_launcher(f"PYTHONPATH={shlex.quote(str(checkout.root / 'proto'))}")
 
 
 def install_release(checkout, commit):

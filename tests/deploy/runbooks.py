@@ -48,15 +48,19 @@ class Checkout:
             shutil.copytree(PROJECT / package, root / package)
         for name in ("kessai.py", "pyproject.toml"):
             shutil.copy(PROJECT / name, root)
-        (root / "kessai").write_text(
-            f'#!/bin/sh\nexec {shlex.quote(sys.executable)} kessai.py "$@"\n'
-        )
-        (root / "kessai").chmod(0o755)
+        self.write_launcher()
         (root / ".kessai").mkdir()
         TOOLS.mkdir(parents=True, exist_ok=True)
         (root / ".kessai" / "tools").symlink_to(TOOLS)
         for path in (self.root / "deploy" / "topologies").glob("*.toml"):
             path.write_text(path.read_text().replace("127.0.0.1", self.host))
+
+    def write_launcher(self, before=""):
+        """Write `./kessai`. `before` is shell text that precedes its `exec`."""
+        launcher = self.root / "kessai"
+        python = shlex.quote(sys.executable)
+        launcher.write_text(f'#!/bin/sh\n{before} exec {python} kessai.py "$@"\n')
+        launcher.chmod(0o755)
 
     def shell(self, script, *, status=0, typed="", keep_going=False):
         """Run `script`, stopping at its first failure unless `keep_going`. Returns its output."""

@@ -73,9 +73,7 @@ def checkout(setting, baselines, tmp_path_factory):
     with ExitStack() as cleanup:
         opened = Checkout(tmp_path_factory.mktemp(setting))
         if setting == "quota":
-            launcher = opened.root / "kessai"
-            join = f"echo $$ > {create_quota(cleanup)} && exec"
-            launcher.write_text(launcher.read_text().replace("exec", join, 1))
+            opened.write_launcher(f"echo $$ > {create_quota(cleanup)} &&")
         if setting == "busy":
             for _ in os.sched_getaffinity(0):
                 loop = cleanup.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"]))
