@@ -236,6 +236,18 @@ def list_untolerated(findings: Findings) -> list[str]:
     return paragraphs
 
 
+def list_losses(review: Review) -> list[str]:
+    """Describe each failure in which a topology lost payments, or had a forced failover."""
+    return _join(
+        [
+            f"In {quote_titles([key])}, `{name}` {describe_outcome(outcome)}."
+            for name in review.columns
+            for key, outcome in review.systems[name].failures.items()
+            if outcome.forced or outcome.lost.greatest
+        ]
+    )
+
+
 def judge_peak(peak: Review, old: str, main: Review) -> list[str]:
     """Say what the failures of a review at a higher rate did, and how near capacity that is."""
     comparison = Comparison.of(peak, old if old in peak.systems else "")
@@ -247,7 +259,8 @@ def judge_peak(peak: Review, old: str, main: Review) -> list[str]:
             f" That is {bound}{peak.rate / new.capacity.median:.0%} of the new design's capacity."
         )
     sentences = [
-        comparison.compare_failure(scenarios.LEADER, "the leader crashes", in_full=True),
+        # It may share its ledgers with a forced failover, which is charged with any loss.
+        comparison.compare_failure(scenarios.LEADER, "the leader crashes"),
         comparison.compare_failure(scenarios.SITE, "the active site is lost", in_full=True),
     ]
     waits = [

@@ -130,6 +130,7 @@ def _format_supplement(
         for table in (downtime, tables.acquirers(review)):
             if table.rows:
                 lines += markdown.format_table(table)
+        lines += _separate(answers.list_losses(review))
     return [*lines, *_format_command(f"{plan.command()} --out {name}")]
 
 

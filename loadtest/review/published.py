@@ -27,6 +27,7 @@ PEAK: Final = PATH.with_stem("published_peak")
 """A few scenarios at more than the default rate. The file exists only once they are measured."""
 
 _OMITTED: Final = ("topology", "evidence", "seal")  # the evidence does not ship
+_EXACT: Final = ("rate", "latency_rate", "actual_rate")  # these must still match the plan's
 _FOLDERS: Final = re.compile(r"(?<![\w:/])/(?:[\w.-]+/)+")
 
 
@@ -74,6 +75,7 @@ def _encode_run(run: Run) -> str:
     """Encode a run to three decimals, without its topology and the paths of its machine."""
     text = _FOLDERS.sub("", _encode(run))
     fields = json.loads(text, parse_float=lambda number: round(float(number), 3))
+    fields |= {name: getattr(run, name) for name in _EXACT}
     return _encode({key: value for key, value in fields.items() if key not in _OMITTED})
 
 

@@ -401,11 +401,18 @@ def _advantage(one: Outcome, other: Outcome) -> Benefit:
         return Benefit.NO_OUTAGE
     if one.is_within_limits and not other.is_within_limits:
         return Benefit.WITHIN_LIMITS
-    if other.site_failover and not one.site_failover:
+    # A site failover in only some runs does not outweigh a shorter downtime in all of them.
+    is_outweighed = other.site_failovers < other.runs and _is_faster(other, one)
+    if other.site_failover and not one.site_failover and not is_outweighed:
         return Benefit.NO_SITE_FAILOVER
-    if one.downtime_ms.greatest + NOISE_MS >= other.downtime_ms.least:
+    if not _is_faster(one, other):
         return Benefit.NOTHING
     return Benefit.FASTER if min(one.runs, other.runs) > 1 else Benefit.FASTER_ONCE
+
+
+def _is_faster(one: Outcome, other: Outcome) -> bool:
+    """Whether every downtime of `one` is shorter than every one of `other`, beyond the noise."""
+    return one.downtime_ms.greatest + NOISE_MS < other.downtime_ms.least
 
 
 def _attribute_benefits(

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.soak(ci=True)
 
 OLD, NEW = "legacy-2node", "renewed-3node"
 PLAN = plan_of(OLD, NEW, nodes=(2, 3), repeat=2, quick=False)
+PAIR = "renewed-2node"
 FEW = {"attribution": False, "chosen_scenarios": ("leader", "site")}
 
 
@@ -192,3 +193,71 @@ def test_review_page_has_the_tables_that_the_manual_leaves_out(tmp_path):
     assert {"changes", "failures", "consequences", "repairs", "ranges", "waits"} <= ids
     assert {"third_node_one_copy", "second_switch", "synchronous_standby"} <= ids
     assert {"automatic_failover", "one_site_approvals", "reliable_servers", "majority"} <= ids
+
+
+def page_without_main_results():
+    return page_of([], plan_of(OLD, NEW, attribution=False))
+
+
+@pytest.mark.parametrize(
+    ("fast", "slow", "verdict"), [(NEW, PAIR, "helps"), (PAIR, NEW, "does harm")]
+)
+def test_one_site_failover_does_not_outweigh_a_much_shorter_downtime(fast, slow, verdict):
+    quick = replace(IMPACT, downtime_ms=300)
+    runs = with_results(
+        {(fast, "leader-hangs"): quick, (slow, "leader-hangs"): replace(IMPACT, downtime_ms=1650)}
+    )
+    # A slow election can lead to a site failover in any run.
+    first = next(run for run in runs if run.name == fast and "leader-hangs" in run.observations)
+    first.observations["leader-hangs"] = replace(quick, downtime_ms=900, site_failover=True)
+    answer = section(page_of(runs), "What the third node buys")
+    assert f"{verdict} in these failures:\n\n- Leader hangs:" in answer
+
+
+@pytest.mark.parametrize(
+    ("heading", "plan", "name"),
+    [
+        ("With acquirers", plan_of(OLD, NEW, acquirers=True, **FEW), OLD),
+        ("Five nodes and PostgreSQL", plan_of("postgres-two-sites", NEW, **FEW), NEW),
+    ],
+    ids=["acquirers", "sizes"],
+)
+def test_supplement_reports_a_forced_failover_and_its_lost_payments(heading, plan, name):
+    runs = with_results({(name, "site"): FORCED}, completed(plan))
+    results = summarise(plan, runs)
+    assert not results.check_failed  # so `--write` accepts it
+    published.save(plan, runs)
+    answer = section(page_without_main_results(), heading)
+    assert "10.40 s" in answer
+    assert "forced failover" in answer
+    assert str(FORCED.lost) in answer
+
+
+def test_peak_does_not_clear_a_failure_that_shared_its_ledgers_with_a_forced_failover():
+    peak = plan_of(OLD, NEW, rate=300, **FEW)
+    runs = [replace(run, rate=300, actual_rate=300) for run in completed(peak)]
+    # The ledgers are checked once, and the whole loss is charged to the forced failover.
+    shared = next(run for run in runs if run.name == OLD and "leader" in run.observations)
+    assert shared.observations["site"].lost
+    published.save(peak, runs)
+    answer = section(page_without_main_results(), "A failover at the peak")
+    about_leader = re.search(r"When the leader crashes.*(The old design.*)", answer)[1]
+    assert "loses no payment" not in about_leader
+
+
+def test_runs_at_a_rate_with_many_decimals_survive_publication():
+    rate = 0.75 * 416.333  # a share of a published capacity
+    peak = plan_of(OLD, NEW, rate=rate, **FEW)
+    runs = [replace(run, rate=rate, actual_rate=rate) for run in completed(peak)]
+    assert peak.current(runs) == runs
+    published.save(peak, runs)
+    plan, loaded = published.load(published.PEAK)
+    assert len(plan.current(loaded)) == len(runs)
+
+
+def test_page_with_a_repeated_run_says_where_the_reason_is():
+    runs = completed(PLAN)
+    unfinished = replace(runs[0], observations={}, problem="no result for switch")
+    page = page_of([unfinished, *runs])
+    assert "did not finish as planned: 1" in page
+    assert "The review's HTML page gives the reasons" in page
