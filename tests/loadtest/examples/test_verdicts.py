@@ -60,8 +60,8 @@ def test_http_partition_loses_payments_only_with_asynchronous_replication(tmp_pa
         assert copy.count("new") == (0, 0)
 
 
-# Not in CI: on a very slow machine, the primary could discard its payments before they are listed.
 @pytest.mark.soak
+@pytest.mark.alone  # the charges must be listed before the primary discards them, after 20 s
 def test_loss_behind_a_weak_health_check_is_found_by_a_later_listing(tmp_path):
     copy = Copy("http", tmp_path / "http")
     with copy.up():
