@@ -132,7 +132,7 @@ class Shop:
                 shorten_waits(patch)
             return run_in_process(*arguments)
 
-    def spawn(self, *arguments, **options):
+    def spawn(self, *arguments, timeout=300, **options):
         """Run a command in a new process. Its output includes that of its children."""
         return subprocess.run(
             self.command(*arguments),
@@ -140,7 +140,7 @@ class Shop:
             capture_output=True,
             text=True,
             check=False,
-            timeout=300,
+            timeout=timeout,
             **options,
         )
 

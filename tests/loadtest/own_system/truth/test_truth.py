@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -14,6 +15,8 @@ from tests.loadtest.own_system.truth.commands import run_case, serving
 from tests.loadtest.own_system.truth.model import Model
 from tests.loadtest.own_system.truth.properties import Judge
 from tests.loadtest.own_system.truth.shortcuts import SHORTCUTS
+
+HANG_S = 1200  # a rollback whose list lags by a minute takes ten minutes, nearly all in waits
 
 
 def simulate(*arguments):
@@ -56,7 +59,7 @@ def test_seeds_hold_the_properties_with_real_processes_and_clocks(first, tmp_pat
         model, shop = Model(draw_case(seed)), Shop(folder)
         judge = Judge(model)
         with serving(model, folder):
-            result = run_case(model.case, shop, shop.spawn)
+            result = run_case(model.case, shop, partial(shop.spawn, timeout=HANG_S))
         return [f"seed {seed}: {each}" for each in judge.list_violations(result)]
 
     with ThreadPoolExecutor(5) as threads:  # a run mostly waits
