@@ -6,6 +6,7 @@ It uses gRPC because etcd's HTTP gateway rejects client certificates once authen
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from typing import Any, Final, NamedTuple
 
 import grpc
@@ -13,6 +14,7 @@ from aetcd import rpc
 
 from coordinator.etcd.client import range_end
 from coordinator.keyvalue import Refused, Unavailable
+from coordinator.runtime.blocking_channel import BlockingChannel
 from coordinator.tls.connections import Credentials
 
 ROOT: Final = "root"
@@ -157,8 +159,9 @@ class EtcdAdmin:
         """
         problems = []
         for endpoint in tuple(self._endpoints):
+            credentials = self._tls.channel() if self._tls else None
             try:
-                with self._open_channel(endpoint) as channel:
+                with closing(BlockingChannel(endpoint, credentials, _OPTIONS)) as channel:
                     return getattr(stub(channel), method)(request, timeout=self._timeout_s)
             except grpc.RpcError as problem:
                 details = problem.details() or problem.code().name
@@ -169,9 +172,3 @@ class EtcdAdmin:
                     raise Refused(problems[-1]) from problem
                 self._endpoints.append(self._endpoints.pop(0))  # try it last from now on
         raise Unavailable("; ".join(problems) or "no etcd member to ask")
-
-    def _open_channel(self, endpoint: str) -> grpc.Channel:
-        """Open a gRPC channel to an etcd endpoint, with TLS if it is configured."""
-        if self._tls is None:
-            return grpc.insecure_channel(endpoint, _OPTIONS)
-        return grpc.secure_channel(endpoint, self._tls.channel(), _OPTIONS)

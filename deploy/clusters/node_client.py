@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import grpc
 
+from coordinator.runtime.blocking_channel import BlockingChannel
 from coordinator.runtime.clocks import wall_ms
 from deploy.clusters import ClusterError
 from deploy.clusters.link_status import AcquirerStatus as AcquirerStatus
@@ -128,12 +129,8 @@ class Control:
 
     def __init__(self, endpoint: Endpoint, options: Sequence[tuple[str, int]] = OPTIONS) -> None:
         self.endpoint = endpoint
-        address, tls = endpoint.address, endpoint.tls
-        self._channel = (
-            grpc.secure_channel(address, tls.channel(), options=options)
-            if tls
-            else grpc.insecure_channel(address, options=options)
-        )
+        credentials = endpoint.tls.channel() if endpoint.tls else None
+        self._channel = BlockingChannel(endpoint.address, credentials, options)
         self._stub = control_pb2_grpc.ControlStub(self._channel)
 
     def __enter__(self) -> Control:

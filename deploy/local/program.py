@@ -13,18 +13,16 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from types import FrameType
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import psutil
 
-from coordinator.runtime.atomic_files import (
-    write_atomically,
-)
+from coordinator.runtime.atomic_files import write_atomically
+from coordinator.runtime.interrupts import interrupts_held
 from deploy.clusters import ClusterError
 from deploy.clusters.clock import Clock
 from deploy.local import postmasters
@@ -32,8 +30,6 @@ from deploy.state import PROJECT
 
 _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
 _POLL_INTERVAL_S: Final = 0.005
-
-_Handler = Callable[[int, FrameType | None], Any] | int | signal.Handlers | None
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
@@ -69,7 +65,7 @@ class Program:
         for path in (self.log, self._record):
             path.parent.mkdir(parents=True, exist_ok=True)
         # An interrupt before the pid file is written would leak the process.
-        with _interrupts_held():
+        with interrupts_held():
             pid = self._run(command, folder, environment)
             try:
                 self._write_pid_file(pid, command)
@@ -249,23 +245,6 @@ def _started(pid: int) -> int | None:
     # A zombie keeps its files open until its last thread has exited.
     gone = fields[0] in "ZX" and int(fields[17]) <= 1
     return None if gone else int(fields[19])
-
-
-@contextmanager
-def _interrupts_held() -> Iterator[None]:
-    """Defers SIGINT and SIGTERM until the block exits. A no-op outside the main thread."""
-    caught: list[tuple[int, FrameType | None]] = []
-    before: dict[signal.Signals, _Handler] = {}
-    with suppress(ValueError):  # not the main thread: nothing to hold
-        for number in (signal.SIGINT, signal.SIGTERM):
-            before[number] = signal.signal(number, lambda *what: caught.append(what))
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-        for late, _ in caught[:1]:
-            signal.raise_signal(late)
 
 
 if __name__ == "__main__":
