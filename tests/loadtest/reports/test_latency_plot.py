@@ -3,14 +3,15 @@
 import json
 import tarfile
 import tracemalloc
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from loadtest.cli.report import report as report_command
-from loadtest.client.history import Result, gathered
+from loadtest.client.history import Result, StoredHistory, gathered
+from loadtest.client.scratch.disk import DiskScratch
 from loadtest.drills.verdict import record
 from loadtest.evidence.breakdown import break_down
 from loadtest.reports import page
@@ -81,9 +82,13 @@ def test_report_page_size_is_bounded_for_the_least_compressible_latency_plot(dri
 
 
 @pytest.mark.soak
-def test_report_of_a_million_requests_shows_an_outlier_within_the_size_limit(drill_report):
+def test_report_of_a_million_requests_shows_an_outlier_within_the_size_limit(
+    drill_report, tmp_path
+):
     outlier = {500_000: {"network_ms": 900}}
-    history = timed_history(rate=1000, terminals=1000, seconds=1000, change=outlier.get)
+    made = timed_history(rate=1000, terminals=1000, seconds=1000, change=outlier.get)
+    parts = {each.name: getattr(made, each.name) for each in fields(made)}
+    history = StoredHistory(**parts, scratch=DiskScratch(tmp_path, 1_000_000))  # as in a load test
     tracemalloc.start()
     try:
         plot, breakdown = plot_latency(history, 1000.0, 1_001_000.0), break_down(history, 1000.0)
