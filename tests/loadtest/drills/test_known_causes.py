@@ -83,7 +83,7 @@ def test_load_summary_marks_latency_stages_as_not_reported_if_timing_is_off(chec
     text = (checkout.root / "deploy/topologies/one-site-3node.toml").read_text()
     (checkout.root / "untimed.toml").write_text(f"{text}\n[limits]\nstage_timing = false\n")
     checkout.shell("./kessai up -t untimed.toml")
-    text, result = summary_of(checkout, "load --rate 20 --terminals 20 --duration 2")
+    text, result = summary_of(checkout, "load --rate 20 --terminals 20 --duration 2 --explain")
     stages_ms = result["latency_breakdown"]["overall"]["stages_ms"]
     assert stages_ms["commit"] is None
     assert stages_ms["unreported"] > 0
