@@ -381,20 +381,24 @@ def _split_off_delay(
         cause = Cause.RETRIES if record.attempts > 1 else outside
         causes[cause] = causes.get(cause, 0.0) + excess_ms
     # The waits of several threads overstate what one request lost, unless they cover most of it.
+    # While it waits long for a disk or a link, those threads are serving other requests.
     total_ms = sum(causes.values()) or 1.0
     share = machine_ms / total_ms
-    if share < _STARVED_SHARE:
+    if share < _STARVED_SHARE or _has_very_slow_batch(record, causes):
         share = measured.longest.between(record.sent_ms, record.heard_ms) / total_ms
     return _charge_to(Cause.MACHINE, min(1.0, share), causes)
 
 
 def _may_be_crowding(record: ResultRecord, service: Causes) -> bool:
     """Whether a crowded machine can explain a response time, unlike an outage or a slow disk."""
-    if record.result in _UNANSWERED:
-        return False
+    return record.result not in _UNANSWERED and not _has_very_slow_batch(record, service)
+
+
+def _has_very_slow_batch(record: ResultRecord, service: Causes) -> bool:
+    """Whether a request's batch waited `SLOW_DESPITE_CROWDING_MS` for a disk or a link."""
     batch = _batch_causes(record.stages) if record.stages else {}
     waits_ms = (min(batch.get(each, 0.0), service.get(each, 0.0)) for each in SLOW_RESOURCE_MS)
-    return max(waits_ms) < SLOW_DESPITE_CROWDING_MS
+    return max(waits_ms) >= SLOW_DESPITE_CROWDING_MS
 
 
 def _charge_to(cause: Cause, share: float, service: Causes) -> float:

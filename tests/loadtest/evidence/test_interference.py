@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as changed
 
-from loadtest.client.history import GeneratorSample, Result, gathered
+from loadtest.client.history import CoreWait, GeneratorSample, Result, gathered
 from loadtest.evidence.attribution import Cause, Stage, attribute
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.interference import find_limit
@@ -82,7 +82,11 @@ def test_leader_that_is_starved_by_work_outside_the_cluster_is_not_named(sample,
     ("stages", "cause"), [(SLOW_DISK, Cause.DISK), (SLOW_LINK, Cause.REPLICATION)]
 )
 def test_very_slow_disk_or_link_is_named_on_a_crowded_machine_too(stages, cause):
-    assert cause_of(sampled(timed_history(lambda at: stages), FULL_OF_OTHERS)) is cause
+    history = timed_history(lambda at: stages)
+    assert cause_of(sampled(history, FULL_OF_OTHERS)) is cause
+    for longest_ms, named in (250, cause), (950, Cause.MACHINE):  # of one thread, in each second
+        measured = changed(FULL_OF_OTHERS, waits=(CoreWait(0, 1000, longest_ms, 1000),))
+        assert cause_of(sampled(history, measured)) is named
 
 
 def test_crowding_while_the_backlog_drains_does_not_explain_the_outage_before_it():
