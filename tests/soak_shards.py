@@ -24,13 +24,22 @@ class Shard(NamedTuple):
 CI_SHARD: Final = 1
 """It also has the seeded jobs, and every test that is marked `soak(ci=True)`."""
 
+_LONG_SIMULATIONS: Final = (
+    "_in_200_seeds",
+    "six_slow_spells",
+    "standby_of_any_steady_speed",
+    r"delete_records_without_a_violation\[False",
+    "with_acquirers_produces_the_same_trace",
+)
+"""Parts of the ids of the simulator's tests that CI has no time for."""
+
 _IN_ORDER: Final = (
     Shard(
         "CI's selection",
         (
             "compatibility/",
             "coordinator/",
-            "loadtest/verification/simulator/(?!.*_in_200_seeds)",
+            f"loadtest/verification/simulator/(?!.*({'|'.join(_LONG_SIMULATIONS)}))",
             "node/",
         ),
         workers=4,

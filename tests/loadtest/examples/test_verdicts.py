@@ -99,7 +99,7 @@ def test_patroni_failover_loses_payments_only_with_asynchronous_replication(tmp_
             assert any("promoted self to leader" in log.read_text() for log in logs)
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_hasty_cutover_loses_what_only_one_database_has_and_the_careful_one_passes(tmp_path):
     import psycopg
 
