@@ -1,7 +1,9 @@
 """Counts both kinds of wrong verdict on real processes: idle, beside busy loops and under a quota.
 
 Each setting has ten healthy runs, and ten with an outage of over three times the limit.
-The quota needs root, and the first setting an idle machine.
+The quota needs root, and the first setting an idle machine. Every setting needs an idle disk:
+another program's writes can stall all nodes for over a second. That is a real outage, and it is
+not measured as the machine's delay, so a healthy run then gets a FAIL.
 """
 
 import json
@@ -18,7 +20,7 @@ import pytest
 from tests.deploy.runbooks import Checkout
 from tests.waiting import until
 
-pytestmark = [pytest.mark.soak, pytest.mark.alone]  # one setting is an idle machine
+pytestmark = [pytest.mark.soak, pytest.mark.alone]  # they need an idle machine and disk
 
 OUTAGE_S = 3.2
 QUOTA_CORES = 0.6
