@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from deploy.topology import find
 from loadtest.availability.assumptions import Business, Prices, Targets
 from loadtest.availability.estimate import Model, estimate
+from loadtest.evidence.latency import Latency
 from loadtest.review import (
     change_table,
     choice_file,
@@ -25,6 +26,7 @@ from loadtest.review.combined import combine
 from loadtest.review.completion import with_borrowed
 from loadtest.review.conclusion import conclusion
 from loadtest.review.decision import decide
+from loadtest.review.observations import SteadyState
 from loadtest.review.plan import Plan
 from loadtest.review.summary import summarise
 from tests.loadtest.review.results import FEW_EVENTS, PRICES, plan_of, stored
@@ -79,8 +81,8 @@ def load_published():
     return review, modelled.estimates(review, RATES)
 
 
-def decided(targets=SINGLE, per_hour=10_000_000, prices=PRICES, **tables):
-    review, estimates = load_published()
+def decided(targets=SINGLE, per_hour=10_000_000, prices=PRICES, review=None, **tables):
+    review, estimates = review or load_published()[0], load_published()[1]
     business = Business("JPY", per_hour, 100)
     assumed = replace(RATES, targets=targets, business=business, prices=prices, **tables)
     return review, estimates, decide(review, estimates, assumed)
@@ -146,7 +148,14 @@ def test_ordinary_rto_needs_the_second_switch_although_it_does_not_pay():
 
 
 def test_third_node_that_would_pay_is_left_out_if_it_misses_a_target():
-    text = said(*decided(replace(SINGLE, p99_ms=38), prices=replace(PRICES, server=1)))
+    def with_p99_by_size(run):  # the measured ranges of two and three nodes overlap
+        steady = SteadyState(Latency(10, 20 * len(run.topology.sites[0].nodes), 2000))
+        return replace(run, observations={"steady": steady}) if run.latency_rate else run
+
+    plan, runs = published.load()
+    review = combine((plan, list(map(with_p99_by_size, runs))))
+    prices = replace(PRICES, server=1)
+    text = said(*decided(replace(SINGLE, p99_ms=50), prices=prices, review=review))
     assert "would pay for itself, but is left out" in text
     assert "a third node" not in text
 
