@@ -212,7 +212,11 @@ def test_overlapping_failures_leave_the_choice_empty_and_give_one_for_single_fai
 
 
 def test_negative_saving_has_its_cause_beside_it():
-    review, _, decision = decided_for_rpo()
+    # Quick repairs keep two failures from overlapping, which the larger standby would survive.
+    assumed = RATES.with_tables({"node": {"per_year": 12, "duration_s": 60}})
+    assumed = replace(assumed, targets=replace(SINGLE, rto_s=None), prices=PRICES)
+    review = load_published()[0]
+    decision = decide(review, modelled.estimates(review, assumed), assumed)
     cells = [cell for row in change_table.changes(review, decision).rows for cell in row.cells[1:4]]
     negative = [cell for cell in cells if cell.value.en.startswith("\u2212")]
     # A standby's servers pause payments only once they are synchronous.
