@@ -82,7 +82,8 @@ def load_published():
 
 
 def decided(targets=SINGLE, per_hour=10_000_000, prices=PRICES, review=None, **tables):
-    review, estimates = review or load_published()[0], load_published()[1]
+    measured, estimates = load_published()
+    review = review or measured
     business = Business("JPY", per_hour, 100)
     assumed = replace(RATES, targets=targets, business=business, prices=prices, **tables)
     return review, estimates, decide(review, estimates, assumed)
