@@ -88,8 +88,8 @@ class Comparison:
         sentence += f"{self.label(CAPACITY.name, self.new, self.other)}."
         if is_bound:
             sentence += (
-                " “At least” means that the test reached its own limit before the cluster did,"
-                " so do not compare designs by that figure."
+                " “At least” means that the test machine or its load generator set the limit,"
+                " so these runs do not show what the renewal costs in capacity."
             )
         return sentence
 

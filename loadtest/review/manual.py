@@ -77,6 +77,9 @@ def _format_answers(findings: Findings) -> list[str]:
         *answers.judge_third_node(findings),
         "## What the new design does not survive",
         *answers.list_untolerated(findings),
+        "Waiting for a lost site saves its payments only if it returns. If the witness is lost "
+        "too, an operator can [make the last site serve](operations/last-site.md), which may lose "
+        "payments.",
         "This covers only the review's [scenarios](review.md#scenarios).",
         "## Downtime by failure",
         f"![Median downtime of the old and the new design in each failure]({CHART_NAME})",
