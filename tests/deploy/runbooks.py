@@ -80,7 +80,8 @@ class Checkout:
             text=True,
         )
         print(done.stdout)
-        assert done.returncode == status, script
+        # On one line, because a summary of failures shows no more.
+        assert done.returncode == status, f"{script!r} ended with {done.stdout[-300:]!r}"
         return done.stdout
 
     def one_site(self, postgres=None):
