@@ -243,7 +243,7 @@ class LastSiteTakeover:
         )
         last_site_etcd.restart_alone(self.cluster, member, self.etcdutl, self.work)
         left_out = [each.name for each in topology.etcd if each != member]
-        last_site_etcd.record_left_out(topology, left_out)
+        last_site_etcd.record_left_out(self.cluster, left_out)
         takeover = partial(
             SoleTakeover,
             fence=partial(fence_nodes, endpoints),

@@ -61,13 +61,13 @@ def cancel_takeover(cluster: Cluster, work: Path, report: Callable[[str], None])
 
     last_site_etcd.repeat(cluster, partial(earlier.remove_member, member.peers), advice)
     last_site_etcd.database_copy(work, member).unlink(missing_ok=True)
-    last_site_etcd.record_left_out(topology, [member.name])
+    last_site_etcd.record_left_out(cluster, [member.name])
     if problems := last_site_etcd.rejoin_members(cluster, [member.name], report):
         raise ClusterError(
             f"the takeover is cancelled, but {member.name} needs `kessai site rejoin`: "
             f"{problems[member.name]}"
         )
-    last_site_etcd.record_left_out(topology, ())
+    last_site_etcd.record_left_out(cluster, ())
     return True
 
 

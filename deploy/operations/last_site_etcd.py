@@ -8,10 +8,18 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from coordinator.etcd.admin import EtcdAdmin
-from coordinator.keyvalue import Delete, EtcdRequestError, Put
+from coordinator.keyvalue import (
+    Delete,
+    EtcdRequestError,
+    Get,
+    KeyValueStore,
+    Put,
+    Unavailable,
+    Unchanged,
+)
 from coordinator.records import Keys, LeftOutRecord
 from coordinator.runtime.atomic_files import write_atomically
 from coordinator.runtime.installation import doc_path
@@ -23,6 +31,8 @@ from deploy.clusters.interface import Cluster
 from deploy.clusters.subprocesses import run_or_raise
 from deploy.environment import child_environment
 from deploy.topology import EtcdMember, Topology
+
+_Result = TypeVar("_Result")
 
 _MEMBER_TIMEOUT_S: Final = 30.0
 _STATUS_TIMEOUT_S: Final = 1.0
@@ -98,11 +108,24 @@ def retire(cluster: Cluster, member: EtcdMember) -> None:
     cluster.replace_disk(member.name)
 
 
-def record_left_out(topology: Topology, members: Collection[str]) -> None:
-    """Store which members have yet to rejoin, for `kessai status`. Raises `EtcdRequestError`."""
-    key = Keys(topology.cluster).left_out
-    change = Put(key, LeftOutRecord(frozenset(members)).to_json()) if members else Delete(key)
-    with_etcd(topology, lambda etcd: etcd.transact((), (change,)))
+def record_left_out(cluster: Cluster, members: Collection[str]) -> None:
+    """Store which members have yet to rejoin, for `kessai status`. Raises `ClusterError`."""
+    key = Keys(cluster.topology.cluster).left_out
+    value = LeftOutRecord(frozenset(members)).to_json()
+    store(cluster, Put(key, value) if members else Delete(key))
+
+
+def store(cluster: Cluster, change: Put | Delete) -> None:
+    """Change one key, and wait out an election in etcd if necessary. Raises `ClusterError`."""
+
+    async def write(etcd: KeyValueStore) -> None:
+        """Write with a guard, so that an attempt which timed out cannot undo a later change."""
+        found = (await etcd.transact((), [Get(change.key)])).found.get(change.key)
+        guard = Unchanged(change.key, found.mod_revision if found else 0)
+        if not (await etcd.transact([guard], [change])).succeeded:
+            raise Unavailable(f"{change.key} keeps changing")
+
+    repeat(cluster, partial(with_etcd, cluster.topology, write))
 
 
 def missing_members(topology: Topology) -> list[EtcdMember]:
@@ -130,13 +153,13 @@ def rejoin_members(
     """Add the members that were `left_out` to etcd, empty. Return why some could not, by name.
 
     Each joins as a learner, so etcd needs it for a quorum only once it has caught up.
-    `before_joining` is called first, unless no member can be reached.
-    Raises `ClusterError` or `EtcdRequestError`.
+    `before_joining` is called first, unless no member can be reached. Raises `ClusterError`.
     """
     topology, tls = cluster.topology, cluster.topology.credentials()
     admin = EtcdAdmin([each.client for each in topology.etcd if each.name not in left_out], tls)
-    _remove_learners(admin)
-    outside = [member for member in _without_vote(topology, admin) if member.name in left_out]
+    repeat(cluster, partial(_remove_learners, admin))
+    without_vote = repeat(cluster, partial(_without_vote, topology, admin))
+    outside = [member for member in without_vote if member.name in left_out]
     problems = {}
     # All of them first: while one runs, it could be mistaken for the cluster's etcd.
     for member in outside:
@@ -162,7 +185,7 @@ def rejoin_members(
             report(f"etcd member {member.name} has rejoined")
         except ClusterError as problem:
             problems[member.name] = str(problem)
-            _remove_learners(admin)
+            repeat(cluster, partial(_remove_learners, admin))
     return problems
 
 
@@ -187,13 +210,14 @@ def _remove_learners(admin: EtcdAdmin) -> None:
             admin.remove_member(peers)
 
 
-def repeat(cluster: Cluster, request: Callable[[], object], advice: str) -> None:
-    """Repeat a request that etcd refuses while a member starts. Raises `ClusterError`."""
+def repeat(
+    cluster: Cluster, request: Callable[[], _Result], advice: str = "see `kessai status`"
+) -> _Result:
+    """Repeat a request that fails while a member starts or etcd elects. Raises `ClusterError`."""
     deadline_ms = cluster.now_ms() + _MEMBER_TIMEOUT_S * 1000
     while True:
         try:
-            request()
-            return
+            return request()
         except EtcdRequestError as problem:
             if cluster.now_ms() > deadline_ms:
                 raise ClusterError(f"{problem}: {advice}, and run the command again") from problem

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +15,7 @@ from coordinator.keyvalue import Delete, Put
 from coordinator.records import Keys, LastSiteRecord
 from coordinator.superseded import is_superseded
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import highest_epoch, record_event, with_etcd
+from deploy.clusters.cluster_status import highest_epoch, record_event
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, NodeStatus, leader_of
 from deploy.operations import forced_promotion, last_site_etcd
@@ -54,7 +55,7 @@ class SiteRejoin:
         """Rejoin etcd's members, and then the nodes. Return False if there was nothing to do.
 
         Each key in etcd is deleted only after its work is done, because `kessai status` asks for
-        this command while one exists. Raises `ClusterError` or `EtcdRequestError`.
+        this command while one exists. Raises `ClusterError`.
         """
         topology, status = self.cluster.topology, self.cluster.view()
         records = status.records
@@ -86,7 +87,7 @@ class SiteRejoin:
         )
         self.pending |= left_out
         self._start([each.name for each in topology.coordinators])
-        last_site_etcd.record_left_out(topology, left_out)
+        last_site_etcd.record_left_out(self.cluster, left_out)
         if record is not None:
             self._rejoin_nodes(record)
         return True
@@ -105,7 +106,8 @@ class SiteRejoin:
         statuses = cluster.statuses()
         earlier = [name for name in discarded if _has_earlier_disk(statuses[name], record)]
         record = self._list_loss(record, site, earlier)
-        record_event(topology, self.by, record.site, "given-up", _LOSS_EVENT + self.loss)
+        event = (self.by, record.site, "given-up", _LOSS_EVENT + self.loss)
+        last_site_etcd.repeat(cluster, partial(record_event, topology, *event))
         self._store(record)
         for name in discarded:
             reinitialise(cluster, name)
@@ -122,8 +124,7 @@ class SiteRejoin:
 
     def _store(self, record: LastSiteRecord | None) -> None:
         key = Keys(self.cluster.topology.cluster).last_site
-        change = Put(key, record.to_json()) if record else Delete(key)
-        with_etcd(self.cluster.topology, lambda etcd: etcd.transact((), (change,)))
+        last_site_etcd.store(self.cluster, Put(key, record.to_json()) if record else Delete(key))
 
     def _start(self, names: Sequence[str]) -> None:
         """Start each of these processes that can be started."""

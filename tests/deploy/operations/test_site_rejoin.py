@@ -31,8 +31,7 @@ def rejoin(monkeypatch, tmp_path):
     Each of them has crashed with one sale of its own in its log, and one that all have.
     """
     topology, changes = find("renewed-3node"), []
-    etcd = SimpleNamespace(transact=lambda guards, then: changes.extend(then))
-    monkeypatch.setattr(site_rejoin, "with_etcd", lambda topology, request: request(etcd))
+    monkeypatch.setattr(last_site_etcd, "store", lambda cluster, change: changes.append(change))
     monkeypatch.setattr(site_rejoin, "record_event", lambda *event: None)
     monkeypatch.setattr(site_rejoin, "reinitialise", lambda cluster, node: None)
 
@@ -51,6 +50,7 @@ def rejoin(monkeypatch, tmp_path):
             topology=topology,
             statuses=lambda: dict.fromkeys(HALTED) | {n.node: n for n in (leader, *nodes)},
             start=lambda names: None,
+            now_ms=lambda: 0,
             wait=lambda condition, *timing: condition(),
         )
         work = site_rejoin.SiteRejoin(cluster, "me", tmp_path, print)
