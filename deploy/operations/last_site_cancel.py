@@ -32,7 +32,7 @@ def cancel_takeover(cluster: Cluster, work: Path, report: Callable[[str], None])
     `work` is the takeover's folder for temporary files. The copy is archived last, so that an
     interrupted call can be repeated. Raises `ClusterError` or `EtcdRequestError`.
     """
-    topology, status = cluster.topology, cluster.view()
+    topology, status = cluster.topology, last_site_etcd.await_status(cluster)
     if status.records is None:
         raise ClusterError(f"etcd is unavailable ({status.etcd_problem}): see `kessai status`")
     site = status.unfinished_takeover

@@ -26,7 +26,7 @@ from coordinator.runtime.installation import doc_path
 from coordinator.superseded import REVISION_JUMP, is_superseded
 from coordinator.tls.identity import CertificateError
 from deploy.clusters import ClusterError, etcd_health
-from deploy.clusters.cluster_status import with_etcd
+from deploy.clusters.cluster_status import ClusterStatus, with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.clusters.subprocesses import run_or_raise
 from deploy.environment import child_environment
@@ -35,6 +35,7 @@ from deploy.topology import EtcdMember, Topology
 _Result = TypeVar("_Result")
 
 _MEMBER_TIMEOUT_S: Final = 30.0
+_ELECTION_TIMEOUT_S: Final = 10.0
 _STATUS_TIMEOUT_S: Final = 1.0
 _POLL_S: Final = 0.25
 
@@ -106,6 +107,14 @@ def retire(cluster: Cluster, member: EtcdMember) -> None:
     """Stop a member of the earlier etcd and archive its data. Raises `ClusterError`."""
     cluster.stop([member.name])
     cluster.replace_disk(member.name)
+
+
+def await_status(cluster: Cluster) -> ClusterStatus:
+    """Return the cluster's status, after waiting out an election if etcd does not answer."""
+    deadline_ms = cluster.now_ms() + _ELECTION_TIMEOUT_S * 1000
+    while (status := cluster.view()).records is None and cluster.now_ms() < deadline_ms:
+        cluster.sleep(_POLL_S)
+    return status
 
 
 def record_left_out(cluster: Cluster, members: Collection[str]) -> None:

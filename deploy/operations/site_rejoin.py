@@ -57,7 +57,7 @@ class SiteRejoin:
         Each key in etcd is deleted only after its work is done, because `kessai status` asks for
         this command while one exists. Raises `ClusterError`.
         """
-        topology, status = self.cluster.topology, self.cluster.view()
+        topology, status = self.cluster.topology, last_site_etcd.await_status(self.cluster)
         records = status.records
         if is_superseded(0, highest_epoch(status.statuses)):  # or nobody has ever taken over
             self.loss = "unknown, until the other site's disks have been listed"

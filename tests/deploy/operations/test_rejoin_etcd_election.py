@@ -32,9 +32,12 @@ class Etcd:
             (), [Put(KEYS.last_site, RECORD.to_json()), Put(KEYS.left_out, left_out)]
         )
 
-    def _request(self, error=Unavailable):
+    def answers(self):
         self.requests += 1
-        if self._fails(self.requests):
+        return not self._fails(self.requests)
+
+    def _request(self, error=Unavailable):
+        if not self.answers():
             raise error("etcdserver: no leader")
 
     async def transact(self, guards, then):
@@ -77,7 +80,7 @@ def rejoin(monkeypatch, tmp_path):
         records = EtcdRecords(None, 3, None, (), (), last_site=RECORD, left_out=LEFT_OUT)
         cluster = Mock(
             topology=TOPOLOGY,
-            view=lambda: ClusterStatus(TOPOLOGY, nodes, records),
+            view=lambda: ClusterStatus(TOPOLOGY, nodes, records if etcd.answers() else None),
             statuses=lambda: nodes,
             wait=lambda condition, *timing: condition(),
             now_ms=count(step=1000).__next__,
@@ -105,8 +108,11 @@ def test_rejoin_finishes_whichever_request_meets_an_election(rejoin):
         assert remaining_work(etcd) == {}, first
 
 
-def test_rejoin_gives_up_with_advice_if_etcd_stays_away(rejoin):
-    etcd = Etcd(lambda number: True)
-    with pytest.raises(ClusterError, match=r"no leader: .* run the command again"):
+@pytest.mark.parametrize(
+    ("answered", "error"), [(0, "etcd is unavailable"), (1, "no leader: .* run the command again")]
+)
+def test_rejoin_gives_up_with_advice_if_etcd_stays_away(rejoin, answered, error):
+    etcd = Etcd(lambda number: number > answered)
+    with pytest.raises(ClusterError, match=error):
         rejoin(etcd)
     assert set(remaining_work(etcd)) == {KEYS.last_site, KEYS.left_out}
