@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 import threading
 import time
 from typing import Any
@@ -154,8 +153,8 @@ def test_a_continuous_audit_shows_progress_and_runs_until_ctrl_c(monkeypatch, ro
             raise KeyboardInterrupt
         return audit(endpoints, full=full)
 
-    monkeypatch.setattr(sys.modules["deploy.cli.audit"], "audit_cluster", interrupted)
-    monkeypatch.setattr(sys.modules["deploy.cli.audit"], "PROGRESS_EVERY_S", 0)
+    monkeypatch.setattr("deploy.cli.audit.audit_cluster", interrupted)
+    monkeypatch.setattr("deploy.cli.audit.PROGRESS_EVERY_S", 0)
     with serving(FakeReplica("a1")) as endpoints:
         result = audited(endpoints, "--continuous", "--every", "0")
     assert result.exit_code == exit_code
