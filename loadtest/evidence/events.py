@@ -16,6 +16,7 @@ import msgspec
 from deploy.plurals import count_of
 from kessai_client.line_file import append_line, open_for_append
 from loadtest.evidence.overload import OverloadResult
+from loadtest.evidence.saturation import Saturation
 from loadtest.evidence.situations import Situation
 from loadtest.evidence.usage import Limit
 
@@ -177,6 +178,7 @@ class CapacityMeasured(Event, frozen=True, tag="carried"):
 
     `lower_bound`: the run ended at a limit that is not the cluster's, which `limited_by` names.
     Earlier evidence does not name it, and knows only the limit of too few terminals.
+    `saturation` is None before evidence format 11, when the nodes had no equal shares of CPU time.
     """
 
     state: str
@@ -185,6 +187,7 @@ class CapacityMeasured(Event, frozen=True, tag="carried"):
     peak: float
     lower_bound: bool = False
     limited_by: Limit | None = None
+    saturation: Saturation | None = None
 
     @property
     def inconclusive(self) -> bool:
