@@ -13,7 +13,13 @@ STEP_S: Final = 3
 
 MIN_RATE_SHARE: Final = 0.9
 
-_MAX_LATENCY_GROWTH_MS_PER_S: Final = 30.0  # the rate is then 3% above capacity
+MAX_MEDIAN_GROWTH_MS_PER_S: Final = 30.0  # the rate is then 3% above capacity
+
+
+def count_required(offered: float) -> float:
+    """Return the count that the served requests must exceed, if so many are offered on average."""
+    # Arrivals are a Poisson process, so allow three standard deviations.
+    return max(0.0, MIN_RATE_SHARE * offered - 3 * math.sqrt(offered))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,11 +34,9 @@ class RatePeriod:
 
     def is_sustained(self, max_ms: float, max_error_percent: float = MAX_REFUSED_PERCENT) -> bool:
         """Whether the requests were served within the limits, and no backlog was building up."""
-        # Arrivals are a Poisson process, so allow three standard deviations.
-        least = max(0.0, MIN_RATE_SHARE * self.offered - 3 * math.sqrt(self.offered))
         return (
-            self.served > least
+            self.served > count_required(self.offered)
             and self.error_percent <= max_error_percent
             and self.p99_ms <= max_ms
-            and self.median_growth_ms_per_s <= _MAX_LATENCY_GROWTH_MS_PER_S
+            and self.median_growth_ms_per_s <= MAX_MEDIAN_GROWTH_MS_PER_S
         )

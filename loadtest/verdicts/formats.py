@@ -59,6 +59,9 @@ class Rules:
     has_request_figures: bool
     """A verdict has figures for each type of request, and that of a load test also over time."""
 
+    judges_each_step: bool
+    """Every limit on latency or errors decides a ramp's steps, which say what they missed."""
+
     def has(self, metric: Metric) -> bool:
         """Whether evidence of this format has a metric."""
         return metric.definition.first_format <= self.evidence_format
@@ -84,4 +87,5 @@ def rules_of(evidence_format: int) -> Rules:
         counts_every_customer=evidence_format >= 9,
         judges_from_full_rate=evidence_format >= 9,
         has_request_figures=evidence_format >= 10,
+        judges_each_step=evidence_format >= 11,
     )

@@ -16,7 +16,13 @@ from loadtest.evidence.metrics import Figures
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT
 from loadtest.evidence.thresholds import bounded_downtime_ms
 
-_UNITS: Final = {"_ms": " ms", "_percent": "%", "_per_s": "/s", "_ratio": " x"}
+_UNITS: Final = {
+    "_ms": " ms",
+    "_percent": "%",
+    "_ms_per_s": " ms/s",
+    "_per_s": "/s",
+    "_ratio": " x",
+}
 
 _STORED_REFUSALS: Final = ("same key: refused", "after the load, same key: refused")
 """The keys under which figures before evidence format 7 count a timeout that was then refused."""
@@ -320,6 +326,22 @@ class Metric(enum.StrEnum):
         "クラスタの状態",
         Trait.UNRELATED_TO_LATENCY,
         check_name="cluster health",
+    )
+
+    # Only a period of constant rate has these, such as a ramp's step.
+    MEDIAN_GROWTH = Definition(
+        "median_growth_ms_per_s",
+        "growth of the median latency",
+        "応答時間の中央値の増加",
+        Trait.TIME,
+        first_format=11,
+    )
+    ELAPSED_PERCENT = Definition(
+        "elapsed_percent",
+        "time at this rate",
+        "この負荷をかけた時間",
+        Trait.MINIMUM,
+        first_format=11,
     )
 
     # Only drills have these.

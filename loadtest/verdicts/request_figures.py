@@ -93,11 +93,23 @@ def measure_by_type(
     """
     rows = sort_by_wait(history, figures.began_ms)
     from_ms = figures.began_ms if steady_ms is None else steady_ms
+    percentiles = filter(rules.has, PERCENTILES)
+    return measure_groups(rows, from_ms, figures.stopped_ms, percentiles, name_groups)
+
+
+def measure_groups(
+    rows: Sequence[RequestRow],
+    from_ms: float,
+    stopped_ms: float,
+    metrics: Iterable[Metric],
+    name_groups: Callable[[str], Sequence[str]],
+) -> ByType:
+    """Measure groups of `rows`, which must be sorted by their wait. `metrics` are percentiles."""
     groups_of = cache(lambda name: name_groups(name.lower()))
     counts: defaultdict[str, _Counts] = defaultdict(_Counts)
     for row in filter(attrgetter("is_in_load"), rows):
         for group in groups_of(row.name):
-            _count(counts[group], row, from_ms, figures.stopped_ms)
+            _count(counts[group], row, from_ms, stopped_ms)
     timed = {group: count.timed for group, count in counts.items()}
     waits = (
         (group, row.wait_ms)
@@ -105,7 +117,7 @@ def measure_by_type(
         if row.due_ms >= from_ms and row.has_latency
         for group in groups_of(row.name)
     )
-    percentiles = _pick_percentiles(waits, timed, filter(rules.has, PERCENTILES))
+    percentiles = _pick_percentiles(waits, timed, metrics)
     by_type = {}
     for group, count in sorted(counts.items()):
         latency = percentiles[group] | {Metric.MAX_LATENCY: count.longest_ms}
@@ -115,8 +127,8 @@ def measure_by_type(
             refused=count.refused,
             unknown=count.unknown,
             undecided=count.undecided,
-            offered_per_s=_to_rate(count.offered, figures.stopped_ms - from_ms),
-            served_per_s=_to_rate(count.served, figures.stopped_ms - from_ms),
+            offered_per_s=_to_rate(count.offered, stopped_ms - from_ms),
+            served_per_s=_to_rate(count.served, stopped_ms - from_ms),
             latency=latency if count.has_completion else {},
         )
     return by_type

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -89,6 +90,11 @@ def selects(selector: str, name: str) -> bool:
     return selector == name or selector in name.split()
 
 
+def list_selectors(limits: TypeLimits, name: str) -> list[str]:
+    """Return the selectors of `limits` that cover a service and type."""
+    return [selector for selector in limits if selects(selector, name)]
+
+
 def measure_limited_types(
     history: History,
     figures: Figures,
@@ -99,11 +105,7 @@ def measure_limited_types(
     """Measure the requests of each selector together. One that covers none is left out."""
     if not limits:
         return {}
-
-    def list_selectors(name: str) -> list[str]:
-        return [selector for selector in limits if selects(selector, name)]
-
-    return measure_by_type(history, figures, rules, steady_ms, list_selectors)
+    return measure_by_type(history, figures, rules, steady_ms, partial(list_selectors, limits))
 
 
 def check_types(measured: ByType, limits: TypeLimits | None) -> Iterator[MeasuredCheck]:
