@@ -339,7 +339,10 @@ def _summarise(
     yield from format_table(type_table(result.by_type, result.total), translate)
     if result.steps:
         yield ""
-        yield from format_table(step_table(result.steps), translate)
+        table = step_table(result.steps)
+        numbers = format_table([row[:-1] for row in table], translate)
+        for line, row in zip(numbers, table, strict=True):
+            yield f"{line}  {translate(*row[-1])}"  # the result is text, so it is aligned left
 
 
 def _exec_web_ui(nodes: Directory, profile: Profile, options: list[str], port: int) -> NoReturn:

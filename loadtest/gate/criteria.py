@@ -13,7 +13,7 @@ from loadtest.evidence.metrics import Figures
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.evidence.payments import MAX_REFUSED_PERCENT
 from loadtest.evidence.requests import sort_by_wait
-from loadtest.gate import ramp
+from loadtest.gate import old_steps, ramp
 from loadtest.gate.baseline import Baseline, Workload, check_regressions
 from loadtest.gate.sampling_error import Ranges
 from loadtest.load.replay.compiler import Totals, add_to
@@ -27,7 +27,8 @@ from loadtest.load.verdict import (
 )
 from loadtest.verdicts.checks import MeasuredCheck, compare
 from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.metrics import PERCENTILES, Metric
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.periods import split_type_limits
 from loadtest.verdicts.request_figures import ByType
 from loadtest.verdicts.requests import check_outage
 from loadtest.verdicts.type_limits import check_types, measure_limited_types
@@ -87,6 +88,8 @@ class Measurements:
     system: SystemFile | None = None
     impact: Impact | None = None
     limited_types: ByType = field(default_factory=dict)
+    type_checks: tuple[MeasuredCheck, ...] = ()
+    """The checks of the limits on types, which a ramp takes from its steps."""
 
 
 def measure_traffic(
@@ -96,14 +99,23 @@ def measure_traffic(
     profile, limits = criteria.profile, criteria.thresholds
     totals = None if criteria.totals is None else _approved_totals(history)
     limited_types = measure_limited_types(history, figures, limits.by_type, rules)
-    measured = Measurements(figures=figures, totals=totals, limited_types=limited_types)
+    measured = Measurements(
+        figures=figures,
+        totals=totals,
+        limited_types=limited_types,
+        type_checks=tuple(check_types(limited_types, limits.by_type)),
+    )
     if criteria.is_ramp:
-        percentiles = list(filter(rules.has, PERCENTILES)) if rules.has_request_figures else []
-        steps = tuple(
-            ramp.measure_steps(
-                history, figures, profile, limits, only_sent=only_sent, percentiles=percentiles
+        if rules.judges_each_step:
+            steps, checks = ramp.judge_steps(history, figures, profile, limits, only_sent=only_sent)
+            _, of_run = split_type_limits(limits.by_type)
+            measured = replace(measured, type_checks=(*checks, *check_types(limited_types, of_run)))
+        else:
+            steps = tuple(
+                old_steps.measure_steps(
+                    history, figures, profile, limits, rules, only_sent=only_sent
+                )
             )
-        )
         # The rate at which a cluster died is not its capacity.
         has_died = rules.is_unified and ramp.has_died(history, figures)
         rate = 0.0 if has_died else ramp.sustained_rate(steps)
@@ -163,7 +175,7 @@ def check_traffic(measured: Measurements, criteria: Criteria, rules: Rules) -> l
         checks = list_checks(figures, limits, measured.served_share, rules)
         checks += list_undecided_checks(figures, limits)
         checks += check_outage(measured.impact, limits.max_gap_ms)
-    checks += check_types(measured.limited_types, limits.by_type)
+    checks += measured.type_checks
     if measured.totals is not None and criteria.totals is not None:
         checks += _check_totals(measured.totals, criteria.totals)
     if criteria.baseline:

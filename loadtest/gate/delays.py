@@ -106,7 +106,7 @@ def _measure_undelayed(
         return replace(best, sustained_rate=0.0)
     complete = ramp.count_complete_steps(figures, criteria.profile)
     later = () if deciding is None else best.steps[deciding:complete]
-    max_ms, _ = ramp.step_limits(criteria.thresholds)
+    max_ms = ramp.step_limits(criteria.thresholds)[Metric.P99]
     if later and all(each.sustained for each in later) and figures.longest_gap_ms <= max_ms:
         return replace(best, sustained_rate=math.inf)
     return best

@@ -13,7 +13,7 @@ from loadtest.evidence.books import AcquirerBooks
 from loadtest.evidence.interference import Interference, find_limit
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES, Limit
-from loadtest.gate import ramp
+from loadtest.gate import old_steps, ramp
 from loadtest.gate.criteria import Criteria, Measurements, check_traffic, with_unserved
 from loadtest.verdicts.checks import MeasuredCheck, Status, without_result
 from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
@@ -33,7 +33,7 @@ def decide_checks(
     limit = None
     if criteria.is_ramp:
         if rules.excuses_crowding:
-            limit = _find_ramp_limit(history, measured, criteria, acquirers)
+            limit = _find_ramp_limit(history, measured, criteria, acquirers, rules)
         checks[0] = ramp.qualify_rate(
             checks[0], measured.steps, BilingualText(*REMEDIES[limit]) if limit else None
         )
@@ -63,7 +63,11 @@ def decide_checks(
 
 
 def _find_ramp_limit(
-    history: History, measured: Measurements, criteria: Criteria, acquirers: Sequence[AcquirerBooks]
+    history: History,
+    measured: Measurements,
+    criteria: Criteria,
+    acquirers: Sequence[AcquirerBooks],
+    rules: Rules,
 ) -> Limit | None:
     """Return what ended a ramp; None if it was the cluster, or if the ramp reached its peak.
 
@@ -79,12 +83,12 @@ def _find_ramp_limit(
     start_ms, end_ms = (figures.began_ms + 1000 * at_s for at_s in profile.intervals[number][:2])
     due = [e for e in attribute(history, acquirers) if start_ms <= e.record.intended_ms < end_ms]
     refused = sum(each.record.result is Result.REFUSED for each in due)
-    if 100 * refused / max(1, len(due)) > ramp.step_limits(limits)[1]:
+    if 100 * refused / max(1, len(due)) > old_steps.step_limits(limits)[Metric.ERROR_PERCENT]:
         return None
     if limit := find_limit(due, terminals=True):
         return limit
     interference = Interference.find(history, acquirers)
     # Only the latencies change: each request stays in the step in which it was due.
     undisturbed = replace(interference.history, intents=history.intents)
-    steps = list(ramp.measure_steps(undisturbed, figures, profile, limits))
+    steps = list(old_steps.measure_steps(undisturbed, figures, profile, limits, rules))
     return interference.source if steps[number].sustained else None

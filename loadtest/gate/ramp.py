@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
-import bisect
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from operator import itemgetter
 from typing import Final
 
 from deploy.bilingual import BilingualText
 from loadtest.client.history import History
-from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, Figures, quantile
+from loadtest.evidence.metrics import Figures
 from loadtest.evidence.outcomes import is_served
 from loadtest.evidence.payments import is_new_payment
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import LoadThresholds, list_threshold_checks
-from loadtest.verdicts.capacity import STEP_S, RatePeriod
+from loadtest.load.verdict import LoadThresholds, list_given_limits, list_threshold_checks
+from loadtest.verdicts.capacity import STEP_S
 from loadtest.verdicts.checks import MeasuredCheck, Status, compare, limit_or_default
 from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.metrics import PERCENTILES, Metric
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.periods import (
+    MIN_ELAPSED_PERCENT,
+    PERIOD_METRICS,
+    LoadPeriod,
+    check_types_across,
+    complete_limits,
+    judge_periods,
+)
 from loadtest.verdicts.words import phrase
 
 RAMP: Final = Profile("ramp", "rises in steps until saturation", 3000, 120, 600)
@@ -28,9 +34,7 @@ _MAX_STEPS: Final = 100
 _SLIVER_SHARE: Final = 0.2
 _DEFAULT_P99_MS: Final = 500.0
 _WARM_UP_S: Final = 3.0
-
-_Timed = tuple[float, tuple[float, float] | None]
-"""The second at which a request was due; if it was served, that second and its latency in ms."""
+_STEP_METRICS_BEFORE_FORMAT_11: Final = {Metric.P99, Metric.ERROR_PERCENT, Metric.REFUSED_PERCENT}
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +43,7 @@ class RampStep:
 
     `served_per_s` counts the responses that arrived meanwhile, whenever they were due.
     `latency` has every percentile. It is empty before evidence format 10, or if none was served.
+    `missed` has the conditions that kept it from being sustained. It is empty before format 11.
     """
 
     rate: float
@@ -47,6 +52,7 @@ class RampStep:
     error_percent: float
     sustained: bool
     latency: dict[Metric, float] = field(default_factory=dict)
+    missed: tuple[MeasuredCheck, ...] = ()
 
     def read_latency(self, metric: Metric) -> float | None:
         """Return a percentile; None if it was not measured."""
@@ -62,18 +68,22 @@ def rising_from(start: float, profile: Profile) -> Profile:
     )
 
 
-def step_limits(limits: LoadThresholds) -> tuple[float, float]:
-    """Return the p99 latency and the percentage of errors up to which a step is sustained."""
-    percents = (limits.max_error_percent, limits.max_refused_percent)
-    max_percent = min((each for each in percents if each is not None), default=MAX_REFUSED_PERCENT)
-    return _DEFAULT_P99_MS if limits.max_p99_ms is None else limits.max_p99_ms, max_percent
+def step_limits(limits: LoadThresholds) -> dict[Metric, float]:
+    """Return the limits on all requests up to which a step is sustained, with the defaults."""
+    return complete_limits(list_given_limits(limits), _DEFAULT_P99_MS)
 
 
 class SaturationDetector:
-    """Decides from the live progress when a ramp can stop."""
+    """Decides from the live progress when a ramp can stop.
+
+    It watches only the p99 latency and the errors, which every step has a limit for. Missing
+    another limit, such as that of a rare type, does not show that later steps will miss it too.
+    """
 
     def __init__(self, limits: LoadThresholds) -> None:
-        self._max_ms, self._max_percent = step_limits(limits)
+        maximum = step_limits(limits)
+        self._max_ms = maximum[Metric.P99]
+        self._max_percent = maximum[Metric.ERROR_PERCENT]
         self._bad_seconds = 0
 
     def is_saturated(self, second: Progress) -> bool:
@@ -86,53 +96,44 @@ class SaturationDetector:
         return self._bad_seconds > STEP_S
 
 
-def measure_steps(
+def judge_steps(
     history: History,
     figures: Figures,
     profile: Profile,
     limits: LoadThresholds,
     *,
     only_sent: bool = False,
-    percentiles: Sequence[Metric] = (),
-) -> Iterator[RampStep]:
-    """Yield the measurements of each rate step that a ramp load test began.
+) -> tuple[tuple[RampStep, ...], tuple[MeasuredCheck, ...]]:
+    """Return each step that a ramp began, and the run's checks of the types that decide steps.
 
-    A step that was cut short is not sustained. `only_sent` ignores requests that were never sent.
+    `only_sent` ignores requests that were never sent.
     """
-    requests = history.scratch.sort(
-        _time_requests(history, figures.began_ms), _Timed, itemgetter(0)
-    )
-    heard_s = history.scratch.sort((served[0] for _, served in requests if served), float)
-    ran_s = (figures.stopped_ms - figures.began_ms) / 1000
+    rates, periods = [], []
     for start_s, end_s, share in profile.intervals:
-        if start_s >= ran_s:
-            return
-        due = range(*(bisect.bisect_left(requests, s, key=itemgetter(0)) for s in (start_s, end_s)))
-        latencies_ms = [served[1] for number in due if (served := requests[number][1])]
-        period = RatePeriod(
-            offered=len(due) if only_sent else profile.rate * share * (end_s - start_s),
-            served=len(latencies_ms),
-            error_percent=100 * (len(due) - len(latencies_ms)) / max(1, len(due)),
-            p99_ms=quantile(latencies_ms, 0.99),
-            median_growth_ms_per_s=_measure_growth_ms_per_s(latencies_ms, end_s - start_s),
-        )
-        complete = _is_complete(start_s, end_s, figures)
-        until_s = min(end_s, ran_s)
-        responses = bisect.bisect_left(heard_s, until_s) - bisect.bisect_left(heard_s, start_s)
-        latency = {metric: quantile(latencies_ms, PERCENTILES[metric]) for metric in percentiles}
-        yield RampStep(
-            rate=round(profile.rate * share, 3),
-            served_per_s=responses / (until_s - start_s),
-            p99_ms=period.p99_ms,
+        from_ms, to_ms = figures.began_ms + 1000 * start_s, figures.began_ms + 1000 * end_s
+        if from_ms < figures.stopped_ms:
+            rates.append(profile.rate * share)
+            periods.append(LoadPeriod(from_ms, to_ms, None if only_sent else rates[-1]))
+    judged = list(judge_periods(history, figures, periods, step_limits(limits), limits.by_type))
+    steps = tuple(
+        RampStep(
+            rate=round(rate, 3),
+            served_per_s=period.served_per_s,
+            p99_ms=period.latency.get(Metric.P99, 0.0),
             error_percent=period.error_percent,
-            sustained=complete and period.is_sustained(*step_limits(limits)),
-            latency=latency if latencies_ms else {},
+            sustained=period.is_sustained,
+            latency=period.latency,
+            missed=period.missed,
         )
+        for rate, period in zip(rates, judged, strict=True)
+    )
+    return steps, tuple(check_types_across(judged, limits.by_type))
 
 
 def _is_complete(start_s: float, end_s: float, figures: Figures) -> bool:
     """Whether the load ran until about the end of a step."""
-    return (figures.stopped_ms - figures.began_ms) / 1000 >= end_s - 0.05 * (end_s - start_s)
+    slack_s = (100 - MIN_ELAPSED_PERCENT) / 100 * (end_s - start_s)
+    return (figures.stopped_ms - figures.began_ms) / 1000 >= end_s - slack_s
 
 
 def count_complete_steps(figures: Figures, profile: Profile) -> int:
@@ -151,15 +152,6 @@ def has_died(history: History, figures: Figures) -> bool:
     )
 
 
-def _time_requests(history: History, began_ms: float) -> Iterator[_Timed]:
-    """Yield the times of the customers' requests."""
-    for intent, last in history.customer_calls():
-        served = None
-        if last and is_served(last):
-            served = (last.heard_ms - began_ms) / 1000, last.heard_ms - last.intended_ms
-        yield (intent.intended_ms - began_ms) / 1000, served
-
-
 def without_sliver(
     steps: tuple[RampStep, ...], figures: Figures, profile: Profile
 ) -> tuple[RampStep, ...]:
@@ -169,13 +161,6 @@ def without_sliver(
     start_s, end_s, _ = profile.intervals[len(steps) - 1]
     ran_s = (figures.stopped_ms - figures.began_ms) / 1000 - start_s
     return steps[:-1] if ran_s < _SLIVER_SHARE * (end_s - start_s) else steps
-
-
-def _measure_growth_ms_per_s(latencies_ms: list[float], step_s: float) -> float:
-    """Return how fast the median latency grows from the first half of a step to the second."""
-    half = len(latencies_ms) // 2
-    growth_ms = quantile(latencies_ms[half:], 0.5) - quantile(latencies_ms[: half + 1], 0.5)
-    return growth_ms / (step_s / 2)
 
 
 def sustained_rate(steps: Sequence[RampStep]) -> float:
@@ -192,19 +177,21 @@ def find_deciding_step(steps: Sequence[RampStep]) -> int | None:
 def check_ramp(
     rate: float, figures: Figures, limits: LoadThresholds, rules: Rules, *, has_died: bool
 ) -> Iterator[MeasuredCheck]:
-    """Check a ramp's highest sustained rate, the user's other thresholds, and how it ended.
+    """Check a ramp's highest sustained rate, the thresholds on the whole run, and how it ended.
 
     Errors beyond saturation fail no default threshold, but the cluster must recover from them.
     """
     is_measured = rate and figures.payments_approved
     yield compare(Metric.SUSTAINED_RATE, rate if is_measured else None, limits.min_rate or 0)
-    whole_run = replace(limits, max_p99_ms=None, max_error_percent=None, max_refused_percent=None)
     if rules.is_unified:
         reading = phrase("stopped_serving" if has_died else "still_serving")
         yield compare(Metric.FINAL_OUTAGES, int(has_died), 0, detail=reading.en, reading=reading)
         max_unknown = limit_or_default(Metric.UNKNOWN, limits.max_unknown)
-        whole_run = replace(whole_run, max_unknown=max_unknown)
-    yield from list_threshold_checks(figures, whole_run, defaults=False)
+        limits = replace(limits, max_unknown=max_unknown)
+    of_steps = PERIOD_METRICS if rules.judges_each_step else _STEP_METRICS_BEFORE_FORMAT_11
+    for check in list_threshold_checks(figures, limits, defaults=False):
+        if check.metric not in of_steps:
+            yield check
 
 
 def qualify_rate(

@@ -410,6 +410,7 @@ def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     # The breakdown and the wording decide nothing, and may improve between releases.
     values = asdict(replace(result, latency_breakdown=None))
     values |= {"impact": result.impact, "losses": result.losses}  # without their newer fields
+    values["steps"] = result.steps  # as objects, whose checks are equal whatever their wording
     for name in ("reason", "advice", "warnings", "claims", "examples"):
         del values[name]
     for name in ("figures", "findings", "checks", "measured_checks", "by_type", "over_time"):

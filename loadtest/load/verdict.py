@@ -64,8 +64,8 @@ class LoadThresholds:
     by_type: dict[str, dict[str, float]] | None = None
 
 
-def _list_given_limits(limits: LoadThresholds) -> dict[Metric, float]:
-    """Return the user's limits on the whole run, of those that a drill takes too."""
+def list_given_limits(limits: LoadThresholds) -> dict[Metric, float]:
+    """Return the user's limits on all requests, of those that a drill takes too."""
     values = {
         metric: getattr(limits, metric.definition.load_field or name)
         for name, metric in SHARED_LIMITS.items()
@@ -185,7 +185,7 @@ def list_threshold_checks(
     defaults: bool = True,
 ) -> Iterator[MeasuredCheck]:
     """Yield a check for each threshold that is set. One for the error rate replaces `defaults`."""
-    given = _list_given_limits(limits)
+    given = list_given_limits(limits)
     applied = given | (list_default_limits(given) if defaults else {})
     order = [metric for metric in Metric if metric not in _LAST_CHECKS] + list(_LAST_CHECKS)
     without_data = () if figures.payments else LATENCIES

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from deploy.bilingual import BilingualText
+from deploy.bilingual import BilingualText, same
 from deploy.state import COMMAND
 from loadtest.client import history_file
 from loadtest.evidence import bundle
@@ -16,7 +16,7 @@ from loadtest.evidence.attribution import Cause
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.ramp import step_limits
+from loadtest.gate import old_steps, ramp
 from loadtest.gate.result import (
     CRITERIA,
     Criteria,
@@ -39,10 +39,15 @@ from loadtest.reports.load_text import conclude_load_test, describe_slowest, inc
 from loadtest.reports.request_tables import baseline_table, step_table
 from loadtest.reports.tiles import list_load_tiles
 from loadtest.reports.usage_plot import UsagePlot
-from loadtest.reports.words import filled
+from loadtest.reports.words import filled, join_words
 from loadtest.runs.countdown import counting_down
 from loadtest.runs.seal import VERDICT
+from loadtest.verdicts.checks import compare
 from loadtest.verdicts.formats import rules_of
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.periods import split_type_limits
+from loadtest.verdicts.text import format_limit, label_check
+from loadtest.verdicts.type_limits import check_types
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +149,7 @@ def write(report: LoadTestReport, out: Path) -> None:
         tiles=list_load_tiles(result),
         rows=list_load_rows(result),
         steps=step_table(result.steps),
-        step_limits=step_limits(report.criteria.thresholds),
+        step_limits=_describe_step_limits(report),
         comparison=baseline_table(baseline, result) if baseline else None,
         over_time=_chart_over_time(report),
         over_rate=on_shared_scales(
@@ -154,6 +159,21 @@ def write(report: LoadTestReport, out: Path) -> None:
     )
     content = {"format": page.FORMAT, "kind": "kessai load test report", "report": report}
     page.write_files(out, html, msgspec.json.format(msgspec.json.encode(content), indent=2))
+
+
+def _describe_step_limits(report: LoadTestReport) -> BilingualText:
+    """List the limits that decided a ramp's steps, such as "p99 latency <= 500 ms"."""
+    thresholds = report.criteria.thresholds
+    if rules_of(report.manifest.format).judges_each_step:
+        limits = ramp.step_limits(thresholds)
+        by_type, _ = split_type_limits(thresholds.by_type)
+    else:
+        limits, by_type = old_steps.step_limits(thresholds), {}
+    checks = [compare(metric, None, limits[metric]) for metric in Metric if metric in limits]
+    checks += check_types({}, by_type)  # only their names and limits are shown
+    return join_words(
+        [same("{} {}").fill(label_check(check), format_limit(check)) for check in checks]
+    )
 
 
 def label_leader_changes(report: LoadTestReport) -> list[tuple[float, BilingualText]]:

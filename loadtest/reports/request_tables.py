@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from deploy.bilingual import BilingualText, same
 from loadtest.client.request import TYPE_NAMES, Type
 from loadtest.client.services import Service
 from loadtest.evidence.events import CapacityMeasured
 from loadtest.reports.latency_text import Table
-from loadtest.reports.words import filled, word
+from loadtest.reports.words import filled, join_words, word
+from loadtest.verdicts.checks import MeasuredCheck
 from loadtest.verdicts.metrics import LATENCIES, PERCENTILES, Metric
 from loadtest.verdicts.request_figures import ByType, RequestFigures
 from loadtest.verdicts.text import format_value
@@ -20,6 +21,12 @@ if TYPE_CHECKING:
     from loadtest.gate.baseline import Baseline
     from loadtest.gate.ramp import RampStep
     from loadtest.gate.result import LoadResult
+
+_CONDITION_WORDS: Final = {
+    Metric.ELAPSED_PERCENT: "step_cut_short",
+    Metric.SERVED_SHARE: "step_not_served",
+    Metric.MEDIAN_GROWTH: "step_median_grows",
+}
 
 
 def label_type(name: str) -> BilingualText:
@@ -75,8 +82,25 @@ def step_table(steps: Sequence[RampStep]) -> Table:
         cells = [f"{step.rate:,.0f}", f"{step.served_per_s:,.0f}"]
         cells += [format_value(metric, step.read_latency(metric)) for metric in PERCENTILES]
         cells.append(format_value(Metric.ERROR_PERCENT, step.error_percent))
-        table.append((*map(same, cells), word("sustained" if step.sustained else "not_sustained")))
+        table.append((*map(same, cells), _describe_step(step)))
     return table
+
+
+def _describe_step(step: RampStep) -> BilingualText:
+    if not step.missed:  # evidence before format 11 does not say what a step missed
+        return word("sustained" if step.sustained else "not_sustained")
+    missed = step.missed
+    if not step.latency:  # nothing was served, so it lacks every latency as well
+        missed = tuple(c for c in missed if c.value is not None or c.metric is Metric.SERVED_SHARE)
+    return filled("step_missed", join_words([label_condition(check) for check in missed]))
+
+
+def label_condition(check: MeasuredCheck) -> BilingualText:
+    """Return the short name of a condition that a period missed, such as "p99 (refund)"."""
+    if check.metric in _CONDITION_WORDS:
+        return word(_CONDITION_WORDS[check.metric])
+    label = label_latency(check.metric) if check.metric in PERCENTILES else check.metric.label
+    return phrase("of_subject", label, check.subject) if check.subject else label
 
 
 def capacity_table(measured: Sequence[CapacityMeasured]) -> Table:

@@ -143,7 +143,7 @@ def test_load_test_fails_if_an_acquirer_leaves_payments_undecided(run, code):
 def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
     """A load level counts as sustained only if the cluster keeps up without a growing queue."""
     history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
-    steps = list(ramp.measure_steps(history, measure(history), RAMP, LoadThresholds()))
+    steps, _ = ramp.judge_steps(history, measure(history), RAMP, LoadThresholds())
     assert ramp.sustained_rate(steps) == 10
     assert [round(each.served_per_s) for each in steps] == [10, 18, 18]
 
@@ -152,7 +152,7 @@ def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
 def test_ramp_step_that_had_hardly_begun_is_left_out(stopped_ms, count):
     history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
     figures = replace(measure(history), stopped_ms=measure(history).began_ms + stopped_ms)
-    steps = tuple(ramp.measure_steps(history, figures, RAMP, LoadThresholds()))
+    steps, _ = ramp.judge_steps(history, figures, RAMP, LoadThresholds())
     assert len(ramp.without_sliver(steps, figures, RAMP)) == count
 
 

@@ -151,11 +151,19 @@ def test_one_pause_of_the_generator_does_not_fail_the_maximum_latency(run):
     assert "load generator" in result.reason
 
 
+@pytest.mark.parametrize(
+    ("trouble", "ruling"), [(LATE_GENERATOR, Ruling.INCONCLUSIVE), ({"queue_ms": 900}, Ruling.FAIL)]
+)
+@pytest.mark.parametrize("limit", [{"max_p95_ms": 100}, {"by_type": {"sale": {"max_p50_ms": 100}}}])
+def test_only_measured_delay_excuses_steps_that_missed_a_limit(run, trouble, ruling, limit):
+    assert run(lambda at: trouble, profile=RAMP, max_p99_ms=5000, **limit).ruling is ruling
+
+
 def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
-    result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, max_wait_ms=100)
+    result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, max_gap_ms=200)
     *rows, last = load_verdict_lines(result)
     assert re.fullmatch(r"  highest sustained rate .*\)", rows[0])
-    assert re.fullmatch("  max latency .* inconclusive", rows[2])
+    assert re.fullmatch("  downtime .* inconclusive", rows[2])
     assert f"{REMEDIES[Limit.GENERATOR][0]}. {result.advice}".lower() in last.lower()
     assert "--processes" in result.advice
 
